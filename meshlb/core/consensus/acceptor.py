@@ -73,7 +73,7 @@ class Acceptor:
         """
 
     def record_of(self, key: bytes) -> Record:
-        """Return the record of `key`, or `NO_RECORD`; for the promise in force, see `_promised_ballot`."""
+        """Return the record of `key`, or `NO_RECORD`, which omits the promise of the `floor`."""
         if key in VOTER_LIST_KEYS:
             state = self._member.state
             return state.following if key == NEXT_LIST_KEY else state.founding
@@ -166,7 +166,7 @@ class Acceptor:
         return None
 
     def _has_accepted_another_list(self, message: Accept) -> bool:
-        """Return whether a conflicting list was accepted under the other of the `VOTER_LIST_KEYS`."""
+        """Return whether a conflicting list was accepted under the other voter list key."""
         next_list_record = self._member.state.following
         founding_record = self._member.state.founding
         if message.key == NEXT_LIST_KEY:
@@ -257,9 +257,10 @@ class Acceptor:
         return found, None if after is None else ValueKey(after)
 
     def differing_records(self, message: RecordsPull) -> tuple[list[KeyRecord], ValueKey | None]:
-        """Return the same as `newer_records`, for a request whose ballots are packed as they are on disk.
+        """Return the same as `newer_records`, for a request with packed ballots.
 
-        The ballots are compared as bytes, without decoding, so older records are returned too.
+        These are compared as the bytes that are on disk, without decoding, so older records are
+        returned too.
         """
         found: list[KeyRecord] = []
         free_bytes = RECORDS_BYTES_MAX
@@ -331,7 +332,7 @@ class Acceptor:
         return RecordsPull(request, self._member.quorum.list_number, after, upto, known)
 
     def build_packed_pull(self, request: int, after: ValueKey | None, limit: int) -> RecordsPull:
-        """Build a request like `build_pull` with packed ballots; fewer of them if the keys are long."""
+        """Build a request like `build_pull`, with packed ballots; fewer if the keys are long."""
         known = self._records.scan_packed(after, limit)
         reaches_last_key = len(known) < limit
         size_bytes = sum(map(len, known.values()))

@@ -212,7 +212,8 @@ class Agreement:
     def has_all_keys(self) -> bool:
         """Whether this member is a voter that has a record of every key.
 
-        A member in a minority need not be up to date: it has everything that its clients can get.
+        A member without a vote does not need the records. One in a minority need not be up to date:
+        it has everything that its clients can get.
         """
         if self._clock_guesses.is_correcting:
             return False
@@ -252,7 +253,7 @@ class Agreement:
 
     @property
     def is_sick(self) -> bool:
-        """Whether this member abstains, or may be so slow that it is about to abstain."""
+        """Whether this member abstains, or is unfit (may be slow) and so may be about to."""
         return self._member.abstains != "" or self._name in self._member.unfit_members
 
     @property
@@ -599,8 +600,10 @@ class Agreement:
         effects += self._lease_messages
         self._lease_messages.clear()
 
-        if self._member.abstains:  # No commit may come, so drop the messages that would need one.
-            return [it for it in effects if it.before_commit or not isinstance(it, Send)]
+        if self._member.abstains:  # It cannot wait for a commit, so drop the messages that would.
+            return [
+                effect for effect in effects if effect.before_commit or not isinstance(effect, Send)
+            ]
         # If the list of voters or the reserved ballots are not on disk yet, requests wait as well.
         return (
             effects
@@ -928,7 +931,8 @@ class Agreement:
         candidates = electorate.voting_peers & self._peers_with_abstention_feature
         return tuple(
             sorted(
-                candidates, key=lambda it: (self._health_rank(it), it in electorate.witnesses, it)
+                candidates,
+                key=lambda name: (self._health_rank(name), name in electorate.witnesses, name),
             )
         )
 
@@ -1027,7 +1031,7 @@ def _asks_for_values(message: ValuesMessage) -> bool:
 
 
 def _after_commit(effect: Effect) -> Effect:
-    """Return `effect` with `before_commit` cleared, if it is a message other than an `Abstention`."""
+    """Return `effect` without `before_commit`, if it is a message other than an `Abstention`."""
     if isinstance(effect, Send) and not isinstance(effect.message, Abstention):
         return Send(effect.peer, effect.message)
     return effect

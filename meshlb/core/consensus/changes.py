@@ -134,7 +134,7 @@ def apply_changes(
         live, replaces_expired = expired, False
 
     # The new record names the attempts of other proposers; its own ballot will name this one.
-    others = tuple([it for it in ancestry if it.proposer != store and it != ZERO])
+    others = tuple([origin for origin in ancestry if origin.proposer != store and origin != ZERO])
     # The mark must not fill the list, because a full list means that attempts were left out.
     if has_minority_mark and len(others) < EARLIER_MAX - 1:
         others += (ZERO,)

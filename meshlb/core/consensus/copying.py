@@ -136,7 +136,7 @@ class Copying:
             # The time-out doubles only once every remaining voter has been late.
             fewest_timeouts = min((self._timeouts[name] for name in remaining), default=0)
             if self._peer not in remaining or self._peer in self._member.unfit_members:
-                self._grace_s = 0.0  # A voter that is gone or sick gets no extra time.
+                self._grace_s = 0.0  # A voter that is gone or unfit gets no extra time.
             if now < self._requested_at + max(
                 self._grace_s, ANSWER_TIMEOUT_S * 2 ** min(fewest_timeouts, DOUBLINGS_MAX)
             ):
@@ -216,10 +216,10 @@ class Copying:
 
     def store_received(self) -> None:
         """Store the received records that are newer, and note if this member has missed writes."""
-        unapplied = self.unstored_records
+        records = self.unstored_records
         self.unstored_records = ()
         self.due_at = math.inf
-        for record in unapplied:
+        for record in records:
             # If this member had caught up before (`is_whole`), a newer record may just belong to a
             # write under way. But not one with a stamp, which was changed in a minority.
             is_missed = record.accepted.stamp or not self._member.state.is_whole
@@ -278,8 +278,8 @@ class Listing:
         """Ask all other voters for newer records; the fastest majority is enough.
 
         Answers to an earlier request with the same token are still accepted, since members may be
-        slow. A member that abstains from voting waits for all reachable voters
-        (`reachable_voters`), since any of them may have changed values without a majority.
+        slow. A member that abstains from voting waits for all `reachable_voters`, since any of them
+        may have changed values without a majority.
         """
         after = ValueKey(event.after) if event.after else None
         self._last_request += 1

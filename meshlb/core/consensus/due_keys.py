@@ -66,8 +66,7 @@ class DueKeys:
         peer.
         """
         self.unshared_tombstones: dict[bytes, int] = {}
-        """The part of `tombstones` whose keys are in `_unshared`, so that no peer needs the
-        tombstone.
+        """The deleted keys of `_unshared`, each with its `period`; no peer needs their tombstones.
         """
         self.period = 0
         """A coarse clock for the age of tombstones, which grows every `upkeep.FORGET_AFTER_S`."""

@@ -149,9 +149,13 @@ voters may have agreed on unseen.
 """
 
 _without_progress: Final = attrgetter(
-    *(it.name for it in fields(VotersState) if it.name not in ("progress", "flushed", "remembered"))
+    *(
+        field.name
+        for field in fields(VotersState)
+        if field.name not in ("progress", "flushed", "remembered")
+    )
 )
-"""Returns the fields of a `VotersState`, except those that change with each write."""
+"""Returns the fields of a `VotersState`, except those that keep changing during writes."""
 
 
 def are_unrelated(mine: tuple[int, ...], theirs: tuple[int, ...]) -> bool:
@@ -335,7 +339,7 @@ class Electorate:
 
     def send_state(self, peer: NodeName) -> None:
         """Send this member's state to `peer`."""
-        if self._member.abstains:  # No commit may come; see `send_postponed_state`.
+        if self._member.abstains:  # It cannot wait for a commit; see `send_postponed_state`.
             self._peers_awaiting_state.add(peer)
         else:
             self._member.send(peer, self._restore_check.with_progress(self.own_state(), peer))
@@ -374,7 +378,8 @@ class Electorate:
 
         is_related = self._is_related(peer_state)
         is_later = (peer_state.number, peer_state.origin) > (own.number, own.origin)
-        # The list of an unrelated cluster is adopted only if that cluster works, and ours does not.
+        # The list of an unrelated cluster is adopted only from a peer that has the majority there,
+        # and only if no other member can continue this member's cluster.
         if is_later and (is_related or (peer_state.has_majority and self._would_join_any_cluster)):
             if own.origin != peer_state.origin and (
                 self._is_voter() or own.stray is StrayState.RENAMED
@@ -658,7 +663,7 @@ class Electorate:
         self.due_at = min(self.due_at, now)
 
     def go_idle(self, now: float) -> bool:
-        """Put off `list_to_propose` and return True if only an event, not time, can change its result."""
+        """Put off `list_to_propose` and return True, if time alone cannot change its result."""
         if (
             self._away_since
             or self._planned_list is not None
@@ -845,7 +850,7 @@ class Electorate:
         renamed = [voter for voter in renamed_voters.values() if voter.store]
         with_records = [*remaining, *renamed]
         with_records += self._restored_to_keep(is_any_left=bool(with_records))
-        new_voters = sorted(with_records) or sorted(Voter(*it) for it in stores.items())
+        new_voters = sorted(with_records) or sorted(Voter(*entry) for entry in stores.items())
         if not new_voters:
             return None
 
@@ -943,7 +948,10 @@ class Electorate:
         """Return a member that ought to vote in addition to `voters`, if any."""
         candidates = self._candidates()
         deficit = self._vote_deficit(voters)
-        return min((it for it in candidates if deficit[self._failure_domain(it)] > 0), default=None)
+        return min(
+            (candidate for candidate in candidates if deficit[self._failure_domain(candidate)] > 0),
+            default=None,
+        )
 
     def _surplus_voter(self, voters: Collection[Voter]) -> Voter | None:
         """Return a voter whose zone has more than its share of the votes, if any."""
@@ -955,9 +963,9 @@ class Electorate:
     def _candidates(self) -> list[Voter]:
         """Return the members that could vote but do not."""
         voters = self._member.state.voters
-        stores = [Voter(name, store) for name, store in self._store_ids().items()]
+        eligible = [Voter(name, store) for name, store in self._store_ids().items()]
         abstainers = self._member.abstainers
-        return [it for it in stores if it not in voters and it.name not in abstainers]
+        return [voter for voter in eligible if voter not in voters and voter.name not in abstainers]
 
     def _vote_deficit(self, voters: Collection[Voter]) -> Counter[str]:
         """Return how many votes each failure domain lacks in `voters`; negative for a surplus."""

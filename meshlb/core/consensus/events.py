@@ -189,7 +189,7 @@ class ProcessLagged:
 
 @dataclass(frozen=True, slots=True)
 class DiskFlushed:
-    """The end of a flush, on a disk whose commits do not wait; see `Agreement.before_flush`."""
+    """The end of a flush, if commits do not flush by themselves; see `Agreement.before_flush`."""
 
     progress: Mapping[NodeName, Progress]
     """The progress of this member's store that is durable now, as each voter is to see it."""

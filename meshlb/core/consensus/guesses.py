@@ -3,7 +3,7 @@
 Suppose a member restarts alone with its wall clock an hour fast. A value with ten minutes left
 seems expired, and the member cannot tell this from an hour of downtime. Until the cluster's clock
 is set (`meshlb.core.clock.cluster_clock`), the member serves by a guessed clock. The downtime that
-this guess assumes, but cannot verify, is `hidden_for_ms`.
+this guess assumes, but cannot verify, is `TimeFrame.doubt_ms`.
 
 So a value that has expired only by the guessed clock is hidden from clients, but not deleted. And
 for each key whose change depends on the guess, an `UndoNote` in the same commit records what was
@@ -221,7 +221,7 @@ class ClockGuesses:
             self.set_time(self.frame)
 
     def _move_expiry(self, key: bytes, by_ms: int) -> None:
-        """Move the expiry of a record, but keep its ballot, since no other member reads it."""
+        """Move the expiry of a stray record, and keep its ballot: no other member reads it."""
         record = self._acceptor.record_of(key)
         if record.value and record.value.expires_at_ms:
             self._records.put(key, record._replace(value=with_shifted_expiry(record.value, by_ms)))

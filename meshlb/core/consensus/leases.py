@@ -133,11 +133,12 @@ class ReadLeases:
     def add_key(
         self, key: ValueKey, record: Record, voters: Collection[NodeName], now: float
     ) -> None:
-        """Allow local reads of `record`, which `voters` have, without a promise to a later attempt.
+        """Allow local reads of `record`, if enough of `voters` have granted a lease.
 
-        The `voters` are a majority. Of them, only those that have granted a lease before count: the
-        others do not notify this member when they take part in somebody else's attempt. This
-        member's own record is checked at each read.
+        The `voters` are a majority that has the record, and has promised no later attempt. Those
+        that have not granted a lease before do not count, because they do not notify this member
+        when they take part in somebody else's attempt. This member's own record is checked at each
+        read.
         """
         accepted = record.accepted
         # A lease covers only this member's own writes, and none made in a minority (with a stamp).
@@ -208,8 +209,8 @@ class ReadLeases:
     def renew(self, reachable_voters: list[NodeName], now: float) -> None:
         """Ask the nearest voters for leases, or all voters if the nearest have lately been slow.
 
-        `reachable_voters` has the reachable voters, the nearest first. A more distant voter is
-        asked until it has granted a first lease, so that its votes can back local reads too.
+        `reachable_voters` is ordered with the nearest first. A more distant voter is asked until it
+        has granted a first lease, so that its votes can back local reads too.
         """
         quorum = self._member.quorum
         if self._silent:

@@ -13,7 +13,7 @@ and the last writer of a key skips PREPARE.
       └─ a write, and this node wrote the value last ───────────▶ ACCEPT
 
 An attempt is one run through this diagram, and each key has one at a time. Changes of a key that
-are queued together are made as one batch, in order (see `write_count`). `start` queues a change,
+are queued together are made as one batch, in order (see `changes`). `start` queues a change,
 `_begin` chooses its path, and `_send_request` sends the request of a phase. `_count_vote` counts
 the answers, and passes a majority to `_on_look_majority`, `_on_promise_majority` or
 `_on_accept_majority`. `_finish_batch` or `_fail_changes` then ends the changes.
@@ -321,7 +321,7 @@ class Proposer:
         self._unanswered_accepts: dict[ValueKey, tuple[Ballot, Ballot, float]] = {}
         """The ballot, `source_ballot` and time of each key's last Accept, until a majority answers.
 
-        A later change in a minority supersedes that Accept (see `_minority_stamp`), so an entry
+        A later change in a minority may supersede that Accept (see `_minority_stamp`), so an entry
         outlasts a change that fails. Beyond `ATTEMPTS_MAX`, the oldest is dropped.
         """
         self.founding_quorum = NO_QUORUM
@@ -678,7 +678,7 @@ class Proposer:
         if attempt is None or voter not in attempt.quorum.names:
             return  # The attempt has moved on.
 
-        # A few promises are enough only for a key that is really new.
+        # If a Prepare went to a few voters, ask the others too once one refuses or has a record.
         is_contested = answer.vote is not DONE or answer.accepted != ZERO
         if is_contested and attempt.recipients and attempt.phase is PREPARE:
             self._prepare_at_others(attempt, now)
@@ -755,7 +755,7 @@ class Proposer:
             newest = max(answers, key=_accepted_ballot_of)
             record = _record_from(newest, record)
             settled_count = sum(
-                [is_settled(it.accepted, it.promised, newest.accepted) for it in answers]
+                [is_settled(vote.accepted, vote.promised, newest.accepted) for vote in answers]
             )
         if needs_all_voters:
             self._on_look_at_all(attempt, record, settled_count, now)
@@ -1154,7 +1154,11 @@ class Proposer:
     def _run_in_minority(self, attempt: _Attempt, now: float) -> None:
         """Change this member's own records provisionally, without a majority, or refuse."""
         # Offering a record to the voters needs a majority in any case.
-        refused = [it for it in attempt.queue if self.refuses_in_minority or it.offered is not None]
+        refused = [
+            change
+            for change in attempt.queue
+            if self.refuses_in_minority or change.offered is not None
+        ]
         if refused:
             self._fail_changes(attempt, refused, now)
             return
@@ -1197,7 +1201,7 @@ class Proposer:
         """Return the `Ballot.stamp` for a change of `record` that is made in a minority.
 
         The second result has the ballot of this member's unanswered Accept, if the change
-        supersedes one (see `write_count.effective_ballot`), and is empty otherwise.
+        supersedes one (see `changes.effective_ballot`), and is empty otherwise.
         """
         stamp_min = record.accepted.stamp + 1
         if not attempt.write_count:

@@ -182,7 +182,9 @@ class VoteState:
         )
 
 
-_all_fields_of: Final = operator.attrgetter(*(it.name for it in dataclasses.fields(VoteState)))
+_all_fields_of: Final = operator.attrgetter(
+    *(field.name for field in dataclasses.fields(VoteState))
+)
 """Returns all attributes of a `VoteState`, to tell cheaply whether it has changed."""
 
 _voter_status_of: Final = operator.attrgetter("number", "origin", "store", "stray", "is_whole")

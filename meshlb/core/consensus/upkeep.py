@@ -303,9 +303,10 @@ class Upkeep:
             # The voters may lack a value from another cluster, or a change made in a minority.
             voters_may_lack = record.value is not None if is_foreign else record.accepted.stamp
             if voters_may_lack:
-                # A foreign value is adopted only if the voters have never had a value of that key.
-                base = ZERO if is_foreign else record.accepted
-                token = self._start_change(now, ValueKey(key), _change_to(record.value), base)
+                # A foreign value is adopted only if the voters have neither a value nor a tombstone
+                # for that key.
+                ballot = ZERO if is_foreign else record.accepted
+                token = self._start_change(now, ValueKey(key), _change_to(record.value), ballot)
                 self._offered[token] = key, record
             else:
                 self._acceptor.remove(key, record)
@@ -427,7 +428,8 @@ class TombstoneCollector:
         """Return the checked tombstones that may be removed here; none if `keeps_all` is set."""
         known = [] if keeps_all else filter(self._acceptor.knows_deletion, message.deletions)
         return DeletionsKnown(
-            message.request, tuple(it for it in known if not self._must_keep(it.key))
+            message.request,
+            tuple(tombstone for tombstone in known if not self._must_keep(tombstone.key)),
         )
 
     def on_answer(self, voter: NodeName, answer: DeletionsKnown) -> None:

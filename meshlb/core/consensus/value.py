@@ -158,7 +158,7 @@ class StateStore(Protocol):
 
 
 class ChangedError(MeshlbError):
-    """A compare-and-swap has failed: the value no longer has the version that the caller saw."""
+    """A compare-and-swap has done nothing: the value is not the version that the caller saw."""
 
 
 class VersionedAnswer(NamedTuple, Generic[T]):
