@@ -91,7 +91,11 @@ class Balancer(Generic[B]):
         return any(backend.is_sticky for backend in candidates)
 
     def backends_changed(self) -> None:
-        """Drop cached candidates and advance picks, here and in the pools that share sessions."""
+        """Drop the cached candidates and undo the picks made in advance, also in `partners`.
+
+        Call this after a change in the backends that accept new sessions, their weights or their
+        order.
+        """
         for balancer in (self, *self.partners):
             balancer.undo_advance_picks()
             balancer._candidates = balancer._rendezvous_policy = None
@@ -233,9 +237,8 @@ class Balancer(Generic[B]):
             if any(b.name in up_in_partner and b.is_sticky for b in candidates):
                 candidates = [b for b in candidates if b.name in up_in_partner or not b.is_sticky]
 
-        if (
-            not self.has_connection_limit
-        ):  # Otherwise `_prefer_not_full` decides on the zone, for each pick.
+        # With a connection limit, `_prefer_not_full` decides on the zone instead, for each pick.
+        if not self.has_connection_limit:
             best_precedence = _lowest_precedence(candidates)
             candidates = [b for b in candidates if b.precedence == best_precedence]
         if not failed:

@@ -70,7 +70,7 @@ class CachePolicy(Generic[B]):
             or depends_on_id != with_id
             or decision.has_unknown_id
             or decision.cookie is not None  # the response has to set a cookie
-            or pin.rank is not Rank.QUORATE  # the majority has not agreed on the pin
+            or pin.rank is not Rank.QUORATE  # the pin was not agreed on with a quorum
             or decision.backend is None
             or decision.backend.name != pin.backend  # it is only a temporary stand-in
         ):
@@ -85,9 +85,8 @@ class CachePolicy(Generic[B]):
         if not change_count or current_pin is None or not same_pin(current_pin, pin):
             return None
 
-        until = (
-            current_pin.expires_at - rule.quiet_s
-        )  # From then on, a request has to touch the pin.
+        # From this time on, a request has to postpone the pin's expiry.
+        until = current_pin.expires_at - rule.quiet_s
         check_logins_from = math.inf
         if rule.by is _COOKIE:
             if sent_cookie is None:

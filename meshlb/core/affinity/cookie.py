@@ -232,9 +232,8 @@ class CookieSealer:
                 except InvalidTag:
                     self._foreign_values.keep(value, None, CACHED_COOKIES_MAX)
                     continue
-                self._foreign_values.pop(
-                    value, None
-                )  # An attempt for an earlier pool may have failed.
+                # An earlier attempt may have failed, and so marked the value as foreign.
+                self._foreign_values.pop(value, None)
                 return _parse_plaintext(
                     plaintext, self._clock.ahead_s, key, is_related=owner_index > 0
                 )

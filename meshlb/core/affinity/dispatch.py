@@ -90,7 +90,7 @@ class DispatchBackend(Routable, Protocol):
 
     @property
     def is_retired(self) -> bool:
-        """Whether nothing begins at the backend any more, whatever its health checks find."""
+        """Whether the backend has been removed, and gets no requests whatever its health."""
 
 
 class DispatchPool(SplitPool, Protocol):
@@ -215,7 +215,7 @@ class Dispatch(Generic[P, B]):
     def on_unreachable(self, backend: B, error: UpstreamError) -> bool:
         """Continue after a failure to reach `backend`; return whether the backend is to blame."""
         is_overloaded = error.status == 503  # Such as a full queue, or a lack of descriptors.
-        # A reload has replaced both, and the new pool may have the backend at another address.
+        # If a reload has replaced backend and pool, the new pool may have it at another address.
         may_have_new_address = backend.is_retired and self.pool.chooser.is_replaced
         if is_overloaded or may_have_new_address:
             self.fail(error)

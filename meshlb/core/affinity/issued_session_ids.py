@@ -132,7 +132,8 @@ _mentions_id: Final = re.compile(b"|".join(map(re.escape, ID_PARAMETERS + TARGET
 def rule_out_id(request: RequestHead) -> bool:
     """Return whether `request` certainly neither carries an id nor asks for a new one.
 
-    The result is stored in `request.is_without_id`, so that a repeated head is searched only once.
+    The result is stored in `request.has_no_session_id`, so that a repeated head is searched only
+    once.
     """
     request.has_no_session_id = not (_mentions_id(request.target) or request.field(_MCP_FIELD))
     return request.has_no_session_id
@@ -248,7 +249,7 @@ def event_stream_scanner(request: RequestHead, response: ResponseHead) -> BodySc
 
     Most streams have no id, and their first event may come much later than their head.
     """
-    # An event stream answers a GET, and its length is not known in advance.
+    # A stream with an `endpoint` event answers a GET, and its length is not known in advance.
     if request.method != b"GET" or response.body.length >= 0:
         return None
     content_type = (response.field(b"content-type") or b"").lower()
@@ -268,7 +269,7 @@ def may_issue_id(chunks: bytes) -> bool | None:
 
     Returns:
         True if it may, False if the whole stream issues none, and None if the first event has not
-            begun yet.
+        begun yet.
     """
     reader = EndpointReader()
     if BodyScanner(_CHUNKED_HEAD, reader).feed(chunks):

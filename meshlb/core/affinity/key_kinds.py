@@ -107,7 +107,8 @@ class KeyKind:
     """Returns the keys that a response issues (see `extract_issued`); None if responses issue none.
     """
     decode: Callable[[bytes], bytes] | None = None
-    """Removes the percent-encoding from the key of a `shared` rule; None if keys are not encoded.
+    """Removes the percent-encoding from a key that is shared, or is a learned id in a URL; None if
+    keys are not encoded.
     """
 
     # Traits

@@ -88,7 +88,7 @@ def _form_of(rule: KeyRule) -> NameForm:
 
 
 def resolve_location(location: bytes, request_target: bytes) -> bytes:
-    """Resolve `location` against the request target `request_target`; return b"" if it is invalid."""
+    """Return the target to which `location` leads from `request_target`; empty if invalid."""
     try:
         # Only the path and the query are used, so any host will do.
         url = urlsplit(

@@ -113,9 +113,8 @@ class RuleCheck:
         client may use many such keys, or none, so their requests are no evidence.
         """
         if rules and not any(rule.identifies_client for rule in rules):
-            self._non_client_sources.add(
-                None
-            )  # Then a request without a key is no evidence either.
+            # Then a request without a key is no evidence either.
+            self._non_client_sources.add(None)
 
         self._app_sessions: dict[int, _AppSession] = {}
         """The followed sessions, by the hash of their cookie's value."""
@@ -126,8 +125,8 @@ class RuleCheck:
         self._working_attributes: set[int] = set()
         """The hashes of the cookie attributes that suit at least some clients."""
         self._rotated_at: dict[str, float] = {}
-        """By cookie name: when a backend last replaced a value that it had itself replaced before.
-        Such a cookie probably changes with each response."""
+        """By cookie name: when a session's own backend last replaced a value that was itself a
+        replacement. Such a cookie probably changes with each response."""
         self._address_hit_at: dict[int, float] = {}
         self._observations: dict[int, _Observation] = {}
         self._last_hit_at = -math.inf

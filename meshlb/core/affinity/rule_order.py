@@ -2,8 +2,8 @@
 
 With the rules `cookie`, `header`, for example, the header decides only on a client's first visit,
 before it has the load-balancer cookie. Rules after `source-ip` are never reached, because every
-client has an address. If the pool also has TCP or UDP clients (`has_l4_listener`), a `source-ip`
-rule after `cookie` applies only to those.
+client has an address. If the pool also has TCP or UDP clients (`has_non_http_clients`), a
+`source-ip` rule after `cookie` applies only to those.
 """
 
 from collections.abc import Iterator, Sequence
@@ -34,7 +34,7 @@ def rule_for_keyless_requests(
 def rules_of_first_visits(
     rules: Sequence[KeyRule], *, has_non_http_clients: bool
 ) -> Iterator[tuple[KeyRule, KeyRule]]:
-    """Yield each rule after the `cookie_rule` rule, paired with a copy of the `cookie_rule` rule.
+    """Yield each rule after the `cookie` rule, paired with a copy of the `cookie` rule.
 
     Such a rule finds the key on a first visit, and the client then gets a cookie with that key. The
     copy describes this cookie: it has the other rule's `ttl` and `max_age`.
@@ -71,7 +71,7 @@ def rules_for_application_keys(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
 def rules_for_issued_ids(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
     """Yield a rule for each parameter or header that carries the ids of Socket.IO, SignalR or MCP.
 
-    It is the configured rule if there is one. Otherwise, a pool with a `cookie_rule` rule gets an
+    It is the configured rule if there is one. Otherwise, a pool with a `cookie` rule gets an
     implicit rule with the cookie's lifetime.
     """
     reachable = list(takewhile(lambda rule: not rule.kind.is_always_found, rules))

@@ -152,10 +152,12 @@ class SampledExchange(NamedTuple):
 
         forwarded_for = request.field(b"x-forwarded-for") or request.field(b"forwarded") or b""
         address = parse_address(self.client.address)
-        is_relayed = self.client.is_via_trusted_proxy  # A trusted proxy has passed the request on.
+        is_via_trusted_proxy = self.client.is_via_trusted_proxy
         is_private = address is None or not address.is_global
         # If this address is an untrusted proxy, `source-ip` gives all its clients one key.
-        hides_clients = by is KeySource.SOURCE_IP and address and is_private and not is_relayed
+        hides_clients = (
+            by is KeySource.SOURCE_IP and address and is_private and not is_via_trusted_proxy
+        )
 
         # Only a redirected GET hints at a login: a form that succeeds is redirected too.
         is_redirected_get = self.status in _REDIRECTS and request.method == b"GET"
@@ -167,7 +169,7 @@ class SampledExchange(NamedTuple):
             by=by,
             key=crc32(key),
             address=crc32(self.client.address),
-            may_be_proxy=is_private and not (forwarded_for and is_relayed),
+            may_be_proxy=is_private and not (forwarded_for and is_via_trusted_proxy),
             relayed_for=crc32(forwarded_for) if hides_clients else 0,
             is_browser=user_agent.startswith(b"Mozilla/") and not _looks_like_crawler(user_agent),
             follows_page=fetch_site not in (None, b"none") or bool(request.field(b"referer")),

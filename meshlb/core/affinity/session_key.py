@@ -176,7 +176,7 @@ def extract_key(rule: KeyRule, request: RequestHead | None, client: bytes) -> by
 
     Args:
         request: the head; None for a plain TCP connection, which has only its `client`.
-        client: the client's IP address, as text.
+        client: the client's IP address, as text; a `TlsClient` also carries its certificate.
 
     Returns:
         The value; None if it is missing or empty.
@@ -237,8 +237,8 @@ def extract_issued(
 def hash_key(secret: bytes, pool: PoolName, by: KeySource, name: str, value: bytes) -> SessionKey:
     """Return the session key of a raw value: a keyed BLAKE2b hash that nobody can reverse or guess.
 
-    Pool, source and name are hashed as well, so pools and rules share no keys, except for the
-    shared rules of one pool; see `room_names`.
+    Pool, source and name are hashed as well, so a value has different keys if any of them differs.
+    To share keys, pools or rules pass the same ones; see `KeyHasher.hash` and `room_names`.
 
     Args:
         secret: at most 64 bytes; the same on all nodes.

@@ -130,7 +130,7 @@ class SessionFinder:
         )
         """(index, rule, `FoundSession.cookie_rule`) for each rule, in the order of trying."""
         self._soap_rule_index = next(
-            (at for at, r, _ in self._routing_rules if r.by is StickyBy.SOAP), None
+            (index for index, rule, _ in self._routing_rules if rule.by is StickyBy.SOAP), None
         )
         """The index of the first `soap` rule; None if there is none."""
         self.id_rules = tuple(rules_outranking_cookies(rules))
@@ -336,7 +336,7 @@ class SessionFinder:
         key = best.key
         table = self._table
         change_count = change_count_of(table.change_counters, key)
-        # The 0 is `index`, which `find_by_rules` fills in.
+        # The 0 is `rule_index`, which `find_by_rules` fills in.
         return FoundSession(
             rule, key, key, change_count, table.look_up(key, now), 0, position, best
         )

@@ -262,9 +262,8 @@ class Split(Generic[V]):
         if issuing_pool is not None:
             return issuing_pool
 
-        active = _active_sessions(
-            sessions
-        )  # (session, pool) pairs, beginning with the session to follow.
+        # These are (session, pool) pairs, beginning with the session to follow.
+        active = _active_sessions(sessions)
         return active[0][1] if active and self._can_stay(*active[0], ()) else None
 
     def choose(

@@ -68,7 +68,8 @@ class StickTable(Protocol):
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         """Return the pin of `key`; None if it has none, was unpinned, or has expired by `now`.
 
-        It is on the hot path of every request, so it never waits and never talks to a peer.
+        `now` is in table time. This is on the hot path of every request, so it never waits and
+        never talks to a peer.
         """
 
     def claim_soon(
