@@ -30,8 +30,8 @@ mobile browsers has dozens.
 """
 
 MEMORY_BYTES_MAX: Final = 64 << 10
-"""The memory that RE2 may use for the shortest expression. Beyond its memory limit, RE2 searches
-without its cache of states.
+"""The memory that RE2 may use for an expression, plus `MEMORY_BYTES_PER_BYTE` for each of its
+bytes. Beyond that, RE2 searches without its cache of states.
 """
 MEMORY_BYTES_PER_BYTE: Final = 64
 """How much more memory RE2 may use for each byte of the expression's text."""
@@ -107,7 +107,7 @@ def _compile(source: bytes, memory_bytes: int) -> _Program:
 
 
 def _compile_with_binding(source: bytes, options: Any) -> _Program:
-    """Compile with RE2's private binding; the public wrapper makes a search five times slower."""
+    """Compile with RE2's private binding; the public wrapper costs five times a search's time."""
     from re2._re2 import RE2
 
     compiled = RE2(source, options)
@@ -143,10 +143,8 @@ def _has_binding() -> bool:
     import re2
 
     try:
-        return _compile_with_binding(b"b(c)", re2.Options()).search(b"abc", 0, 3) == [
-            (1, 3),
-            (2, 3),
-        ]
+        program = _compile_with_binding(b"b(c)", re2.Options())
+        return program.search(b"abc", 0, 3) == [(1, 3), (2, 3)]
     except (ImportError, AttributeError, TypeError):
         return False
 
@@ -307,7 +305,7 @@ def _check_before_compiling(text: str, source: bytes) -> None:
             r"expressions match bytes, so there are no Unicode classes such as `\pL`; write "
             r"`[A-Za-z\x80-\xff]` for letters"
         )
-    # Each repetition is compiled as copies, so their counts give the size in advance.
+    # Each repetition is compiled as copies, so their counts give an estimate of the size.
     if sum(map(int, _REPETITION.findall(text))) > INSTRUCTIONS_MAX:
         raise ExpressionError(_TOO_LARGE)
 

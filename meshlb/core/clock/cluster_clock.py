@@ -55,8 +55,8 @@ wrong date too.
 """
 
 DATE_TOLERANCE_MS: Final = 500
-"""How far the date may be from the wall clocks of the majority. Smaller steps of the clock are
-disregarded too.
+"""How far the date may be from the wall clocks of the majority. It is also the largest step of the
+clock that counts as zero when expiry times are corrected.
 """
 
 REPORT_VALID_S: Final = 10.0
@@ -133,7 +133,7 @@ class _Reading(NamedTuple):
 class ClusterClock:
     """One member's cluster clock, by which values expire, and the date that its clients see.
 
-    `update` updates both from the peers' reports. In all methods, `now` is monotonic time in
+    `update` adjusts both to the peers' reports. In all methods, `now` is monotonic time in
     seconds, and `wall_ms` is this member's wall clock.
 
     Attributes:
@@ -360,7 +360,8 @@ class ClusterClock:
         is_far_apart = abs(ahead_ms - self._ahead_ms) > DRIFT_MS
 
         if not self._clock_id:
-            # A set clock beats a guess, unless this member has saved a later generation.
+            # A set clock beats a guess, unless this member has saved a later generation and no
+            # majority uses that clock.
             is_better = max(1, generation) >= self._generation or peer_votes >= quorum
         elif is_far_apart and max(peer_votes, own_votes) >= quorum > 1:
             # The majority decides, because a newcomer's generation may be of another cluster.
@@ -369,7 +370,7 @@ class ClusterClock:
             is_better = (generation, -clock_id) > self.rank
 
         if is_better:
-            self._generation = max(1, generation)  # A clock that members share has at least 1.
+            self._generation = max(1, generation)  # Generation 0 is for an unshared clock.
             self._clock_id = clock_id
             self._set_clock(ahead_ms, clock_ms - date_ms, now)
         elif clock_id == self._clock_id and max(1, generation) >= self._generation:
@@ -445,9 +446,8 @@ class ClusterClock:
         """
         step_ms = round(ahead_ms - self._ahead_ms)
         self._ahead_ms = ahead_ms
-        step_ms = (
-            step_ms if abs(step_ms) > DATE_TOLERANCE_MS else 0
-        )  # A small step needs no correction.
+        # A small step needs no correction.
+        step_ms = step_ms if abs(step_ms) > DATE_TOLERANCE_MS else 0
         frame = self.frame
         doubt_ms = frame.doubt_ms + step_ms
         self.frame = frame._replace(stepped_ms=frame.stepped_ms + step_ms, doubt_ms=doubt_ms)
@@ -490,8 +490,7 @@ class ClusterClock:
         """Return a report for releases up to 0.3.1, which adopt any clock older than their own."""
         clock_ms = self._clock_ms(now)
         if self.is_of_former_cluster or not self._clock_id:
-            # This id and age mark a guess. They answer it with their own clock, and do not adopt
-            # it.
+            # This id and age mark a guess, which those releases answer instead of adopting it.
             return LegacyClockReport(2**53, -LEGACY_AGE_PER_GENERATION_S, clock_ms)
         age_s = self._generation * LEGACY_AGE_PER_GENERATION_S + (clock_ms - self._clock_id) / 1000
         return LegacyClockReport(self._clock_id, age_s, clock_ms)
@@ -516,9 +515,8 @@ class ClusterClock:
 
         generation = max(0, round(report.age_s / LEGACY_AGE_PER_GENERATION_S))
         clock_id = 0
-        if (
-            generation or report.name == self._clock_id
-        ):  # The sender has adopted a clock that was set.
+        if generation or report.name == self._clock_id:
+            # The sender has adopted a clock that was set.
             clock_id = int(report.name)
         elif counts_as_set:
             generation = max(1, self._generation)

@@ -172,9 +172,8 @@ class Backup:
     def _announce_missed_pins(self, owners: frozenset[NodeName], now: float) -> None:
         """Announce all held pins, and the last pins of each peer that is not in `owners`."""
         self._announce(self.held.release_all(), now)
-        for key in dict.fromkeys(
-            self._recent_keys.pop_departed(owners)
-        ):  # Each key once, in order.
+        # `fromkeys` removes duplicates and keeps the order.
+        for key in dict.fromkeys(self._recent_keys.pop_departed(owners)):
             pin = self._replica.stored(key)
             if pin is not None:
                 self._node.counters.announced += 1

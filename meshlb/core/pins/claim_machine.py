@@ -8,7 +8,7 @@ provisional pin, without agreement.
 
 A node has all three roles: `claimer`, `primary` and `backup`. `ClaimMachine` passes events to them
 in order, exchanges the view markers, and merges the pins that peers send. It performs no I/O:
-`on_marker` and `handle_timer` return effects, and `events` states the two guarantees that the
+`receive` and `handle_timer` return effects, and `events` states the two guarantees that the
 caller has to give when it carries them out.
 
 A message from this node to itself never leaves the machine, so a node sends claims to itself just
@@ -102,7 +102,7 @@ class ClaimMachine:
         """
         self._sick_owner_deadline = math.inf
         """With two owners, one of them sick: when to stop waiting for pins that the sick one may
-        still send. Any message from it resets this to infinity.
+        still send. Any message about pins from it resets this to infinity.
         """
 
     @property
@@ -120,7 +120,7 @@ class ClaimMachine:
 
     @property
     def claims_waiting(self) -> int:
-        """The number of keys that this node is claiming, plus the claims that wait here."""
+        """The number of keys that this node is claiming, plus the claims that it has to answer."""
         return len(self._claimer) + len(self._primary)
 
     def may_decide_alone(self, key: SessionKey, now: float) -> bool:
@@ -300,8 +300,7 @@ class ClaimMachine:
             if not record.expires_in_ms:
                 continue  # It has expired at its sender, so no claim may renew it here.
             if record.rank is Rank.PROVISIONAL and record.backend:
-                # This pin was made without agreement. Remember it, in case its maker never gets
-                # that.
+                # This pin was made without agreement, which this node may have to seek for it.
                 self._fallback.add_provisional(record.key, now)
             previous = self.replica.stored(record.key) if relay else None
             merged = self.replica.merge_record(record, now)

@@ -74,8 +74,9 @@ class _Attempt:
     """The request number, which matches answers to this attempt."""
     proposal: Proposal
     waiting: list[tuple[int, Proposal]]
-    """The caller's token and the proposal of each waiting client. The list is empty for a claim in
-    the background, until a client joins it.
+    """The caller's token and the proposal of each waiting client. If a client has started the
+    attempt, its proposal comes first and is the one that is claimed. The list is empty for a claim
+    in the background, until a client joins it.
     """
     deadline: float
     """When to give up, and to serve the clients without agreement."""
@@ -234,7 +235,7 @@ class Claimer:
                 self._send_to_primary(attempt, now)
 
     def handle_timer(self, now: float) -> None:
-        """Hedge, retry or give up, whichever is due; claim again what was decided without peers."""
+        """Hedge, retry or give up, whichever is due; seek agreement on pins made without it."""
         while (key := self.timers.pop_due(now)) is not None:
             attempt = self._attempts[key]
             if now >= attempt.deadline:
@@ -275,9 +276,8 @@ class Claimer:
                 unserved.append((token, proposal))
                 continue
             outcome = ClaimOutcome.HIT
-            if (
-                is_created and index == 0
-            ):  # Only the first client is counted as having made the pin.
+            # Only the first client is counted as having made the pin.
+            if is_created and index == 0:
                 outcome = ClaimOutcome.MOVED if proposal.moved_from else ClaimOutcome.NEW
             self._emit_result(token, pin, now, outcome)
         if not unserved:
@@ -314,7 +314,8 @@ class Claimer:
 
 
 def _is_move(proposal: Proposal) -> bool:
-    """Return whether `proposal` replaces an earlier pin or a tombstone, which has no backend."""
+    """Return whether `proposal` replaces an earlier pin or a tombstone."""
+    # A tombstone has no backend, so it shows only in the epoch.
     return bool(proposal.moved_from) or proposal.moved_from_epoch > 0
 
 

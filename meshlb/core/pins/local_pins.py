@@ -46,7 +46,7 @@ class _LocalPin(NamedTuple):
 
 
 class LocalPins(dict[SessionKey, _LocalPin]):
-    """The local pins of one process, by key. It is a dict, so that `if local_pins:` is cheap."""
+    """The local pins of one process, by key. Usually there are none, so look-ups test for that."""
 
     __slots__ = ("_sweep_at",)
 

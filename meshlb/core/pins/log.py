@@ -118,7 +118,7 @@ class ReplicationLog:
         return self.last_seq
 
     def trim(self, now: float) -> bool:
-        """Drop the oldest entries while they are old or expired, and all peers have them.
+        """Drop the first entries while they are old or expired, and all connected peers have them.
 
         The last entry stays, because its delta shows a peer that it has a gap.
 
@@ -248,11 +248,8 @@ class ReplicationLog:
         after_seq = max(seq, self._trimmed_seq)
         if after_seq >= self.last_seq:
             return None
-        if self._cached_delta_key != (
-            after_seq,
-            self.last_seq,
-            now,
-        ):  # most peers are at the same position
+        # Most peers are at the same position, so they can share one delta.
+        if self._cached_delta_key != (after_seq, self.last_seq, now):
             self._cached_delta_key = (after_seq, self.last_seq, now)
             self._cached_delta = self._build_delta(after_seq, now)
         return self._cached_delta

@@ -5,8 +5,9 @@ and to web2. Afterwards, every node has to keep the same one of these pins, in w
 learns of them.
 
 To make a pin, a node (the claimer) sends a `Proposal` to the member that decides on the key (the
-key's primary). That request is a claim; see `claim_machine`. A request that uses a pin touches it,
-that is, postpones its expiry. Unpinning a key leaves a tombstone, a pin without a backend.
+key's primary). That message is a claim; see `claim_machine`. A client's request that uses a pin
+touches it, that is, postpones its expiry. Unpinning a key leaves a tombstone, a pin without a
+backend.
 
 The identity of a pin is everything but its lifetime. If two pins of a key have different
 identities, the merge keeps the greater one. They are compared by epoch, rank, earliest stamp and
@@ -43,9 +44,9 @@ ANY_BACKEND = BackendName("@any")
 """A marker in `Proposal.by_hash`: any backend of the pool would do as well as the proposed one."""
 
 ANY_IF_UNPINNED = BackendName("@unpinned")
-"""A marker in `Proposal.by_hash`: the proposed backend is fixed, by a rebalance or by the proxy
-that meshlb replaces. The node chooses another backend only if the key has a tombstone, so that a
-client cannot undo `meshlb unpin`, for example with the old proxy's cookie.
+"""A marker in `Proposal.by_hash`: the proposed backend is fixed, for example by a rebalance or by
+the proxy that meshlb replaces. The node chooses another backend only if the key has a tombstone, so
+that a client cannot undo `meshlb unpin`, as with the old proxy's cookie.
 """
 
 INQUIRY_BACKEND = BackendName("@inquired")
@@ -86,7 +87,7 @@ class Pin:
     by both in a minority partition (`MINORITY`), or by one node alone (`PROVISIONAL`).
     """
     stamp_ms: int
-    """The claimer's hybrid logical clock when the pin was made; operators see it as a date."""
+    """When the pin was made, by the `StampClock` of its maker; operators see it as a date."""
     claimer: NodeName
     """The node whose client asked for the pin: the `made_by` of `meshlb explain`."""
     expires_at: float
@@ -134,7 +135,7 @@ class Proposal:
     """The session's key in each pool of a weighted split, if this proposal chooses between those
     pools. The main process checks them, because it may have a pin that a worker cannot read."""
     by_hash: BackendName = NO_BACKEND
-    """The backend that hashing the key gives; empty if only `backend` will do.
+    """The backend, or the pool of a split, that hashing the key gives; empty if `backend` is fixed.
 
     It replaces `backend` if the node may have to decide without the cluster, so that isolated nodes
     choose alike. `ANY_BACKEND` leaves the hashing to the main process, which seldom needs the
@@ -256,7 +257,7 @@ def with_lifetime(pin: Pin, *, expires_at: float, ends_at: float, rank: Rank | N
 def is_conflict(one: Pin, other: Pin) -> bool:
     """Return whether the two pins bind a key to different backends, each with a quorum.
 
-    That is in the same epoch, and proves that a double fault has broken the agreement.
+    Both must have the same epoch. Such a pair proves that a double fault has broken the agreement.
     """
     return (
         one.epoch == other.epoch

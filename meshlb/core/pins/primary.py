@@ -105,7 +105,7 @@ class WaitingClaim:
     """The sender's request number, which the answer repeats."""
     proposal: Proposal
     is_hedged: bool
-    """Whether the sender has turned to the key's backup, because the primary was silent."""
+    """Whether the sender has turned to the backup, or is querying (see `HolderQueries`)."""
 
 
 @dataclass(slots=True)
@@ -117,7 +117,7 @@ class PendingPin:
         parked (cannot be decided yet)    `pin` is None
         proposed to the backup            `pin` and `backup` are set, and `awaits_backup`
         waiting to be proposed            `pin` and `backup` are set, and not `awaits_backup`
-        answered without agreement        `answer_claims_at` has passed, and `waiters` has been emptied
+        answered without agreement        `answer_claims_at` has passed, and `waiters` is empty
 
     A key is parked while the barrier is incomplete, or while this node, as its backup, waits for
     the pin of a slow primary.
@@ -368,9 +368,8 @@ class Primary:
             waiters = self._pending.remove(pending)
             self._adopt(key, answer.pin, self._node.connected_peers[sender], now)
             self._decide(key, waiters, now, pending.deadline, refused=pending.pin)
-        elif (
-            pending.is_deadline_extended
-        ):  # Its claims have been answered, so there is no second attempt.
+        elif pending.is_deadline_extended:
+            # Its claims have been answered, so there is no second attempt.
             self._pending.remove(pending)
         else:
             # The backup has refused, but it is alive, so its view and ours should soon agree.
@@ -384,13 +383,12 @@ class Primary:
         """Take over the rival pin with which the backup has answered a proposal."""
         if record.key != key or not is_storable(record):
             return
-        # A primary and a backup have agreed on this pin, so it belongs in the table.
+        # A pin on which a primary and a backup have agreed belongs in the table.
         if record.rank is not Rank.PROVISIONAL:
             merged = self._replica.merge_record(record, now)
             if merged is not None:
                 self._node.announce(key, merged)
-        # The pin is less firmly agreed on than is possible now, so propose it with this node's
-        # rank.
+        # If the pin can get a higher rank in this view, it has to be proposed with that rank.
         if record.rank < self._node.rank:
             pin = replace(pin_from_record(record, now=now), rank=self._node.rank)
             self._unconfirmed.adopt(key, pin, backup, now)
@@ -426,7 +424,7 @@ class Primary:
         """Keep claiming a move that this node has proposed for a peer, until it is agreed on.
 
         A move repins a session to another backend. The peer may be the key's backup, serve its
-        client by the pin that it holds, and then crash. Without this, the session would move again.
+        client by the pin that it holds, and then crash. Without this, the session might move again.
         """
         unconfirmed = self._unconfirmed.get(waiter.proposal.key, now)
         if unconfirmed is not None and waiter.sender != self._node.name:

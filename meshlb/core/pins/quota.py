@@ -162,6 +162,6 @@ class PinQuota:
         return page
 
     def is_past_grace(self, key: SessionKey, pin: Pin) -> bool:
-        """Return whether a pin in memory expired so long ago that no node can still be using it."""
+        """Return whether a pin in memory has expired, and its grace period (see `pin`) is over."""
         grace_s = touch_interval_s(TRIAL_S + NOW_LAG_S) if key in self.trial else GRACE_S_MAX
         return pin.expires_at + grace_s <= self.now

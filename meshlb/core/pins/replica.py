@@ -134,7 +134,7 @@ class Replica:
     def create_unclaimed(self, proposal: Proposal, *, epoch: int, now: float) -> tuple[Pin, bool]:
         """Pin a key without a claim, because no other node can be claiming it.
 
-        That applies to keys of meshlb's own cookies; see `StickTable.create_unclaimed`.
+        An example is the key in a cookie that meshlb has issued; see `StickTable.create_unclaimed`.
 
         Returns:
             The pin of the key, which may be a newer one or a tombstone, and whether it is new here

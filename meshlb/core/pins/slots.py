@@ -63,7 +63,10 @@ def slot_of(key: SessionKey) -> int:
 
 
 def weight(slot: int, owner: NodeName) -> bytes:
-    """Return the rendezvous hash of `owner` for `slot`; the owner with the highest is primary."""
+    """Return the rendezvous hash of `owner` for `slot`; the owner with the highest is primary.
+
+    The eight bytes compare as a big-endian number.
+    """
     hasher = _BLANK_HASHER.copy()  # Copying a hasher takes half as long as creating one.
     hasher.update(slot.to_bytes(2) + owner.encode())
     return hasher.digest()
@@ -240,7 +243,7 @@ view) or NOT_READY. Views need a moment to converge.
 
 
 class PeerBoot(NamedTuple):
-    """One process of a peer, from its start to its exit. A restart loses the pins that it held."""
+    """One process of a peer. A peer that restarts forgets the pins that it held as backup."""
 
     name: NodeName
     boot_id: BootId
@@ -311,7 +314,7 @@ class LocalNode:
         return not self.is_strict or (self.quorate and not self.may_lose_tie())
 
     def silence_timeout_s(self, peer: NodeName) -> float:
-        """Return how long a claim waits for `peer` while that sends nothing."""
+        """Return how long a claim waits for `peer` if that peer sends nothing."""
         is_suspected = peer in self.suspects or not self.is_connected(peer)
         return SUSPECTED_TIMEOUT_S if is_suspected else SILENT_TIMEOUT_S
 

@@ -87,7 +87,8 @@ class UnconfirmedPins:
 
         If this node already has an unconfirmed pin to another backend, of the same or a later
         epoch, that pin stays, but gets a stamp before that of `pin`. The earlier stamp tells the
-        backup that this node has seen `pin` and insists on its own.
+        backup that this node has seen `pin` and insists on its own. The exception is a pin of the
+        same epoch that came from this backup, and that no other member may hold: it gives way.
         """
         own_pin = self.get(key, now)
         if own_pin is None or own_pin.epoch < pin.epoch or own_pin.backend == pin.backend:
@@ -98,8 +99,7 @@ class UnconfirmedPins:
         proposed = self._pins[key]
         may_be_held = bool(proposed.unanswered or proposed.holders)
         if own_pin.epoch == pin.epoch and proposed.adopted_from == backup and not may_be_held:
-            # Our pin came from the same backup, and no other member may hold it. So the backup
-            # may change its mind.
+            # Only this backup stands behind our pin, so it may change its mind.
             self._remember(key, _stamped_before(pin, own_pin), now).adopted_from = backup
         else:
             proposed.pin = _stamped_before(own_pin, pin)
@@ -186,11 +186,8 @@ class UnconfirmedPins:
             return None
         pin = proposed.pin
         stored = self._replica.stored(key)
-        is_outcome_known = stored is not None and (stored.epoch, stored.rank) >= (
-            pin.epoch,
-            pin.rank,
-        )
-        if is_outcome_known or proposed.forget_at <= now or pin.expires_at <= now:
+        is_settled = stored is not None and (stored.epoch, stored.rank) >= (pin.epoch, pin.rank)
+        if is_settled or proposed.forget_at <= now or pin.expires_at <= now:
             self.forget(key)
             return None
         return pin

@@ -149,12 +149,13 @@ It is a power of two, which leaves the rendezvous scores in the same order as pl
 
 
 def shares_of(candidates: Sequence[Candidate]) -> list[int]:
-    """Return the effective weights of `candidates`: scaled by `WEIGHT_SCALE`, and lowered in slow start.
+    """Return the weights of `candidates`, scaled by `WEIGHT_SCALE` and lowered in slow start.
 
     A backend that is colder than the warmest gets a `fraction` of its normal traffic. Multiplying
     its weight by that is not enough, because the sum shrinks too: with a tenth of its weight, one
-    of three backends would get 14 %. So a weight `w` in a sum `t` is replaced by the one that gets
-    exactly `fraction * w / t` of the traffic, if the other weights stay unchanged.
+    of three backends would get 14 % of its normal traffic. So a weight `w` in a sum `t` is replaced
+    by the one that gets exactly `fraction * w / t` of all traffic, if the other weights stay
+    unchanged.
     """
     shares = [WEIGHT_SCALE * candidate.weight for candidate in candidates if candidate.warmth == 1]
     if len(shares) == len(candidates):
@@ -269,9 +270,8 @@ class RoundRobin:
             self._skip_to_offset(candidates)
         self._used_pick_count += 1
 
-        if (
-            candidates is self._candidates
-        ):  # The same list again: pick from the groups of equal weight.
+        if candidates is self._candidates:
+            # The same list again: pick from the groups of equal weight.
             if not self._groups:
                 self._group_by_weight(candidates)
             chosen: C | None = (
@@ -373,7 +373,7 @@ class RoundRobin:
         return chosen
 
     def _group_by_weight(self, candidates: Sequence[C]) -> None:
-        """Group the candidates by weight, and copy their credits into the heaps for `_choose_from_groups`."""
+        """Group the candidates by weight, and copy their credits into the groups' heaps."""
         by_weight: dict[int, _WeightGroup] = {}
         for index, (candidate, weight) in enumerate(zip(candidates, self._shares, strict=True)):
             if weight <= 0:
@@ -585,7 +585,10 @@ class Rendezvous:
 
 
 def score(key: bytes, name: str, weight: int) -> float:
-    """Return the rendezvous score of the backend `name` for `key`; the highest score wins."""
+    """Return the rendezvous score of the backend `name` for `key`; the highest score wins.
+
+    The score is positive for a positive weight.
+    """
     # BLAKE2b takes a key of at most 64 bytes.
     digest = hashlib.blake2b(name.encode(), digest_size=HASH_BYTES, key=key[:64]).digest()
     uniform = (int.from_bytes(digest) + 0.5) / 2 ** (8 * HASH_BYTES)  # Between 0 and 1.

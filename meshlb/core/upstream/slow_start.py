@@ -1,4 +1,4 @@
-"""Slow start: computes the fraction of its full share (its warmth) that a new backend gets.
+"""Slow start: computes the fraction of its full share (its warmth) that a backend gets.
 
 A slow start begins when a node sees the backend start to accept new sessions. But if another node
 has used the backend for longer without a failed probe, that earlier time counts: the first node was
@@ -39,10 +39,12 @@ class Observation(NamedTuple):
 
 def warmth_at(now: float, observations: Collection[Observation], *, duration_s: float) -> float:
     """Return the fraction of its full share that a backend gets: above 0, and at most 1."""
-    starts = [view.started_at for view in observations if view.started_at is not None]
+    starts = [
+        observation.started_at for observation in observations if observation.started_at is not None
+    ]
     if not starts:
         return 1.0  # The backend was already serving when each node started.
     # The latest start counts, unless some node has used the backend steadily since before that.
-    slow_start_at = min(max(starts), *(view.steady_since for view in observations))
+    slow_start_at = min(max(starts), *(observation.steady_since for observation in observations))
     step = round(STEPS * (now - slow_start_at) / duration_s)
     return min(max(step, 1), STEPS) / STEPS
