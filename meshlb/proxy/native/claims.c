@@ -28,7 +28,7 @@ send_held_request(FastPath *self, Exchange *exchange, PyObject *session)
 }
 
 /* Forwards the `received` start of a response, which has waited for the cluster to agree on the
- * session that it begins. The result is that of `send_held_request`.
+ * session that it begins. Returns 1, 0 or -1, like `send_held_request`.
  */
 static int
 send_held_response(FastPath *self, Exchange *exchange, Span received)

@@ -176,7 +176,7 @@ receive_response(FastPath *self, Exchange *exchange)
     return failed ? -1 : 1;
 }
 
-/* Handles an event of a client's `Http2Connection`. The result is that of `receive_response`. */
+/* Handles an event of a client's `Http2Connection`. Returns 1, 0 or -1, like `receive_response`. */
 static int
 on_http2_client_event(FastPath *self, int fd, uint32_t mask, PyObject *connection)
 {

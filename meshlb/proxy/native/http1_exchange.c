@@ -221,8 +221,7 @@ deliver_by_http1(FastPath *self, Exchange *exchange, const ResponsePiece *piece)
     if (!piece->state_after.is_complete)
         return unsent.size && begin_stall(self, exchange, unsent) < 0 ? -1 : 1;
 
-    /* The response is complete. `end_exchange` releases `exchange`, so copy what is needed later.
-     */
+    /* The response is complete. `end_exchange` releases `exchange`, so copy what is needed. */
     PyObject *connection = Py_NewRef(exchange->connection);
     int is_last = exchange->is_last_request;
     /* A client that has sent a body may send more, so its connection lingers before it closes. So

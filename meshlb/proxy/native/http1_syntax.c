@@ -229,26 +229,26 @@ int
 read_body(BodyState *state, const char *p, const char *end, Writer *content)
 {
     size_t left_bytes = state->left_bytes;
-    int is_over;
+    int is_complete; /* It is -1 if Python has to read the chunks. */
     if (state->is_close_delimited)
         return 1; /* There is no framing to follow. */
     if (state->is_chunked)
-        is_over = read_chunks(&left_bytes, p, end, content);
+        is_complete = read_chunks(&left_bytes, p, end, content);
     else if ((size_t)(end - p) > left_bytes)
         return 0; /* Something follows the body, such as a pipelined request. */
     else {
         left_bytes -= end - p;
-        is_over = left_bytes == 0;
+        is_complete = left_bytes == 0;
     }
-    if (is_over < 0 || (content != NULL && content->has_overflowed))
+    if (is_complete < 0 || (content != NULL && content->has_overflowed))
         return 0;
     state->left_bytes = left_bytes;
-    state->is_complete = is_over;
+    state->is_complete = is_complete;
     return 1;
 }
 
-/* Returns whether `cookie_name` has the form `name+POOL`. A pool's cookie gets such
- * a suffix if another pool has the cookie called `name`.
+/* Returns whether `cookie_name` has the form `name+POOL`. A pool's cookie gets such a suffix if
+ * another pool has the cookie called `name`.
  */
 static inline int
 has_pool_suffix(Span cookie_name, Span name)
@@ -580,7 +580,7 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
             }
             break;
         }
-        /* Drop what the client claims about forwarding; the proxy writes such fields itself. */
+        /* Drop the client's X-Forwarded fields, and those that are meant only for a proxy. */
         if ((BEGINS(name, "x-forwarded-") && name.size > 12) || is_proxy_hop_field(name))
             continue;
         if (NAMED(name, "proxy")) /* A CGI program would get it as HTTP_PROXY. */

@@ -143,7 +143,8 @@ long long read_content_length(Span value);
  * nothing after that request. Returns 1, or 0 to leave the request to Python.
  *
  * It writes the request line and the fields for the backend to `out`, as Python's
- * `RequestHead.line` and `forward` have them. The Cookie fields are left for `write_cookies`.
+ * `RequestHead.line` and `lines_to_forward` have them. The Cookie fields are left for
+ * `write_cookies`.
  */
 int read_request(const char *chunk, size_t size, Writer *out, Request *request);
 
@@ -196,8 +197,8 @@ end_head(Writer *to, int is_last)
  * Python.
  *
  * It writes the status line and the fields for the client to `out`, as Python's `ResponseHead.line`
- * and `forward` have them. A body that ends when the backend closes is announced as chunked, as in
- * `chunked_copy`.
+ * and `lines_to_forward` have them. A body that ends when the backend closes is announced as
+ * chunked, as in `chunked_copy`.
  */
 int read_response(const char *chunk, size_t size, int has_body, Writer *out, Response *response);
 

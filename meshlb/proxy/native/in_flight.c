@@ -3,9 +3,9 @@
  *
  * `self->exchanges` is indexed by descriptor, and holds the heads of two kinds of list, newest
  * first. A client's list is doubly linked by `next` and `previous`; a backend connection's list is
- * singly linked by `sibling`. An exchange is in its client's list, and once it has an `upstream`
- * also in that connection's list. Released exchanges go to the free list `self->unused`, which is
- * linked by `next`.
+ * singly linked by `next_on_upstream`. An exchange is in its client's list, and once it has an
+ * `upstream` also in that connection's list. Released exchanges go to the free list
+ * `self->free_exchanges`, which is linked by `next`.
  */
 
 #include "in_flight.h"
@@ -15,16 +15,16 @@ make_buffers(FastPath *self)
 {
     size_t frame_bytes = FRAME_HEAD_BYTES + FRAME_BYTES_MAX;
     self->events = PyMem_Calloc(BATCH_EVENTS_MAX, sizeof(*self->events));
+    /* `backend_hpack_strings` has to hold both a head and its trailers. */
     if (!allocate_buffer(&self->frames, frame_bytes + READ_BYTES) ||
         !allocate_buffer(&self->out, out_buffer_bytes()) ||
         !allocate_buffer(&self->translated, READ_BYTES) ||
         !allocate_buffer(&self->hpack_strings, 2 * frame_bytes) ||
         !allocate_buffer(&self->lb_cookies_buffer, SESSION_CACHE_KEY_BYTES_MAX) ||
         !allocate_buffer(&self->backend_frames, frame_bytes + READ_BYTES) ||
-        !allocate_buffer(&self->backend_hpack_strings,
-                         4 * frame_bytes) || /* For a head and its trailers. */
-        !allocate_buffer(&self->content, READ_BYTES) ||
-        self->events == NULL || !make_scratch(&self->scratch)) {
+        !allocate_buffer(&self->backend_hpack_strings, 4 * frame_bytes) ||
+        !allocate_buffer(&self->content, READ_BYTES) || self->events == NULL ||
+        !make_scratch(&self->scratch)) {
         PyErr_NoMemory();
         return -1;
     }
@@ -177,9 +177,9 @@ watch_stalled_client(FastPath *self, const Exchange *exchange)
 int
 end_stall(FastPath *self, Exchange *exchange)
 {
-    int has_changed_backend = exchange->stall.has_changed_backend_events;
+    int has_changed_backend_events = exchange->stall.has_changed_backend_events;
     free_stall(self, exchange);
-    if (has_changed_backend && watch_for(self, exchange->upstream_fd, READABLE) < 0)
+    if (has_changed_backend_events && watch_for(self, exchange->upstream_fd, READABLE) < 0)
         return -1;
     /* The stall has not changed the socket of an HTTP/2 client. */
     return exchange->stream.id ? 0 : watch_for(self, exchange->client_fd, READABLE);

@@ -45,8 +45,7 @@ typedef struct {
 typedef struct {
     char *memory; /* The allocation that `unsent` points into; NULL unless there is a stall. */
     Span unsent;
-    int has_changed_backend_events; /* The backend's socket is watched for other events than usual.
-                                     */
+    int has_changed_backend_events; /* The backend's socket is not watched for the usual events. */
 } Stall;
 
 /* A socket that C has opened to a backend for a WebSocket, and for which Python has no `Upstream`
@@ -91,10 +90,8 @@ typedef struct Exchange {
     int is_head_request, opens_websocket;
     int response_started;      /* The head of the response has gone to the client. */
     int is_overdue;            /* It has been counted as a request that keeps its client waiting. */
-    int has_enabled_keepalive; /* A time-out check has turned on TCP keepalive at the backend
-                                  connection. */
-    int needs_response_buffering; /* If the client is slow, Python takes over and buffers the
-                                     response. */
+    int has_enabled_keepalive; /* A time-out check has turned on TCP keepalive at `upstream`. */
+    int needs_response_buffering; /* Python has to buffer the response if the client is slow. */
     Stall stall;
 
     PyObject *compressor; /* The `CompressedResponse` of a body in several pieces; or NULL. */
@@ -103,12 +100,9 @@ typedef struct Exchange {
     BodyState request_body_state; /* How much of the request body is still to come. */
     char *head;                   /* A copy of the request head, as HTTP/1.1. */
     size_t head_bytes;            /* The size of that head. */
-    size_t head_capacity_bytes;   /* The size of the allocation at `head`, which later exchanges
-                                     reuse. */
+    size_t head_capacity_bytes;   /* The size allocated at `head`, which later exchanges reuse. */
 
-    /* The other exchanges of the same client. In the free list, `next_event_index` is the next free
-     * one.
-     */
+    /* The other exchanges of the same client. In the free list, `next` is the next free one. */
     struct Exchange *next, *previous;
     struct Exchange *next_on_upstream; /* The next older exchange on the same backend connection. */
 } Exchange;
@@ -125,9 +119,9 @@ typedef struct {
     PyObject *zero_float;  /* The Python constant 0.0. */
     PyObject *empty_bytes; /* The Python constant b"". */
     PyObject *failed; /* The descriptor and the handler for which `serve` last raised; or None. */
-    PyObject *unflushed_connections; /* A list of the HTTP/2 connections with frames to send after
-                                        this batch. */
-    double now_s;                    /* The time on trio's clock, read once for each batch. */
+    /* A list of the HTTP/2 connections with frames to send after this batch. */
+    PyObject *unflushed_connections;
+    double now_s; /* The time on trio's clock, read once for each batch. */
     /* The reactor's callbacks and trio's tasks that cannot run until `serve` returns. */
     PyObject *after_batch, *ready_tasks;
     double clock_offset_s; /* Trio's clock minus CLOCK_MONOTONIC; NaN under a test's clock. */
@@ -274,7 +268,7 @@ held_body(const Exchange *exchange)
                          exchange->pending.message.size - exchange->body_bytes);
 }
 
-/* Wraps the `bare` backend socket of `exchange` in a Python `Upstream`. Does nothing if there is no
+/* Wraps the `bare_connection` of `exchange` in a Python `Upstream`. Does nothing if there is no
  * such socket, or if `exchange` is NULL. Returns 0, or -1 with an exception set.
  */
 int wrap_bare_connection(FastPath *self, Exchange *exchange);

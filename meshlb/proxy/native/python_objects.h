@@ -129,7 +129,7 @@
 LIMITS(DECLARE_LIMIT)
 
 /* The other objects that Python defines. Each row has the name, and the module below `meshlb`. C
- * gets a global variable whose name is the same, followed by `_KUBERNETES_LINE`.
+ * gets a global variable whose name is the same, followed by `_OBJECT`.
  */
 /* clang-format off */
 #define OBJECTS(OBJECT) \

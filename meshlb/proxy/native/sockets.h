@@ -18,7 +18,7 @@
 #include "span.h"
 #include "tls.h"
 
-/* Returns whether `stream`, which must be a Python object, has a bare socket without TLS. */
+/* Returns whether `stream`, which must be a Python object, has a socket without TLS. */
 static inline int
 is_plain(PyObject *stream)
 {
@@ -34,7 +34,7 @@ is_closed(PyObject *stream)
 {
     const HttpClient *client = native_client_of(&stream);
     if (client != NULL) {
-        /* A struct leaves the set of its listener's clients, `among`, when it is closed. */
+        /* A struct leaves the set of its listener's clients, `client_set`, when it is closed. */
         return client->native.client_set == NULL;
     }
     return GET(stream, closed, stream) != Py_False;

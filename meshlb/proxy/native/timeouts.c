@@ -63,8 +63,7 @@ renew_session_if_due(Exchange *exchange, double now, double next_check_at)
 }
 
 /* Has Python count, once, that the backend has kept the client waiting for STILL_WAITING_AFTER_S.
- * Returns 0, or
- * -1 with an exception set.
+ * Returns 0, or -1 with an exception set.
  */
 static int
 report_silence(Exchange *exchange, double now)
@@ -86,8 +85,9 @@ report_silence(Exchange *exchange, double now)
         boolean(exchange->response_started)));
 }
 
-/* Turns on TCP keepalive at a new backend connection, as `do_periodic_work` does in Python; without
- * it, a firewall would forget a silent connection. Returns 0, or -1 with an exception set.
+/* Turns on TCP keepalive (and TCP_NODELAY) at a new backend connection, as `do_periodic_work` does
+ * in Python. Without keepalive, a firewall may forget a silent connection. Returns 0, or -1 with an
+ * exception set.
  */
 static int
 enable_upstream_keepalive(Exchange *exchange)

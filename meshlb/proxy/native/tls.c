@@ -197,8 +197,7 @@ receive_decrypted(TlsRecords *self, char *to, size_t wanted_bytes)
     else if (memory_bio.written_bytes && self->unsent != NULL && !self->has_unreported_byte)
         send_unsent(self); /* It may only have been queued behind a ticket that was held back. */
     if (!(self->error || self->has_received_close_notify))
-        return size ? (ssize_t)size
-                    : fail_with_errno(EAGAIN); /* 0 would mean the end of the stream. */
+        return size ? (ssize_t)size : fail_with_errno(EAGAIN); /* 0 would mean the stream's end. */
 
     /* The connection has ended or failed, but any data is returned first. Shutting down makes epoll
      * report the socket again, so that the next call returns the end. Without data, the recursive
@@ -305,8 +304,7 @@ int
 shake_hands(TlsRecords *self)
 {
     if (self->unsent != NULL && send_unsent(self) < 0)
-        return would_block(-1) ? (int)EPOLLOUT
-                               : -1; /* With -1, `would_block` only tests `errno`. */
+        return would_block(-1) ? (int)EPOLLOUT : -1; /* With -1, it only tests `errno`. */
     if (self->is_handshake_done)
         return 0;
 

@@ -7,9 +7,7 @@
  */
 enum { BEFORE_SESSION_ID_BYTES = 43, SESSION_TICKET = 35, PRE_SHARED_KEY = 41 };
 
-/* Returns the big-endian number of `size` bytes at the offset `offset`, or 0 if `record` is too
- * short.
- */
+/* Returns the big-endian number of `size` bytes at `offset`, or 0 if `record` is too short. */
 static size_t
 number_in_record(Span record, size_t offset, size_t size)
 {
@@ -24,9 +22,9 @@ offers_ticket(Span record)
 {
     size_t offset = BEFORE_SESSION_ID_BYTES;
     offset += 1 + number_in_record(record, offset, 1); /* Skip the session id. */
-    offset += 2 + number_in_record(record, offset, 2); /* The cipher suites. */
-    offset += 1 + number_in_record(record, offset, 1) +
-              2; /* Compression; the length of the extensions. */
+    offset += 2 + number_in_record(record, offset, 2); /* Skip the cipher suites. */
+    /* Skip the compression methods, and the two bytes with the length of the extensions. */
+    offset += 1 + number_in_record(record, offset, 1) + 2;
     for (long extensions_left = EXTENSIONS_MAX; extensions_left && offset < record.size;
          extensions_left--) {
         size_t type = number_in_record(record, offset, 2),

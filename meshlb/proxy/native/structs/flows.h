@@ -16,10 +16,10 @@
     F(int, raw_fd) /* The socket for transparent sending; -1 until needed. */ \
     F(bytearray, buffer) \
     F(dict, flows) \
-    F(object, move_to_end) /* That method of `flows`. */ \
+    F(object, move_to_end) /* Marks one of `flows` as recently used. */ \
     F(int, flows_max) \
     F(object, ports) \
-    F(list, listener_plans)    /* The plans of all listeners that have a socket. */ \
+    F(list, listener_plans) /* The plans of all listeners that have a socket. */ \
     F(dict, cooldowns) /* When each recently closed local port may be reused. */ \
     F(int, all_flows_max) \
     F(float, idle_s) \
@@ -29,16 +29,16 @@
     F(bool, checks_address) \
     F(dict, admitted_addresses) /* The addresses that the access rules have let in. */ \
     F(object, rate) \
-    F(object, picks)  /* The next backends, if the pool is not sticky. */ \
+    F(object, picks) /* The next backends, if the pool is not sticky. */ \
     F(object, spare_sockets) /* The sockets that wait for a new flow. */ \
     F(object, pause_timers) \
     F(bool, may_pause_reads) /* The socket has a large queue, and has never replied. */ \
     F(float, reads_per_s) \
     F(float, window_at) /* When the counting of `window_reads` began. */ \
     F(int, window_reads) \
-    F(dict, plans)        /* The `FlowPlan` of each backend. */ \
+    F(dict, plans) /* The `FlowPlan` of each backend. */ \
     F(dict, closed_ports) /* The backends whose port is closed. */ \
-    F(int, kernel_drops)        /* The kernel's count of datagrams dropped at `fd`. */ \
+    F(int, kernel_drops) /* The kernel's count of datagrams dropped at `fd`. */ \
     F(int, up_bytes) \
     F(int, down_bytes) \
     F(int, unsent) \

@@ -11,22 +11,22 @@
 /* One connection. "Lent" streams are those that C carries instead of Python. */
 #define Http2Session_FIELDS(F) \
     F(bytearray, _out) /* The frames to be sent. */ \
-    F(bytes, _partial_frame)   /* The received start of an incomplete frame. */ \
-    F(bytes, _expected_preface)  /* The client's preface, while it is still expected. */ \
+    F(bytes, _partial_frame) /* The received start of an incomplete frame. */ \
+    F(bytes, _expected_preface) /* The client's preface, while it is still expected. */ \
     F(object, _decoder) \
     F(dict, streams) \
     F(tuple_or_none, _last_data_frame) /* Where the latest DATA frame is in `_out`. */ \
-    F(int, _block_stream_id)            /* The stream that awaits a CONTINUATION, or 0. */ \
-    F(int, _last_peer_stream_id)              /* The highest stream id that the peer has opened. */ \
-    F(int, _next_stream_id)                /* The stream id for our next request. */ \
+    F(int, _block_stream_id) /* The stream that awaits a CONTINUATION, or 0. */ \
+    F(int, _last_peer_stream_id) /* The highest stream id that the peer has opened. */ \
+    F(int, _next_stream_id) /* The stream id for our next request. */ \
     F(int, lent_streams) \
     F(int, _local_streams_max) /* The concurrent streams that this side allows. */ \
-    F(int, streams_max)  /* The concurrent streams that the peer allows. */ \
-    F(int, completed_reads)    /* It grows with each read that completes a frame. */ \
+    F(int, streams_max) /* The concurrent streams that the peer allows. */ \
+    F(int, completed_reads) /* It grows with each read that completes a frame. */ \
     F(int, resets) \
     F(int, useless_frames) \
     F(int, _send_window) \
-    F(int, _initial_send_window)  /* The peer's SETTINGS_INITIAL_WINDOW_SIZE. */ \
+    F(int, _initial_send_window) /* The peer's SETTINGS_INITIAL_WINDOW_SIZE. */ \
     F(int, _peak_send_window) /* The peak of `_send_window`. */ \
     F(int, _receive_window) \
     F(int, _unacknowledged_bytes) \
@@ -62,8 +62,8 @@ STRUCT(Decoder);
 
 /* Who uses a connection to a backend. */
 #define Occupancy_FIELDS(F) \
-    F(set, stream_slots)   /* The stream slots of the current exchanges, or the idle one. */ \
-    F(list, spare_slots)   /* Stream slots that are kept for further exchanges. */ \
+    F(set, stream_slots) /* The stream slots of the current exchanges, or the idle one. */ \
+    F(list, spare_slots) /* Stream slots that are kept for further exchanges. */ \
     F(object, owner) /* The client for which the connection is reserved, or None. */ \
     F(bool, has_had_reset)
 STRUCT(Occupancy);

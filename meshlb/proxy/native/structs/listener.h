@@ -10,11 +10,11 @@
 
 /* The decisions that Python has cached for C, and what else C needs to route a request. */
 #define Decisions_FIELDS(F) \
-    F(dict, sessions)              /* The decisions on the backends of sessions. */ \
-    F(dict, callback_results)               /* All other decisions, with their expiry times. */ \
+    F(dict, sessions) /* The decisions on the backends of sessions. */ \
+    F(dict, callback_results) /* All other decisions, with their expiry times. */ \
     F(memoryview, change_counters) /* They show that a stick-table entry has changed. */ \
     F(memoryview, counts) \
-    F(object, sole_route)    /* The route that takes all requests, or None. */ \
+    F(object, sole_route) /* The route that takes all requests, or None. */ \
     F(object, not_found_route) /* The route of the requests that match no other. */ \
     F(dict, hosts) \
     F(bool, restricts_access) /* Some routes refuse requests, or require a login. */ \
@@ -31,10 +31,10 @@ STRUCT(DecisionCache);
 
 /* The clients of the listener. */
 #define ListenerClients_FIELDS(F) \
-    F(object, native)       /* The clients that exist only as C structs. */ \
+    F(object, native) /* The clients that exist only as C structs. */ \
     F(object, opening_plan) /* How C begins a new connection; None if Python does. */ \
-    F(int, accept_credit)   /* How many clients C may accept without asking Python. */ \
-    F(int, last_fd)         /* From this descriptor on, Python gets new sockets. */ \
+    F(int, accept_credit) /* How many clients C may accept without asking Python. */ \
+    F(int, last_fd) /* From this descriptor on, Python gets new sockets. */ \
     F(int, accepted) \
     F(int, tunnels_open) \
     F(bool, draining) \
@@ -63,12 +63,12 @@ STRUCT(RequestCounts);
 
 /* The recent requests of one backend, which have not been added to its counters yet. */
 #define PendingCounts_FIELDS(F) \
-    F(dict, simple) /* A latency histogram of the commonest kind of request. */ \
+    F(dict, simple) /* A latency histogram of the most common kind of request. */ \
     F(float, simple_s) \
     F(int, simple_bytes) \
-    F(list, finished)        /* The other requests, one by one. */ \
-    F(dict, served)       /* The numbers of served requests, by route. */ \
-    F(dict, errors)       /* The numbers of error responses, by route and status. */ \
-    F(list, served_candidates)  /* A few served requests, as candidates for sampling. */ \
+    F(list, finished) /* The other requests, one by one. */ \
+    F(dict, served) /* The numbers of served requests, by route. */ \
+    F(dict, errors) /* The numbers of error responses, by route and status. */ \
+    F(list, served_candidates) /* A few served requests, as candidates for sampling. */ \
     F(list, refused_candidates) /* The same for refused requests. */
 STRUCT(PendingCounts);

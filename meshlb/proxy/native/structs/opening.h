@@ -15,7 +15,7 @@
     F(object, overload_queue) \
     F(bool, has_tls) \
     F(float, idle_s) \
-    F(float, recheck_s) /* How often a long request is checked. */ \
-    F(float, hand_over_after_s)   /* How long C keeps a handshake or a lingering client. */ \
-    F(int, handshakes)  /* How many TLS handshakes are in progress in C. */
+    F(float, recheck_s) /* How often a connection is checked for time-outs. */ \
+    F(float, hand_over_after_s) /* How long C keeps a handshake or a lingering client. */ \
+    F(int, handshakes) /* How many TLS handshakes are in progress in C. */
 STRUCT(HttpOpening);

@@ -12,8 +12,8 @@
 /* The routes of one host, by path. The last two fields bound the cost of regular expressions. */
 #define PathTable_FIELDS(F) \
     F(dict, _exact) \
-    F(dict, _prefixes)   /* The routes that match whole leading segments. */ \
-    F(int, _prefix_depth)       /* The most segments in one of those prefixes. */ \
+    F(dict, _prefixes) /* The routes that match whole leading segments. */ \
+    F(int, _prefix_depth) /* The most segments in one of those prefixes. */ \
     F(list, _string_prefixes) /* The routes that match leading bytes, longest first. */ \
     F(list, _patterns) \
     F(int, work_per_path_byte) \
@@ -23,15 +23,15 @@ STRUCT(PathTable);
 /* A route, compiled into steps that C carries out. */
 #define Plan_FIELDS(F) \
     F(tuple_or_none, conditions) /* The route's conditions other than host and path. */ \
-    F(tuple, request)            /* The steps for a request. */ \
-    F(tuple, response)           /* The steps for a response head. */ \
-    F(tuple, learning)           /* The steps that find out whether it may begin a session. */ \
-    F(tuple, switching)          /* The steps for a 101 response. */ \
-    F(float, response_timeout_s)         /* The response time-out. */ \
-    F(float, idle_timeout_s)             /* The idle time-out. */ \
-    F(float, handoff_after_s)            /* The age at which Python takes an exchange over. */ \
-    F(float, recheck_s)          /* How often a long exchange is checked. */ \
-    F(tuple_or_none, log)        /* The template of the access-log line. */
+    F(tuple, request) /* The steps for a request. */ \
+    F(tuple, response) /* The steps for a response head. */ \
+    F(tuple, learning) /* The steps that find out if a response may begin a session. */ \
+    F(tuple, switching) /* The steps for a 101 response. */ \
+    F(float, response_timeout_s) \
+    F(float, idle_timeout_s) \
+    F(float, handoff_after_s) /* The age at which Python takes an exchange over. */ \
+    F(float, recheck_s) /* How often a long exchange is checked. */ \
+    F(tuple_or_none, log) /* The template of the access-log line. */
 STRUCT(Plan);
 
 /* The backends that the balancer has chosen in advance, for requests without a session key. */
@@ -43,8 +43,8 @@ STRUCT(PreparedPicks);
 
 /* The session counters of one pool. */
 #define SessionMeter_FIELDS(F) \
-    F(int, known)       /* The requests of a session that had a backend already. */ \
-    F(int, new_sessions)       /* The requests that began a session. */ \
-    F(int, keyless)     /* The requests without a session key. */ \
+    F(int, known) /* The requests of a session that had a backend already. */ \
+    F(int, new_sessions) /* The requests that began a session. */ \
+    F(int, keyless) /* The requests without a session key. */ \
     F(float, sample_at) /* Responses are sampled from this time on. */
 STRUCT(SessionMeter);

@@ -32,9 +32,9 @@ STRUCT(OwnedTunnels);
     F(int, up_bytes) \
     F(int, down_bytes) \
     F(int, connects) \
-    F(int, active_s)  /* The seconds in which the backend has sent bytes. */ \
-    F(int, dropped)   /* The WebSockets that the backend has closed on its own. */ \
-    F(dict, event_flag_counts) /* Counts of tunnels, by their bits from `tunnel/outcome_flags.py`. */ \
+    F(int, active_s) /* The seconds in which the backend has sent bytes. */ \
+    F(int, dropped) /* The WebSockets that the backend has closed on its own. */ \
+    F(dict, event_flag_counts) /* Counts of tunnels, by their `tunnel.outcome_flags`. */ \
     F(bytes, address) \
     F(float, connect_s) \
     F(float, short_of_ports_until) /* Local ports have run out; until then, Python connects. */ \
@@ -45,7 +45,7 @@ STRUCT(TunnelPlan);
 #define TcpPlan_FIELDS(F) \
     F(object, context) \
     F(dict, pinned_plans) /* The plans for cached sessions, by backend. */ \
-    F(object, choose)     /* The Python function that decides for any other client. */
+    F(object, choose) /* The Python function that decides for any other client. */
 STRUCT(TcpPlan);
 
 /* What C needs in order to connect for a client that began in Python. */
