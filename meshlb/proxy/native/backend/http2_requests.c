@@ -30,7 +30,8 @@ find_idle_slot(PyObject *backend)
 }
 
 /* Returns whether a request, even one with a body, may start on a backend connection: it is open,
- * no write has failed, there was no GOAWAY, and its send window is not nearly used up. */
+ * no write has failed, there was no GOAWAY, and its send window is not nearly used up. Python has
+ * this test in `SharedConnection.accepts_bodies`. */
 static int
 accepts_request_bodies(PyObject *shared_connection)
 {
@@ -101,7 +102,8 @@ reserve_connection(PyObject *backend, PyObject *shared_connection, PyObject *cli
     return result;
 }
 
-/* Ends the reservation of a connection, if it has one. Returns 0, or -1 with an exception set. */
+/* Ends the reservation of a connection, if it has one, as `SharedConnection.reserve` does with
+ * None. Returns 0, or -1 with an exception set. */
 static int
 end_reservation(PyObject *backend, PyObject *shared_connection)
 {
@@ -152,7 +154,7 @@ release_stream_slot(FastPath *self, PyObject *backend, PyObject *slot, const Str
     }
 
     /* This is the last slot, so the connection closes or becomes idle with it. After a reset, no
-     * other client should get the connection: the backend may hold that reset against it. */
+     * other client should get the connection; see rule 14 in `reuse.py`. */
     if (occupancy_of(shared_connection)->has_had_reset || session->has_received_goaway)
         return call_python(self, slot, "close", NULL);
     if (end_reservation(backend, shared_connection) < 0)
@@ -213,8 +215,8 @@ send_body_by_http2(FastPath *self, Exchange *exchange, Span piece)
         return 0;
 
     PyObject *shared_connection = shared_connection_of(exchange);
-    backend->upload_state =
-        exchange->request_body_state; /* The backend now gets all that the client has sent. */
+    /* The backend now gets all that the client has sent. */
+    backend->upload_state = exchange->request_body_state;
     backend->stream.send_window -= content.size;
     session_of(shared_connection)->_send_window -= (long)content.size;
     int failed = queue_message_frames(self, shared_connection, backend->stream.id, TEXT(""),

@@ -36,8 +36,8 @@ try_send_request(FastPath *self, PyObject *upstream, Span request)
                        : 0;
     if (sent <= 0)
         return 0;
-    SET(upstream, connect_s, upstream,
-        self->zero_float); /* Connected: cancel the connect time-out. */
+    /* The connection is open, so cancel its connect time-out. */
+    SET(upstream, connect_s, upstream, self->zero_float);
     SET(stream, progress_at, upstream, self->now);
     return sent;
 }
@@ -140,28 +140,28 @@ static int
 join_queue(FastPath *self, const Client *client, PyObject *session, OutgoingRequest *outgoing)
 {
     const Request *request = &outgoing->request;
-    PendingRequest waiting = {.is_repeatable = request->is_repeatable};
+    PendingRequest pending = {.is_repeatable = request->is_repeatable};
     /* The owner of a queue entry has to be a Python object; see `find_queued_exchange`. */
     PyObject *connection = ensure_python_connection(self, client->connection);
     if (connection == NULL || sync_reactor(self) < 0)
         return -1;
     Exchange *reserved = reserve_exchange(self, client->fd, -1, outgoing->head);
-    if (reserved == NULL || !append_to_held(&waiting.message, outgoing->unsent)) {
+    if (reserved == NULL || !append_to_held(&pending.message, outgoing->unsent)) {
         recycle_exchange(self, reserved);
         return 0;
     }
 
-    waiting.queue_entry =
+    pending.queue_entry =
         call_method(PyTuple_GET_ITEM(session, CONNECTOR), "join_queue", "OONO",
                     PyTuple_GET_ITEM(session, BACKEND), PyTuple_GET_ITEM(session, DECISION),
                     get_attribute((PyObject *)self, "_on_left_queue"), connection);
     /* None means that the queue has refused the request. */
-    if (waiting.queue_entry == NULL || waiting.queue_entry == Py_None) {
-        PyMem_Free((void *)waiting.message.at);
+    if (pending.queue_entry == NULL || pending.queue_entry == Py_None) {
+        PyMem_Free((void *)pending.message.at);
         recycle_exchange(self, reserved);
-        return discard_result(waiting.queue_entry);
+        return discard_result(pending.queue_entry);
     }
-    start_exchange(self, reserved, client, session, outgoing)->pending = waiting;
+    start_exchange(self, reserved, client, session, outgoing)->pending = pending;
     outgoing->unsent.size = 0;
     return 1;
 }
@@ -169,13 +169,13 @@ join_queue(FastPath *self, const Client *client, PyObject *session, OutgoingRequ
 Exchange *
 hold_request(FastPath *self, const Client *client, PyObject *session, OutgoingRequest *outgoing)
 {
-    PendingRequest waiting = {.is_repeatable = outgoing->request.is_repeatable};
+    PendingRequest pending = {.is_repeatable = outgoing->request.is_repeatable};
     Exchange *reserved = reserve_exchange(self, client->fd, -1, outgoing->head);
-    if (reserved == NULL || !append_to_held(&waiting.message, outgoing->unsent)) {
+    if (reserved == NULL || !append_to_held(&pending.message, outgoing->unsent)) {
         recycle_exchange(self, reserved);
         return NULL;
     }
-    start_exchange(self, reserved, client, session, outgoing)->pending = waiting;
+    start_exchange(self, reserved, client, session, outgoing)->pending = pending;
     outgoing->unsent.size = 0;
     return outgoing->exchange;
 }
@@ -209,21 +209,21 @@ send_waiting_request(FastPath *self, Exchange *exchange)
                      .connection = connection,
                      .context = exchange->context,
                      .address = exchange->facts.peer};
-    PendingRequest waiting = exchange->pending;
+    PendingRequest pending = exchange->pending;
     OutgoingRequest outgoing = {.request = {.body = held_body(exchange),
                                             .body_state = exchange->request_body_state,
                                             .opens_websocket = exchange->opens_websocket,
-                                            .is_repeatable = waiting.is_repeatable},
+                                            .is_repeatable = pending.is_repeatable},
                                 .head = {exchange->head, exchange->head_bytes},
-                                .unsent = waiting.message,
+                                .unsent = pending.message,
                                 .exchange = exchange,
                                 .facts = &exchange->facts};
 
     exchange->pending = (PendingRequest){0};
     int done = send_request(self, &client, exchange->session, &outgoing);
     if (exchange->upstream == NULL) {
-        /* It has got no connection, so the exchange keeps the request for Python. */
-        exchange->pending = waiting;
+        /* No connection was found, so the exchange keeps the request for Python. */
+        exchange->pending = pending;
         return done;
     }
 
@@ -231,8 +231,8 @@ send_waiting_request(FastPath *self, Exchange *exchange)
     if (done > 0 && outgoing.unsent.size &&
         hand_off_with_unsent(self, exchange, outgoing.unsent) < 0)
         done = -1;
-    PyMem_Free((void *)waiting.message.at);
-    Py_XDECREF(waiting.queue_entry);
+    PyMem_Free((void *)pending.message.at);
+    Py_XDECREF(pending.queue_entry);
     return done;
 }
 

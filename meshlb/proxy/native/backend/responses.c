@@ -24,7 +24,7 @@ counts_if_c_may_finish(const Exchange *exchange)
         /* The listener has no counts for this backend yet, so let Python create them. */
         counts = PyObject_CallFunctionObjArgs(create_request_counters_OBJECT, context,
                                               exchange->facts.route, backend, NULL);
-        Py_XDECREF(counts); /* The dict `latest` keeps a reference. */
+        Py_XDECREF(counts); /* The dict `pending` keeps a reference. */
     }
 
     /* Python finishes the exchange if the list of finished requests is full, if the listener is
@@ -167,15 +167,15 @@ count_exchange(FastPath *self, const Exchange *exchange, PyObject *counts)
 {
     const Response *response = &exchange->response;
     double duration_s = self->now_s - exchange->request_at;
-    /* The commonest requests have the status 200, no body, and a response that was forwarded in one
-     * go. They are only added to a histogram and two totals.
+    /* Most requests are simple: they have no body, and their response has the status 200 and was
+     * forwarded in one go. These are only added to a histogram and two totals.
      */
     if (response->status == SIMPLE_STATUS && !exchange->body_bytes &&
         exchange->response_at == self->now_s) {
-        PendingCounts *latest = AS(PendingCounts, counts);
-        latest->simple_s += duration_s;
-        latest->simple_bytes += (long long)response->body_bytes;
-        return increment_count(latest->simple, PyLong_FromSsize_t(bucket_of(duration_s)));
+        PendingCounts *pending = AS(PendingCounts, counts);
+        pending->simple_s += duration_s;
+        pending->simple_bytes += (long long)response->body_bytes;
+        return increment_count(pending->simple, PyLong_FromSsize_t(bucket_of(duration_s)));
     }
 
     /* Any other request is listed individually. When the list is full, Python sums it up. */

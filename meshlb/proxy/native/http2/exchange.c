@@ -64,8 +64,8 @@ parse_http2_request(FastPath *self, const Client *client, const Frame *frame, Sp
     if ((body->ends_stream && !request->body_state.is_complete) ||
         (has_body && request->body_state.is_complete && !request->body.size))
         return 0;
-    request->body_state.is_complete =
-        body->ends_stream; /* END_STREAM ends the body, not the length. */
+    /* In HTTP/2, a body ends with END_STREAM, even if its Content-Length is reached earlier. */
+    request->body_state.is_complete = body->ends_stream;
     return 1;
 }
 

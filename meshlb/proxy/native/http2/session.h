@@ -75,9 +75,9 @@ int reopen_stream_window(FastPath *self, PyObject *connection, Stream *stream);
  */
 int replenish_connection_window(FastPath *self, PyObject *connection, long size);
 
-/* Records that `size` received bytes of `stream` are consumed, so that the peer may send more. If
- * the peer has ended the stream, only the connection's window is reopened. Returns 0, or -1 with an
- * exception set.
+/* Records that `size` received bytes of `stream` are consumed, so that the peer may send more, as
+ * `Http2Session.acknowledge` does. If the peer has ended the stream, only the connection's window
+ * is reopened. Returns 0, or -1 with an exception set.
  */
 int acknowledge_data(FastPath *self, PyObject *connection, Stream *stream, long size,
                      int has_received_end);

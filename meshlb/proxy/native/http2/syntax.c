@@ -285,7 +285,7 @@ list_request_fields(Span head, Span scheme, RequestFields *list)
             return 0;
         if (NAMED(field.name, "host"))
             authority->value = field.value;
-        else if (NAMED(field.name, "te")) /* This proxy writes that line, in this spelling. */
+        else if (NAMED(field.name, "te")) /* This proxy spells it "TE: trailers". */
             list->wants_trailers |=
                 EQUALS_TEXT(field.name, "TE") && EQUALS_TEXT(field.value, "trailers");
         else if (!is_connection_specific(field.name))

@@ -132,7 +132,7 @@ typedef struct {
 
 /* Writes the HTTP/1.1 status line and field lines for the `fields` of a final response, as
  * `translation.response_lines` does, and fills in `*body`. The output exceeds `header_list_bytes`
- * by at most STATUS_ROOM.
+ * by at most STATUS_LINES_BYTES_MAX.
  *
  * Returns 1, or 0 to leave the response to Python; then an exception may be set.
  */
