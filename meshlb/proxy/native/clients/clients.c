@@ -272,8 +272,8 @@ NativeClients_check_deadline(NativeClients *client_set, PyObject *now_object)
     double now = PyFloat_AsDouble(now_object);
     if (PyErr_Occurred())
         return NULL;
-    if (now + TICK_S <
-        client_set->scheduled_at) /* This timer is stale: an earlier one replaced it. */
+    /* Ignore a stale timer, which an earlier one has replaced. */
+    if (now + TICK_S < client_set->scheduled_at)
         Py_RETURN_NONE;
 
     for (long checks_left = CHECKS_MAX; client_set->count && client_set->heap[0]->due_at <= now;

@@ -55,8 +55,8 @@ struct Native {
     /* The set that has this client; NULL once the client is closed or handed off. Any call of
      * Python may cause that, so test this afterwards. */
     NativeClients *client_set;
-    PyObject
-        *python_object; /* The object that has taken over, for the kinds that keep it; or NULL. */
+    /* The object that has taken over, for the kinds that keep it; or NULL. */
+    PyObject *python_object;
     double began_at;
     double due_at;         /* When its time-outs are next checked. */
     Py_ssize_t heap_index; /* Its index in the set's heap. */

@@ -170,7 +170,8 @@ end_after_response(FastPath *self, PyObject *connection, int may_send_more)
     if (client != NULL && !may_send_more && unacked_bytes_of(client) <= UNDELIVERED_BYTES_MAX)
         return close_http_client(self, client, 0);
 
-    /* Python handles its own objects, much undelivered output, and a full TLS send buffer. */
+    /* Python ends the connection if it is a Python object, if much output is undelivered, or if the
+     * send buffer has no space for TLS's close_notify. */
     if (client == NULL || !may_send_more ||
         (client->records != NULL && !send_close_notify(client->records)))
         return call_python(self, connection, "end_after_response", boolean(may_send_more));
@@ -189,8 +190,8 @@ check_http_client_by(HttpClient *client, double deadline)
     return deadline < client->native.due_at ? set_native_deadline(&client->native, deadline) : 0;
 }
 
-/* Schedules the next check of `client` by its `schedule_check`, rounded down to a whole second if
- * that is still ahead. So the process wakes once for many clients.
+/* Schedules the next check of `client` by its `check_at`, rounded down to a whole second if that
+ * is still ahead. So the process wakes once for many clients.
  */
 static int
 schedule_aligned_check(HttpClient *client, double now)
@@ -241,7 +242,7 @@ on_http_client_deadline(FastPath *self, Native *native, double now)
     if (now < client->check_at)
         return schedule_aligned_check(client, now);
 
-    /* Python has the time-outs for handshakes, lingering, awaited bodies and undelivered bytes. */
+    /* Python enforces the time-outs of handshakes, lingering, awaited bodies and unacked bytes. */
     if (client->stage != SPEAKS_HTTP || client->kept_head != NULL || unacked_bytes_of(client))
         return http_client_to_python(self, native);
 

@@ -15,8 +15,7 @@
 
 typedef enum {
     IN_HANDSHAKE,
-    HANDSHAKE_QUEUED, /* The process is busy, so the handshake waits in a queue, and is not in
-                         epoll. */
+    HANDSHAKE_QUEUED, /* The process is busy, so the handshake waits in a queue, outside epoll. */
     SPEAKS_HTTP,
     LINGERING, /* It has been sent its last response and a FIN, and has yet to close. */
 } HttpStage;
@@ -104,7 +103,8 @@ void release_http_client(HttpClient *client);
 int close_http_client(FastPath *self, HttpClient *client, int with_reset);
 
 /* Ends a connection after its last response, like `Http1Connection.end_after_response`.
- * `may_send_more` says that the request had a body, so the client may still be sending.
+ * `may_send_more` makes it linger before it closes, for example because the request had a body, so
+ * that the client may still be sending.
  */
 int end_after_response(FastPath *self, PyObject *connection, int may_send_more);
 
@@ -114,5 +114,7 @@ int http_client_to_python(FastPath *self, Native *native);
 int abort_http_client(FastPath *self, Native *native);
 void clear_http_client(Native *native);
 
-/* Returns how many sent bytes the client has yet to acknowledge; INT_MAX after an error. */
+/* Returns how many sent bytes the client has yet to acknowledge; INT_MAX after an error. Python's
+ * version is `ReactorStream.undelivered_bytes`.
+ */
 int unacked_bytes_of(const HttpClient *client);

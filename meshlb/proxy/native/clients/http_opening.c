@@ -214,8 +214,8 @@ begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
                   PyObject *address_pair)
 {
     const ListenerClients *clients = clients_of(opening->context);
-    if (clients->draining ||
-        clients->parking) /* Python serves the clients of a closing listener. */
+    /* Python serves the clients of a closing listener. */
+    if (clients->draining || clients->parking)
         return 0;
     double check_at =
         self->now_s + (opening->has_tls ? opening->hand_over_after_s : opening->recheck_s);

@@ -59,8 +59,9 @@ close_end(FastPath *self, RelayEnd *end, int with_reset)
     return 0;
 }
 
-/* Enables TCP keepalive at the backend's socket. This is put off until the tunnel has lasted a
- * while, because most connections end long before a probe, and so save these system calls.
+/* Enables TCP keepalive at the backend's socket, like `keep_alive` in `net/sockets/tcp.py`. This is
+ * put off until the first check of the time-outs or a hand-off, because most connections end long
+ * before a probe, and so save these system calls.
  */
 static void
 enable_backend_keepalive(Relay *relay)
@@ -130,14 +131,15 @@ note_close_frame(Relay *relay, int side, const uint8_t *frame, ssize_t size)
 }
 
 /* Counts a WebSocket as dropped if the backend has initiated its end. Call this at a FIN or a reset
- * from `side`. Python's version is `is_dropped`.
+ * from `side`. Python's version is `is_dropped_by_backend`.
  */
 static void
 count_if_dropped(Relay *relay, int side)
 {
     if (!relay->plan->is_websocket || relay->outcome_bits & DROP_DECIDED)
         return;
-    /* A client's Close frame that has got no reply was itself the reply to one. */
+    /* The client has initiated the end if the backend has sent bytes after its Close frame. A Close
+     * frame that gets no reply was itself a reply. */
     int client_began_close =
         relay->outcome_bits & CLIENT_SENT_CLOSE && !(relay->outcome_bits & CLIENT_SENT_LAST);
     relay->plan->dropped +=

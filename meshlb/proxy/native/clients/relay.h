@@ -35,10 +35,10 @@ typedef struct {
     double progress_at; /* When bytes last arrived. */
     double renew_at;    /* When its session is next renewed in the stick table. */
     float wait_s;       /* The time from `began_at` to the start of the tunnel. */
-    uint16_t
-        outcome_bits; /* Bits for which side has sent or closed; see `tunnel/outcome_flags.py`. */
-    uint8_t
-        last_active_second; /* The latest second that `plan->active_s` has counted, modulo 256. */
+    /* Which sides have sent or closed; the event flags of `tunnel/outcome_flags.py`. */
+    uint16_t outcome_bits;
+    /* The latest second that `plan->active_s` has counted, modulo 256. */
+    uint8_t last_active_second;
     /* It has been counted for the statistics of served and failed tunnels. */
     uint8_t is_outcome_counted : 1;
     /* TCP keepalive is not yet enabled at the backend's socket. */

@@ -124,7 +124,8 @@ connect_by_plan(FastPath *self, TunnelPlan *plan)
 
     /* Descriptors from `last_fd` on are reserved for other uses. */
     if (fd < AS(ListenerClients, plan->listener)->last_fd) {
-        /* This option lets a new connection take over a local port that is in TIME_WAIT. */
+        /* This lets a later connection reuse the local port while this one is in TIME_WAIT; see
+         * `net/sockets/local_ports.py`. */
         setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &(int){1}, sizeof(int));
         setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
         if (connect(fd, address, size) == 0 || errno == EINPROGRESS)

@@ -40,7 +40,7 @@ typedef struct {
     PyObject *client;   /* The client's IP address if the flow has a session key; else None. */
     PyObject *decision; /* The routing decision, which C keeps for Python. */
     TransparentHeaders transparent;
-    /* The remaining fields are those of Python's `FlowState`. */
+    /* The remaining fields correspond to those of Python's `FlowState`. */
     PyObject *latest; /* The client's last datagram while unanswered, for a retry; or None. */
     int fd;           /* The socket to the backend; -1 if there is none. */
     double progress_at;
@@ -302,7 +302,7 @@ receive_replies(FastPath *self, Native *client, int fd, uint32_t Py_UNUSED(mask)
         if (flow->sent == flow->received)
             break;
     }
-    /* A single reply cannot have filled the socket's queue. */
+    /* Look for drops only after a burst: one reply is unlikely to have filled the queue. */
     return flow->sent > sent_before + 1 ? count_unread_replies(udp, flow) : 0;
 }
 
@@ -375,10 +375,10 @@ forward_datagram(FastPath *self, Flow *flow, Span datagram)
     int is_transparent = prepare_transparent_send(udp, flow);
     if (is_transparent < 0)
         return -1;
-    int is_request_sent =
-        is_transparent ? send_transparently((int)udp->raw_fd, &flow->transparent, datagram) >= 0
-                       : send(flow->fd, datagram.at, datagram.size, 0) >= 0;
-    if (!is_request_sent && errno == ECONNREFUSED) /* The backend's port is closed. */
+    int is_sent = is_transparent
+                      ? send_transparently((int)udp->raw_fd, &flow->transparent, datagram) >= 0
+                      : send(flow->fd, datagram.at, datagram.size, 0) >= 0;
+    if (!is_sent && errno == ECONNREFUSED) /* The backend's port is closed. */
         return hand_off_flow(self, flow, errno, datagram);
 
     flow->progress_at = self->now_s;
@@ -391,7 +391,7 @@ forward_datagram(FastPath *self, Flow *flow, Span datagram)
         flow->asked_at = 0;
         flow->plan->unanswered++;
     }
-    if (!is_request_sent) {
+    if (!is_sent) {
         udp->unsent++;
         return 0;
     }

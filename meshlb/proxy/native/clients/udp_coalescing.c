@@ -120,8 +120,8 @@ next_pause_s(UdpPlan *udp, long datagram_count, double now_s)
 int
 coalesce_reads(FastPath *self, UdpPlan *udp, long datagram_count, ReadDatagrams receive)
 {
-    const NativeClients *timers =
-        (NativeClients *)udp->pause_timers; /* It has at most one timer. */
+    /* This set has at most one timer. */
+    const NativeClients *timers = (NativeClients *)udp->pause_timers;
     double pause_s = next_pause_s(udp, datagram_count, self->now_s);
     if (pause_s > 0 && !timers->count && open_timer(self, udp, receive) < 0)
         return -1;

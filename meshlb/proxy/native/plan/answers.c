@@ -101,13 +101,13 @@ write_local_response(Buffer buffer, Span text, size_t body_bytes, int closes_con
 
 int
 prepare_local_response(FastPath *self, const Client *client, Facts *facts,
-                       OutgoingRequest *outgoing, PyObject *question, Count reason)
+                       OutgoingRequest *outgoing, PyObject *callback, Count reason)
 {
     const Request *request = &outgoing->request;
     /* Python responds to requests that have a body, and to WebSocket handshakes. */
     if (!request->body_state.is_complete || request->body.size || request->opens_websocket)
         return count_request(facts, reason);
-    PyObject *cached_response = get_decision(self, facts, question);
+    PyObject *cached_response = get_decision(self, facts, callback);
     if (cached_response == NULL || cached_response == Py_None)
         return discard_result(cached_response) < 0 ? -1 : count_request(facts, reason);
 

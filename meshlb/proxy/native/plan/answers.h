@@ -14,11 +14,11 @@
 /* Writes the access-log line of a finished exchange. Returns 0, or -1 with an exception set. */
 int log_exchange(FastPath *self, Exchange *exchange);
 
-/* Puts a response of this node's own into `outgoing`, and counts and logs it. `question` is the
- * Python callback that renders its template.
+/* Puts a response of this node's own into `outgoing`, and counts and logs it. `callback` is the
+ * `PlanCallback` that renders its template.
  *
  * Returns 1; 0 if Python has to respond, in which case `reason` is counted; or -1 with an exception
  * set.
  */
 int prepare_local_response(FastPath *self, const Client *client, Facts *facts,
-                           OutgoingRequest *outgoing, PyObject *question, Count reason);
+                           OutgoingRequest *outgoing, PyObject *callback, Count reason);

@@ -10,9 +10,9 @@
 
 /* The fields of `ResponseCoding`, which is Python's decision on a kind of response. */
 enum {
-    CODING_LINES, /* The Content-Encoding and Vary lines to add. */
-    CODING_PACK,  /* Compresses a complete body; None if this client gets it uncompressed. */
-    CODING_BEGIN  /* Makes the compressor for a body that arrives in pieces. */
+    CODING_LINES,       /* The Content-Encoding and Vary lines to add. */
+    CODING_COMPRESS,    /* Compresses a complete body; None if this client gets it uncompressed. */
+    CODING_START_STREAM /* Makes the compressor for a body that arrives in pieces. */
 };
 
 /* Looks up a response in `codings`, Python's cache of decisions. The key consists of the status,
@@ -84,7 +84,7 @@ choose_compression(FastPath *self, const Exchange *exchange, EditedHead *head, P
                           !may_grow(head, added_lines.size + 2 * (size_t)SHORT_LINE_BYTES, 0);
     if (head->needs_python)
         return 1;
-    if (PyTuple_GET_ITEM(coding, CODING_PACK) != Py_None)
+    if (PyTuple_GET_ITEM(coding, CODING_COMPRESS) != Py_None)
         adjust_head_for_compression(head, PyTuple_GET_ITEM(names, 1), self->scratch.value);
     replace_text(&head->text, (Span){lines_of(head).at, 0}, added_lines);
     return 1;
@@ -106,7 +106,7 @@ use_compressed(FastPath *self, PyObject *compressed, Span *body)
 int
 begin_compression(FastPath *self, Exchange *exchange, EditedHead *head, Span *body)
 {
-    PyObject *compress = PyTuple_GET_ITEM(head->coding, CODING_PACK);
+    PyObject *compress = PyTuple_GET_ITEM(head->coding, CODING_COMPRESS);
     if (compress == Py_None) /* The client accepts no coding, so only Vary was needed. */
         return 1;
 
@@ -122,13 +122,14 @@ begin_compression(FastPath *self, Exchange *exchange, EditedHead *head, Span *bo
                replace_chunked_line(head, written(&line));
     }
 
-    /* Python may have to read any frame of an HTTP/2 backend again, so it gets such a stream. */
+    /* Leave a streamed body from an HTTP/2 backend to Python, which may have to read any of its
+     * frames again. */
     if (exchange->backend_http2.stream.id)
         return 0;
     /* The arguments: whether the body has a stated length, and whether the client takes chunks. */
     Py_XSETREF(exchange->compressor,
                PyObject_CallFunctionObjArgs(
-                   PyTuple_GET_ITEM(head->coding, CODING_BEGIN),
+                   PyTuple_GET_ITEM(head->coding, CODING_START_STREAM),
                    boolean(has_length(exchange->response.body_state)),
                    boolean(!exchange->stream.id && !exchange->facts.is_http10), NULL));
     return exchange->compressor == NULL ? -1 : 1;
@@ -145,8 +146,8 @@ compress_piece(FastPath *self, Exchange *exchange, ResponsePiece *piece)
                     boolean(piece->state_after.is_complete));
     if (use_compressed(self, compressed, &piece->body) < 0)
         return -1;
-    piece->state_before =
-        (BodyState){0}; /* The backend's framing does not apply to the new bytes. */
+    /* The backend's framing does not apply to the new bytes. */
+    piece->state_before = (BodyState){0};
     /* The first piece has to fit into `self->out` together with its head. */
     return !piece->head.size || piece->head.size + piece->body.size <= self->out.size;
 }

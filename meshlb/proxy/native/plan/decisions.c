@@ -1,7 +1,8 @@
 /* Looks up routing decisions in a listener's cache, and calls Python on a miss.
  *
- * A `question` is a Python callback together with the template for its cache key. A `session` is a
- * `KnownSession`, the decision on the backend of a request. A plan is a route compiled into steps.
+ * A `callback` is a `PlanCallback`: a Python function, and the template for its cache key. A
+ * `session` is a `KnownSession`, the decision on the backend of a request. A plan is a route
+ * compiled into steps.
  */
 #include "decisions.h"
 
@@ -28,15 +29,15 @@ make_cache_key(FastPath *self, Facts *facts, PyObject *template, int *has_value)
 }
 
 PyObject *
-get_decision(FastPath *self, Facts *facts, PyObject *question)
+get_decision(FastPath *self, Facts *facts, PyObject *callback)
 {
     int has_value;
     PyObject *key =
-        make_cache_key(self, facts, PyTuple_GET_ITEM(question, QUESTION_KEY), &has_value);
+        make_cache_key(self, facts, PyTuple_GET_ITEM(callback, QUESTION_KEY), &has_value);
     if (key == NULL)
         return NULL;
 
-    /* Python caches nothing under the key None, so such a question is always a miss. */
+    /* Python caches nothing under the key None, so a callback without a key is always called. */
     PyObject *cached = PyDict_GetItem(decisions_of(facts)->callback_results, key);
     PyObject *decision = NULL;
     if (cached != NULL && self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(cached, ANSWER_UNTIL)))
@@ -44,7 +45,7 @@ get_decision(FastPath *self, Facts *facts, PyObject *question)
     else if (sync_reactor(self) == 0)
         decision = PyObject_CallFunction(
             run_callback_OBJECT, REQUEST_FORMAT "OOO", REQUEST_ARGS(facts),
-            PyTuple_GET_ITEM(question, QUESTION_DECIDE), key, or_none(facts->soap_elements));
+            PyTuple_GET_ITEM(callback, QUESTION_DECIDE), key, or_none(facts->soap_elements));
     Py_DECREF(key);
     return decision;
 }
@@ -62,10 +63,10 @@ use_route(Facts *facts, PyObject *route)
     return GET(route, plan, route);
 }
 
-/* A path search, with the request whose conditions its callback checks. */
+/* A path search, with the request that has to meet the conditions of each matching route. */
 typedef struct {
-    PathSearch
-        search; /* It comes first, so that the callback can cast its pointer to this struct. */
+    /* It comes first, so that `meets_route_conditions` can cast its pointer to this struct. */
+    PathSearch search;
     FastPath *self;
     Facts *facts;
 } RouteSearch;
@@ -104,13 +105,11 @@ find_plan(FastPath *self, Facts *facts, Span authority)
         RouteSearch search = {{meets_route_conditions, NULL}, self, facts};
         int found = 0;
         size_t regex_cost = 0;
-        Py_INCREF(
-            path_tables); /* A call of Python during the search may empty the cache of hosts. */
+        /* A call of Python during the search may empty the cache of hosts. */
+        Py_INCREF(path_tables);
         for (Py_ssize_t i = 0; !found && i < PyTuple_GET_SIZE(path_tables); i++) {
             PyObject *paths = PyTuple_GET_ITEM(path_tables, i);
-            /* Search only while the worst-case cost of the regular expressions is within the
-             * budget.
-             */
+            /* Search only while the worst-case cost of regular expressions is within budget. */
             if ((regex_cost += worst_regex_cost(paths, path, facts->head)) <= (size_t)WORK_MAX)
                 found = search_paths(&search.search, paths, path);
         }

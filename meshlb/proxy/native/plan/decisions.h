@@ -5,9 +5,9 @@
  * requests with the same key stay in C. See `decision_cache/decisions.py` and
  * `fast_path/callbacks.py`.
  *
- * A `question` is a Python callback together with the template for its cache key. A `session` is a
- * `KnownSession`, the decision on the backend of a request. Unless they say otherwise, functions
- * that return an object return a new reference, or NULL with an exception set.
+ * A `callback` is a `PlanCallback`: a Python function, and the template for its cache key. A
+ * `session` is a `KnownSession`, the decision on the backend of a request. Unless they say
+ * otherwise, functions that return an object return a new reference, or NULL with an exception set.
  */
 
 #pragma once
@@ -18,7 +18,7 @@
 #include "facts.h"
 #include "steps.h"
 
-/* The `Py_BuildValue` format and the values of the arguments with which the callbacks in
+/* The `Py_BuildValue` format and the values of the arguments with which most callbacks in
  * `fast_path/callbacks.py` begin.
  */
 #define REQUEST_FORMAT "OOy#OO"
@@ -77,8 +77,8 @@ int count_request(const Facts *facts, Count counter);
  */
 PyObject *make_cache_key(FastPath *self, Facts *facts, PyObject *template, int *has_value);
 
-/* Returns the cached result of `question`, or else calls Python for it. */
-PyObject *get_decision(FastPath *self, Facts *facts, PyObject *question);
+/* Returns the cached result of `callback`, or else calls Python for it. */
+PyObject *get_decision(FastPath *self, Facts *facts, PyObject *callback);
 
 /* Makes `route` the route of `facts`, and returns its plan (its compiled steps) as a borrowed
  * reference; or NULL with an exception set.

@@ -122,7 +122,8 @@ Span draw_random_bytes(Scratch *scratch, size_t size);
 int read_request_id(Scratch *scratch, Facts *facts, Span *value);
 
 /* Points `*value` at `result`, the bytes that a Python call has returned, and keeps them alive
- * until the next call. This steals the reference. Returns 1, or -1 if `result` is NULL.
+ * until this function is called again. This steals the reference. Returns 1, or -1 if `result` is
+ * NULL.
  */
 int keep_python_result(Scratch *scratch, PyObject *result, Span *value);
 

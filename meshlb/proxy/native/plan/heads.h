@@ -16,9 +16,9 @@ typedef struct {
     Writer text;
     size_t reserved_bytes; /* The space to keep free for what is appended after the steps. */
     int is_request;
-    Span searched_lines; /* The field lines as the first ADD_IF_MISSING found them; absent until
-                            then. */
-    int needs_python;    /* Python will write the head, so the remaining edits are skipped. */
+    /* The field lines as the first ADD_IF_MISSING found them; absent until then. */
+    Span searched_lines;
+    int needs_python; /* Python will write the head, so the remaining edits are skipped. */
     PyObject *coding; /* A reference to the `ResponseCoding` that COMPRESS has chosen; or NULL. */
 } EditedHead;
 

@@ -6,8 +6,8 @@
 #include <strings.h>
 
 /* Returns whether `path` matches a pattern with stars, ignoring case. `pieces` are the literal
- * texts around the stars. Unless `starred` is NULL, it gets the text that star number `star` has
- * matched, if there is such a star. Python's version is `path_patterns.wildcard_captures`.
+ * texts around the stars. Unless `capture` is NULL, it gets the text that star number `star_index`
+ * has matched, if there is such a star. Python's version is `path_patterns.wildcard_captures`.
  */
 static int
 matches_pattern(PyObject *pieces, Span path, Py_ssize_t star_index, Span *capture)
@@ -24,8 +24,8 @@ matches_pattern(PyObject *pieces, Span path, Py_ssize_t star_index, Span *captur
             offset++;
         if (offset > offset_max)
             return 0;
-        if (i == star_index + 1 &&
-            capture != NULL) /* The star has matched the bytes that were skipped. */
+        /* The star before this piece has matched the bytes that were skipped. */
+        if (i == star_index + 1 && capture != NULL)
             *capture = (Span){path.at, offset};
         path = without_first(path, offset + piece.size);
     }
@@ -106,14 +106,14 @@ worst_regex_cost(PyObject *paths, Span path, Span head)
            head.size * AS(PathTable, paths)->work_per_head_byte;
 }
 
-/* How a route's path is compared, as `route_matching.py` numbers it. BEGINNING matches any leading
- * bytes, and PREFIX only whole segments: `/api` matches `/apis` with the former, but not the
- * latter.
+/* How a route's path is compared, as in `route_matching.PathKind`. BEGINNING matches any leading
+ * bytes, and PREFIX only whole segments: `/api` matches `/apis` with BEGINNING only.
  */
 enum { PATTERN, EXACT, BEGINNING, PREFIX };
 
 /* Returns whether `path` matches an entry of `PathTable._patterns`, or -1 with an exception set. An
- * entry has the pattern or the literal path, the route, and the kind of comparison.
+ * entry has the pattern or the literal path, the route, and the kind of comparison. Python's
+ * version is `route_matching._path_matches`.
  */
 static int
 matches_entry(PyObject *entry, Span path)
@@ -144,7 +144,7 @@ try_route_chain(PathSearch *search, PyObject *route)
     return 0;
 }
 
-/* Tries the byte prefixes in `byte_prefixes`, from the index `*next` on, as long as they have at
+/* Tries the entries of `byte_prefixes` from `*next_index` on, as long as their prefixes have at
  * least `prefix_bytes_min`. The list has pairs of a prefix and a route, longest prefix first. The
  * result is that of `try_route_chain`.
  */

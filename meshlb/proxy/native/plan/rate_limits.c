@@ -24,9 +24,7 @@ try_admit(PyObject *limit, PyObject *key, PyObject *now, int *is_over_limit)
         updated.at = now_s;
         updated.level -= leaked;
         if (updated.level < 0) {
-            /* The bucket has run empty. The rest of the leak offsets requests that are reported
-             * late.
-             */
+            /* The bucket is empty. The rest of the leak offsets requests that are reported late. */
             updated.credit = Py_MIN(updated.credit - updated.level, params->_credit_max);
             updated.level = 0;
         }

@@ -8,7 +8,7 @@
  * bucket, is within its limit, and need not be queued for a report to other processes.
  *
  * Returns 1 if the request is admitted, or -1 with an exception set. After 0 nothing has changed:
- * the request is refused if `*is_beyond` is set, and otherwise Python has to decide.
+ * the request is refused if `*is_over_limit` is set, and otherwise Python has to decide.
  */
 int try_admit(PyObject *limit, PyObject *key, PyObject *now, int *is_over_limit);
 

@@ -4,8 +4,8 @@
  * -1 with an exception set. They often leave through `count_request`, which counts the reason, and
  * returns 0.
  *
- * A `question` is a Python callback whose result is cached. A `session` is a `KnownSession`, the
- * decision on a request's backend. A pin is the stick-table entry of a session.
+ * A `callback` is a `PlanCallback`, a Python function whose result may be cached. A `session` is a
+ * `KnownSession`, the decision on a request's backend. A pin is the stick-table entry of a session.
  */
 #include "request.h"
 
@@ -30,29 +30,29 @@ typedef struct {
     Facts *facts;
     EditedHead head; /* The head for the backend, as the steps have changed it so far. */
     PyObject *limit, *limit_key; /* The rate limit that has counted the request, and the key. */
-    PyObject
-        *routes_by_pool; /* The route for each pool of a weighted split; NULL without a split. */
-    PyObject *issued_id_key; /* The session's cache key if the request has a backend-issued id; or
-                                NULL. */
-    int responds_locally;    /* This node responds itself, so no further step is carried out. */
+    /* The route for each pool of a weighted split; NULL without a split. */
+    PyObject *routes_by_pool;
+    /* The session's cache key if the request has a backend-issued id; or NULL. */
+    PyObject *issued_id_key;
+    int responds_locally; /* This node responds itself, so no further step is carried out. */
 } PlanRun;
 
 /* Identifies the user of a route with a login. Python handles a request without a valid user. */
 static int
-identify_user(FastPath *self, Facts *facts, PyObject *question)
+identify_user(FastPath *self, Facts *facts, PyObject *callback)
 {
-    PyObject *user = get_decision(self, facts, question);
+    PyObject *user = get_decision(self, facts, callback);
     if (user == NULL)
         return -1;
     Py_XSETREF(facts->user, user);
     return user == Py_None ? count_request(facts, COUNT_LOGIN) : 1;
 }
 
-/* Leaves the request to Python, and counts `reason`, unless the result of `question` is True. */
+/* Leaves the request to Python, and counts `reason`, unless the result of `callback` is True. */
 static int
-leave_unless(FastPath *self, Facts *facts, PyObject *question, Count reason)
+leave_unless(FastPath *self, Facts *facts, PyObject *callback, Count reason)
 {
-    PyObject *decision = get_decision(self, facts, question);
+    PyObject *decision = get_decision(self, facts, callback);
     int result = decision == NULL ? -1 : decision == Py_True ? 1 : count_request(facts, reason);
     Py_XDECREF(decision);
     return result;
@@ -83,23 +83,23 @@ request_line_contains(Span head, PyObject *texts)
 
 /* Responds to the request in place of a backend, which ends its plan. */
 static int
-respond_locally(FastPath *self, PlanRun *run, PyObject *question, Count reason)
+respond_locally(FastPath *self, PlanRun *run, PyObject *callback, Count reason)
 {
     run->responds_locally = 1;
-    return prepare_local_response(self, run->client, run->facts, run->outgoing, question, reason);
+    return prepare_local_response(self, run->client, run->facts, run->outgoing, callback, reason);
 }
 
-/* Counts the request against a rate limit, or refuses it. `question` yields the client's key.
- * `params` has the `Limit`, and the question that yields the response for a refusal.
+/* Counts the request against a rate limit, or refuses it. `callback` yields the client's key.
+ * `params` has the `Limit`, and the callback that yields the response for a refusal.
  */
 static int
-limit_rate(FastPath *self, PlanRun *run, PyObject *question, PyObject *params)
+limit_rate(FastPath *self, PlanRun *run, PyObject *callback, PyObject *params)
 {
-    PyObject *key = get_decision(self, run->facts, question), *limit = PyTuple_GET_ITEM(params, 0);
+    PyObject *key = get_decision(self, run->facts, callback), *limit = PyTuple_GET_ITEM(params, 0);
     int is_over_limit = 0,
         result = key == NULL ? -1 : try_admit(limit, key, self->now, &is_over_limit);
-    if (result == 0 &&
-        !is_over_limit) /* The client is new, or has to be reported to other processes. */
+    /* Python decides on a client that is new, or that has to be reported to other processes. */
+    if (result == 0 && !is_over_limit)
         result = call_limit_method(limit, ADMIT_OBJECT, key, self->now);
     if (result <= 0) {
         Py_XDECREF(key);
@@ -107,9 +107,7 @@ limit_rate(FastPath *self, PlanRun *run, PyObject *question, PyObject *params)
                           : respond_locally(self, run, PyTuple_GET_ITEM(params, 1), COUNT_LIMIT);
     }
 
-    /* Remember the limit, so that `route_and_run_plan` can undo the count if Python takes the
-     * request.
-     */
+    /* `route_and_run_plan` needs these to undo the count if Python takes the request. */
     run->limit = limit;
     run->limit_key = key;
     return 1;
@@ -454,7 +452,7 @@ parse_outgoing_request(FastPath *self, const Client *client, Span message,
 int
 forward_request(FastPath *self, const Client *client, OutgoingRequest *outgoing)
 {
-    /* Until routing has run, the request has the route of those that match no other. */
+    /* Until routing has run, the 404 route stands in for the request's route. */
     Facts facts = {
         .head = outgoing->head,
         .context = Py_NewRef(client->context),

@@ -126,7 +126,8 @@ complete_head(FastPath *self, Exchange *exchange, Span received_head, EditedHead
     const Response *response = &exchange->response;
     Span cookie_lines = span_at(exchange->session, COOKIE_LINES);
     if (head->needs_python || !may_grow(head, cookie_lines.size, 0)) {
-        /* That call can compress only a complete body; otherwise Python takes the exchange. */
+        /* A response that Python rewrites can be compressed only if its body is complete. If it is
+         * not, Python takes over the exchange. */
         return head->coding == NULL || has_complete_sized_body(response)
                    ? rewrite_response_in_python(self, exchange, received_head, head, body)
                    : 0;
@@ -189,7 +190,7 @@ read_first_piece(FastPath *self, Exchange *exchange, size_t size, ResponsePiece 
     piece->state_before =
         (BodyState){.is_chunked = response->body_state.is_chunked,
                     .is_close_delimited = response->body_state.is_close_delimited};
-    response->body_bytes =
-        0; /* `record_forwarded_piece` adds the bytes of each piece, including this one. */
+    /* `record_forwarded_piece` adds the bytes of each piece, including this one. */
+    response->body_bytes = 0;
     return 1;
 }

@@ -59,7 +59,7 @@ is_xml_text_char(char c)
     return is_ordinary_xml_char(c) || is_xml_space(c);
 }
 
-/* Consumes and returns the leading bytes of `*rest` for which `predicate` is true. */
+/* Consumes and returns the leading bytes of `*input` for which `predicate` is true. */
 static inline Span
 take_while(Span *input, int (*predicate)(char))
 {
@@ -70,7 +70,7 @@ take_while(Span *input, int (*predicate)(char))
     return taken;
 }
 
-/* Consumes `text` if `*rest` begins with it, and returns whether it did. */
+/* Consumes `text` if `*input` begins with it, and returns whether it did. */
 static inline int
 take_string(Span *input, Span text)
 {

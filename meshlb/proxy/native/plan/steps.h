@@ -63,7 +63,7 @@ typedef enum { ESCAPES(AS_ESCAPE) } Escape;
 typedef enum { COUNTS(AS_COUNT) } Count;
 
 /* The indexes of the fields in Python's named tuples. In this order, the tuples are `Step`, `Piece`
- * (a part of a template), `Question` (a callback with its cache key), a cached result of such a
+ * (a part of a template), `PlanCallback` (a function with its cache key), a cached result of such a
  * callback, `ClientFacts`, and `PrerenderedResponse` (a response of this node's own).
  */
 enum { STEP_DO, STEP_FIRST, STEP_SECOND };

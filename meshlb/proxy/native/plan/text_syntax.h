@@ -75,7 +75,7 @@ Span query_parameters(Span target, Span name, Writer *writer);
 Span path_parameter(Span path, Span prefix);
 
 /* Returns the host name in `authority` in lower case, without a port or final dots. Unlike Python's
- * `place.host_of`, it does not handle IPv6 addresses.
+ * `host_path.host_of`, it does not handle IPv6 addresses.
  */
 Span host_of(Span authority, Writer *writer);
 

@@ -61,8 +61,8 @@ begin_trace(Scratch *scratch, Facts *facts, PyObject *sampling)
         return 0;
     memcpy(&dice_roll, random_bytes.at, sizeof(dice_roll));
     double sampled_share = PyFloat_AsDouble(PyTuple_GET_ITEM(sampling, SAMPLING_SHARE));
-    long flags = dice_roll < sampled_share * 0x1p32 ? SAMPLED
-                                                    : 0; /* `dice_roll` is uniform below 2 ** 32. */
+    /* `dice_roll` is uniform below 2 ** 32. */
+    long flags = dice_roll < sampled_share * 0x1p32 ? SAMPLED : 0;
 
     Trace *trace = &facts->trace;
     Writer field_writer = writer_of(scratch->value), out = ARRAY_WRITER(trace->traceparent);
@@ -74,8 +74,8 @@ begin_trace(Scratch *scratch, Facts *facts, PyObject *sampling)
         long incoming_flags = lower_hex_value(incoming.at[FLAGS_AT + 1]);
         if (PyTuple_GET_ITEM(sampling, setting_index) == Py_True)
             flags = incoming_flags & SAMPLED;
-        flags |=
-            incoming_flags & RANDOM_ID; /* This flag describes the trace id, so it goes with it. */
+        /* This flag describes the trace id, so it is kept along with it. */
+        flags |= incoming_flags & RANDOM_ID;
         append(&out, (Span){incoming.at + TRACE_ID_AT, 2 * (size_t)TRACE_ID_BYTES});
     }
     else
