@@ -12,7 +12,7 @@ ROOT_PATH = b"/"
 
 
 class CookieJar:
-    """Stores the latest value of each cookie, as a browser would."""
+    """Stores the latest value of each cookie."""
 
     def __init__(self, **cookies: str) -> None:
         self._cookies = {

@@ -153,9 +153,8 @@ class FieldReader:
             raise self._make_error(self._too_many_status, f"more than {self._fields_max} fields")
 
         interpreted = []
-        uninterpreted = (
-            self._uninterpreted_lines.keys()
-        )  # This is faster than `in` for a subclass of dict.
+        # For a subclass of dict, `in` is faster on the keys than on the dict itself.
+        uninterpreted = self._uninterpreted_lines.keys()
         for text in [text for text in lines if text not in uninterpreted]:
             line = self._interpreted_lines.get(text) or self._parse_line(text)
             if line is not None:

@@ -15,9 +15,19 @@ from meshlb.records import dataclass
 WELL_KNOWN: Final = b".well-known"
 """The only folder with a leading dot that is public (RFC 8615)."""
 
-_TEXT_SUBTYPES: Final = {"css": "css", "csv": "csv", "htm": "html", "html": "html", "ics": "calendar",
-                 "js": "javascript", "md": "markdown", "mjs": "javascript", "txt": "plain",
-                 "vtt": "vtt", "xml": "xml"}  # fmt: skip
+_TEXT_SUBTYPES: Final = {
+    "css": "css",
+    "csv": "csv",
+    "htm": "html",
+    "html": "html",
+    "ics": "calendar",
+    "js": "javascript",
+    "md": "markdown",
+    "mjs": "javascript",
+    "txt": "plain",
+    "vtt": "vtt",
+    "xml": "xml",
+}
 _OTHER_TYPES: Final = {
     "aac": "audio/aac",
     "apng": "image/apng",

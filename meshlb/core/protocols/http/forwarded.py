@@ -120,8 +120,7 @@ class Forwarding:
         self._trust_cache: BriefCache[bytes, bool] = BriefCache()
         self._header_written_by: dict[bytes, bytes] = {}
         """For each proxy's address, the header that it has sent without the other:
-        `x-forwarded-for` or `forwarding_headers`. It is empty if the proxy has sent each of them
-        alone.
+        `x-forwarded-for` or `forwarded`. It is empty if the proxy has sent each of them alone.
         """
 
     def facts(self, peer: bytes, request: RequestHead, *, secure: bool = False) -> ClientFacts:
@@ -228,7 +227,7 @@ class Forwarding:
         return others, ReportedClient()
 
     def _record_sole_header(self, proxy: bytes, name: bytes) -> None:
-        """Record that the proxy `proxy` has sent the header `name` without the other one."""
+        """Record that `proxy` has sent the header `name` without the other one."""
         known_header = self._header_written_by.get(proxy)
         if known_header is None:
             cache(self._header_written_by, proxy, name, CLIENTS_MAX)
@@ -280,7 +279,7 @@ def _relayed_lines(
     reported_client: ReportedClient | None,
     secure: bool,
 ) -> bytes:
-    """Return the forwarding headers from the trusted proxy `proxy`, with its address appended."""
+    """Return the forwarding headers from the trusted `proxy`, with its address appended."""
     lines = []
     xff_value = headers.get(_X_FORWARDED_FOR)
     forwarded_value = headers.get(_FORWARDED)

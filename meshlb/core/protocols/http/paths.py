@@ -10,7 +10,10 @@ import re
 
 _has_escape_or_dot = re.compile(rb"%|/\.").search
 is_ambiguous = re.compile(rb"//|;|\\|%2[Ff]|%5[Cc]").search
-"""Finds what servers read in different ways: `//`, `;`, a backslash, or an escaped separator."""
+"""Finds what servers read in different ways: `//`, `;`, a backslash, or an escaped separator.
+
+For such a path, `lenient_path` may differ from `compared_path`.
+"""
 
 has_dot_segment = re.compile(rb"(?i)(?:[/\\]|%2F|%5C)(?:\.|%2E){2}(?:[/\\;]|%2F|%5C|\Z)").search
 """Finds a `..` segment in any spelling. A single dot is ignored: it cannot escape from a folder,

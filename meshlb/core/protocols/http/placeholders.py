@@ -206,7 +206,7 @@ class ReturnAddress(NamedTuple):
     site: bytes
     """The scheme and the host."""
     target: bytes
-    """The path and the query, as the client sent them."""
+    """The path and the query."""
     method: bytes = b"GET"
 
 

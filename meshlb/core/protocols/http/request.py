@@ -492,7 +492,7 @@ class RequestCookies:
 
 @dataclass(slots=True)
 class RequestFields:
-    """The parsed fields of a request, cached without the request line and usually the cookies."""
+    """The parsed fields of a request. They are cached apart from the request line and cookies."""
 
     block: bytes
     """The header block. If it has a single Cookie field, that value is usually cut out."""
@@ -798,9 +798,8 @@ class RequestParser:
         """Parse the fields and the cookies; `host` is the target's host, if it has one."""
         cookie_offset = block.rfind(b"\nCookie: ")  # browsers send it last, or nearly so
         if cookie_offset < 0:
-            cookie_offset = block.rfind(
-                b"\ncookie: "
-            )  # the form in which proxies that speak HTTP/2 send it
+            # Proxies that speak HTTP/2 send the name in lower case.
+            cookie_offset = block.rfind(b"\ncookie: ")
         if cookie_offset >= 0:
             # Cut out the cookie's value, so that different clients share one cached block.
             begin = cookie_offset + len(b"\nCookie: ")

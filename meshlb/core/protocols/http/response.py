@@ -177,13 +177,12 @@ class ResponseHead:
     _cache_control_for_cookie: bytes | None = field(default=None, repr=False, compare=False)
     _chunked_copy: "ResponseHead | None" = field(default=None, repr=False, compare=False)
 
-    def with_fields(self, forward: bytes) -> "ResponseHead":
-        """Return a copy with the field lines `forward`, which end with the same framing lines."""
-        response = ResponseHead(
-            *_attribute_values_of(self)
-        )  # takes a tenth of the time of `replace`
-        response.lines_to_forward = forward
-        response.keep_alive_head = self.line + forward + b"\r\n"
+    def with_fields(self, lines: bytes) -> "ResponseHead":
+        """Return a copy with other field `lines`, which end with the same framing lines."""
+        # This takes a tenth of the time of `replace`.
+        response = ResponseHead(*_attribute_values_of(self))
+        response.lines_to_forward = lines
+        response.keep_alive_head = self.line + lines + b"\r\n"
         response._cache_control_for_cookie = response._chunked_copy = None
         return response
 
@@ -199,7 +198,7 @@ class ResponseHead:
 
     @property
     def chunked_copy(self) -> "ResponseHead":
-        """A chunked copy of this response, whose own body ends when the backend closes."""
+        """A chunked copy of this response, for a body that ends when the backend closes."""
         if self._chunked_copy is None:
             self._chunked_copy = self.with_body(self.lines_to_forward, -1)
         return self._chunked_copy
@@ -207,8 +206,8 @@ class ResponseHead:
     def redirect_to(self, location: bytes) -> "ResponseHead":
         """Return a 302 redirect to `location`. Clients that do not follow it see this body."""
         line = b"HTTP/1.1 302 Found\r\n"
-        forward = b"Location: %b\r\n%b" % (location, self.lines_to_forward)
-        return replace(self, status=302, line=line).with_fields(forward)
+        lines = b"Location: %b\r\n%b" % (location, self.lines_to_forward)
+        return replace(self, status=302, line=line).with_fields(lines)
 
     def field(self, name: bytes) -> bytes | None:
         """Return the value of the field with the lower-case `name`, or None. Slow path.
@@ -306,7 +305,7 @@ class ResponseParser:
             lines += b"Upgrade: %b\r\nConnection: Upgrade\r\n" % b", ".join(fields[b"upgrade"])
 
         line = b"HTTP/1.1 %b %b\r\n" % (match[2], match[3] or b"")
-        forward = lines + framing
+        lines_to_forward = lines + framing
         idle_s = _read_idle_s(fields)
         authenticates_connection = b"www-authenticate" in fields or b"proxy-authenticate" in fields
         return ResponseHead(
@@ -314,8 +313,8 @@ class ResponseParser:
             status=status,
             minor=minor,
             line=line,
-            lines_to_forward=forward,
-            keep_alive_head=line + forward + b"\r\n",
+            lines_to_forward=lines_to_forward,
+            keep_alive_head=line + lines_to_forward + b"\r\n",
             body=body,
             keep_alive=(
                 body.kind is not CLOSE
@@ -337,9 +336,9 @@ class ResponseParser:
             idle_s=idle_s,
             authenticates_connection=authenticates_connection,
             begins_tunnel=is_connect_success or status == SWITCHING_PROTOCOLS,
-            is_login_or_upgrade=authenticates_connection
-            or is_connect_success
-            or status == SWITCHING_PROTOCOLS,
+            is_login_or_upgrade=(
+                authenticates_connection or is_connect_success or status == SWITCHING_PROTOCOLS
+            ),
             may_begin_login=status in REDIRECTIONS or b"\nset-cookie:" in b"\n" + lines.lower(),
             _block=block,
         )
@@ -400,7 +399,8 @@ def _is_chunked(fields: FieldsByName) -> bool:
     codings = list_items(values)
     if codings != [b"chunked"]:
         raise _fault(
-            f"Transfer-Encoding is {quote_for_error(b', '.join(codings))}; only `chunked` is supported"
+            f"Transfer-Encoding is {quote_for_error(b', '.join(codings))}; "
+            "only `chunked` is supported"
         )
     return True
 

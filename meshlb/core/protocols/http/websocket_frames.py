@@ -3,8 +3,8 @@
 The proxy needs such a boundary to insert a Close frame. Tunnels do not parse frames, because that
 would cost time for each message and rule out splicing. But servers write whole frames, so most
 reads begin with one. The search therefore guesses that each read is the start of a frame (RFC 6455
-section 5.2), and follows the lengths from there. A guess is accepted if they lead exactly to the
-end of a read, or through many valid frames in a row.
+section 5.2), and follows the lengths from there. A guess is accepted if the lengths lead exactly to
+the end of a read, or through many valid frames in a row.
 
 For example, a read of `81 01 78` is a whole message, whereas `78 81 01` begins with no valid frame.
 """
@@ -68,7 +68,7 @@ class FrameSearch:
 
 
 def _size_of_frame(chunk: bytes, offset: int) -> int:
-    """Return the size of the frame at offset `offset`; 0 unless its header is complete and valid."""
+    """Return the size of the frame at `offset`; 0 unless its header is complete and valid."""
     if offset + 2 > len(chunk) or chunk[offset] not in _FIRST_BYTES:
         return 0
     length = chunk[offset + 1]

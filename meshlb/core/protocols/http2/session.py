@@ -771,9 +771,8 @@ class Http2Session:
 
         stream = self.streams.get(stream_id)
         if stream is None or stream.has_received_end:
-            self._replenish_connection_window(
-                size
-            )  # Discarded data counts against the connection's window too.
+            # Discarded data has used up the connection's window too, so return it.
+            self._replenish_connection_window(size)
             if stream is not None:
                 self._fail_stream(stream, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
             elif self._is_idle_stream(stream_id) or not stream_id:
