@@ -39,4 +39,4 @@ def use_openssl(address_of: Callable[[str], int], /) -> None:
     """Look up the functions of OpenSSL that `TlsRecords` needs."""
 
 def tls_callbacks() -> tuple[int, int]:
-    """Return the values for the fields of `openssl.NativeTlsCallbacks`; call `use_openssl` first."""
+    """Return the fields of `openssl.NativeTlsCallbacks`; call `use_openssl` first."""

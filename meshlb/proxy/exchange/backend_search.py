@@ -98,7 +98,7 @@ class BackendSearch:
             None if choice is None else await confirm_pool(self._context, split, choice, dispatch)
         )
         if self._exchange.closed:
-            # The exchange may have closed before this task began, and created the dispatch.
+            # `close` clears the dispatch, but may have run before this task created one.
             self._state.dispatch = None
         elif pool is None:
             self._exchange.leave_pool(dispatch, self._request)
@@ -207,7 +207,7 @@ class BackendSearch:
             self._follow_decision(decision)
 
     def _follow_decision(self, decision: Decision[Backend]) -> None:
-        """Connect to the backend of `decision`, or first claim its pin, which calls `on_claimed`."""
+        """Connect to the backend of `decision`, or claim its pin and go on in `on_claimed`."""
         self._state.note_decision(decision)
         if decision.proposal is None:
             find_connection(self._exchange, decision, self._request)
@@ -228,7 +228,7 @@ class BackendSearch:
         """Continue with the backend on which the cluster has agreed."""
         decision = self._state.decision
         if self._exchange.closed or decision is None:
-            return  # The client has left, or the request was released for a hot upgrade.
+            return
         dispatch = self._state.dispatch_for(decision)
         if dispatch.has_pool:
             find_connection(self._exchange, decision, self._request)

@@ -132,12 +132,14 @@ class BufferedRequest:
             self.finish_if_complete()
 
     def _refuse_too_large(self) -> None:
-        limit_text = show_size(self._bytes_max)
-        reason = f"expected a body of at most {limit_text}, found a larger one: see `{self._limit_option}`"
+        limit = show_size(self._bytes_max)
+        reason = (
+            f"expected a body of at most {limit}, found a larger one: see `{self._limit_option}`"
+        )
         self._refuse(BODY_LIMIT, DownstreamError(413, reason))
 
     def _refuse(self, label: str, error: DownstreamError) -> None:
-        """Count a refusal under the label `label`, and end the exchange with `error`."""
+        """Count a refusal under `label`, and end the exchange with `error`."""
         self._context.buffers.counters.refused[label] += 1
         self._owner.on_buffer_failed(error)
 

@@ -45,7 +45,7 @@ class ClientConnection(Protocol):
     uploading: bool
 
     def check_by(self, at: float) -> None:
-        """Schedule a check of the time-outs, with a call of `timeouts.do_periodic_work`, by time `at`."""
+        """Have the time-outs checked, and `timeouts.do_periodic_work` called, by time `at`."""
 
     def is_body_due(self) -> bool:
         """Return whether more of the body is due from the client.
@@ -73,7 +73,7 @@ class ClientConnection(Protocol):
         """Forward a 1xx response."""
 
     def write_head(self, response: ResponseHead, added_lines: bytes, body: bytes) -> bool:
-        """Send the head with the `added_lines` field lines, and the first part of the body.
+        """Send the head with the extra fields in `added_lines`, and the first part of the body.
 
         Return False to pause the backend.
         """

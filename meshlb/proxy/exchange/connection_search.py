@@ -70,8 +70,8 @@ def find_connection(
         or (backend.configured_backend.capacity is not None and backend.is_full)
         or backend.endpoints  # One of several IP addresses has to be chosen.
         or request.upgrade  # It gets a new connection.
-        or exchange.private_connection
-        is not None  # The client has an authenticated backend connection.
+        # The client has an authenticated backend connection.
+        or exchange.private_connection is not None
         # The TLS server name depends on the request.
         or exchange.state.connector.uses_request_host_as_sni
     ):
@@ -336,7 +336,7 @@ class ConnectionSearch:
         decision = state.decision
         request = state.request
         if decision is None or request is None or self._exchange.closed:
-            return  # The client has left, or `give_back` has taken the request away.
+            return  # The client has left, or `release_for_handover` has taken the request away.
 
         dispatch = state.dispatch_for(decision)
         upstream = await state.connector.obtain(

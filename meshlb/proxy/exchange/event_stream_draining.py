@@ -34,9 +34,8 @@ def _end_if_leaving(exchange: Exchange, backend: Backend, is_leaving: IsLeaving)
 
     stream_backend = upstream.backend.configured_backend
     # A reload may have replaced the stream's backend with a new object for the same server.
-    is_replaced = stream_backend.is_retired and (stream_backend.name, stream_backend.address) == (
-        backend.name,
-        backend.address,
+    is_replaced = stream_backend.is_retired and (
+        (stream_backend.name, stream_backend.address) == (backend.name, backend.address)
     )
     key = None if decision is None else decision.key
     if decision is not None and backend.admin_state is BackendState.UP:

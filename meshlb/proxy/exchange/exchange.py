@@ -16,10 +16,10 @@ A request passes through phases, which are named after what it awaits:
 A request begins with `serve`, and a phase ends by calling the method that begins the next one, such
 as `await_pin`. The object of a phase exists only while a request needs it: a request with a known
 cookie goes from 1 to 7 without any. Most of this runs in callbacks. A trio task is needed only in
-phases 2 and 3; in phase 5, to look up an unknown session id or to agree on a pool; in phase 6, for
-a handshake or after a failure; and for a buffer's file. The module `timeouts` watches all phases.
-After a wait or a failure before phase 7, a `Dispatch` (the state machine for failover) decides how
-the request goes on.
+phases 2 and 3; in phase 5, to look up an unknown session id, to agree on a pool, or during a hot
+upgrade; in phase 6, for a handshake or after a failure; and for a buffer's file. The module
+`timeouts` watches all phases. After a wait or a failure before phase 7, a `Dispatch` (the state
+machine for failover) decides how the request goes on.
 
 An `Exchange` belongs to one client connection, which reuses it for each request. The connection
 owns the client's wire protocol; the exchange only uses the interface `ClientConnection`. The facts
@@ -42,9 +42,8 @@ Three attributes can hold a backend connection. This table shows who has to rele
 So `upstream` says where the request is, and `unreleased_upstream` says what `close` must release,
 even if a bug has interrupted a step. `_release` clears the latter, and calls `reuse.release`. That
 closes the connection, gives it to its backend, or returns it through `on_private_upstream_idle`. A
-client is
-"logged in" on a backend connection if it has authenticated that connection by NTLM or Negotiate,
-which reserves the connection for this client.
+client is "logged in" on a backend connection if it has authenticated that connection by NTLM or
+Negotiate, which reserves the connection for this client.
 
 A pin is the stick table's entry for a session, and a claim asks the cluster to agree on one. A
 session id that a backend issues in a response is pinned too, which is called learning. A split
@@ -189,8 +188,7 @@ class Exchange(ResponseReceiver):
         self._rendered_head = b""
         """The request head as it was last rendered for a backend."""
         self._rendered_request: RequestHead | None = None
-        """The request for which `_rendered_head` may be sent again, without being rendered again.
-        """
+        """The request for which `_rendered_head` can be reused."""
 
     # 1 to 4. A request arrives, and is admitted
 
@@ -595,7 +593,8 @@ class Exchange(ResponseReceiver):
 
         tried_backends = () if state.retries is None else state.retries.discarded_from
         if not any(
-            f.wants_retry(response, len(tried_backends)) for f in state.route.filters.wants_retry
+            retry_filter.wants_retry(response, len(tried_backends))
+            for retry_filter in state.route.filters.wants_retry
         ):
             return False
         backend = upstream.backend.configured_backend
@@ -938,9 +937,9 @@ class Exchange(ResponseReceiver):
 
         If so, finish the request and call `on_end` once those bytes have been sent.
         """
-        download = self.buffered_response
+        buffered_response = self.buffered_response
         state = self.state
-        if download is None or not download.has_stored_bytes:
+        if buffered_response is None or not buffered_response.has_stored_bytes:
             self._drop_buffered_response()
             return False
 
@@ -952,20 +951,20 @@ class Exchange(ResponseReceiver):
         state.free_body()
         # The client's idle time-out counts from this time.
         state.forwarded_at = self.context.reactor.now
-        download.detach_backend(end)
+        buffered_response.detach_backend(end)
         if self.connection.uploading:
             self.connection.discard_body()
         return True
 
     def _drop_buffered_response(self) -> None:
         """Free the buffered response, and finish the request if it has waited only for that."""
-        download = self.buffered_response
+        buffered_response = self.buffered_response
         self.buffered_response = None
-        if download is not None:
-            download.close()
+        if buffered_response is not None:
+            buffered_response.close()
             if self.state.phase is AWAITING_DOWNLOAD:
                 self.state.enter(IDLE)
-                reporting.finish(self.state, download.backend)
+                reporting.finish(self.state, buffered_response.backend)
 
     # In any phase: a task waits
 
@@ -1076,9 +1075,8 @@ class Exchange(ResponseReceiver):
 
     def _release(self, upstream: Upstream, outcome: BackendOutcome, *, reusable: bool) -> None:
         """Report `outcome` to the backend and give `upstream` away, unless that has been done."""
-        if (
-            self.unreleased_upstream is upstream
-        ):  # A failed write to the client may have called `close`.
+        # A failed write to the client may have called `close`.
+        if self.unreleased_upstream is upstream:
             self.unreleased_upstream = None
             release(upstream, outcome, reusable=reusable)
 

@@ -90,8 +90,8 @@ class FastPathExchange(NamedTuple):
 def resume(exchange: Exchange, request: RequestHead, handoff: FastPathExchange) -> None:
     """Let `exchange` continue with `request`, which the fast path has usually sent to a backend.
 
-    The caller has set `exchange.unreleased` before it parsed the request, so that the backend
-    connection is released even if that raises.
+    The caller has set `exchange.unreleased_upstream` before it parsed the request, so that the
+    backend connection is released even if that raises.
     """
     state = exchange.state
     state.reset(request, handoff.started_at)

@@ -21,7 +21,7 @@ def send_own_response(
     *,
     failed: Backend | None = None,
 ) -> None:
-    """Send the response `own_response`, with the error page and the header fields of the request's route.
+    """Send `own_response`, with the page and the header fields of the request's route.
 
     Args:
         failed: the backend in whose place this node responds.

@@ -2,9 +2,9 @@
 
 A request ends with one of three functions, which count it and write its line in the access log:
 
-    finish              the response has ended, or has broken off
-    finish_without_body      no body is forwarded: this node answers or resets, or a tunnel begins
-    finish_unanswered   the client has left before the response began
+    finish                the response has ended, or has broken off
+    finish_without_body   no body is forwarded: this node answers or resets, or a tunnel begins
+    finish_unanswered     the client has left before the response began
 
 Call `log_failure` first, if there is an error to log. The C code counts and logs the requests that
 it serves alone in the same way; see `native/backend/responses.c`.
@@ -133,20 +133,20 @@ def _offer_as_sample(state: RequestState, recent_requests: PendingCounts, outcom
     Only the first few since the last sampling are kept, and only if their outcome may depend on the
     requested page.
     """
-    examples = (
+    candidates = (
         recent_requests.served_candidates
         if outcome is Reason.SERVED
         else recent_requests.refused_candidates
     )
     request = state.request
-    if len(examples) >= CANDIDATES_MAX or request is None or outcome is Reason.BODY_STALLED:
+    if len(candidates) >= CANDIDATES_MAX or request is None or outcome is Reason.BODY_STALLED:
         return
     # A failure of the service depends on the page only if an odd request can provoke it.
     may_depend_on_page = outcome.blame is not Blame.SERVICE or outcome.label in PROVOKABLE
     if may_depend_on_page and not request.upgrade and request.method != b"CONNECT":
         took_s = max(0.0, state.response_started_at - max(state.started_at, state.received_at))
         head = request.line + request.lines_to_forward
-        examples.append(
+        candidates.append(
             (
                 state.route.name,
                 outcome,
@@ -291,9 +291,8 @@ def tunnel_line(
     saved_line = state.reusable_log_line
     request_line = access_line(state, backend) if saved_line is None else saved_line
     line = line_after(request_line, is_websocket=is_websocket, received_bytes=state.received_bytes)
-    if (
-        saved_line is not None and state.sent_bytes
-    ):  # These bytes were noted after that line was made.
+    if saved_line is not None and state.sent_bytes:
+        # These bytes were noted after that line was made.
         return line._replace(sent_bytes=state.sent_bytes)
     return line
 

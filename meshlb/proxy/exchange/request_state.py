@@ -141,7 +141,7 @@ class RequestState:
         known_variables: the request's values for placeholders in header fields, such as its id;
             `NO_VARIABLES` until `variables` has computed them.
         trace: the `traceparent` for the backend; None: the request is not traced.
-        buffered: the body of the request, if it is buffered, until the request is finished.
+        buffered_body: the body of the request, if it is buffered, until the request is finished.
 
     Attributes of its way to a backend:
         route: the route that has taken the request.
@@ -151,11 +151,11 @@ class RequestState:
         queue_entry: the request's entry in the queue of a backend, while it waits there.
         dispatch: the state machine for failover; None until the request has waited or failed.
         retries: the data for sending the request again; None until there is some.
-        tried: the backends that the request has left without a usable response, in order.
+        tried_backends: the backends that the request has left without a usable response, in order.
 
     Attributes of its progress:
-        asked_at: when the request arrived, on the reactor's clock.
-        answered_at: when the head of its response arrived.
+        started_at: when the request arrived, on the reactor's clock.
+        response_started_at: when the head of its response arrived.
         forwarded_at: when the request went to a backend, or began to wait for its client to
             send or read a buffered body. Time-outs count from here.
         received_at: when the latest piece of the request's body came.
@@ -346,12 +346,9 @@ class RequestState:
         routes = self.context.routes
         if routes.certificate_checks is not None and routes.is_misdirected(request, self.peer):
             return routes.refusal_route(421)  # Misdirected Request
-        route = routes.sole_route or routes.find(
-            request
-        )  # A listener's sole route needs no search.
-        if (
-            route.is_unconditional
-        ):  # It takes every request for its host and path, whoever the client is.
+        route = routes.sole_route or routes.find(request)
+        if route.is_unconditional:
+            # It takes every request for its host and path, whoever the client is.
             return route
         # The result also depends on the client's address and scheme.
         client = self.client_of(request)

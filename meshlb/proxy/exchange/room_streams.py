@@ -170,7 +170,7 @@ def _may_start_over(exchange: RoomExchange, upstream: Upstream, request: Request
 
 
 def _end_unanswered(exchange: RoomExchange, upstream: Upstream, request: RequestHead) -> None:
-    """Time a write out if it is late, or have a long poll start over at the new backend."""
+    """End a write that is late, or have a long poll start over at the new backend."""
     context = exchange.context
     state = exchange.state
     if exchange in context.clients.tunnels.rooms.unanswered_writes:

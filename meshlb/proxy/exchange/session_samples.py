@@ -14,14 +14,12 @@ from meshlb.proxy.route_parts.host_path import host_of
 
 def take_sample(state: RequestState, status: int, lines: bytes) -> None:
     """Sample the exchange of `state`, whose client gets `status` and these field `lines`."""
-    state.connector.samples.count_sample(
-        state.connector.meter, state.now
-    )  # Schedules the next sample.
+    state.connector.samples.count_sample(state.connector.meter, state.now)
     add_sample(state, status, lines, time.monotonic())
 
 
 def add_sample(state: RequestState, status: int, lines: bytes, sampled_at: float) -> None:
-    """Queue a sample of the exchange, for which `samples.charge` was called at time `sampled_at`."""
+    """Queue a sample of the exchange, which `count_sample` has counted at time `sampled_at`."""
     request = state.request
     decision = state.decision
     pool = state.route.pool

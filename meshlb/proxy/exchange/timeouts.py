@@ -203,7 +203,7 @@ def count_silent_backend(
     head: bytes,
     response_started: bool,
 ) -> None:
-    """Count an exchange in the C code whose backend has sent nothing for `STILL_WAITING_AFTER_S`."""
+    """Count an exchange in C whose backend has sent nothing for `STILL_WAITING_AFTER_S`."""
     # Pauses are normal in a stream that the client has asked for.
     if not (response_started and expects_stream(context.heads.parser.parse(head))):
         reason = Reason.BODY_STALLED if response_started else Reason.STILL_WAITING
@@ -232,9 +232,7 @@ def on_client_left(exchange: TimedExchange) -> None:
     phase = exchange.state.phase
     waited_s = _client_wait_s(exchange, exchange.context.reactor.now)
     has_no_backend_yet = phase in DECIDING_PHASES or phase is AWAITING_BODY
-    if has_no_backend_yet or (
-        upstream is not None and not upstream.response_started
-    ):  # No response has begun.
+    if has_no_backend_yet or (upstream is not None and not upstream.response_started):
         # A client that leaves very soon did not want an answer; one that has waited has given up.
         reason = _reason_to_give_up(exchange) if waited_s >= GAVE_UP_AFTER_S else Reason.CLIENT_LEFT
         reporting.finish_unanswered(

@@ -115,9 +115,9 @@ class Http1Connection(ReactorStream, ClientConnection):
         phase: see the module's docstring.
 
     The rest of the state refines the phase. In every phase:
-        _ended: the client will send no more: it has sent a FIN, or its last request.
-        _is_new: the connection is unused: no response has ended, and the client has sent no
-            stray empty line. The C code clears this too.
+        _client_done_sending: the client has sent a FIN, or its last request.
+        _is_unused: no response has ended, and the client has sent no stray empty line. The C code
+            clears this too.
         _has_exchange: `exchange` has been made.
 
     In HEAD:
@@ -132,8 +132,8 @@ class Http1Connection(ReactorStream, ClientConnection):
             `return_request_to_buffer`.
         uploading: the body is not complete. Only then do the next three apply.
         _awaits_continue: the client may hold its body back until it gets a 100 Continue.
-        _left_bytes: how much of a body with a Content-Length is still to come.
-        _chunks: the reader of a chunked body; None: the body has a Content-Length.
+        _remaining_body_bytes: how much of a body with a Content-Length is still to come.
+        _chunked_reader: the reader of a chunked body; None: the body has a Content-Length.
 
     In LINGER, and in EXCHANGE after `discard_body`:
         _discard_limits: the limits on discarding the client's remaining bytes; None while they are
@@ -291,9 +291,8 @@ class Http1Connection(ReactorStream, ClientConnection):
     def resume_exchange(self, handoff: FastPathExchange) -> None:
         """Take over the current request from the fast path."""
         self._ensure_exchange()
-        self.exchange.unreleased_upstream = (
-            handoff.upstream
-        )  # First, so that an error below releases it.
+        # Set this first, so that an error below releases the backend connection.
+        self.exchange.unreleased_upstream = handoff.upstream
         self.phase = EXCHANGE
         request = self._context.heads.parser.parse(handoff.head)
         self._keep_alive = request.keep_alive and not request.upgrade
@@ -336,7 +335,8 @@ class Http1Connection(ReactorStream, ClientConnection):
         """End the connection, after the fast path has sent its last response.
 
         Args:
-            may_send_more: the request had a body, so the client may still be sending.
+            may_send_more: linger, because the request had a body and the client may still be
+                sending. The fast path also sets this for an HTTP/1.0 client with TLS.
         """
         if self.closed:
             return
@@ -690,7 +690,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         return response.keep_alive and upstream is not None and upstream.has_connection_auth
 
     def write_head(self, response: ResponseHead, added_lines: bytes, body: bytes) -> bool:
-        """Send the head with the `added_lines` field lines, and the first part of the body.
+        """Send the head with the extra fields in `added_lines`, and the first part of the body.
 
         Return False to pause the backend, because the client has not taken everything.
         """

@@ -129,8 +129,9 @@ class WebSocketPlan(TunnelPlan):
         """
         credentials, log_line = handshake.describe(self._context, channel, client, secure)
         write_log_line = self._context.recorder.connection_log.write
-        return self.shared(credentials), None if log_line is None else TunnelTally(
-            log_line, write_log_line
+        return (
+            self.shared(credentials),
+            None if log_line is None else TunnelTally(log_line, write_log_line),
         )
 
     def credentials_and_tally(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
