@@ -163,8 +163,7 @@ class Acceptor:
         """How many clients in the kernel's queue this pause has already added to the metrics."""
         self._next_sample_at = -math.inf
         self._is_queue_delayed = False
-        """Whether the last sampled client had waited `LONG_WAIT_S` or more in the kernel's queue.
-        """
+        """Whether the last sampled client had spent `LONG_WAIT_S` or more in the kernel's queue."""
         self.set_socket(sock)
 
     def set_socket(self, sock: socket.socket) -> None:
@@ -273,7 +272,7 @@ class Acceptor:
     def _accept(self, count: int, *, is_overloaded: bool = False) -> bool:
         """Accept up to `count` new clients. Return True if there may be more of them.
 
-        With `is_overloaded`, the process is overloaded, and new clients go to its overload queue.
+        With `is_overloaded`, new clients go to the overload queue instead of being served at once.
         """
         # Descriptors from `last_fd` on are reserved for uses other than new clients.
         last_fd = fd_limit_for_clients()
@@ -358,9 +357,8 @@ class Acceptor:
         clients.accept_credit = count
         accepted = fast_path.accept(self, sock.fileno())
         clients.accept_credit = 0
-        self._is_queue_delayed &= (
-            accepted is not None
-        )  # None: the queue is empty, so no client is delayed.
+        # None means that the kernel's queue is empty, so no client is delayed.
+        self._is_queue_delayed &= accepted is not None
         return None if self._paused else accepted
 
     def _shed_queued_client(self) -> bool:

@@ -83,7 +83,7 @@ CHAINED_PROXIES_MAX: Final = 8
 
 
 class ForwardRoutes(RouteTable):
-    """The routes of a forward proxy: one to each destination that the option `may_keep_tunnel` permits.
+    """The routes of a forward proxy: one to each destination that its access rules permit.
 
     Attributes:
         hops: finds the next hop (the destination or a parent proxy) for each destination.
@@ -95,10 +95,10 @@ class ForwardRoutes(RouteTable):
 
     __slots__ = ("access_rules", "hops", "route_to", "users")
 
-    def __init__(self, hops: Hops, rights: ForwardAccessRules, users: Users | None) -> None:
+    def __init__(self, hops: Hops, access_rules: ForwardAccessRules, users: Users | None) -> None:
         super().__init__(())
         self.hops = hops
-        self.access_rules = rights
+        self.access_rules = access_rules
         self.route_to = lru_cache(DESTINATIONS_MAX)(lambda pool: Route(action=ToPool(pool)))
         self.users = users
 
@@ -238,7 +238,7 @@ class ForwardedRequest(RequestState):
         # `meshlb explain` could not look the key up.
         if self.parent is None or self.parent.settings.pool is None:
             line.key, line.pin, line.moved_from = None, None, ""
-        self.reusable_log_line = line  # A tunnel logs it when it ends.
+        self.reusable_log_line = line  # A tunnel's log line is derived from it.
 
 
 class ForwardExchange(Exchange):
@@ -256,9 +256,7 @@ class ForwardExchange(Exchange):
         self._routes_used: RouteTable | None = None
         """The routes with which `_hops` were chosen; a reload replaces the listener's routes."""
         self._pinned_endpoint: Endpoint | None = None
-        """The hop's address to which the stick table bound this client before any attempt to
-        connect.
-        """
+        """The hop's IP address to which this client was pinned before any attempt to connect."""
         self._timed_out_parents: tuple[Parent, ...] = ()
         """The parents that have timed out. They count as down only if another parent answers."""
 
@@ -327,7 +325,7 @@ class ForwardExchange(Exchange):
         if self.closed:
             return
         routes = self.context.routes
-        if not isinstance(routes, ForwardRoutes):  # After a reload, this is no forward proxy.
+        if not isinstance(routes, ForwardRoutes):  # A reload has changed the listener's protocol.
             self.refuse(503)
         elif routes.users is users:
             self._on_authenticated(request, user, users)
@@ -571,9 +569,8 @@ class ForwardExchange(Exchange):
             self._begin_tunnel(upstream, b"")
             return
         super().await_response(upstream, request)
-        self.learns_sessions = (
-            True  # `learn_from_head` has to see every response head before the client does.
-        )
+        # `learn_from_head` has to see every response head before the client does.
+        self.learns_sessions = True
         # A parent that has a fallback may have a shorter time-out than the regular check notices.
         if len(self._hops) > 1 and self.upstream is not None:
             timeouts.schedule_early_check(self, self.context.reactor.now)

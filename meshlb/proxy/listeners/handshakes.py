@@ -223,7 +223,7 @@ class WaitingClient(ReactorStream):
             abort_after_bug(self)
 
     def _has_session_cookie(self) -> bool:
-        """Peek whether the request has a sticky session's cookie. The cookie is not verified."""
+        """Return whether the request has a sticky session's cookie, without verifying it."""
         heads = self._context.heads
         if not heads.session_cookies:
             return False
@@ -383,8 +383,7 @@ class TlsHandshakes:
         self._in_progress: dict[TlsHandshake, None] = {}
         """The handshakes, oldest first; the dictionary serves as an ordered set."""
         self.passes_through: Callable[[str], object] | None = None
-        """A function that says whether TLS is passed through for an SNI name; None if it never is.
-        """
+        """Says whether TLS is passed through for an SNI name; None without any passthrough."""
 
     def add(self, handshake: "TlsHandshake") -> None:
         """Add a handshake."""

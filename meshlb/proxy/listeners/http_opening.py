@@ -99,16 +99,19 @@ class HttpOpening:
     handshakes: int
 
     __slots__ = (
-        *(
-            "_is_for_http",
-            "_protocol_choice",
-            "_tls",
-            "hand_over_after_s",
-            "context",
-            "handshakes",
-            "has_tls",
-        ),
-        *("_websocket_plans", "idle_s", "overload_queue", "native", "scheduler", "recheck_s"),
+        "_is_for_http",
+        "_protocol_choice",
+        "_tls",
+        "_websocket_plans",
+        "context",
+        "hand_over_after_s",
+        "handshakes",
+        "has_tls",
+        "idle_s",
+        "native",
+        "overload_queue",
+        "recheck_s",
+        "scheduler",
     )
 
     def __init__(
@@ -212,8 +215,8 @@ class HttpOpening:
         return plan
 
     # Building the Python objects that take over from C. The arguments are fields of C's
-    # `HttpClient`: `progress_at` is when the connection was last active, and `schedule_check` is
-    # when its time-outs are due to be checked.
+    # `HttpClient`: `progress_at` is when the connection was last active, and `check_at` is when its
+    # time-outs are due to be checked.
 
     def make_handshake(
         self,

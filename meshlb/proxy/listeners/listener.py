@@ -98,8 +98,8 @@ class StreamListener:
     ) -> None:
         """Check clients and tunnels against the current access rules; disconnect refused ones.
 
-        They belong to this listener, or to an earlier one of the same name. Most of the checks run
-        in batches, after this method has returned.
+        They belong to this listener, or to an earlier one of the same name. If there are many, some
+        checks may run after this method has returned.
         """
         self._reactor.update_time()
         self.context.gate.add_unchecked(len(clients))

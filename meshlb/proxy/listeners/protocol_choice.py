@@ -134,9 +134,8 @@ class ProtocolChoice:
     def set_up_in_python(self, sock: socket.socket, peer: str) -> None:
         """Set up a new connection in Python: read its PROXY header, if any, and admit it."""
         self._context.listener_counters.accepted += 1
-        if (
-            self._starts_http1_directly
-        ):  # This shortcut saves a third of the calls for a connection.
+        # This shortcut saves a third of the calls for a connection.
+        if self._starts_http1_directly:
             self._start_stream(sock, partial(Http1Connection, self._context, sock, peer, None))
             return
         if not self._context.settings.proxy_protocol:

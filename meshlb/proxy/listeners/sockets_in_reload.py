@@ -57,10 +57,9 @@ class ListenerSockets:
     newly_opened: frozenset[socket.socket]
     """The new sockets, which no listener owns yet."""
     held_back: Mapping[socket.socket, Sequence[socket.socket]]
-    """The new sockets that get no clients before `commit`, each with the old sockets that it
-    replaces.
+    """The new sockets that get no clients before `commit`, each with the old ones that it replaces.
 
-    Without this delay, they would take clients from those before the reload is committed.
+    Without this delay, they would take clients from the old sockets before the reload is committed.
     """
     replaced: frozenset[socket.socket]
     """The old TCP sockets that stay open for late clients, as new ones overlap their addresses."""
@@ -146,7 +145,7 @@ def _open_all(
     *,
     listening: bool,
 ) -> tuple[dict[str, socket.socket], dict[socket.socket, Sequence[socket.socket]]]:
-    """Open a socket for each of the `wanted` listeners, next to the old sockets in `old_sockets`.
+    """Open a socket for each of the `wanted` listeners, while `old_sockets` are still open.
 
     Return the sockets by listener name, and the value for `ListenerSockets.held_back`. Bind errors
     of Gateway listeners are added to `unbound`; any other raises a `ConfigError`.
@@ -219,7 +218,7 @@ def _overlaps(settings: ListenerSettings, sock: socket.socket) -> bool:
 def _open(
     settings: ListenerSettings, bind: Bind, overlapping: Sequence[socket.socket], *, listening: bool
 ) -> tuple[socket.socket, bool]:
-    """Bind a new socket next to the old sockets in `overlapping`, whose addresses overlap with its own.
+    """Bind a new socket while the old sockets in `overlapping` are still open, and return it.
 
     Also return whether the socket is held back: it then gets no clients until `unblock_clients` is
     called.
@@ -237,8 +236,8 @@ def _open(
                 block_clients(sock)
             return sock, replaces_wildcard
         if not listening or replaces_wildcard:
-            # Listening can wait: no other process can listen there while the wildcard socket does.
-            # A socket that should listen already counts as held back.
+            # With `listening`, the socket is held back. That is safe, because no other process can
+            # listen at its address while the wildcard socket does.
             return sock, listening
         try:
             sock.listen(BACKLOG_CONNECTIONS)

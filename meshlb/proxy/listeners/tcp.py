@@ -114,7 +114,7 @@ class TcpClient(ReactorStream):
             self._pool, self._decision, self._started_at, self._spent_in_c_s = failed_attempt
             self._start_task()
         elif self._reactor.fast_path is None or context.stick_table.is_paused:
-            # The stick table pauses during an upgrade, and only a task can wait for it.
+            # While an upgrade has paused the stick table, its look-ups have to be awaited.
             self._start_task()
         else:
             try:
@@ -296,7 +296,7 @@ class TcpClient(ReactorStream):
             dispatch.start_in_pool(pool, await self._choose_backend(pool))
 
     async def _choose_backend(self, pool: Pool) -> Decision[Backend]:
-        """Choose a backend in `pool`, waiting first if an upgrade has paused the stick table."""
+        """Choose a backend in `pool`, awaiting the look-ups if the stick table is paused."""
         table = self._context.stick_table
         choose = partial(pool.chooser.route, None, self._client)
         decision = (

@@ -44,9 +44,7 @@ attempt, and Python makes one with the whole time.
 """
 
 SHORT_OF_PORTS_S: Final = 1.0
-"""How long C leaves connecting to Python after local ports have run out; see
-`ephemeral_port_count`.
-"""
+"""How long C leaves connecting to Python after local ports have run out; see `local_ports.py`."""
 
 
 class FailedAttempt(NamedTuple):
@@ -251,9 +249,7 @@ class TcpPlan:
         """Choose the backend of a client that C has accepted; see the attribute `choose`."""
         context = self.context
         pool = self._pool
-        if (
-            context.stick_table.is_paused
-        ):  # The stick table pauses during an upgrade of the process.
+        if context.stick_table.is_paused:  # It pauses during an upgrade of the process.
             return None
         # `route_if_pinned` only uses an existing pin. A new session is left to Python, which can
         # wait for the cluster to agree.

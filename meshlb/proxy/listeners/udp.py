@@ -128,9 +128,7 @@ class UdpListener:
         self.closed_ports: dict[Backend, dict[UdpFlow, None]] = {}
         self.handed_over_flows: list[HandedOverFlow] = []
         self._refused_sources: set[object] = set()
-        """The keys of the sources that have been counted as refused, until
-        `_refusal_window_ends_at`.
-        """
+        """The keys of the sources that were counted as refused in the current time window."""
         self._refusal_window_ends_at = -math.inf
         self.backlogs = BacklogBuffer(lambda: self.count_dropped("waiting"))
         self.pacer = BacklogPacer(context)
@@ -306,12 +304,12 @@ class UdpListener:
     def count_unread(self) -> None:
         """Count datagrams that the kernel dropped, as they arrived faster than they were read."""
         if self._sock is not None:
-            counted_drops = self._counted_drops
+            drops_before = self._counted_drops
             self._counted_drops = dropped_by_kernel(self._sock)
             # The kernel's counter wraps around at `DROPS_MODULUS`.
-            self.count_dropped("unread", (self._counted_drops - counted_drops) % DROPS_MODULUS)
+            self.count_dropped("unread", (self._counted_drops - drops_before) % DROPS_MODULUS)
             # Count one overloaded client, since the kernel does not say how many are affected.
-            if self._counted_drops != counted_drops:
+            if self._counted_drops != drops_before:
                 self.listener_counters.count(Reason.OVERLOADED)
 
     @property

@@ -189,7 +189,7 @@ def may_leave_fallback(
 ) -> bool:
     """Return whether `client` can leave a fallback backend for its pinned one, or a preferred one.
 
-    `fallback` is the fallback: a backend with `sticky = false`, or one to which the flow
+    A fallback, or stand-in, is a backend with `sticky = false`, or one to which the flow
     `is_diverted` from its pinned backend.
     """
     configured_backend = fallback.configured_backend
@@ -260,7 +260,6 @@ class UdpFlow:
         "_datagrams_received",
         "_decision",
         "_dispatch",
-        "_envelope",
         "_failed_endpoints",
         "_is_deciding",
         "_is_held",
@@ -277,6 +276,7 @@ class UdpFlow:
         "_sock",
         "_target",
         "_tick",
+        "_transparent_headers",
         "_unanswered_since",
         "closed",
         "key",
@@ -311,8 +311,7 @@ class UdpFlow:
         self._served_at = -math.inf
         """When a reply of the current backend was last counted; see `COUNT_SERVED_EVERY_S`."""
         self._dispatch: Dispatch[Pool, Backend] | None = None
-        """The state of retries. It is created when needed, and dropped when failures are forgotten.
-        """
+        """The state of retries; created when needed, and dropped when failures are forgotten."""
         self._failed_endpoints: list[Backend] = []
         self._cancel_scope: trio.CancelScope | None = None
         self._sock: socket.socket | None = None
@@ -320,9 +319,8 @@ class UdpFlow:
         self._counted_drops = 0
         """The kernel's count of replies dropped at `_sock`, as far as the metrics include them."""
         self._last_datagram: bytearray | None = None
-        """The datagram that was sent last, kept until a reply comes in case the backend refuses it.
-        """
-        self._envelope: TransparentHeaders | None = None
+        """The datagram sent last, kept until a reply comes, in case the backend refuses it."""
+        self._transparent_headers: TransparentHeaders | None = None
         """The header fields for sending from the client's address, in a pool with `transparent`."""
         self._is_held = False
         """Whether the flow buffers its datagrams until the backend's port opens again."""
@@ -355,7 +353,7 @@ class UdpFlow:
         already made.
         """
         self._count_received(datagram)
-        # The backend is down, in maintenance or removed if it refuses even its pinned sessions.
+        # Leave a backend that is down, in maintenance, cut off or removed.
         if self._backend is not None and not self._backend.accepts_pinned:
             self._leave_backend()
         self._send_or_buffer(datagram)
@@ -429,10 +427,10 @@ class UdpFlow:
         """Send a datagram through `sock`, or from the client's address in a `transparent` pool."""
         if self._current_pool.settings.transparent:
             sender = self._listener.transparent
-            if self._envelope is None or sender.sock is None:
-                self._envelope = sender.envelope_for(self.source, sock.getpeername())
-            if self._envelope is not None and sender.sock is not None:
-                send_transparently(sender.sock, self._envelope, datagram)
+            if self._transparent_headers is None or sender.sock is None:
+                self._transparent_headers = sender.envelope_for(self.source, sock.getpeername())
+            if self._transparent_headers is not None and sender.sock is not None:
+                send_transparently(sender.sock, self._transparent_headers, datagram)
                 return
         sock.send(datagram)
         self._last_datagram = datagram if len(datagram) <= RESENDABLE_BYTES_MAX else None
@@ -710,9 +708,8 @@ class UdpFlow:
         if error.errno == errno.EMSGSIZE:
             # The path MTU is smaller than assumed. From now on the kernel fragments the datagrams.
             self._send_backlog()
-            self._last_datagram = (
-                None  # If a router refuses the fragments too, do not retry for ever.
-            )
+            # If a router refuses the fragments too, do not retry for ever.
+            self._last_datagram = None
         elif isinstance(error, ConnectionRefusedError) and self._backend.accepts_pinned:
             # The machine is there, but the port is closed, so the backend may be restarting.
             assert self._sock is not None
@@ -791,7 +788,7 @@ class UdpFlow:
     def _redispatch(self, outcome: BackendOutcome) -> None:
         """Choose another backend, because this one cannot be reached.
 
-        `outcome` is `UNREACHED` if the failure counts against the backend, and otherwise `UNUSED`.
+        `outcome` is `UNREACHED`, or `UNUSED` if the port was already known to be closed.
         """
         backend = self._backend
         listener = self._listener
@@ -857,7 +854,7 @@ class UdpFlow:
         self._is_held = False
         self._last_datagram = None
         self._served_at = -math.inf  # Replies so far say nothing about the next backend.
-        self._envelope = None
+        self._transparent_headers = None
         self._counted_drops = 0
 
     # Datagrams from the backend
@@ -895,9 +892,9 @@ class UdpFlow:
 
         # Ask the kernel for drops only after several replies: a single one fills no queue.
         if self._sock is not None and self._replies_sent > sent_before + 1:
-            counted_drops = self._counted_drops
+            drops_before = self._counted_drops
             self._counted_drops = dropped_by_kernel(self._sock)
-            listener.count_dropped("unread", (self._counted_drops - counted_drops) % DROPS_MODULUS)
+            listener.count_dropped("unread", (self._counted_drops - drops_before) % DROPS_MODULUS)
         self.leave_to_c()
 
     # Time-outs
@@ -916,7 +913,7 @@ class UdpFlow:
 
         idle_timeout_s = DRAIN_QUIET_S if listener.clients.draining else listener.timeouts.idle_s
         if self._is_held or (self._backlog and self._sock is not None):
-            self.progress_at = now  # A flow does not time out while it has to buffer.
+            self.progress_at = now  # A flow that is held, or sends its backlog, is not idle.
         elif now >= self.progress_at + idle_timeout_s:
             self.close(EndedBy.NODE if listener.clients.draining else EndedBy.TIMEOUT)
             return None

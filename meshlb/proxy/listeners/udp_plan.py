@@ -275,9 +275,7 @@ class UdpPlan:
         listener = self._listener
         context = self.context
         target = self._listener.pools.target
-        self.flows_max = context.gate.free_capacity + len(
-            self.flows
-        )  # The free slots plus the used ones.
+        self.flows_max = context.gate.free_capacity + len(self.flows)
         self.all_flows_max = self.ports.limit.flows_max
         self.idle_s = listener.timeouts.idle_s
         self.recheck_s = listener.recheck_s
@@ -301,9 +299,8 @@ class UdpPlan:
     def plan_for(self, pool: Pool, backend: Backend) -> FlowPlan:
         """Return the plan for a flow that the C code is about to get."""
         if (plan := self.plans.get(backend)) is None:
-            pool = self._listener.pools.by_name.get(
-                pool.name, pool
-            )  # A reload may have replaced it.
+            # A reload may have replaced the pool.
+            pool = self._listener.pools.by_name.get(pool.name, pool)
             plan = self.plans[backend] = FlowPlan(self, pool, backend)
         return plan
 
@@ -374,9 +371,8 @@ class UdpPlan:
         context = self.context
         if not listener.admit(address_pair, client.decode()):
             return None
-        if (
-            self.checks_address and client not in self.admitted_addresses
-        ):  # Next time, C can admit it.
+        # Cache the address, so that C can admit the client's next flows itself.
+        if self.checks_address and client not in self.admitted_addresses:
             self.admitted_addresses.keep(client, key_of_address(client), DECISIONS_MAX)
 
         choice = None
@@ -424,9 +420,9 @@ class UdpPlan:
             return decision, pool.connector.endpoints.find_now(decision)
         return decision, backend
 
-    def _make_flow(self, address_pair: bytes, due_at: float | None = None) -> UdpFlow:
+    def _make_flow(self, address_pair: bytes, check_at: float | None = None) -> UdpFlow:
         flow = self.flows[address_pair] = UdpFlow(
-            self._listener, address_pair, *unpack_address_pair(address_pair), due_at
+            self._listener, address_pair, *unpack_address_pair(address_pair), check_at
         )
         self.context.clients.register(flow)
         return flow
@@ -479,14 +475,14 @@ class UdpPlan:
             the constant part of the UDP checksum. None if the flow has to use the node's address.
         """
         sender = self._listener.transparent
-        envelope = sender.envelope_for(
+        headers = sender.envelope_for(
             unpack_address_pair(address_pair)[0], unpack_address_pair(backend)[0]
         )
-        if envelope is None or sender.sock is None:
+        if headers is None or sender.sock is None:
             return None
         self.raw_fd = sender.sock.fileno()
-        packed = pack_address_pair(envelope.backend, envelope.client)
-        return packed, envelope.client_port, envelope.backend_port, envelope.partial_sum
+        packed = pack_address_pair(headers.backend, headers.client)
+        return packed, headers.client_port, headers.backend_port, headers.partial_sum
 
     def renew(self, plan: FlowPlan, decision: Decision[Backend], address_pair: bytes) -> bool:
         """Postpone the expiry of a flow's pins; return False if the flow has to end instead.

@@ -48,8 +48,8 @@ class TransparentSender:
     def envelope_for(self, client: Source, backend: Source) -> TransparentHeaders | None:
         """Return the header fields with which datagrams reach `backend` from the address `client`.
 
-        None means that the flow has to use the node's address: there is no raw socket, or the
-        backend is this listener itself.
+        None means that the flow has to use the node's address: there is no raw socket, the backend
+        is this listener itself, or no packet with the client's address can reach it.
         """
         self._open()
         if self.sock is None or is_listener_itself(self._listener_address, backend):
