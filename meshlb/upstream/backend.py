@@ -127,14 +127,14 @@ class Backend:
         asks_for_drain: whether the backend answered its latest successful probe with the
             configured `drain_status`. This is not an `admin_state`, since no operator has allowed
             its sessions to move.
-        stands_by: whether the latest probe has found it to be a standby; see `is_standby`.
+        passed_standby_check: whether it has passed the latest check for standbys; see `is_standby`.
         startup_grace_until: the end of the grace period in which it may be down without an alarm,
             because it may still be starting; in seconds of the monotonic clock.
         drained_at: the wall-clock time at which an operator started its drain; else 0.
         presence: see `DnsPresence`; `set_presence` changes it.
         is_falling: whether it has failed, but is not marked down yet, because the node's processes
             are still closing their connections to it.
-        cut_off_at: the IP addresses to which all connections have to be closed, or
+        cut_off_ips: the IP addresses to which all connections have to be closed, or
             `ALL_ADDRESSES`; see `failover`.
 
     Attributes of its share of new sessions:
@@ -157,10 +157,10 @@ class Backend:
 
     Attributes of its load:
         connections: how many exchanges and tunnels of this process use the backend now.
-        elsewhere: how many exchanges and tunnels of other nodes use it, as far as is known.
-        waiting_elsewhere: how many requests are queued for it at other nodes, as far as is known.
+        peer_connections: how many exchanges and tunnels of other nodes use it, as far as is known.
+        peer_queued_requests: how many requests wait for it at other nodes, as far as is known.
         occupancy: the count shared by several processes of a node; None if there is one process.
-        shared_count: `occupancy.own`, this process's counter, which `enter` and `leave` change.
+        shared_count: `occupancy.own_counter`, this process's count; `enter` and `leave` change it.
         capacity: its connection limit and request queue; None if connections are not limited.
 
     Attributes for the reuse of connections:
@@ -335,8 +335,8 @@ class Backend:
 
     def set_healthy(self, healthy: bool) -> None:
         """Record whether the backend can serve, as the prober has found."""
-        # A discovered backend arrives with its first result, and is removed once it has left DNS
-        # and is down.
+        # A discovered backend counts as present once it has been probed. It is retired once it has
+        # left DNS and is down.
         if self.presence is DnsPresence.ARRIVING:
             self.presence = DnsPresence.PRESENT
         elif self.presence is DnsPresence.LEAVING and not healthy:

@@ -85,7 +85,7 @@ class _Failover:
         self._update_cut_off(backend)
 
     def abort(self) -> None:
-        """Recover from an internal error: the next probe makes `on_backend_state` choose a tier again."""
+        """Recover from an internal error, so that the tier is chosen again at the next probe."""
         self._is_choice_scheduled = False
         self._active_tier = math.inf
 

@@ -386,7 +386,7 @@ class Pool:
             self._sealer.clear_caches()
 
     def reusable_backends(self, wanted: Iterable[BackendSettings]) -> dict[BackendName, Backend]:
-        """Return the backends of this pool that can be reused for `wanted`; see `_is_same_backend`."""
+        """Return the backends that can be reused for `wanted`; see `_is_same_backend`."""
         current = {settings.name: settings for settings in self._backend_settings}
         return {
             settings.name: self.backends[settings.name]
@@ -395,7 +395,7 @@ class Pool:
         }
 
     def replace(self, old_pool: "Pool | None") -> None:
-        """Put this pool in use instead of `old_pool`, and retire the backends that it has dropped."""
+        """Put this pool in use instead of `old_pool`, and retire the backends that are gone."""
         self.connector.meter.sample_more()
         if old_pool is self:
             return  # The reload has kept this pool; see `can_be_kept`.

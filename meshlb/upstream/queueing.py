@@ -126,9 +126,9 @@ class QueuedRequest:
         on_end: called once the request has left the queue, unless it left by calling `leave`.
         owner: the object that is aborted if `on_end` raises.
         result: why the wait has ended; None while the request waits.
-        backup_tier: the `backup_tier` number of the backend that the request waits for. It is not
+        backup_tier: the `backup` number of the backend that the request waits for. It is not
             redispatched to a backend with a higher number.
-        deadline: the deadline of the wait, on the reactor's clock.
+        deadline: when the wait times out, on the reactor's clock.
     """
 
     owner: Abortable | None
@@ -257,7 +257,7 @@ class Capacity:
     def __init__(
         self, backend: LimitedBackend, reactor: Reactor, limit_sharing: Callable[[], LimitSharing]
     ) -> None:
-        """Begin without a limit; `limit_sharing` returns the processes of the cluster that share it."""
+        """Begin without a limit; `limit_sharing` returns the processes that share it."""
         self.backend = backend
         self._reactor = reactor
         self._limit_sharing = limit_sharing
@@ -300,7 +300,7 @@ class Capacity:
         return bool(self.waiting) or not self._has_free_slot()
 
     def _has_free_slot(self) -> bool:
-        """Return whether this node has a free slot, its own or borrowed; also update `process_quota`."""
+        """Return whether this node has a free slot, its own or borrowed; update `process_quota`."""
         if math.isinf(self.max_connections):
             return True
         backend = self.backend

@@ -91,7 +91,7 @@ class SessionLearner:
         `location_ids` are the ids in the `Location` header, from `IssuedKeys.location_in`.
         """
         issued_keys = self._issued_keys
-        # Parsed heads are cached, and `is_without_id` records that an earlier check of the same
+        # Parsed heads are cached, and `has_no_session_id` records that an earlier check of the same
         # head found no session id.
         if (
             response.has_no_session_id
@@ -170,7 +170,7 @@ class SessionLearner:
             new_ids: the keys in its body or its `Location`; see `IssuedKeys.propose_pins`.
 
         Returns:
-            Whether `claimant.claimed` will be called, once all claims are decided.
+            Whether `claimant.on_claimed` will be called, once all claims are decided.
         """
         proposals = self._issued_keys.propose_pins(lines, backend, self._table_now(), new_ids)
         # If the backend has several addresses, the session is also pinned to one of them.

@@ -100,9 +100,8 @@ class SessionMeter:
         """Count a session that has moved away from `old_backend`; None if that was removed."""
         if old_backend is None:
             reason = MoveReason.REMOVED
-        elif (
-            old_backend.state is BackendState.UP
-        ):  # It passes its probes, yet the session has moved.
+        elif old_backend.state is BackendState.UP:
+            # The backend counts as healthy, yet the session has moved.
             reason = MoveReason.UNREACHABLE
         else:
             reason = MoveReason(old_backend.state)

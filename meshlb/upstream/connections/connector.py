@@ -262,7 +262,7 @@ class Connector:
     # Claims, queues and retries
 
     def claim_soon(self, decision: Decision[Backend], claimant: Claimant) -> None:
-        """Claim the pin of `decision` without a task, then call `claimant.claimed`.
+        """Claim the pin of `decision` without a task, then call `claimant.on_claimed`.
 
         By then, `decision` is in one of three states:
 

@@ -21,9 +21,9 @@ has searched the start of the body. The head of an event stream goes out at once
 that begins a session is held.
 
 For example, with a response that sets a session cookie, `received` leads to `_receive_head`, and
-`client.learn` returns True. The response then waits in `_held_response` until `on_claimed` is
-called. From there, `_start_response` chooses the framing and `_forward_body` forwards the body, as
-for any response.
+`client.learn_from_head` returns True. The response then waits in `_held_response` until
+`on_claimed` is called. From there, `_start_response` chooses the framing and `_forward_body`
+forwards the body, as for any response.
 """
 
 import math
@@ -275,7 +275,7 @@ class Upstream(ReactorStream):
         self._may_have_more_bytes = False
         """Whether the socket may have bytes beyond the response; see `end_exchange`."""
         self._request_may_be_unread = False
-        """Whether the backend may have yet to read a request with side effects; see `close`."""
+        """Whether the backend may have yet to read a request (not GET or HEAD); see `close`."""
         self._cached_head: ResponseHead | None = None
         """The previous response head, which is not parsed again if the next one is identical."""
         self._partial_head = b""
@@ -310,7 +310,7 @@ class Upstream(ReactorStream):
 
     @property
     def may_refuse(self) -> bool:
-        """Whether the backend may still refuse the request unprocessed, so that it is resent."""
+        """Whether a request that was sent may still be refused unprocessed, and need resending."""
         return self.connect_s > 0
 
     def mark_connection_auth(self) -> None:
@@ -603,9 +603,8 @@ class Upstream(ReactorStream):
             self.watch_reading(False)
         else:  # `learn_from_head` has called `hold_and_scan`, to search the body.
             self._held_response = response, b""
-            self._partial_head = (
-                response.head
-            )  # This keeps the body from being taken for another head.
+            # This keeps the body from being taken for another head.
+            self._partial_head = response.head
             self._scan_body(client, after_head)
 
     def hold_until_claimed(self, response: ResponseHead, after_head: bytes) -> None:
@@ -644,9 +643,8 @@ class Upstream(ReactorStream):
         """Scan a piece of the body, and forward it, or hold it if it begins a session."""
         assert self._streaming_scan is not None
         response, scanner = self._streaming_scan
-        if (
-            self._held_response is not None
-        ):  # Reading has resumed because the client has taken its backlog.
+        if self._held_response is not None:
+            # Reading has resumed because the client has taken its backlog.
             piece = self._held_response[1] + piece
         elif not scanner.feed(piece):  # The search goes on.
             self._forward_body(client, piece)
@@ -669,9 +667,8 @@ class Upstream(ReactorStream):
         self._may_have_more_bytes = True  # Nothing was read during the wait.
         self.watch_reading(True)
         try:
-            if (
-                self.response_started
-            ):  # Only a piece of the body was held; see `scan_while_forwarding`.
+            if self.response_started:
+                # Only a piece of the body was held; see `scan_while_forwarding`.
                 self._streaming_scan = None
                 self._forward_body(client, held[1])
             else:
@@ -825,11 +822,11 @@ class Upstream(ReactorStream):
         return True
 
     def close(self) -> None:
-        """Close the connection, and free its local port at once by skipping TIME_WAIT.
+        """Close the connection, and free its local port early by skipping TIME_WAIT.
 
-        Skipping it may cause a reset, so that is not done after an unanswered request that may have
-        side effects, not even if its bytes were acknowledged. On a reset, Windows would discard the
-        bytes that the application has yet to read.
+        Skipping it sends a reset once the backend has acknowledged all bytes. That is not done
+        after an unanswered request that may have side effects: on a reset, Windows would discard
+        the bytes that the application has yet to read.
         """
         if not (self.closed or self._request_may_be_unread):
             skip_time_wait(self._sock)

@@ -646,7 +646,7 @@ class StreamChannel(StreamState):
         return text
 
     def _framing_field(self, size_bytes: int) -> bytes:
-        """Return the header field that delimits the body; empty if the head has Content-Length.
+        """Return the header field that delimits the body; empty if the head needs no such field.
 
         `size_bytes` is how much of the body has arrived. If more, or trailers, may follow, the
         response becomes chunked.
@@ -827,7 +827,7 @@ class SharedConnection(ReactorStream):
         return self.take_stream_slot(reused=True)
 
     def keep_as_spare(self, stream_slot: Http2Upstream) -> None:
-        """Move a stream slot, other than the connection's last, to `spare_slots` for later exchanges.
+        """Move a stream slot, other than the connection's last, to `spare_slots` for reuse.
 
         Creating a new slot for each exchange costs a third more CPU.
         """
@@ -982,7 +982,7 @@ class SharedConnection(ReactorStream):
             self.close()
 
     def _close_idle_slots(self, *, keep_count: int = 0) -> None:
-        """Close idle stream slots, which the backend no longer allows, until `keep_count` are left."""
+        """Close idle stream slots that can carry no more exchanges, until `keep_count` are left."""
         self._take_over_from_c()  # Slots that C uses have no `client`, and would seem idle.
         for upstream in list(self.occupancy.stream_slots):
             if len(self.occupancy.stream_slots) <= keep_count:

@@ -67,8 +67,9 @@ class Http2Connector:
         """Return a stream slot at `backend`, which is not counted here with `Backend.enter`.
 
         Args:
-            fresh: whether the request has already failed on a connection that was closing. It is
-                then not retried again for that reason.
+            fresh: whether the request asks for a new connection, for example after it has failed on
+                one that was closing. The slot then does not count as `reused`, so the request is
+                not retried for that reason.
 
         Raises:
             UpstreamError: no connection can be opened.

@@ -1,6 +1,7 @@
 """Decides whether a connection to a backend is reused for another request.
 
-The C fast path follows the same rules for the simplest cases (`is_ready` and `release` in C).
+The C fast path follows the same rules for the simplest cases (`is_safe_to_reuse` and
+`release_http1_upstream` in C).
 
 After an exchange (`release`), the first case that applies decides:
 
@@ -28,9 +29,8 @@ whether the request was processed. So the functions `take_…` check a connectio
    connection is used without further checks. This is the usual case, and it saves a system call.
 9. The kernel knows that the backend has closed the connection, or has sent something: it is closed.
 10. The request cannot be sent again, the backend states no time-out, and `ASSUMED_IDLE_TIMEOUT_S`
-has
-    passed: the connection is closed. A connection with a login is exempt, because on another one
-    the client would have to log in again.
+    has passed: the connection is closed. A connection with a login is exempt, because on another
+    one the client would have to log in again.
 11. Otherwise the connection is used.
 
 A request with an upgrade, and the second attempt of a request, use no idle connection. Nor does a
