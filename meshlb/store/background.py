@@ -25,9 +25,9 @@ class BackgroundWriter:
         self.last_duration_s = 0.0
         """How long the latest job has waited for the disk; always 0 if the store is not durable."""
 
-    def run(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
+    def run(self, job: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
         """Start `job` in a thread; `finish` later passes its result to `on_done`."""
-        self._start(lambda: job, done)
+        self._start(lambda: job, on_done)
 
     def commit(
         self, action: Callable[[Any], None], on_done: Callable[[bool | StoreError], None]
@@ -75,7 +75,7 @@ class BackgroundWriter:
             executor.shutdown(wait=False)
 
     def run_timed(self, job: Callable[[], Any]) -> Any:
-        """Run `job` in this thread and return its result; record its duration in `last_duration_s`."""
+        """Run `job` in this thread, set `last_duration_s`, and return the job's result."""
         started_at = time.monotonic()
         try:
             return job()

@@ -88,7 +88,7 @@ OnUnusable = Literal["stop", "empty"] | None
 
 
 def open_pins(data_dir: Path, owner: Owner, *, on_unusable: OnUnusable) -> LmdbPins:
-    """Open the stick table of `owner` in `data_dir`, as `open_or_replace` does; the caller closes it."""
+    """Open the stick table of `owner` with `open_or_replace`; the caller closes it."""
     set_aside_if_empty(data_dir)
     with contextlib.suppress(OSError):
         if (data_dir / JOURNAL_FILE).stat().st_size and not (data_dir / DATA_FILE).exists():

@@ -1,4 +1,4 @@
-"""Reads and writes a node's small state files in a thread, so that the event loop never blocks.
+"""Works on a node's small state files in a thread, so that the event loop need not wait for them.
 
 Each job has a key, usually its file. A queued job is replaced by a later one with the same key: if
 the list of members changes three times while the disk is busy, only the last list is saved. So a
@@ -29,8 +29,7 @@ COMMAND_WAIT_S_MAX: Final = 6.0
 """How long an operator's command waits for this disk; the command line gives up after 10 s."""
 
 WAITERS_MAX: Final = 4_096
-"""The most callbacks of `call_when_done` that wait for one batch; with more, the oldest is dropped.
-"""
+"""The most `call_when_done` callbacks per batch; with more, the oldest is never called."""
 
 _COMPONENT: Final = "files in data_dir"
 """The name under which a bug in a job or a callback is reported."""

@@ -229,7 +229,7 @@ class Environment:
         return partial(_commit, transaction)
 
     def end_commit(self, failure: Exception | None) -> bool:
-        """Finish the commit that `begin_commit` has started; `failure` is what its function returned.
+        """Finish a commit; `failure` is the result of the function that `begin_commit` returned.
 
         Returns:
             True if the commit has succeeded. False if the memory map was full: it has grown now,

@@ -271,9 +271,8 @@ class KeyringFile(ClusterFile[KeyringState]):
             raise StoreError(f"{damage}. Only this file said which secrets were removed") from None
         if keyring is not None:
             with suppress(StoreError):  # A full disk must not keep the node from starting.
-                self._write_markers(
-                    keyring
-                )  # A release up to 0.3.1 may have saved it without markers.
+                # A release up to 0.3.1 may have saved the keyring without markers.
+                self._write_markers(keyring)
                 self._declare_markers_complete()
         return keyring
 

@@ -222,9 +222,9 @@ def check_owner(directory: Path, owner: Owner, *, contents: str = PINS) -> None:
             saved = owner
         if saved.cluster != owner.cluster:
             raise UnusableStoreError(
-                f"expected the {contents} of {_describe_cluster(owner.cluster)} in {directory}, and found "
-                f"those of {_describe_cluster(saved.cluster)}: give this node a data_dir of its own, or move "
-                f"{DATA_FILE} away; if only the name has changed, remove {path}"
+                f"expected the {contents} of {_describe_cluster(owner.cluster)} in {directory}, "
+                f"and found those of {_describe_cluster(saved.cluster)}: give this node a data_dir "
+                f"of its own, or move {DATA_FILE} away; if only the name has changed, remove {path}"
             )
         if saved.node != owner.node:
             _log.warning(
@@ -272,8 +272,8 @@ def set_aside(directory: Path, *other_files: str) -> Path:
 def damaged_store_error(directory: Path, reason: str, *, contents: str = PINS) -> DamagedStoreError:
     """Return the error for a store that cannot be read."""
     return DamagedStoreError(
-        f"the store in {directory} is damaged ({reason}); move {DATA_FILE} and {LOCK_FILE} away and start"
-        f" again: the {contents} come back from the other nodes"
+        f"the store in {directory} is damaged ({reason}); move {DATA_FILE} and {LOCK_FILE} away"
+        f" and start again: the {contents} come back from the other nodes"
     )
 
 

@@ -35,7 +35,7 @@ JOURNAL_FILE: Final = "journal"
 """The name of the main journal file, which is next to the LMDB files."""
 
 BRIDGE_FILE: Final = "journal.bridge"
-"""The name of the second journal file, which takes new pins during a checkpoint of the first."""
+"""The name of the second journal file of pins, to which a checkpoint of the first one switches."""
 JOURNAL_FILES: Final = JOURNAL_FILE, BRIDGE_FILE
 
 _BRIDGE_GENERATION_PREFIX: Final = b"brdg"

@@ -109,22 +109,22 @@ def make_run(stored: list[StoredRecord], *, is_end: bool) -> PackedRun:
             incomplete, are deleted from this list and left to the next run.
         is_end: whether the table ends with these records, so that all buckets are complete.
     """
-    buckets_upto: int | None = BUCKETS
+    complete_buckets: int | None = BUCKETS
     if not is_end:
-        buckets_upto = bucket_of(SessionKey(stored[-1][0]))
-        first_key_of_bucket, _ = bucket_range(buckets_upto)
+        complete_buckets = bucket_of(SessionKey(stored[-1][0]))
+        first_key_of_bucket, _ = bucket_range(complete_buckets)
         last_bucket_start = bisect_left(stored, first_key_of_bucket, key=itemgetter(0))
         if last_bucket_start:
             del stored[last_bucket_start:]
         else:  # All records are in one bucket, so the run has to end inside it.
-            buckets_upto = None
-    upto = None if is_end else SessionKey(stored[-1][0])
+            complete_buckets = None
+    last_key = None if is_end else SessionKey(stored[-1][0])
 
     records = b"".join(chain.from_iterable(stored))
     ends = b""
     if len(records) != PACKED_PIN_BYTES * len(stored):  # A record has a deadline, or is damaged.
         records, ends = _split_off_deadlines(stored)
-    return PackedRun(PackedPins(records), PackedEnds(ends), upto, buckets_upto)
+    return PackedRun(PackedPins(records), PackedEnds(ends), last_key, complete_buckets)
 
 
 def _split_off_deadlines(stored: list[StoredRecord]) -> tuple[bytes, bytes]:
@@ -283,9 +283,7 @@ class RunTranslator:
                 raise WireError("a packed record lives longer than allowed")
             if TOMBSTONE in (claimer, pool):
                 raise WireError("a packed record refers to a name that was not sent")
-            if (
-                backend != TOMBSTONE and flags < EXPIRED_FLAG
-            ):  # The flag for expired is the highest bit.
+            if backend != TOMBSTONE and flags < EXPIRED_FLAG:  # That flag is the highest bit.
                 counts[our_number[pool], our_number[backend]] += count
 
         if not shift_ms and all(our_number[number] == number for number in our_number):

@@ -18,8 +18,8 @@ Each commit is one entry of the journal. Each cycle of the journal has a random 
 without a journal, `_batch.generation` is empty. A cycle has three phases:
 
     filling      Commits go to the journal, and their rows stay in `_batch`.
-    checkpoint   The batch is large enough (`_needs_checkpoint`), and is written to LMDB in slices, in
-                 the order of keys.
+    checkpoint   The batch is large enough (`_needs_checkpoint`), and is written to LMDB in slices,
+                 in the order of keys.
     switch       The last slice includes the counts and checksums, and names a new generation in
                  the other journal file (`_next_batch`). Until that slice is on the disk, each
                  commit goes to both files. So whichever generation a worker or the next start
@@ -107,7 +107,7 @@ from meshlb.wire.limits import RUN_PINS_MAX
 from meshlb.wire.messages import TableRun
 
 CACHED_PINS_MAX: Final = 65_536
-"""The most recently used pins that are cached in memory."""
+"""How many recently used pins are cached in memory."""
 
 ABSENT_KEYS_MAX: Final = 16_384
 """The most keys that are cached as having no record; one more empties that cache."""
@@ -256,9 +256,7 @@ class LmdbPins:
         self._incoming: IncomingTable | None = None
         """The copy of a peer's table that is being received, if any."""
         self._must_drop_replaced = False
-        self._retry_at = (
-            0.0  # The monotonic time of the next attempt to write, if `degraded_reason`.
-        )
+        self._retry_at = 0.0  # The monotonic time at which a degraded store tries to write again.
         self._sweep_cursor: SessionKey | None = None  # None between the sweep's rounds.
         self._is_open = True
         self._clock_offset_ms = 0
@@ -422,7 +420,7 @@ class LmdbPins:
             return  # The disk refuses writes, and pins in the journal would not be shifted.
         shift_ms = clock_steps.needed_shift_ms(self._metadata, round(wall_s * MS_PER_S))
 
-        def follow(transaction: Any) -> None:
+        def shift_times(transaction: Any) -> None:
             pins = [
                 table_set.pins
                 for table_set in (self._tables, self._replaced_tables)
@@ -431,7 +429,7 @@ class LmdbPins:
             clock_steps.shift_stored_times(transaction, self._meta_table, pins, shift_ms)
 
         try:
-            self._write_with_names(follow)
+            self._write_with_names(shift_times)
         except StoreError as error:
             self._degrade(str(error))
             return
@@ -746,7 +744,8 @@ class LmdbPins:
     def is_disk_busy(self) -> bool:
         """Return whether the running flush or the last one has taken more than `BUSY_S_MAX`.
 
-        This may wait up to that long for a running background write.
+        This may wait up to that long for a running background write. If the last one was slow, it
+        starts another, so that a later call finds out whether the disk has recovered.
         """
         is_sync_slow = time.monotonic() > self._syncing_since + BUSY_S_MAX
         if is_sync_slow or not self._writer.finish(BUSY_S_MAX):
@@ -1062,9 +1061,8 @@ class LmdbPins:
         # Slices grow with the rate of new pins, so that the checkpoint keeps ahead of them.
         limit = limit or min(SLICE_PINS + 8 * self._rows_since_slice, 16 * SLICE_PINS)
         rows = batch.between(batch.checkpointed_upto, None, limit)
-        if (
-            len(rows) < limit or self.degraded_reason
-        ):  # The last slice is left to `_switch_journal`.
+        # The last slice, which is shorter, is left to `_switch_journal`.
+        if len(rows) < limit or self.degraded_reason:
             return False
 
         def on_committed(outcome: bool | StoreError) -> None:
@@ -1170,8 +1168,8 @@ class LmdbPins:
 
     def pack_run(self, after: SessionKey | None) -> PackedRun:
         """Return the next run of records after the key `after`, packed to be sent to a peer."""
-        page, upto = self._page(after, RUN_PINS_MAX)
-        return make_run(page, is_end=upto is None)
+        page, last_key = self._page(after, RUN_PINS_MAX)
+        return make_run(page, is_end=last_key is None)
 
     def incoming(self) -> "IncomingTable":
         """Begin to receive a copy of a peer's table, which is stored next to the one in use.
@@ -1311,17 +1309,17 @@ class LmdbPins:
             pin for value in expired.no_longer_counted if (pin := self._unpack(value)) is not None
         ]
 
-        def count(by: int) -> None:
+        def update_counts_and_checksums(by: int) -> None:
             for pin in no_longer_counted:
                 self._tables.counts.change(pin, by)
             for key, removed in removed_pins:
                 self.buckets.toggle(key, removed)  # This is an XOR, so a second call undoes it.
 
-        count(-1)
+        update_counts_and_checksums(-1)
         try:
             self._commit_rows(rows)
         except StoreError as error:
-            count(1)
+            update_counts_and_checksums(1)
             self._degrade(str(error))
             return
         self.quota.records -= len(expired.removed)
@@ -1342,7 +1340,7 @@ class LmdbPins:
             self._write_pins_beyond_quota()
             with contextlib.suppress(StoreError):
                 self.sync()
-                # If the batch has not reached the tables, the next start needs the journal.
+                # If the batch has not reached LMDB, the next start needs the journal.
                 for journal in () if self._batch.generation else self._journals.values():
                     journal.clear()
             for journal in self._journals.values():

@@ -48,10 +48,10 @@ _SOURCE_NUMBERS = {source: number for number, source in enumerate(_SOURCES)}
 _RANKS = tuple(Rank)
 
 VALID_FLAGS = frozenset(
-    source | rank << _RANK_SHIFT | with_expired_flag
+    source | rank << _RANK_SHIFT | expired_bit
     for source in range(len(_SOURCES))
     for rank in range(len(_RANKS))
-    for with_expired_flag in (0, EXPIRED_FLAG)
+    for expired_bit in (0, EXPIRED_FLAG)
 )
 """All valid values of the flags byte."""
 
@@ -117,7 +117,10 @@ def packed_number(names: NameNumbers, name: str) -> bytes:
 
 
 def belongs_to(value: bytes, pool: bytes | None, backend: bytes | None) -> bool:
-    """Return whether a packed pin has these results of `packed_number`; None matches any."""
+    """Return whether a packed pin belongs to this pool and backend; None matches any.
+
+    Each of them is given as the two bytes that `packed_number` returns for its name.
+    """
     return pool in (None, value[8:10]) and backend in (None, value[20:22])
 
 
@@ -136,12 +139,12 @@ def with_expired_flag(value: bytes) -> bytes:
 def with_shifted_times(value: bytes, by_ms: int) -> bytes:
     """Return the packed pin with its expiry, and its deadline if any, moved by `by_ms`."""
 
-    def later(packed_time: bytes) -> bytes:
+    def shift(packed_time: bytes) -> bytes:
         at_ms = min(max(0, int.from_bytes(packed_time, "little") + by_ms), 256**DEADLINE_BYTES - 1)
         return at_ms.to_bytes(DEADLINE_BYTES, "little") if packed_time else b""
 
     # Bytes 10 to 15 are the expiry.
-    return value[:10] + later(value[10:16]) + value[16:VALUE_BYTES] + later(value[VALUE_BYTES:])
+    return value[:10] + shift(value[10:16]) + value[16:VALUE_BYTES] + shift(value[VALUE_BYTES:])
 
 
 def is_redundant_with(value: bytes, other: bytes | None) -> bool:

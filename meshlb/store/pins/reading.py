@@ -42,7 +42,7 @@ from meshlb.store.pins.packing import name_numbers_in, unpack
 from meshlb.store.pins.pin_journal import PinRows, Rows, unpack_entry
 
 CACHED_PINS_MAX: Final = 65_536
-"""The most recently used pins that are cached in decoded form."""
+"""How many recently used pins are cached in decoded form."""
 
 
 class _CachedRecord:

@@ -164,9 +164,7 @@ class _SinceSnapshot(NamedTuple):
 
     commits: int
     checksums: int
-    """The number of changed checksums; more than `CHECKSUM_CHANGES_MAX` if a new snapshot is
-    needed.
-    """
+    """The number of changed checksums; above `CHECKSUM_CHANGES_MAX` if a snapshot is due."""
 
 
 class TableSet:
@@ -185,8 +183,8 @@ class TableSet:
         self.counts = PinCounts()
         self._counts_table = counts
         self._checksums_table = checksums
-        # The first is as of the last commit, the second as of the last `save`. Both begin above the
-        # limit, so that the first `save` of a new set writes a snapshot.
+        # `save` sets the pending value, and `mark_saved` adopts it after the commit. Both begin
+        # above the limit, so that the first `save` of a new set writes a snapshot.
         self._since_snapshot = self._since_snapshot_pending = _SinceSnapshot(
             commits=0, checksums=CHECKSUM_CHANGES_MAX + 1
         )
@@ -302,9 +300,8 @@ def check_format(transaction: Any, meta: Any, directory: Path) -> None:
 def active_set_number(transaction: Any, meta: Any) -> int:
     """Return the number of the table set in use, 0 or 1."""
     stored = transaction.get(_ACTIVE_SET_KEY, b"0", db=meta).removeprefix(_NEEDS_BRIDGE_PREFIX)
-    return int(stored[:1]) % len(
-        _SET_SUFFIXES
-    )  # The digit may be followed by `_NEEDS_JOURNAL_SUFFIX`.
+    # The digit may be followed by `_NEEDS_JOURNAL_SUFFIX`.
+    return int(stored[:1]) % len(_SET_SUFFIXES)
 
 
 def load_journal_position(transaction: Any, meta: Any) -> tuple[bytes, int]:
@@ -388,6 +385,6 @@ def _open(environment: Any, transaction: Any, number: int) -> TableSet:
 
 
 def _table_names(number: int) -> tuple[bytes, bytes, bytes]:
-    suffix = _SET_SUFFIXES[number]
     """Return the names of the LMDB tables of a set: pins, counts and checksums."""
+    suffix = _SET_SUFFIXES[number]
     return b"pins" + suffix, b"counts" + suffix, b"sums" + suffix

@@ -81,7 +81,7 @@ CONTENTS: Final = "values"
 """What error messages and the log call the contents of this store."""
 
 DAMAGE_SEEN_FILE: Final = "suspect"
-"""The name of an empty file whose presence makes `verify` decrypt every record."""
+"""An empty file that is created when a damaged record is met; `verify` then checks every record."""
 
 NO_GENERATION: Final = b""
 """The generation of a store without a journal, whose LMDB tables have everything."""
@@ -131,8 +131,7 @@ _NO_BALLOT: Final = Ballot(0, 0)
 _GIVEN_UP_BALLOT: Final = Ballot(1, 1)
 """The ballot of values that were set aside; it is below any ballot of the node that opens them."""
 _HEADER: Final = struct.Struct("<BQIH")
-"""The header of a packed record: `ValueEncoding`, expiry, length of the value, length of the
-ballots.
+"""A packed record's header: `ValueEncoding`, expiry, length of the value, length of the ballots.
 
 The ballots follow in MessagePack, and then the encrypted value. The length of the value is that
 before compression and encryption.
@@ -625,10 +624,8 @@ class LmdbValues:
                     return
                 if (record := in_memory[next_changed_key]) is not None:
                     yield next_changed_key, record
-                next_changed_key, skipped_key = (
-                    next(changed_keys, _AFTER_ALL_KEYS),
-                    next_changed_key,
-                )
+                skipped_key = next_changed_key
+                next_changed_key = next(changed_keys, _AFTER_ALL_KEYS)
             if key != skipped_key:
                 yield key, packed
 
