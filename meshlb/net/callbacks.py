@@ -38,7 +38,7 @@ async def await_callbacks(operations: Sequence[CallbackOperation[T]]) -> list[T 
 
 
 async def answer_of(operation: CallbackOperation[T]) -> T:
-    """Start the operation `operation`, and return the result that it passes to its callback.
+    """Start `operation`, and return the result that it passes to its callback.
 
     The operation has to call the callback once, and may do so before it returns.
 

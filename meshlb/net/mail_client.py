@@ -62,7 +62,7 @@ def send(
     """Send `text` as a mail, with its first line as the subject.
 
     Args:
-        url: the relay and its login; the query has the addresses `from` and `recipients`.
+        url: the relay and its login; the query has the addresses `from` and `to`.
         only: if not empty, the other recipients in the URL are left out.
         proxy: the URL of an HTTP proxy to connect through, if any.
         timeout_s: the limit for connecting.

@@ -63,7 +63,7 @@ def release_free_memory() -> None:
 
 
 class ReleaseTrigger:
-    """Decides when to call `release_free_memory`, by how much the number of allocated objects has changed.
+    """Decides when to call `release_free_memory`, by the change in the number of objects.
 
     Python collects old garbage, such as the pools that a reload has replaced, only after 200,000
     new objects. A quiet node may need months for those.

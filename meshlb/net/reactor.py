@@ -314,9 +314,8 @@ class Reactor:
             self._epoll.modify(fd, _with_rdhup(interest))
         else:
             self._epoll.register(fd, _with_rdhup(interest))
-        self._deliverable_events[fd] = (
-            0  # Any events of the current batch are older than this handler.
-        )
+        # Any events of the current batch are older than this handler.
+        self._deliverable_events[fd] = 0
         self._handlers[fd] = handler
 
     def hand_over(self, fd: int, handler: Handler) -> None:
@@ -326,9 +325,8 @@ class Reactor:
     def watch(self, fd: int, interest: int) -> None:
         """Change the events that a registered descriptor is watched for; 0 leaves `BROKEN`."""
         self._epoll.modify(fd, _with_rdhup(interest))
-        self._deliverable_events[fd] = self._deliverable_events.get(fd, -1) & (
-            interest | BROKEN
-        )  # -1: all events.
+        # The mask -1 stands for all events.
+        self._deliverable_events[fd] = self._deliverable_events.get(fd, -1) & (interest | BROKEN)
 
     def unregister(self, fd: int) -> None:
         """Forget a descriptor, before its socket is closed. Unknown ones are ignored."""

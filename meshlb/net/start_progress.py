@@ -68,11 +68,9 @@ def _usage_with_children(pid: int) -> Iterator[tuple[int, int]]:
                 with open(f"/proc/{candidate_pid}/stat", "rb") as file:
                     fields = file.read().rpartition(b")")[2].split()
                 # These are ppid, majflt and cmajflt; see proc(5).
-                parent_pid, faults, faults_of_reaped = (
-                    int(fields[1]),
-                    int(fields[9]),
-                    int(fields[10]),
-                )
+                parent_pid = int(fields[1])
+                faults = int(fields[9])
+                faults_of_reaped = int(fields[10])
                 if pid in (int(candidate_pid), parent_pid):
                     with open(f"/proc/{candidate_pid}/statm", "rb") as file:
                         resident_pages, file_pages = map(int, file.read().split()[1:3])

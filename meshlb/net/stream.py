@@ -387,7 +387,7 @@ class ReactorStream:
     def drain_for_address_move(self) -> None:
         """Like `drain`, but because the floating address is about to move to another node.
 
-        The caller repeats this call.
+        This is called repeatedly.
         """
         if not self.closed:
             self.drain()

@@ -127,7 +127,7 @@ def pack_sockaddr(sockaddr: SocketAddress | UnixSocketAddress) -> bytes:
 
 
 def begin_connecting(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
-    """Return a non-blocking stream socket that is being connected; see `ephemeral_port_count`.
+    """Return a non-blocking stream socket that is being connected; see `local_ports`.
 
     The first write shows the outcome: it raises `BlockingIOError` while the connection is pending.
 

@@ -55,12 +55,8 @@ _BYTECODE: Final = 1
 _INET_DIAG_INFO: Final = 2
 _JUMP, _LOCAL_IS, _REMOTE_IS = 1, 7, 8
 
-_LOCAL_PORT_OFFSET, _REMOTE_PORT_OFFSET, _LOCAL_ADDRESS_OFFSET, _REMOTE_ADDRESS_OFFSET = (
-    20,
-    22,
-    24,
-    40,
-)
+_LOCAL_PORT_OFFSET, _REMOTE_PORT_OFFSET = 20, 22
+_LOCAL_ADDRESS_OFFSET, _REMOTE_ADDRESS_OFFSET = 24, 40
 """The offsets of the ports and the addresses in a message. An IPv4 address is in the first four
 bytes of sixteen.
 """
@@ -285,7 +281,7 @@ def _send_request(flags: int, body: bytes) -> Iterator[bytes]:
 
 
 def _extract_fields(reply: bytes, offsets: Sequence[int]) -> frozenset[bytes]:
-    """Return for each message in `reply` its bytes at the offsets `offsets`, joined."""
+    """Return for each message in `reply` its bytes at `offsets`, joined."""
     records: list[Iterator[tuple[bytes]]] = []
     while reply:
         size, kind, *_ = _HEADER.unpack_from(reply)
