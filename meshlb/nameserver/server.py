@@ -105,7 +105,7 @@ class NameServer:
                     nursery.start_soon(keep_running, COMPONENT, self._serve_datagrams, sock)
 
     def _count(self, outcome: DnsOutcome, client: str) -> None:
-        """Count the outcome of a message, and log it if it is a problem that is due for a line."""
+        """Count the outcome of a message, and log it with throttling if it is a problem."""
         self.outcomes[outcome] += 1
         if outcome in LOGGED_OUTCOMES and self._throttle.due(trio.current_time(), outcome):
             level, event = LOGGED_OUTCOMES[outcome]

@@ -46,6 +46,5 @@ async def machines_using(addresses: Sequence[IpInterface]) -> dict[str, str]:
         await trio.to_thread.run_sync(neighbours.close)  # Closing a packet socket blocks.
     finally:
         neighbours.close()  # After an error or a cancellation; otherwise nothing is left to close.
-    return {
-        host: mac_by_ip[host] for host in interface_by_ip if host in mac_by_ip
-    }  # In the order of `addresses`.
+    # Keep the order of `addresses`.
+    return {host: mac_by_ip[host] for host in interface_by_ip if host in mac_by_ip}

@@ -582,7 +582,7 @@ def _parse_address(answer: bytes) -> InterfaceAddress:
 
 
 def _parse_attributes(message: bytes, offset: int) -> dict[int, bytes]:
-    """Return the netlink attributes that begin at the offset `offset`, by their type."""
+    """Return the netlink attributes that begin at `offset`, by their type."""
     values: dict[int, bytes] = {}
     while offset + _ATTRIBUTE.size <= len(message):
         size, kind = _ATTRIBUTE.unpack_from(message, offset)

@@ -30,7 +30,7 @@ ANSWER_TIMEOUT_S: Final = 1.0
 """The default time that neighbours have to answer, for checks that are not urgent."""
 
 RECENT_SENDERS_MAX: Final = 16
-"""How many senders of recent requests are remembered for each interface, to be probed later.
+"""How many recent senders are remembered for each interface, to be probed later.
 
 A few of them are enough to see whether anybody is there.
 """
@@ -99,7 +99,7 @@ class Neighbours:
         self._idle_sockets: defaultdict[tuple[Ip, int], list[socket.socket]] = defaultdict(list)
         """Idle sockets for reuse, by the probed IP address and the interface index."""
         self._recent_senders: defaultdict[int, dict[str, None]] = defaultdict(dict)
-        """The IP addresses that have sent requests, by interface index; the latest one is last."""
+        """The senders of ARP packets and solicitations, by interface index; the latest is last."""
 
     def close(self) -> None:
         """Close all sockets."""
@@ -203,7 +203,7 @@ class Neighbours:
         self._drain(idle_sockets[0], index)
 
     def recent_senders(self, index: int) -> list[str]:
-        """Return the IP addresses that have sent requests on an interface, the latest one first.
+        """Return the IPs that have sent ARP or solicitations on an interface, the latest first.
 
         Recording begins with the first probe on that interface.
         """
@@ -272,7 +272,7 @@ class Neighbours:
         return mac_by_ip
 
     def _drain(self, sock: socket.socket, index: int) -> None:
-        """Discard the messages that are queued in `sock`, but record who has sent requests.
+        """Discard the messages that are queued in `sock`, but record their senders.
 
         Old messages must not be taken for answers to the next request.
         """

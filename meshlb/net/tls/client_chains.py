@@ -181,7 +181,7 @@ class _ChainLibrary:
         """Return the intermediates that a peer has sent when its session began."""
         if app_data := self._app_data_of(self._session_of(connection)):
             return app_data[_VERIFICATION_TIMES.size :]
-        # A session without application data, such as that of another node, has only OpenSSL's own
+        # A session without application data, such as one between two nodes, has only OpenSSL's own
         # copy of the chain.
         return self._concatenate_der(self.verifier.stack_items(self._chain_of(connection)))
 

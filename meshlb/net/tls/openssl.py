@@ -47,11 +47,8 @@ _POINTER_BYTES: Final = ctypes.sizeof(c_void_p)
 
 _SET_MODE, _SET_SESSION_CACHE_MODE = 33, 44  # Commands of SSL_CTX_ctrl(3).
 _NO_AUTO_CHAIN: Final = 8  # SSL_MODE_NO_AUTO_CHAIN
-_TICKET_NO_KEY, _TICKET_ACCEPT, _TICKET_ACCEPT_AND_RENEW = (
-    0,
-    1,
-    2,
-)  # Results of the ticket callback when it decrypts.
+# Results of the ticket callback when it decrypts.
+_TICKET_NO_KEY, _TICKET_ACCEPT, _TICKET_ACCEPT_AND_RENEW = 0, 1, 2
 _TICKET_KEY_SET: Final = 1  # Its result when it encrypts.
 _UTF8, _OCTETS = 4, 5  # Types of an OSSL_PARAM.
 _ALPN_OK, _ALPN_FATAL_ALERT = 0, 2  # Results of the ALPN callback.

@@ -26,7 +26,7 @@ def port_tls(
 
     Args:
         settings: the node's whole configuration.
-        port_settings: the port's `listener_settings` table in it.
+        port_settings: the port's `tls` table in it.
         name: the port's section in the configuration, such as `admin`.
         bind: the address that the port listens on.
 

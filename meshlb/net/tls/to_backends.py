@@ -169,7 +169,8 @@ class UpstreamTls:
                 raise ServerNameError(f"{message}: {describe_handshake_error(error)}") from error
             raise UpstreamError(
                 502,
-                f"{describe_address(address)}: TLS handshake failed: {describe_handshake_error(error)}",
+                f"{describe_address(address)}: TLS handshake failed:"
+                f" {describe_handshake_error(error)}",
                 may_be_restart=is_connection_loss(error),
                 outcome=reason_with_backend(error, Reason.BACKEND_TLS),
             ) from error

@@ -463,9 +463,8 @@ class ServerTls:
         """
         files = dict.fromkeys((pair.cert, pair.key))
         file_digests = tuple(hashlib.sha256(path.read_bytes()).digest() for path in files)
-        context = self._contexts[file_digests] = reusable.get(file_digests) or self._build_context(
-            pair
-        )
+        context = reusable.get(file_digests) or self._build_context(pair)
+        self._contexts[file_digests] = context
         return context
 
     def _install_callbacks(self, candidates: _Candidates) -> None:
@@ -481,7 +480,7 @@ class ServerTls:
         self._default_context.sni_callback = fail_closed(with_owner(callback), alert)
 
     def _enable_host_policies(self) -> None:
-        """From now on, choose each handshake's client certificate rules by its SNI name."""
+        """From now on, choose each handshake's client certificate policy by its SNI name."""
         if not self._has_host_policies and direct_openssl() is not None:
             self._has_host_policies = True
             self._set_sni_callback(self._on_sni_with_host_policies)
@@ -489,7 +488,7 @@ class ServerTls:
             self._watch_hellos()
 
     def _watch_hellos(self) -> None:
-        """Have OpenSSL call `_on_client_hello` with each ClientHello, if it can be called directly."""
+        """Have `_on_client_hello` called with each ClientHello, given direct access to OpenSSL."""
         # The low 16 bits of OpenSSL's id are the cipher suite's number on the wire.
         self._cipher_ids = frozenset(
             cipher["id"] & 0xFFFF for cipher in self._default_context.get_ciphers()
