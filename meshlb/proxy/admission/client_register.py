@@ -176,9 +176,7 @@ class ListenerClients:
 
         if self.are_flows:
             return []
-        await filter_in_batches(
-            self.native, convert_if_matching
-        )  # Called only for its side effect.
+        await filter_in_batches(self.native, convert_if_matching)  # Only the side effect matters.
         streams = [client for client in self._open if isinstance(client, ReactorStream)]
         # A connection may close between two batches, so check that it is still open.
         return await filter_in_batches(
@@ -230,7 +228,7 @@ class ListenerClients:
     def count_tunnel_outcome(
         self, reason: Reason, labels: str, times: int = 1, *, is_brief: bool
     ) -> None:
-        """Count the outcome of `times` tunnels; `is_brief`: the backend closed them at once."""
+        """Count the outcome of `times` tunnels; `is_brief`: the backend closed after its reply."""
         self._counters.count(reason, labels, times=times)
         if is_brief and (key := f"{reason.label}/{labels}") in self._counters.outcomes:
             self._counters.brief_tunnels[key] += times
@@ -321,9 +319,8 @@ class ListenerClients:
     def _drain_each_client(self) -> None:
         """End the grace period, and tell each client to close once it has nothing in progress."""
         self.allows_first_request = False
-        take_from_c(
-            list(islice(self.native, HANG_UPS_PER_BATCH_MAX))
-        )  # Thousands at once would stall the node.
+        # Converting thousands at once would stall the node.
+        take_from_c(list(islice(self.native, HANG_UPS_PER_BATCH_MAX)))
         if self.native:
             self._reactor.scheduler.enqueue(self._drain_each_client, Stage.IN_PROGRESS)
         else:
@@ -438,9 +435,8 @@ class ClientRegister:
             ):
                 counts[local_host(client.fd)] += 1
 
-        await filter_in_batches(
-            self.tunnels.matching_unconverted(bool), count_tunnel
-        )  # `bool` selects all tunnels.
+        # `bool` selects all tunnels.
+        await filter_in_batches(self.tunnels.matching_unconverted(bool), count_tunnel)
         await filter_in_batches(self.busy_connections(), count_request)
         return counts
 

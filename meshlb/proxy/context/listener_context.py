@@ -325,7 +325,7 @@ class ListenerContext:
         credentials: ClientCredentials | None,
         packed_tally: Mapping[str, Any] | None,
     ) -> None:
-        """Take over a tunnel from another process. `params.host` must be `self.clients`.
+        """Take over a tunnel from another process. `params.listener` must be `self.clients`.
 
         That process may have had other access rules, so the client is checked again.
 

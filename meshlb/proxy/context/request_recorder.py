@@ -1,6 +1,6 @@
 """Counts and logs a listener's finished requests, whether Python or the C fast path served them.
 
-The fast path only increments numbers in arrays; `flush_all` adds these to the listener's counters.
+The fast path only increments numbers in arrays; `sum_up` adds these to the listener's counters.
 Some responses come from the proxy itself and not from a backend, such as redirects and refusals.
 The fast path repeats these from a cache, and counts them in a `Tally`.
 """
@@ -58,11 +58,10 @@ class RequestRecorder:
         logs_from_status, logs_slower_than_s: a request is logged if its status is at least the
             former, or if it takes longer than the latter; see `LogFilterSettings`.
         tracer: None if the listener does not trace.
-        started_in_python: how many requests Python has begun since `flush_all`.
+        started_in_python: how many requests Python has begun since `sum_up`.
         tunnels_unknown_to_c: how many of those became tunnels of a kind that the C code does not
             handle.
-        taken_over_from_c: how many requests Python has taken over from the C code since
-            `flush_all`.
+        taken_over_from_c: how many requests Python has taken over from the C code since `sum_up`.
     """
 
     requests: RequestCounts
@@ -116,7 +115,7 @@ class RequestRecorder:
         """The counts of the proxy's own responses, by (`id(route)`, status, size of the body)."""
 
     def apply(self, settings: ListenerSettings, pools: Mapping[PoolName, Pool]) -> None:
-        """Apply new log and tracing settings. `flush_all` will keep only the counts of `pools`."""
+        """Apply new log and tracing settings. `sum_up` will keep only the counts of `pools`."""
         self._pools = pools
         self._protocol = settings.protocol
         self.access_log = self._access_logs.log_for(settings.access_log)

@@ -64,12 +64,9 @@ class ListenerResources:
                 await in_own_thread(self._factory.tracers.prepare, settings.listeners)
             make_forward = partial(self._factory.make_forward_routes, settings, before=forward)
             forward = await in_own_thread(make_forward)
-        elif (
-            sites_change.listeners
-        ):  # Kubernetes Gateways have added, changed or removed listeners.
-            added = filter(
-                None, sites_change.listeners.values()
-            )  # None stands for a removed listener.
+        elif sites_change.listeners:
+            # Kubernetes Gateways have added, changed or removed listeners; None is a removed one.
+            added = filter(None, sites_change.listeners.values())
             tls = {name: each for name, each in tls.items() if name not in sites_change.listeners}
             tls |= await in_own_thread(self._factory.make_server_tls, added, {}, settings.sites)
         return tls, forward

@@ -69,7 +69,7 @@ class PreparedChange:
     """The users whom routes admit, by the path of their `users_file`."""
     sockets: ListenerSockets
     issued_certificates: IssuedCertificates
-    """The certificates that the cluster had obtained by ACME when this change was prepared."""
+    """The cluster's ACME certificates with which `tls` and `listener_pools` were made."""
     limit_plan: LimitPlan
     """The rate limits that routes and listeners set for clients."""
     listener_pools: Mapping[str, ListenerPools]
@@ -320,12 +320,8 @@ class DataPlaneFactory(PoolContext):
 
     def make_initial_pools(self, settings: Settings) -> dict[PoolName, Pool]:
         """Create and activate all pools when the process starts."""
-        pools = {
-            pool.name: pool
-            for pool in self._build_or_reuse_pools(
-                settings, {}, None, {}
-            )  # There are no old pools.
-        }
+        # There are no old pools to reuse.
+        pools = {pool.name: pool for pool in self._build_or_reuse_pools(settings, {}, None, {})}
         link_pools(settings, pools)
         for pool in pools.values():
             pool.replace(None)

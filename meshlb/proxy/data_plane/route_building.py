@@ -111,8 +111,8 @@ class RouteBuilder:
                 for each in listeners
                 if each.scope in changed_scopes
                 or each.name in sites_change.listeners
-                or before[each.name].by_name.keys()
-                & sites_change.pools.keys()  # It uses a changed pool.
+                # It uses a changed pool.
+                or before[each.name].by_name.keys() & sites_change.pools.keys()
             )
         by_listener = {}
         for listener in listeners:

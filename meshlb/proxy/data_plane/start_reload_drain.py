@@ -292,7 +292,7 @@ class DataPlane:
         Raises:
             ListenError: an address cannot be bound; nothing is left open.
         """
-        enable_fast_path(self._reactor)  # Use the C fast path, if it is compiled.
+        enable_fast_path(self._reactor)  # This does nothing if the C code is not compiled.
         try:
             self._idle_reaper.start()
             async with trio.open_nursery() as self._nursery:
@@ -387,9 +387,8 @@ class DataPlane:
             )
 
         limit_plan = self.rate_limits.plan(conflicting_limit_ids(settings.listeners))
-        listener_pools: dict[
-            str, ListenerPools
-        ] = {}  # It is built from `change`, and filled below.
+        # This is filled below, because its values are built from `change`.
+        listener_pools: dict[str, ListenerPools] = {}
         change = PreparedChange(
             settings,
             pools,
@@ -743,7 +742,7 @@ class DataPlane:
         """Stop all work except serving open TCP connections: a new process has taken over."""
         self.backend_watch.stop()
         self.room_connections.census.expedite()
-        self.listeners.close_replaced_sockets()  # Close the sockets that a reload has replaced.
+        self.listeners.close_replaced_sockets()
         for listener in self.listeners:
             listener.acceptor.stop_accepting()
             if not isinstance(listener, StreamListener):
@@ -758,7 +757,7 @@ class DataPlane:
         Idle clients are disconnected after a moment in which they may send one more request.
         """
         self.draining = True
-        self.listeners.close_replaced_sockets()  # Close the sockets that a reload has replaced.
+        self.listeners.close_replaced_sockets()
         for listener in self.listeners.current:
             if isinstance(listener, StreamListener):
                 listener.drain(grace_s=min(DRAIN_GRACE_S, timeout_s * LAST_REQUEST_FRACTION_MAX))

@@ -8,7 +8,7 @@ handshake in C there is only a session, and the `Http2Connection` is created on 
 Reading: `receive_frames` feeds the session, whose new streams queue their requests, and
 `_begin_exchanges` then starts these. So a request that is cancelled in the same read in which it
 arrived is not even begun. Requests that a client cancels later, and frames without effect, are
-limited by an `FloodAllowance`.
+limited by a `FloodAllowance`.
 
 Writing: a stream with output joins `_writers`. After each batch of reactor events, `_write`
 collects their frames, up to `WRITE_BATCH_BYTES_MAX`, and sends them in one write.

@@ -167,8 +167,7 @@ class Http2Stream(RequestStream, ClientConnection):
         self._discard_limits: UnreadBodyLimits | None = None
         """The limits on discarding the rest of the body; None while the body is wanted."""
         self._is_body_flowing = False
-        """Whether the exchange accepts more of the body now; otherwise it collects in `_held_body`.
-        """
+        """Whether the exchange accepts more of the body now; if not, `_held_body` collects it."""
         self._held_body: list[bytes] = []
         self._held_window_bytes = 0
         """How much of the client's window the pieces in `_held_body` take up."""
@@ -462,7 +461,7 @@ class Http2Stream(RequestStream, ClientConnection):
         self.end_response()
 
     def write(self, size_bytes: int) -> int:
-        """Pass the queued response to the session, and return how many bytes that were.
+        """Pass the queued response to the session, and return the number of bytes passed.
 
         The flow-control windows and `size_bytes` limit the body. The head counts towards the
         result, but is sent in any case.
@@ -482,9 +481,7 @@ class Http2Stream(RequestStream, ClientConnection):
         if self._head_block:
             block = self._head_block
             self._head_block = b""
-            if ends_stream and body_bytes == len(
-                backlog
-            ):  # The whole response can be sent at once.
+            if ends_stream and body_bytes == len(backlog):  # The whole response fits.
                 session.send_message(self, block, backlog)
                 self.backlog = None
                 self._finish()
@@ -540,16 +537,14 @@ class Http2Stream(RequestStream, ClientConnection):
         """Return when to call `time_out`."""
         if self._is_response_written and self._discard_limits is not None:
             return self._discard_limits.due_at(self.progress_at)
-        if (
-            self._is_response_queued
-        ):  # The exchange is over, but the client has not taken all of it.
+        if self._is_response_queued:  # The exchange is over, but the client has not taken it all.
             return self.progress_at + self._connection.context.settings.timeouts.idle_s
         if self._soap_wait is None:
             return deadline_of(self.exchange)
         return self._soap_wait[2]  # This is the deadline for the SOAP Header.
 
     def time_out(self) -> None:
-        """End the request, because the time from `deadline_of` has come."""
+        """End the request, because the time from `deadline` has come."""
         if self._is_response_written:  # Only the unwanted rest of the request's body was missing.
             self._reset(ErrorCode.NO_ERROR)
         elif self._is_response_queued:  # The client has stopped reading the response.

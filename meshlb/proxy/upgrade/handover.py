@@ -172,9 +172,7 @@ class HandoverBatch:
             {
                 "listener": listener,
                 "client": client.client.decode(),
-                "ends": _packed_address_pair(
-                    client.address_pair
-                ),  # The addresses from the PROXY header.
+                "ends": _packed_address_pair(client.address_pair),  # From the PROXY header.
                 "secure": client.secure,
                 "begun": client.partial_request,
                 "is_announced": expects_proxy_header,
@@ -286,7 +284,7 @@ def _adopt_client(plane: DataPlane, state: PackedState, sock: socket) -> None:
             address_pair = _unpacked_address_pair(state["ends"], secure=state["secure"])
             expects_proxy_header = listener.settings.proxy_protocol
             # Drop the client if `proxy_protocol` has changed since it connected.
-            # Releases up to 0.2.0.dev0 do not send `has_announced_goaway`.
+            # Releases up to 0.2.0.dev0 do not send "is_announced".
             if state.get("is_announced", expects_proxy_header) != expects_proxy_header:
                 break
             listener.protocol_choice.adopt(sock, state["client"], address_pair, state["begun"])
@@ -360,12 +358,12 @@ def _backend_of_tunnel(plane: DataPlane, state: PackedState) -> Backend:
 
 def _unpacked_tunnel_end(sock: socket, packed: Sequence[Any]) -> TunnelState:
     """Return one end of a tunnel from the list that `HandoverBatch.add_tunnel` has packed."""
-    backlog, ended, shut, silent_s, slot = packed
+    backlog, at_eof, fin_forwarded, silent_s, slot = packed
     return TunnelState(
         sock,
         backlog,
-        ended,
-        shut,
+        at_eof,
+        fin_forwarded,
         silent_s,
         None if slot is None else SockmapSlot(original_name(slot[0]), *slot[1:]),
     )
@@ -460,22 +458,22 @@ class _BatchSender:
             except HandOverError as error:
                 self._drop_channel(channel, error)
 
-    async def send(self, load: HandoverBatch) -> None:
-        """Send `load` over the next channel. If that fails, its connections continue here."""
+    async def send(self, batch: HandoverBatch) -> None:
+        """Send `batch` over the next channel. If that fails, its connections continue here."""
         channel = self._channels[0]
         try:
             with trio.fail_after(CONFIRM_S_MAX):
-                await channel.send(FdMessage("load", load.states, load.sockets))
+                await channel.send(FdMessage("load", batch.states, batch.sockets))
                 await channel.expect("taken")
         except (HandOverError, trio.TooSlowError) as error:
-            load.put_back()
+            batch.put_back()
             self._drop_channel(channel, error)
             return
         except BaseException:
-            load.put_back()
+            batch.put_back()
             raise
-        load.on_confirmed()
-        self.moved += len(load.states)
+        batch.on_confirmed()
+        self.moved += len(batch.states)
         self._channels.rotate(-1)
 
     async def finish(self) -> None:

@@ -208,8 +208,8 @@ class StayingConnections:
                 )
                 if not (request_may_follow or client.login_backend):
                     client.dismiss()
+            # A new HTTP/2 client that is not silent is left alone, to send its first request.
             elif isinstance(client, Http2Connection) and (client.has_sent_request or is_silent):
-                # A new HTTP/2 client that is not silent may still send its first request.
                 client.accepts_requests = now < self._stood_down_at + REQUEST_IN_FLIGHT_S
                 client.dismiss()
 
