@@ -45,8 +45,7 @@ CUT_AFTER_S: Final = 10.0
 """How long a drain waits for the end of a message, such as a large one to a slow client."""
 
 ROOM_CUT_AFTER_S: Final = 0.5
-"""Replaces `CUT_AFTER_S` when a room has moved, as its clients miss messages until they reconnect.
-"""
+"""Replaces `CUT_AFTER_S` for a room that has moved: clients miss messages until they reconnect."""
 
 
 IsLeaving = Callable[[SessionKey | None, object], bool]
@@ -95,8 +94,8 @@ class BackendClosing:
         # The last step of a drain covers all positions, and accepts a shorter pause.
         quiet_s = QUIET_S if upto < POSITIONS else QUIET_LATE_S
         now = trio.current_time()
-        lapses_at = math.inf if keys else now + COMMAND_TTL_S
-        times = _ClosingTimes(quiet_s, now + INTERRUPT_AFTER_S, now + CUT_AFTER_S, lapses_at)
+        expires_at = math.inf if keys else now + COMMAND_TTL_S
+        times = _ClosingTimes(quiet_s, now + INTERRUPT_AFTER_S, now + CUT_AFTER_S, expires_at)
         self._reactor.update_time()
         self._end_streams(backend, is_leaving)
 

@@ -5,7 +5,7 @@ settings share a `TunnelPlan`, where the C code reads time-outs and adds up byte
 those sums to the metrics. Only when Python has to act on a tunnel does `adopt` build a `Tunnel`.
 
 A tunnel's event flags record which sides have sent bytes or closed. They decide whether it counts
-as served or failed; see `decryption_key`. If many clients share its session key, the tunnel belongs
+as served or failed; see `outcome_flags`. If many clients share its session key, the tunnel belongs
 to a room; see `room_register`.
 """
 
@@ -61,8 +61,9 @@ class TunnelHistory(NamedTuple):
     key: SessionKey | None
     """The tunnel's session key; None if it has none."""
     origin: Any
-    """The client's credentials for access rules, or a raw form for
-    `TunnelPlan.credentials_and_tally`.
+    """The client's credentials for access rules.
+
+    They may be in a raw form, which `TunnelPlan.credentials_and_tally` converts.
     """
     tally: TunnelTally | None
     """The access-log data from before the C code took over.
@@ -75,7 +76,7 @@ class TunnelHistory(NamedTuple):
     received_bytes: int
     sent_bytes: int
     event_flags: int
-    """The event flags that decide its outcome; `decryption_key` defines the bits."""
+    """The event flags that decide its outcome; `outcome_flags` defines the bits."""
 
 
 class Registry(Protocol):
@@ -121,7 +122,7 @@ class TunnelPlan:
         active_s: the number of seconds in which the backend has sent bytes.
         dropped: how many WebSockets the backend has closed on its own. Rollouts compare this and
             `active_s` between backends; see `comparison.Tally`.
-        event_flag_counts: for each combination of event flags (see `decryption_key`), the number of
+        event_flag_counts: for each combination of event flags (see `outcome_flags`), the number of
             tunnels with those flags whose outcome has not been counted yet.
         address, connect_s, short_of_ports_until, take_back: set if the C code also connects to the
             backend; see `proxy.listeners.tcp_plan`.

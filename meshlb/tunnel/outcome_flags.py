@@ -46,7 +46,7 @@ APPLICATION_CODE_MIN: Final = 3_000
 
 
 def outcome_of(event_flags: int, age_s: float, *, is_websocket: bool) -> Reason:
-    """Return the outcome of a tunnel that has ended, or has been open for `SILENT_S`."""
+    """Return the outcome of a tunnel that has ended, or is `STILL_WAITING_AFTER_S` old."""
     if event_flags & BACKEND_SENT:
         return Reason.SERVED
 
@@ -84,9 +84,9 @@ def has_closed_right_after_reply(event_flags: int, age_s: float, *, is_websocket
 
 
 def close_frame_flags(chunk: bytes, *, is_from_backend: bool) -> int:
-    """Return the event flags for a read that begins with `CLOSE_FRAME`; see `note_close_frame` in C.
+    """Return the event flags for a read that begins with `CLOSE_FRAME`.
 
-    Returns 0 unless the read is exactly one Close frame.
+    Returns 0 unless the read is exactly one Close frame. See also `note_close_frame` in C.
     """
     # The second byte is the payload's length, which follows a two-byte header. A client's frame has
     # four more bytes for its mask, and sets the bit 0x80 to say so.

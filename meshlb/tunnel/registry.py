@@ -7,8 +7,8 @@ as in a chat, the tunnel also belongs to a room; see `room_register`.
 
 A `Tunnel` enters by `start` if it is new, by `adopt` from another process, or by `take_over` from
 the C code, and leaves by `release`. Meanwhile `add_event_flags` collects its event flags, which
-record which sides have sent bytes or closed. From these, `outcome_of` counts it once as served or
-failed; see `decryption_key`.
+record which sides have sent bytes or closed. From these, `count_outcome` counts it once as served
+or failed; see `outcome_flags`.
 """
 
 from collections import Counter
@@ -214,7 +214,10 @@ class Tunnels:
         return self.matching_unconverted(lambda params: params.backend in incarnations)
 
     def counts(self, pools: Iterable[Pool]) -> Counter[str]:
-        """Return the tunnels of each backend that has any, such as `{"app/web1": 3}`; see `to_backend`."""
+        """Count the tunnels of each backend that has any, as in `{"app/web1": 3}`.
+
+        As in `to_backend`, this includes the tunnels to a predecessor that a reload has replaced.
+        """
         per_backend = self._counts_by_backend()
         retired = _retired_by_address(per_backend)
         counts = Counter[str]()
@@ -258,8 +261,7 @@ class Tunnels:
         Args:
             listener: the listener, which is notified when the tunnel ends.
             labels: the labels under which the outcome is counted; see `TunnelParams`.
-            event_flags: the event flags (see `decryption_key`) for bytes that were sent before the
-                start.
+            event_flags: which sides have sent bytes before the start; see `outcome_flags`.
             credentials: what the listener needs to check the client's access again later.
             needs_object: whether the caller needs a `Tunnel`, which rules out the C code.
 
@@ -322,8 +324,8 @@ class Tunnels:
     ) -> Tunnel:
         """Register a tunnel that the C code hands over; the caller then calls its `open_ends`.
 
-        `states` are its client's and its backend's end. `event_flags` holds its event flags, or is
-        None if no outcome is left to count.
+        `states` are its client's and its backend's end. `event_flags` is None if no outcome is left
+        to count.
         """
         down, up = map(self._end_of, states)
         tunnel = self._register(params, key, down, up, self.shared(credentials), renew_at)
@@ -393,12 +395,11 @@ class Tunnels:
         if params.is_websocket:
             self._websockets += change
         elif count := self._non_websockets_by_listener.pop(params.listener, 0) + change:
-            self._non_websockets_by_listener[params.listener] = (
-                count  # A listener whose count is 0 stays removed.
-            )
+            # A listener whose count has reached 0 is not put back.
+            self._non_websockets_by_listener[params.listener] = count
 
     def add_event_flags(self, tunnel: Tunnel, event_flags: int) -> None:
-        """Add event flags (see `decryption_key`) to those that decide the outcome of `tunnel`."""
+        """Add event flags (see `outcome_flags`) to those that decide the outcome of `tunnel`."""
         if (old_flags := self._open.get(tunnel)) is not None:
             if event_flags & BACKEND_SENT:
                 old_flags &= ~CLIENT_SENT_LAST

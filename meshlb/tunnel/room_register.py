@@ -74,9 +74,7 @@ class RoomReport(NamedTuple):
     rows: tuple[tuple[RoomBackend, int], ...]
     """Each changed room backend, with its number of connections."""
     writing: tuple[RoomBackend, ...] = ()
-    """The room backends among `rows` with an unanswered write; see
-    `RoomRegister.unanswered_writes`.
-    """
+    """The room backends among `rows` that have any of the `RoomRegister.unanswered_writes`."""
 
 
 class RoomRegister:

@@ -55,7 +55,7 @@ class TunnelTally:
             self._error = error
 
     def add(self, received_bytes: int, sent_bytes: int, event_flags: int) -> None:
-        """Add what the C code has counted, and who has ended the tunnel by its `decryption_key` flags."""
+        """Add the bytes that the C code has counted; `event_flags` say who has ended the tunnel."""
         self.received_bytes += received_bytes
         self.sent_bytes += sent_bytes
         if event_flags & CLIENT_ENDED:

@@ -24,7 +24,7 @@ ends, buffers, socket objects or a task. The next event, or access to an end, wa
 
 A tunnel has no status code, so it reports event flags to the registry: which sides have sent bytes
 or closed. By these, the registry counts it as served or failed, at its first `check_deadline` or at
-its end; see `decryption_key`.
+its end; see `outcome_flags`.
 
 In a hot upgrade of the node, `detach` stops a tunnel. `abandon` follows if the next process has
 taken it over, and `attach` if not.
@@ -411,9 +411,8 @@ class TunnelEnd(ReactorStream):
 
     def _on_eof(self) -> None:
         """Handle a FIN from this end."""
-        if (
-            self.is_unwritable
-        ):  # The connection has broken, so this is the end of its input and not a FIN.
+        if self.is_unwritable:
+            # The connection has broken, so this is the end of its input and not a FIN.
             self._on_lost()
             return
         self.tunnel.note_end(self)
@@ -542,7 +541,7 @@ class TunnelRegistry(Protocol):
         ...
 
     def add_event_flags(self, tunnel: "Tunnel", event_flags: int) -> None:
-        """Add event flags (see `decryption_key`) to those that decide the outcome of `tunnel`."""
+        """Add event flags (see `outcome_flags`) to those that decide the outcome of `tunnel`."""
         ...
 
     def count_outcome(self, tunnel: "Tunnel") -> bool:
@@ -573,7 +572,7 @@ class Tunnel:
         began_at: when it began, or came from another process, on the reactor's clock.
         carries_tls: the backend has opened with a TLS handshake; None: that is not known yet.
         client_sent_last: the latest bytes that `count_bytes` has seen came from the client.
-        close_flags: how a WebSocket has begun to end, in the bits of `decryption_key.CLOSING`.
+        close_flags: how a WebSocket has begun to end, in the bits of `outcome_flags.CLOSING`.
         key: the session key whose pin the tunnel keeps alive; None: there is no pin.
         tally: the data for the access log; None: the tunnel is not logged.
     """
@@ -816,9 +815,8 @@ class Tunnel:
 
     def note_ended_by(self, ended_by: EndedBy) -> None:
         """Note that this node begins to end the tunnel in an orderly way."""
-        self.close_flags |= (
-            DROP_DECIDED  # The backend's close that follows does not count as a drop.
-        )
+        # The backend's close that follows does not count as a drop.
+        self.close_flags |= DROP_DECIDED
         if self.tally is not None:
             self.tally.note_end(ended_by)
 

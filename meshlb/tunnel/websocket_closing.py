@@ -60,7 +60,7 @@ class WebSocketClosing:
     """Sends Close frames to clients, and ends the tunnels of those that do not reply."""
 
     def __init__(self, code: CloseCode, *, spread_s: float = 0.0) -> None:
-        """Use the close code `code`; `send_due_frames` spreads the frames over `spread_s` seconds from now."""
+        """Close with `code`; `send_due_frames` spreads the frames over the next `spread_s`."""
         self._code = code
         self._spread_s = spread_s
         self._began_at = trio.current_time()

@@ -103,7 +103,7 @@ class BackendResolver:
         return self._watches[backend].fault if backend in self._watches else ""
 
     async def look_up_new(self, pools: Iterable[Pool]) -> None:
-        """Resolve the names that are not watched yet, in parallel; takes at most `DNS_TIMEOUT_S`."""
+        """Resolve the names that are not watched yet, in parallel and within `DNS_TIMEOUT_S`."""
         async with trio.open_nursery() as nursery:
             for pool in pools:
                 for backend in pool.backends.values():

@@ -90,7 +90,7 @@ DISCOVERED_MAX: Final = 1_024
 """The most backends discovered for one pool. All nodes ignore the same surplus ones."""
 
 PREPARED_PODS_MAX: Final = 500
-"""Roughly how many pods are added to new pools before a change of Ingress sites is committed.
+"""Roughly how many pods are added to new pools before a partial reload is committed.
 
 The commit blocks all clients, so the remaining pools are filled just afterwards, one at a time.
 """
@@ -161,7 +161,7 @@ class PoolDiscovery:
         self.answered_at = queried_at
         self.domain = answer.domain
         self.stale_s = max(self.stale_s, min(answer.ttl_s, STALE_TTL_S_MAX) + DNS_LAG_S)
-        # `port` lets this node reach a backend of which it knows only the name. Even if all
+        # `common_port` lets this node reach a backend of which it knows only the name. Even if all
         # backends have the same port now, a new one is unlikely to share a dynamic port.
         ports_in_domain = {
             service.port
@@ -334,7 +334,7 @@ class Discoverer:
         return discovery
 
     def ignored_counts(self) -> dict[PoolName, int]:
-        """Return how many backends beyond `DISCOVERED_MAX` are not used, for each pool that has any."""
+        """Return the number of backends beyond `DISCOVERED_MAX`, for each pool that has any."""
         discoveries: dict[PoolName, PoolDiscovery | PodDiscovery] = {
             **self._dns_discoveries,
             **self._pod_discoveries,
@@ -702,7 +702,7 @@ class Discoverer:
     def identify(self, pool: Pool, unknown: UnknownBackend) -> None:
         """Find out whether the unknown backend that a pin names exists, and tell `pool`.
 
-        The result goes to `pool.unknown.decide`, now or from a task. Pins that were made up to
+        The result goes to `pool.unknown.end_search`, now or from a task. Pins that were made up to
         `gone_before`, on the stick table's clock, may then move. None means that it is still
         unknown whether the backend exists.
         """

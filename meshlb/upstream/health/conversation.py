@@ -51,7 +51,8 @@ class Conversation:
         """The error message for the step that is still waiting; empty if no step is waiting."""
         if not self._still_expected:
             return ""
-        return f"step {self._step_number}: {describe_mismatch(self._still_expected, self._received, self._settings)}"
+        mismatch = describe_mismatch(self._still_expected, self._received, self._settings)
+        return f"step {self._step_number}: {mismatch}"
 
     async def run_steps(self, sock: socket.socket) -> None:
         """Run all steps on `sock`; raise `UpstreamError` or `OSError` if one fails."""

@@ -99,7 +99,7 @@ async def probe_page_by_http2(
 
 
 async def check_grpc_health(sock: socket.socket, host: str, *, has_tls: bool) -> None:
-    """Return if the gRPC server reports that it is serving; else raise as `probe_page_by_http2` does."""
+    """Return if the gRPC server says that it is serving; else raise like `probe_page_by_http2`."""
     fields = [
         (b"user-agent", b"meshlb"),
         (b"te", b"trailers"),

@@ -221,8 +221,7 @@ class _Watch:
     fault: str = ""
     """The error message of the latest probe; empty if it has passed or has timed out."""
     brief_failures: tuple[tuple[float, str], ...] = ()
-    """The latest brief failures, each as (when it ended, error message); see `BRIEF_FAILURES_MAX`.
-    """
+    """The latest brief failures, each as (time of its end, error); see `BRIEF_FAILURES_MAX`."""
 
     def note_probe(self, backend: Backend, reason: str, began_at: float) -> None:
         """Record when a probe began, and the brief failure that it ends, if any."""
@@ -442,7 +441,10 @@ class Prober:
         return any(watch.passed_at > -math.inf for watch in self._watches_of(backend))
 
     def has_failed_lately(self, backend: Backend) -> bool:
-        """Return whether each address of `backend` failed its last probe, or one in `RECENT_FAILURE_S`."""
+        """Return whether each address of `backend` has failed its last probe, or a recent one.
+
+        A probe is recent if it began within the last `RECENT_FAILURE_S`.
+        """
         since = trio.current_time() - RECENT_FAILURE_S
         return all(
             watch.failed_at > min(since, watch.passed_at) for watch in self._watches_of(backend)
@@ -671,9 +673,8 @@ class Prober:
         probes_max = concurrent_probes_max()
         if limiter.total_tokens != probes_max:
             limiter.total_tokens = probes_max
-        if limiter.borrowed_tokens < min(
-            FEW_PROBES_MAX, probes_max
-        ):  # Few probes run, so skip the queue.
+        # While few probes run, skip the queue.
+        if limiter.borrowed_tokens < min(FEW_PROBES_MAX, probes_max):
             limiter.acquire_nowait()
             try:
                 return await _probe_backend(backend, pool, health, detector, udp_probe, None)
