@@ -37,7 +37,7 @@ class Action(ABC):
     fallback_reason: ClassVar[Count | None] = None
 
     def plan(self, draft: PlanDraft) -> None:
-        """Add the action's steps for the C fast path; those that forward a request are common."""
+        """Add the action's steps for the C fast path; `fast_path.plan` adds those that forward."""
         return
 
     @abstractmethod

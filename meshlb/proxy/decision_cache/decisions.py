@@ -130,7 +130,7 @@ class RandomEvictionCache(dict[bytes, T]):
     )
 
     def __init__(self, expiry_of: Callable[[T], float], entry_bytes: int) -> None:
-        """`expiry_of(value)` is a value's expiry time, and `entry_bytes` its size without the key."""
+        """`expiry_of(value)` is a value's expiry time; `entry_bytes` its size without the key."""
         super().__init__()
         self._expiry_of = expiry_of
         self._entry_bytes = entry_bytes
@@ -244,9 +244,8 @@ class SessionFacts:
 
         The result is the same as when the C code fills in `template`; see `Escape.KEY`.
         """
-        if (
-            self._reads_only_lb_cookies
-        ):  # This shortcut halves the time for the most common kind of pool.
+        # This shortcut halves the time for the most common kind of pool.
+        if self._reads_only_lb_cookies:
             cookies = b";".join(request.lb_cookies)
             return cookies and b"%b%b\r\n" % (self._key_prefix, cookies)
         key = self._key_prefix
@@ -271,7 +270,7 @@ class _FactsByPool(dict[Pool | Split[Pool], SessionFacts]):
 
 
 class _CookieNamesByHost(HostMemo[bytes]):
-    """The `pack_cookie_names` of the load-balancer cookies for each Host field, cached on demand."""
+    """Caches the load-balancer cookie names for each Host field; see `pack_cookie_names`."""
 
     def __init__(self, pools: ListenerPools) -> None:
         super().__init__()
@@ -291,7 +290,7 @@ class Decisions:
         sessions: the decisions on sessions, under keys from `SessionFacts`.
         facts: the builders of these keys, by pool or split.
         callback_results: the results of the C code's other callbacks, as (expiry time, decision)
-            pairs under the keys from `Question.cache_key`.
+            pairs under the keys from `PlanCallback.cache_key`.
         change_counters: the counters that show when pins move; see `StickTable.change_counters`.
         counts: the C code's counters since the last `take_counts`, indexed by `Count`.
         sole_route: the route that takes all requests, if there is such a route.

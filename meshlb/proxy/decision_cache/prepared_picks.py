@@ -61,8 +61,8 @@ class PreparedPicks:
         self._balancers = {pool.connector: pool.chooser.balancer for pool in pools}
         self._table_ahead_s = table_ahead_s
         self._batch_size = 1
-        # A pick cannot be made in advance if it depends on the current load, on `max_connections`
-        # (`has_connection_limit`), or on the request's URL.
+        # A pick cannot be made in advance if it depends on the current load, on `max_connections`,
+        # or on the request's URL.
         depends_on_load = any(
             balancer.has_connection_limit or balancer.follows_load
             for balancer in self._balancers.values()

@@ -24,8 +24,8 @@ _TEMPLATES_BY_MARKER: Final[Mapping[bytes, Template]] = {
 }
 """Maps a random marker for each field of `RequestVariables` to the template that replaces it.
 
-A marker has the form of a request id. So no configured text contains it, no page escapes it, and it
-is as long as a real request id.
+A marker is a random request id. So no configured text contains it, no page escapes it, and it is as
+long as a real request id.
 """
 
 _ADDRESS_MARKER, _HOST_MARKER, _REQUEST_ID_MARKER, _USER_MARKER = _TEMPLATES_BY_MARKER

@@ -1,8 +1,8 @@
 """The callbacks by which the C fast path gets a decision or a head from Python, and then continues.
 
 For example, `identify_client` finds the real client behind a trusted proxy. A decision is returned
-as a pair: the time until which it is valid, and its value. So `(ALWAYS, True)` stays valid, and
-`(ONCE, True)` is not cached. The callbacks about sessions have a module of their own.
+as a pair: the time until which it is valid, and its value. So `(ALWAYS_VALID, True)` stays valid,
+and `(NOT_CACHED, True)` is used once. The callbacks about sessions are in `session_callbacks`.
 
 Each result comes from the code that Python uses when it serves a request itself. None of these
 calls has a side effect that would be repeated if the exchange falls back to Python after all.
@@ -139,8 +139,8 @@ def identify_client(plan_request: CallbackRequest) -> CallbackResult:
     has_both_fields = {b"forwarded", b"x-forwarded-for"} <= dict(
         plan_request.request.forwarding_headers
     ).keys()
-    # With both fields, the result depends on which of them this proxy has sent alone in earlier
-    # requests, so it is not cached.
+    # With both fields, the result depends on which of them the trusted proxy has sent alone in
+    # earlier requests, so it is not cached.
     expires_at = NOT_CACHED if has_both_fields else ALWAYS_VALID
     return expires_at, plan_request.client
 
@@ -260,7 +260,7 @@ def response_head(
 
     Args:
         head: the head of the request.
-        received_head, body: the head of the response, and as much of its body as has arrived.
+        raw_response_head, body: the head of the response, and as much of its body as has arrived.
         is_body_complete: `body` is all of a body with a `Content-Length`, so filters may change it.
     """
     state = RequestState(context, peer, secure=secure)

@@ -82,8 +82,7 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
     if not route.pools:
         return Plan(conditions=conditions, request=tuple(draft.admission_steps), log=log_template)
 
-    # A sticky rule reads the SOAP Header, which is in the body. (A split's pools share their
-    # rules.)
+    # A sticky rule reads the SOAP Header, which is in the body. A split's pools share their rules.
     if soap_names := _soap_names(route.pools[0]):
         waits_for_body = route.pools[0].rules[0].by is StickyBy.SOAP
         draft.admission_steps.insert(0, Step(Do.READ_SOAP, soap_names, waits_for_body))

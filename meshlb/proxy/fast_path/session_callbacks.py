@@ -103,7 +103,7 @@ def resolve_session(
     """Choose the backend for a request with a session key, and cache that choice if it is reusable.
 
     Args:
-        lb_cookies, elements: the values of `Fact.LB_COOKIES` and `Fact.SOAP_ELEMENTS`.
+        lb_cookies, packed_soap_elements: the values of `Fact.LB_COOKIES` and `Fact.SOAP_ELEMENTS`.
         client, secure: the real client's address, and whether it uses TLS; see `ClientFacts`.
         cache_key: the key in the session cache; None: the choice is not cached.
         has_issued_id: the request may have a session id that a backend has issued, which is part of
@@ -124,9 +124,8 @@ def resolve_session(
     split = route.split
     now = context.table_now
     request = LazyRequestHead(context.heads.parser, head, lb_cookies)
-    if (
-        context.stick_table.is_paused
-    ):  # It pauses during a hot upgrade, and only Python can wait for it.
+    # The stick table pauses during a hot upgrade, and only Python can wait for it.
+    if context.stick_table.is_paused:
         return None
     if packed_soap_elements:
         request.soap_elements = unpack_elements(

@@ -63,7 +63,7 @@ class Fact(IntEnum):
     PARAMETER = auto()
     """All `name=value` pairs of the query with the given name."""
     ESCAPED_PARAMETERS = auto()
-    """All `name=value` pairs of the query with a percent-escape in the name, which may hide any."""
+    """All `name=value` pairs of the query whose name has an escape, and so may be any name."""
     PATH_PARAMETER = auto()
     """The first value that follows the given text, such as `;jsessionid=`, in the path."""
     PATH = auto()
@@ -82,7 +82,7 @@ class Fact(IntEnum):
     The argument is a pair: the wildcard pattern or `Expression`, and the index of the capture.
     """
     PLACE = auto()
-    """Present if the normalised path matches a route's path, which is given as `PathTable`."""
+    """Present if the normalised path matches a route's path, given as a `PathTable`."""
     SOAP_ELEMENTS = auto()
     """The texts of the given elements of the SOAP Header, joined by `pack_elements`.
 
@@ -119,7 +119,7 @@ class Escape(IntEnum):
     KEY = auto()
     """For cache keys: the value and a CR if the fact is present, and then always an LF.
 
-    Values contain neither character, so different facts give different keys.
+    Values other than `Fact.SOAP_ELEMENTS` contain neither character, so the key is unambiguous.
     """
     JSON = auto()
     """The fact is written as a JSON string, in which each byte is a character."""

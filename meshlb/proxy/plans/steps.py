@@ -154,8 +154,7 @@ class Do(IntEnum):
     A request without a session key gets the next backend of the `PreparedPicks` in `second`.
     """
     ANSWER = auto()
-    """Respond without a backend, with the `PrerenderedResponse` that the `PlanCallback` in `first`
-    returns.
+    """Send the client the `PrerenderedResponse` that the `PlanCallback` in `first` returns.
 
     If `second` is not None, only requests with that method get the response.
     """

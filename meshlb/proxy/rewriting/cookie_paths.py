@@ -1,4 +1,4 @@
-"""Limits the cookies of an application to the path prefix below which it is served unawares.
+"""Limits the cookies of an application to its path prefix, which the application does not know.
 
 Two installations of the same application use the same cookie names, and set their cookies for the
 whole site. Below two prefixes, each would overwrite the other's session. `Path=/` therefore becomes

@@ -52,7 +52,7 @@ class UrlMapper:
     known_prefixes: tuple[bytes, ...] = ()
     """The path prefixes, such as `/wiki/`, by which a URL shows that it already has the prefix."""
     maps_only_backend_names: bool = False
-    """Whether only URLs with one of the backend's `backend_names` names are mapped."""
+    """Whether only the URLs whose host is among `backend_names` are mapped."""
 
     def map_lines(self, lines: bytes) -> bytes:
         """Return the field lines of a response, each with its CRLF, with the URLs mapped."""
@@ -126,10 +126,8 @@ def map_webdav_request_urls(
         origin = _match_origin(reference)
         if origin is None:
             return to_backend_path(reference)
-        if _normalised_authority(origin[1]) != _normalised_authority(
-            host
-        ):  # The URL is for another site.
-            return reference
+        if _normalised_authority(origin[1]) != _normalised_authority(host):
+            return reference  # The URL is for another site.
         path = to_backend_path(reference[origin.end() :] or b"/")
         return None if path is None else origin[0] + path
 

@@ -87,7 +87,8 @@ def header_steps(edits: HeaderEdits | None, *, is_request: bool) -> Iterator[Ste
         yield Step(Do.ADD, tuple(piece for line in per_request_lines for piece in line or ()))
     if certificate_lines:
         yield Step(
-            Do.ADD_IF_CERTIFICATE, tuple(p for line in certificate_lines for p in line or ())
+            Do.ADD_IF_CERTIFICATE,
+            tuple(piece for line in certificate_lines for piece in line or ()),
         )
     for name, line in defaults.items():
         # In a request, other spellings of the name count too, such as `X_User` for `X-User`.

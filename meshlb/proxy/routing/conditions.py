@@ -197,7 +197,7 @@ class UnlessConditions:
         *,
         is_reversed: bool = False,
     ) -> None:
-        """Exclude the requests that match `host_path` and `field_conditions`, and use one of `methods`.
+        """Exclude the requests that match all of `host_path`, `methods` and `field_conditions`.
 
         Args:
             methods: if empty, any method matches.

@@ -111,7 +111,10 @@ class Route:
 
     def explain(self) -> list[str]:
         """Describe each filter and the action in one line each, for `meshlb explain`."""
-        return [*(each.explain() for each in self.filters.all), self.action.explain()]
+        return [
+            *(route_filter.explain() for route_filter in self.filters.all),
+            self.action.explain(),
+        ]
 
     # Access restrictions. The search for a route depends on them; see
     # `RouteTable.restricts_access`.

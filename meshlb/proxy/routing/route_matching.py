@@ -88,8 +88,7 @@ CLIENT_DEPENDENT_REASONS: Final = (
     "unless",
     "also",
 )
-"""The results of `RouteConditions.failed_condition` that depend on the client and on what it sends.
-"""
+"""The results of `RouteConditions.failed_condition` that depend on the client and what it sends."""
 
 
 class _HostCache(HostMemo["tuple[PathTable, ...]"]):
@@ -116,7 +115,7 @@ class RouteTable:
         not_found_route: the route that answers with 404 when no other route matches.
         sole_route: the listener's single route, if it takes all requests, so that no search is
             needed; otherwise None.
-        hosts: caches the `PathTable` to search, by the host as clients write it. The C fast path
+        hosts: caches the path tables to search, by the host as clients write it. The C fast path
             finds routes only through this cache, so a host stays here while one of its routes is
             cached.
         restricts_access: some routes refuse requests, or require a login or a certificate. All ways
@@ -175,9 +174,7 @@ class RouteTable:
         self.certificate_checks: ClientChecksByHost | None = None
         self.request_limit: Limit | None = None
         """The rate limit for the requests to a forward proxy."""
-        self.tls_route_tables: Callable[[], Iterable[RouteTable]] = (
-            tuple  # There are none by default.
-        )
+        self.tls_route_tables: Callable[[], Iterable[RouteTable]] = tuple  # Returns `()`.
 
         self._ordered_routes = list(routes) if first_wins else []
         """The routes in the file's order; empty if the most specific route wins."""
@@ -307,7 +304,7 @@ class RouteTable:
                 if tls_route.pools:
                     return self._as_built_in(replace(tls_route, id=b"tls %b" % tls_route.id))
 
-            # Then look for a route to a pool behind the redirect, at the same host and path.
+            # Then look for a later route with the same host and path that leads to a pool.
             path = compared_path(request.target)
             alternatives = (
                 route
@@ -342,7 +339,7 @@ class RouteTable:
             selected = route
             excluding_reasons = set(CLIENT_DEPENDENT_REASONS)
             if route is self.not_found_route:
-                # `skipped_routes` stops at this route's id, which is empty like the first route's.
+                # `skipped_routes` stops at the selected id, and the first route's id is empty too.
                 selected = replace(route, id=b"nowhere")
                 excluding_reasons.add("method")
             skipped = self.skipped_routes(request, selected, client=client, secure=secure)
@@ -481,7 +478,7 @@ class RouteTable:
         if candidates is None:
             candidates = []
             matching = (
-                r for paths in self._path_tables_of(authority) for r in paths.matching(path)
+                route for paths in self._path_tables_of(authority) for route in paths.matching(path)
             )
             for route in matching:
                 candidates.append(route)
@@ -492,7 +489,7 @@ class RouteTable:
         return candidates
 
     def _path_tables_of(self, authority: bytes) -> "tuple[PathTable, ...]":
-        """Return the `PathTable` to search for a Host field, that of the most specific host first."""
+        """Return the path tables to search for a Host field, the most specific host's first."""
         path_tables = self.hosts.get(authority)
         if path_tables is None:
             host = host_of(authority)
@@ -676,9 +673,9 @@ class PathTable:
                     prefix_matches.append((-len(prefix), route))
                 segments.pop()
         prefix_matches += [
-            (-len(pattern), other)
-            for pattern, other in self._string_prefixes
-            if path.startswith(pattern)
+            (-len(string_prefix), prefix_route)
+            for string_prefix, prefix_route in self._string_prefixes
+            if path.startswith(string_prefix)
         ]
         for _, route in sorted(prefix_matches, key=itemgetter(0)):
             yield from _routes_in_chain(route)
@@ -725,7 +722,7 @@ def skip_reason(
 
 
 def _chain_by_host_path(routes: Sequence[Route]) -> list[Route]:
-    """Link routes with the same host and path by `next_at_host_path`; return the first of each chain.
+    """Chain routes with the same host and path by `next_at_host_path`; return each chain's first.
 
     Among path patterns, the first one that accepts a request wins. Routes with the same pattern are
     therefore chained only if no other pattern of their host stands between them.

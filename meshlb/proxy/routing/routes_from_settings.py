@@ -162,7 +162,7 @@ class ListenerPools:
         self.routes = forward_proxy_routes or self._make_route_table(settings, challenges)
         self.routes.request_limit = _request_limit_of(settings, source.limits)
         self.routes.use_pools(self.by_name)
-        # `ClientChecksByHost` is false if all hosts have the same checks.
+        # `ClientChecksByHost` is false if no host has checks of its own.
         self.routes.certificate_checks = self._certificate_checks or None
 
     def _find_pools(self, settings: ListenerSettings, pools: Mapping[PoolName, Pool]) -> None:
@@ -269,8 +269,7 @@ class ListenerPools:
         self._site_routes: dict[str, Sequence[Route]] = {}
         """The routes of each site, by the site's host or wildcard."""
         self._restricted_hosts: set[str] = set()
-        """The hosts of the sites with a route that restricts access; see `Route.restricts_access`.
-        """
+        """The hosts of the sites with a route for which `Route.restricts_access` is true."""
         self.outdated_route_count = 0
 
         changed_hosts = set(
@@ -440,7 +439,7 @@ class ListenerPools:
 
 
 def all_routes(listener: ListenerSettings, sites: Sites) -> tuple[RouteSettings, ...]:
-    """Return a listener's configured routes and those of its sites, the most specific first."""
+    """Return a listener's configured routes, then those of its sites, most specific host first."""
     sites = sites.in_scope(listener.scope)
     # Exact hosts come first, then wildcards, then the catch-all, whose host is empty.
     hosts = sorted(sites.hosts, key=lambda host: (not host, "*" in host, host))
@@ -478,7 +477,7 @@ def _request_limit_of(settings: ListenerSettings, limits: Limits | LimitPlan) ->
 
 
 def _login_pools(listener: ListenerSettings, sites: Sites) -> frozenset[PoolName]:
-    """Return the pools that only serve as login services, for the listener or for its sites.
+    """Return the pools that serve as login services, for the listener or for its sites.
 
     A pool that is itself behind a login is not among them; see `ListenerSettings.login_pools`.
     """
