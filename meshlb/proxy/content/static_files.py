@@ -498,7 +498,7 @@ class FileUpstream(Upstream):
 
     def send_request(self, client: ResponseReceiver, head: bytes) -> bool:
         """Let a thread look for the file."""
-        # The request was sent in no batch of socket events, hence -1.
+        # There is no socket, so the request belongs to no batch of socket events, hence -1.
         self.resume(client, begun_in=-1)
         self._read_in_thread(partial(self.server.folder.answer, head.removesuffix(b"\r\n")))
         return True

@@ -83,7 +83,11 @@ class Buffers(Filter):
         return isinstance(destination, Pool) and destination.name in self.response_pools
 
     def plan(self, draft: PlanDraft) -> None:
-        """Have the C code, which does not buffer, hand incomplete bodies over to Python."""
+        """Have the C code, which does not buffer, hand an exchange over to Python if it has to.
+
+        That applies to a request whose body is incomplete or chunked, and to a response whose
+        client reads slowly or that may be a live stream.
+        """
         if self.buffers_requests:
             draft.admission_steps.append(Step(Do.LEAVE_UNLESS_WHOLE))
         if self._buffers_responses_of(draft.destination):

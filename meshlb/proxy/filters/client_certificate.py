@@ -49,7 +49,7 @@ class ClientCertificate(Filter):
 
 
 def _decide_has_certificate(plan_request: PlanRequest) -> CallbackResult:
-    """Tell the C code whether the client has a certificate; it may cache that for `ALWAYS_VALID`."""
+    """Tell the C code whether the client has a certificate; the result does not expire."""
     return ALWAYS_VALID, has_certificate(plan_request.client.address)
 
 

@@ -198,17 +198,17 @@ class CompressedResponse(BodyEditor):
         return self._transform(piece) + self.finish() if is_last else self._transform(piece)
 
     def _choose_change(
-        self, response: ResponseHead, found: FieldsByName
+        self, response: ResponseHead, fields: FieldsByName
     ) -> tuple[bytes, BodyTransform | None]:
         """Return the header lines to add, and a compressor or None if the body is not changed."""
         size_bytes = response.body.length  # Negative if there is no `Content-Length`.
         if 0 <= size_bytes < COMPRESS_BYTES_MIN:
             return b"", None
-        added_lines = _added_lines(response.status, found, self._coding)
+        added_lines = _added_lines(response.status, fields, self._coding)
         if not (added_lines and self._coding):
             return added_lines, None
         # The compressed body has other bytes, so its ETag can only be a weak one.
-        if etags := found.get(b"etag"):
+        if etags := fields.get(b"etag"):
             weak_prefix = b"" if etags[0].startswith(b"W/") else b"W/"
             added_lines += b"ETag: %b%b\r\n" % (weak_prefix, etags[0])
         # A body of unknown length may be a live stream, whose pieces should not wait.

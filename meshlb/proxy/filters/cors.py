@@ -93,9 +93,13 @@ class Cors(Filter):
         """The CORS header lines that are the same for all allowed origins."""
 
         origins = [origin.lower() for origin in settings.origins]
-        self._origins = frozenset(each.encode() for each in (*origins, *map(_serialized, origins)))
+        self._origins = frozenset(
+            origin.encode() for origin in (*origins, *map(_serialized, origins))
+        )
         self.allows_all = ANY_ORIGIN in settings.origins
-        self._subdomain_patterns = [each.split(b"**") for each in self._origins if b"//**" in each]
+        self._subdomain_patterns = [
+            origin.split(b"**") for origin in self._origins if b"//**" in origin
+        ]
         """The text before and after the stars of each origin like `https://**.example.com`."""
 
         self._is_exclusive = settings.exclusive
@@ -104,11 +108,11 @@ class Cors(Filter):
         self.replaced_fields = tuple(name.lower() for name in (_ALLOW_ORIGIN, *replaced))
 
         self._methods = {
-            each.encode() for each in _spellings((*_SAFELISTED_METHODS, *settings.methods))
+            method.encode() for method in _spellings((*_SAFELISTED_METHODS, *settings.methods))
         }
-        self._headers = {each.lower().encode() for each in settings.headers}
+        self._headers = {name.lower().encode() for name in settings.headers}
         self._echoed_fields: dict[bytes, bytes] = {}
-        """Maps each response field with a `*` to the preflight's field that replaces the `*`."""
+        """Maps a response field whose `*` has to be spelled out to the preflight's field for it."""
         if "*" in settings.methods and settings.credentials:
             self._echoed_fields[_ALLOW_METHODS] = b"Access-Control-Request-Method"
         if "*" in settings.headers:
@@ -153,8 +157,8 @@ class Cors(Filter):
             Step(Do.ANSWER, plan_callback(facts, self._decide_preflight), b"OPTIONS")
         )
 
-        # To other responses it adds `lines_for` the request's `Origin`. If the backend has sent
-        # CORS fields of its own, Python edits the head instead.
+        # To other responses it adds the CORS lines for the request's `Origin`. If the backend has
+        # sent CORS fields of its own, Python edits the head instead.
         lines_by_origin = Piece(Fact.FIELD, b"origin", self.lines_for, default=self.lines_for(b""))
         lines = template(lines_by_origin.default if self.allows_all else lines_by_origin)
         draft.response_steps.extend(
@@ -178,7 +182,7 @@ class Cors(Filter):
             return True
         origin = origin.lower()
         allowed = self._origins
-        # An origin with a star could be equal to one of the patterns.
+        # Refuse an origin with a star, which could otherwise be equal to one of the patterns.
         return (
             b"*" not in origin
             and (

@@ -51,7 +51,8 @@ class ForwardedHost(Filter):
     def plan(self, draft: PlanDraft) -> None:
         """Add no step, because other filters already make Python write the request's head.
 
-        `Login` does so on a route with `auth`, and `RequestHeaders` on a route to a login service.
+        On a route with `auth`, `Login` hands the request over to Python. On a route to a login
+        service, `RequestHeaders` has Python write the head.
         """
 
     def explain(self) -> str:

@@ -140,7 +140,7 @@ class Login(Filter):
         """Tell the C code who has logged in; return (cache expiry, user name).
 
         The name is None if the password is wrong or the login has yet to decide. That result is not
-        cached (`NOT_CACHED`), and Python serves the request.
+        cached, and Python serves the request.
         """
         decision = self.login.cached_decision(plan_request.request)
         if decision is None or decision.status:

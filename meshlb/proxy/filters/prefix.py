@@ -94,7 +94,7 @@ class Prefix(Filter):
         return target_without_prefix(self.strip_prefix, target) if self.strip_prefix else None
 
     def edit_client_fields(self, request: RequestHead, lines: bytes) -> bytes:
-        """Keep only the first of several cookies with the same name: it is the one for `strip_prefix`."""
+        """Of several cookies with the same name, keep the first: it is the one for the prefix."""
         return (
             without_duplicate_cookies(lines, request)
             if self.maps_cookies and self.strip_prefix

@@ -7,8 +7,8 @@ its rate and burst.
 Requests that Python serves pass `admit`. The C fast path counts its requests itself, and `plan`
 gives it two callbacks: one for a request's key, and one for the 429 response. A callback returns a
 `CallbackResult`, the pair (expiry, result). The C code caches the result by the properties of the
-request that it depends on, which are called facts. The expiry is a time, `ALWAYS_VALID` (the result
-never expires) or `NOT_CACHED` (it is not cached).
+request that it depends on, which are called facts. The expiry is a time, `ALWAYS_VALID` or
+`NOT_CACHED`.
 
 For example, a limit by the header `X-Key` has two facts: that header and the client's address.
 Python hashes the header once, and C counts further requests with the same facts on its own.

@@ -140,9 +140,8 @@ class ServiceLogin:
         """
         if not isinstance(previous, ServiceLogin) or previous.key != self.key:
             return False
-        self._service_fields |= (
-            previous._service_fields
-        )  # The client must not send these fields either.
+        # The client must not send these fields either.
+        self._service_fields |= previous._service_fields
         return previous._settings.fields == self._settings.fields
 
     def cached_decision(self, request: RequestHead) -> None:
@@ -174,7 +173,7 @@ class ServiceLogin:
         )
         head = login_request.add_traceparent(self.subrequest_head(login_request, target))
         subrequest = AuthRequest(
-            login_request, pool, backend_choice, passes_401=settings.sign_in is None
+            login_request, pool, backend_choice, forwards_401=settings.sign_in is None
         )
 
         reason = "did not answer in time"
@@ -395,19 +394,16 @@ class AuthRequest(ResponseReceiver):
         pool: Pool,
         backend_choice: Decision[Backend],
         *,
-        passes_401: bool,
+        forwards_401: bool,
     ) -> None:
         """Prepare a subrequest; `backend_choice` is the load balancer's choice within `pool`."""
         self.closed = False
-        self.learns_sessions = (
-            pool.connector.learner.is_active
-        )  # Whether `learn_from_head` has to see the response.
+        self.learns_sessions = pool.connector.learner.is_active
         self.method = b"GET"
-        self.wants_plain_body = (
-            login_request.request.minor != 1
-        )  # Only HTTP/1.1 clients take chunks.
+        # Only HTTP/1.1 clients take chunks.
+        self.wants_plain_body = login_request.request.minor != 1
         self.pool = pool
-        self.forwards_401 = passes_401
+        self.forwards_401 = forwards_401
         self.backend: Backend | None = None
         self.error: UpstreamError | None = None
         self.is_forwarded = self.may_retry = False
@@ -525,7 +521,7 @@ class AuthRequest(ResponseReceiver):
         self.done.set()
 
     def learn_from_head(self, response: ResponseHead, upstream: Upstream) -> bool:
-        """Return whether to hold the response until a session that it starts is in the table."""
+        """Return whether to hold the response until a session that it begins is pinned."""
         return self.pool.connector.learner.learn(
             response.lines_to_forward, upstream.backend, upstream
         )

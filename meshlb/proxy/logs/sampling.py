@@ -74,7 +74,7 @@ class Sampler:
 
         # Take one candidate from each list in turn, round by round. Short lists come first, so that
         # quiet pools are sampled too; ties are broken at random.
-        candidate_lists.sort(key=lambda each: len(each[1]) + random.random())
+        candidate_lists.sort(key=lambda named_list: len(named_list[1]) + random.random())
         rounds = zip_longest(
             *(
                 [(name, item) for item in candidates]

@@ -119,10 +119,14 @@ class Tracers:
 
     def keep_only(self, listeners: Iterable[ListenerSettings]) -> None:
         """Shut down the exporters that none of `listeners` uses, after their last spans."""
-        used = {(each.tracing.endpoint, each.tracing.service) for each in listeners if each.tracing}
+        used = {
+            (listener.tracing.endpoint, listener.tracing.service)
+            for listener in listeners
+            if listener.tracing
+        }
         if used <= self._exports.keys():  # Every exporter that is needed has started.
             self.failure = ""
-        self._closing = [each for each in self._closing if not each.wait_closed(0.0)]
+        self._closing = [exporter for exporter in self._closing if not exporter.wait_closed(0.0)]
         for exporter_key in self._exports.keys() - used:
             self._closing.append(self._exports.pop(exporter_key))
             self._closing[-1].close_soon()

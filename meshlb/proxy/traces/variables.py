@@ -66,7 +66,7 @@ def ignored_variables(listeners: Iterable[ListenerSettings]) -> Iterator[str]:
 
 def faults_of_variables(listeners: Iterable[ListenerSettings]) -> Iterator[tuple[str, str]]:
     """Yield (name, what is wrong) for each variable that would apply, but is not supported."""
-    tracing_settings = [each.tracing for each in listeners if each.tracing is not None]
+    tracing_settings = [listener.tracing for listener in listeners if listener.tracing is not None]
     if not tracing_settings or is_disabled():
         return
 
@@ -75,7 +75,7 @@ def faults_of_variables(listeners: Iterable[ListenerSettings]) -> Iterator[tuple
     unused = {
         name.replace("TRACES_", "") for name in _SUPPORTED if "TRACES_" in name and _raw_value(name)
     }
-    if all(each.sample is not None for each in tracing_settings):
+    if all(tracing.sample is not None for tracing in tracing_settings):
         unused |= {"OTEL_TRACES_SAMPLER", "OTEL_TRACES_SAMPLER_ARG"}
     if not variable("OTEL_TRACES_SAMPLER").endswith("traceidratio"):
         unused.add("OTEL_TRACES_SAMPLER_ARG")
