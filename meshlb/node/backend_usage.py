@@ -69,7 +69,7 @@ class BackendUsage:
             nursery.start_soon(self.moved_sessions.run)
 
     def cluster_loads(self) -> dict[BackendId, ClusterLoadView]:
-        """Return each backend's load, summed over the last reports of the nodes in `counted_nodes`."""
+        """Return each backend's load, summed over the last reports of the `counted_nodes`."""
         tunnels_here = self._serving.backend_counts.tunnels()
         waiting_here = self._serving.backend_counts.waiting()
         loads = {}

@@ -61,8 +61,7 @@ class NodeSecrets:
 
         Args:
             revoked: the credentials that were known to be revoked before. They stay revoked, even
-                if
-                a tool has deleted the history of rotations that is stored with each file.
+                if a tool has deleted the history of rotations that is stored with each file.
 
         Raises:
             ValueError: a file cannot be read, or contains no token.

@@ -39,14 +39,12 @@ def _loaders(data_dir: Path, cluster: str | None) -> Iterator[Callable[[], objec
     label = NO_CLUSTER if cluster is None else cluster_label(cluster)
     yield overrides_file(data_dir, label).load
     if cluster is None:
-        yield partial(
-            standalone_secret, data_dir
-        )  # The secret for cookies of a node without a cluster.
+        yield partial(standalone_secret, data_dir)
         return
     yield keyring_file(data_dir, label).load
     yield members_file(data_dir, label).load
-    # This file names the last pushed configuration that was applied. A witness has no such file,
-    # and so avoids the import.
+    # This file records the last push of a configuration. A witness has no such file, and so avoids
+    # the import.
     if (data_dir / "pushed").exists():
         from meshlb.node.config.common_file import push_record_file
 

@@ -153,7 +153,7 @@ def _start_timeout_extended() -> Iterator[None]:
     try:
         yield
     finally:
-        if timer.finished.is_set():  # `set_seeds` has run.
+        if timer.finished.is_set():  # `extend` has run.
             sd_notify.notify_wait_ended()
         timer.cancel()
 

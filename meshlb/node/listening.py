@@ -229,7 +229,6 @@ class ListeningSockets:
         self._close_all_but_admin()
 
     def _close_all_but_admin(self) -> None:
-        """Close all sockets except that of the admin API."""
         for sock in (*self.cluster, *self.dns, *self.listeners.values(), self.redis):
             if sock is not None:
                 sock.close()

@@ -59,7 +59,6 @@ class AppliedOverrides:
             discovery = plane.backend_watch.discoverer.state_of(PoolName(pool))
             return LocalTarget(str(backend.address), is_discovered=discovery is not None)
 
-        # The `scope` of the other settings is the name of a split or of a pool.
         if override.setting == SPLIT.name:
             if self._split_names is None:  # They are cached, as listing them visits every route.
                 self._split_names = frozenset(plane.settings.splits)

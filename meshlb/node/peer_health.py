@@ -91,8 +91,8 @@ class ReachQuery(NamedTuple):
     """A request to probe a backend, or one address of it, now."""
 
     number: int
-    pool: PoolName
     """The number of this query, which the answer repeats."""
+    pool: PoolName
     backend: BackendName
     address: str
 
@@ -221,7 +221,7 @@ class PeerHealthChecks:
             on_result(True)
 
     def _members_to_query(self, *, is_room: bool) -> list[NodeName]:
-        """Return the members to query: all that can answer for rooms, else up to `QUERIED_MEMBERS_MAX`."""
+        """Return the members to query: at most `QUERIED_MEMBERS_MAX`, but for rooms no limit."""
         return [
             member.name
             for member in self._mesh.proxies()
@@ -377,9 +377,8 @@ class PeerHealthChecks:
         with Contained(_PART):
             # This query names no real backend, so each member answers at once, without a probe.
             query = ReachQuery(new_query_id(), PoolName("@"), BackendName(""), "")
-            self._is_roll_complete = len(await self._collect_answers(members, query)) >= len(
-                members
-            )
+            answers = await self._collect_answers(members, query)
+            self._is_roll_complete = len(answers) >= len(members)
 
         valid_s = (
             COMPLETE_ROLL_S_PER_MEMBER * len(members)

@@ -81,7 +81,7 @@ class ProcessLimits:
         self._planes.notify(Admitted(payload, is_total))
 
     def bucket_levels(self, *, is_exact: bool = True) -> list[Payload]:
-        """Return the levels of the leaky buckets, for a newly started process; see `Limits.snapshot`.
+        """Return the levels of the leaky buckets, for a new process; see `Limits.snapshot`.
 
         Another node needs `is_exact=False`, which rounds them down to whole requests.
         """

@@ -82,8 +82,8 @@ class Readiness:
     def count_usable_pools(self) -> int:
         """Return the number of pools that have a healthy backend; 0 if no clients come here.
 
-        The number helps to decide a tie: a partial partition in which both sides have a majority,
-        and one side has to stand aside.
+        The number helps to choose the winner of a tie: a partial partition in which both sides have
+        a majority.
         """
         if self._has_lost_client_network() or self.addresses.is_away:
             return 0

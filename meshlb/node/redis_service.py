@@ -183,7 +183,7 @@ class RedisService:
         return shared_state.state_of(self._server.counters) | service_state
 
     def adopt(self, clients: Iterable[tuple[socket, dict[str, Any]]]) -> None:
-        """Continue to serve the clients that `pause_for_upgrade` has parked, here or in the previous process."""
+        """Serve the clients that `pause_for_upgrade` has parked here or in the previous process."""
         if self._server is not None:
             self._server.adopt(clients)
             return

@@ -146,7 +146,7 @@ class RoomWaits:
         if (pool := self._plane.pools.get(proposal.pool)) is not None:
             departures += pool.chooser.room_gate.departures(pin, now)
             # After a start or an upgrade, this process has not seen the move, so it takes the time
-            # from the pin. A pin whose epoch is above 0 has been moved.
+            # from the pin. A pin whose epoch is above 0 has replaced an earlier one.
             if pin.epoch and (moved_at := pin.stamp_ms / MS_PER_S) < self._watched_since:
                 departures.append(Departure(moved_at + pool.chooser.room_gate.wait_s))
         return [departure for departure in departures if departure.until > now]

@@ -224,9 +224,8 @@ class Rooms:
 
     def _collect_due(self) -> None:
         """Apply this process's own reports, and add the rooms whose timer has run out to `_due`."""
-        if (
-            not self._plane.stick_table.is_paused
-        ):  # In an upgrade, the next process gets the reports.
+        # In an upgrade, the next process gets the reports.
+        if not self._plane.stick_table.is_paused:
             for report in self._register.take_reports():
                 self.receive(self._plane.room_connections, report)
         if trio.current_time() >= self._renew_at:

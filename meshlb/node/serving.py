@@ -92,7 +92,7 @@ class Serving:
         self._workers = workers
         self._planes = planes = DataPlanes(plane, workers)
         self._merges_room_names = True
-        """Whether a room's name is the same room under all sticky rules; see `merge_room_names`."""
+        """Whether a name is the same room under all `shared` rules; see `merge_room_names`."""
 
         self.earlier = EarlierProcesses(plane)
         self.rooms = Rooms(plane)
@@ -152,9 +152,8 @@ class Serving:
 
             await may_listen.wait()
             await self._workers.ready.wait()
-            self._planes.notify(
-                MergeRoomNames(self._merges_room_names)
-            )  # This undoes `postpone_merging_room_names`.
+            # This undoes `postpone_merging_room_names`.
+            self._planes.notify(MergeRoomNames(self._merges_room_names))
             plane_may_listen.set()
             await self.plane.accepting.wait()
             self._workers.start_accepting()
@@ -287,7 +286,7 @@ class Serving:
 
     @property
     def why_workers_lag(self) -> str:
-        """Why a change may not be in force in all processes after `wait_for_workers`; empty if it is."""
+        """Why a change may not be in force everywhere after `wait_for_workers`; empty if it is."""
         return " and ".join(
             f"its worker {number} does not answer" for number in self._workers.overdue_workers()
         )
@@ -330,7 +329,7 @@ class Serving:
         self.rooms.note_key_secret(key_secret)
 
     def merge_room_names(self, *, merges: bool) -> None:
-        """Choose whether equal room names under different sticky rules are the same room.
+        """Choose whether equal names under different `shared` rules of a pool are the same room.
 
         For example, `/ws?pad=a` and `/p/a/txt` may share one pin. Names are merged while the
         releases of all members support it. Connections whose session key changes are closed.
@@ -353,7 +352,7 @@ class Serving:
         self._planes.notify(CookieClock(ahead_s))
 
     def override_splits(self, overrides: dict[str, SplitOverride]) -> None:
-        """Use these weights for splits, by their names; `wait_for_workers` waits for all processes."""
+        """Use these weights for splits, by name; `wait_for_workers` waits for all processes."""
         self._planes.notify(OverrideSplits(overrides))
 
     def sample_more(self, pools: tuple[PoolName, ...]) -> None:

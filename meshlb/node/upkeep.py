@@ -214,7 +214,7 @@ async def touch_temporary_directory(directory: StoreDirectory) -> None:
 
 
 async def watch_unusable_stores(directory: StoreDirectory) -> None:
-    """Keep the list of damaged stores that were set aside current, until all have been deleted."""
+    """List the stores that were set aside, for a finding, until an operator has deleted them."""
     directory.unusable_stores = await in_own_thread(lambda: stores_set_aside(directory.path))
     while directory.unusable_stores:
         await trio.sleep(DISK_CHECK_EVERY_S)

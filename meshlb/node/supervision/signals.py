@@ -11,11 +11,10 @@ then reach the successor in one of three ways:
 1. systemd is told that the successor is its main process, and the old process ends.
 2. Other supervisors cannot be told. So the old process stays, and stands in for the node: it
    forwards signals through a Unix socket (`channel`). Once its own work is done, it executes the
-   small program `exec_stand_in`, which ends when the node does. Further upgrades pass the channel
-   on.
+   small program `stand_in.py`, which ends when the node does. Further upgrades pass the channel on.
 3. systemd waits only for its own children. A node that a script or a release up to 0.2.0.dev0 has
    started becomes systemd's child only when its parent ends. In the interim, an extra process that
-   runs `exec_stand_in` is systemd's main process.
+   runs `stand_in.py` is systemd's main process.
 
 A supervisor may signal both a stand-in and the node, so one request to stop may arrive twice. Only
 a second signal from the same source means "stop at once".
@@ -96,7 +95,7 @@ class SuccessorProcess:
             self.channel.send(bytes([number]))
 
     def _reap(self) -> None:
-        """Reap the children that have ended, except the node: `exec_stand_in` needs its exit status."""
+        """Reap the children that have ended, except the node: `stand_in.py` needs its status."""
         with contextlib.suppress(ChildProcessError):
             # An unread message is a new PID of the node, so it is not clear which child to spare.
             while not _has_message(self.channel) and (

@@ -109,9 +109,8 @@ class StandIn:
             else _wait_status(self._node_pid)
         )
         if wait_status is None:
-            return (
-                0 if self._is_stop_requested else 1
-            )  # A failure makes the supervisor restart the node.
+            # A failure makes the supervisor restart the node.
+            return 0 if self._is_stop_requested else 1
         exit_code = os.waitstatus_to_exitcode(wait_status)
         # Death by signal N gives the code -N. Report it as 128 + N, as a shell does.
         return exit_code if exit_code >= 0 else 128 - exit_code
@@ -160,9 +159,8 @@ class StandIn:
 
         if fallback_pid:
             _set_main_pid(fallback_pid)
-        return (
-            0 if self._is_stop_requested else 1
-        )  # A failure makes systemd restart a node that has died.
+        # A failure makes systemd restart a node that has died.
+        return 0 if self._is_stop_requested else 1
 
     def _next_message(self, flags: int = 0) -> bytes:
         """Return the next message of the node; empty if there is none.

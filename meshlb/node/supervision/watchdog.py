@@ -5,8 +5,10 @@ large reload, can outlast the watchdog. So a thread feeds it too, in these cases
 
 - The loop computes or waits for a CPU, unless the step has used so much CPU time that it must be an
   endless loop.
-- For some minutes, the loop waits for a stalled disk, which no restart can help.
-- For as long, the loop is in the handover of an upgrade, in which it closes and opens the stores.
+- The loop waits for a stalled disk, which no restart can help.
+- The loop is in the handover of an upgrade, in which it closes and opens the stores.
+
+The last two cases are limited to some minutes (`BLOCKED_TIMEOUTS_MAX`).
 
 `WATCHDOG_PID` is ignored, because it still names the first process after an upgrade.
 """

@@ -85,7 +85,7 @@ GOODBYE_S_MAX: Final = 20.0
 """The time limit from `done` to `goodbye`."""
 
 HANDOVER_SOCKETS_MAX: Final = 128
-"""The most sockets that are opened in order to reach each of the new processes.
+"""The most sockets for moving connections, unless there are even more old processes.
 
 If more new processes serve clients, some of them get only new clients.
 """
