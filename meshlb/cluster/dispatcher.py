@@ -151,8 +151,7 @@ class Dispatcher:
         keys: ClusterKeys,
     ) -> None:
         """Store the dependencies; `now` reads monotonic seconds."""
-        self._me = me
-        self._membership = membership
+        self._me, self._membership = me, membership
         self._is_witness = membership.me.is_witness
         self._pins, self._port = pins, port
         self.broadcasts = Broadcasts(
@@ -168,13 +167,11 @@ class Dispatcher:
             on_new_override=on_override,
             send_to_all=self.send_to_all,
         )
-        self._counters, self._refusals = counters, refusals
-        self._join_attempts = join_attempts
+        self._counters, self._refusals, self._join_attempts = counters, refusals, join_attempts
         self._may_get_more_seeds = False
         """Whether DNS names in `join` may soon resolve to further seed addresses."""
         self._now, self._keys = now, keys
-        self._created_at = now()
-        self._last_upkeep_at = -math.inf
+        self._created_at, self._last_upkeep_at = now(), -math.inf
         self._table_sync = TableSync(
             membership=membership,
             pins=pins,
@@ -409,8 +406,7 @@ class Dispatcher:
         self, sender: NodeName, boot_id: BootId, source: Address, messages: tuple[Message, ...]
     ) -> None:
         """Handle an authentic datagram."""
-        # Best-effort broadcasts (numbered `BEST_EFFORT_NUMBER`) may arrive by UDP; they are not for
-        # SWIM.
+        # Best-effort broadcasts may arrive by UDP; they are not for SWIM.
         if Broadcast in map(type, messages):
             for message in messages:
                 if isinstance(message, Broadcast) and message.number == BEST_EFFORT_NUMBER:
@@ -462,7 +458,7 @@ class Dispatcher:
 
     @fatal("the member loop")
     def on_link_closed(self, link: Link) -> None:
-        """Notify all parts that `link` has closed, and that messages on it may be lost."""
+        """Notify all components that `link` has closed, and that messages on it may be lost."""
         _log.info("link to a peer closed", peer=link.name, reason=link.close_reason)
         are_synced = self.is_synced() and self.is_synced(link.peer)
         self._synced_peers.on_stream_closed(link.name, link.peer.boot_id, are_synced=are_synced)
@@ -490,9 +486,8 @@ class Dispatcher:
         # A time-out does not count as an attempt, since the slow side may be this node.
         if failure is not DialFailure.TIMED_OUT:
             self._join_attempts.mark_tried(address)
-            self._table_sync.forget_refusals(
-                address
-            )  # At least no node there refuses this one any more.
+            # At least no node there refuses this one any more.
+            self._table_sync.forget_refusals(address)
         is_vacant = failure is DialFailure.PORT_CLOSED
         if is_vacant:
             self.exited_members.on_connection_refused(address, self._membership.members())
@@ -619,7 +614,7 @@ class Dispatcher:
 
 
 LIVENESS_INTERVAL_S: Final = 0.1
-"""How often `LivenessThrottle` lets a report pass: a tenth of the fastest probe time-out."""
+"""The least time between two notifications about one peer that `LivenessThrottle` lets pass."""
 
 
 class LivenessThrottle:

@@ -133,9 +133,8 @@ class Fitness:
         self._given_up: dict[NodeName, Duty] = {}
         self.tie = NO_TIE
         self.duty_changes = dict.fromkeys(Duty, 0)
-        self._next_round_at = self._next_review_at = self._tested_by_peer_at = (
-            self._inherited_at
-        ) = -math.inf
+        self._next_round_at = self._next_review_at = -math.inf
+        self._tested_by_peer_at = self._inherited_at = -math.inf
         self._inherited = NO_REPORT
         """The last report of the previous process, after an upgrade at `_inherited_at`."""
         self._lag_s = 0.0
@@ -188,8 +187,8 @@ class Fitness:
         return {
             diagnosis.members[0]
             for diagnosis in self._judge.diagnoses
-            if len(diagnosis.members)
-            == 1  # A diagnosis with two members blames the path between them.
+            # A diagnosis with two members blames the path between them.
+            if len(diagnosis.members) == 1
             if Duty.SLOTS in diagnosis.costs
             or diagnosis.check is Check.DESCRIPTORS
             or (

@@ -42,8 +42,7 @@ class Commit(enum.Enum):
 
     DONE = enum.auto()
     FLUSHING = enum.auto()
-    """The disk is still writing; the machine calls `MachineRunner.on_flushed` when that has ended.
-    """
+    """The disk is still writing; the machine calls `MachineRunner.on_flushed` afterwards."""
     FAILED = enum.auto()
     """Nothing was written; the effects wait for a later commit."""
 

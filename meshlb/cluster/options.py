@@ -31,8 +31,7 @@ class ClusterOptions:
     secrets: tuple[bytes, ...] = field(repr=False)
     secrets_file: Path | None = None
     theft: Theft | None = None
-    """The note in `secrets_file` that `meshlb keys rotate --stolen` was run; None if it has none.
-    """
+    """The note that `meshlb keys rotate --stolen` has left in `secrets_file`, if any."""
     timings: Timings = PROFILES["lan"]
     is_strict: bool = False
     """Whether this node starts no new sessions while it is in a minority (`mode = "strict"`)."""

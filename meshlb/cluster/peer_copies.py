@@ -132,11 +132,9 @@ class PeerSurvey:
             raise WireError("the handshake has ended with a refusal")
 
         name = outcome.peer.name
-        chunk = (
-            outcome.trailing_data
-        )  # The bytes that arrived together with the end of the handshake.
+        chunk = outcome.trailing_data
         has_pins = None
-        voting = None
+        voters_state = None
         while True:
             for message in (
                 decoded
@@ -149,8 +147,8 @@ class PeerSurvey:
                     )
                     self._reported_addresses.update(member.address for member in message.members)
                 elif isinstance(message, VotersState):
-                    voting = message
-            if has_pins is not None and voting is not None:
-                return PeerCopy(name, has_pins, voting)
+                    voters_state = message
+            if has_pins is not None and voters_state is not None:
+                return PeerCopy(name, has_pins, voters_state)
             if not (chunk := bytes(await stream.receive_some())):
                 raise WireError("the peer hung up")

@@ -51,7 +51,7 @@ class Reports(Generic[R]):
         """Listen to `topic`.
 
         Args:
-            receive: validates a message, and calls `store` to store the report.
+            receive: validates a message, and passes the report in it to `store`.
             until: the events at which a member's report expires.
             grace_s: how long an expired report is still kept.
             on_reconnected: called with a member that may have missed this node's reports.

@@ -23,9 +23,9 @@ a note that all others are stolen. The node then `is_locked_down` for three stag
    links as in stage 1.
 3. It waits for its peers to close such links too.
 
-Meanwhile each `Topic`, `Inquiry` and admin route is refused, unless it declares
-`is_allowed_in_lockdown`. Code that writes or sends files or credentials checks again, as a lockdown
-may begin while it waits.
+Meanwhile each `Topic` and `Inquiry` is refused unless it declares `in_lockdown`, and each admin
+route unless it is `allowed_in_lockdown`. Code that writes or sends files or credentials checks
+again, as a lockdown may begin while it waits.
 
 The note stays in the `secrets_file` until the last pushed configuration is withdrawn: a node with
 an empty disk has no other way to know that this configuration may be the thief's.
@@ -59,8 +59,9 @@ PEERS_MAX: Final = 1_024
 """The number of peers whose report is remembered; beyond it, the oldest report is forgotten."""
 
 MANAGE_SECRETS_FILE_FLAG: Final = KeyId(b"file")
-"""A dummy key id that serves as a replicated flag: once it is "removed", the members keep their
-`secrets_file` up to date.
+"""A dummy key id that serves as a replicated flag.
+
+Once it is "removed", the members keep their `secrets_file` up to date.
 """
 
 LOCKED_DOWN_MESSAGE: Final = (
@@ -154,8 +155,7 @@ class ClusterKeys:
         """Whether the newest state is written or being written; if False, `save` writes it."""
         self._has_logged_reencrypt_error = False
         self._ids_on_disk = set(keyring.key_ids)
-        """The ids of the secrets that the next start is sure to have, and that decrypt the store.
-        """
+        """The ids of the secrets that are safely on disk, and that decrypt the key-value store."""
         self.reencrypt: Callable[..., None] = lambda keyring, keeps_others: None
 
     def begin(self, on_change: Callable[[], None], on_saved: Callable[[], None]) -> None:
@@ -201,8 +201,7 @@ class ClusterKeys:
     def receive(self, peer: NodeName, state: KeyringState, link_key: KeyId | None = None) -> None:
         """Merge a peer's keyring state, received on a link that the secret `link_key` opened."""
         keep_newest(self._reports, peer, state, PEERS_MAX)
-        # A peer that encrypts with the new secret has stopped waiting for others, so this node can
-        # too.
+        # A peer that encrypts with the new secret has stopped waiting, so this node stops too.
         if self.theft is not None and state.sealing == self.theft.new_id:
             self.end_theft(needed_by=())
         # The sender may be the thief, so its overrides are ignored.
@@ -453,7 +452,7 @@ class ClusterKeys:
 
     @property
     def replacement_secret(self) -> bytes | None:
-        """The replacement secret that `theft_note` names; None without a note, or if it is missing."""
+        """The new secret that `theft_note` names; None without a note, or if this node lacks it."""
         return (
             Keyring(self._book.configured).secret(self.theft_note.new_id)
             if self.theft_note

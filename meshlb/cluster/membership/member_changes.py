@@ -194,13 +194,14 @@ def why_minority(membership: Membership) -> str:
         clauses = [f"{present} of {len(voters)} voters {'is' if present == 1 else 'are'} present"]
         if missing := _labelled_names(membership, voters - live):
             clauses.append(
-                f"missing: {_abbreviated_list(missing)} (run `meshlb forget NAME` for each that will not come"
-                " back)"
+                f"missing: {_abbreviated_list(missing)} (run `meshlb forget NAME` for each that"
+                " will not come back)"
             )
             if unproven := sorted((voters & live) - membership.proven_voters):
                 clauses.append(
-                    f"present but not voting: {_abbreviated_list(unproven)} (a voter that was away for long, or"
-                    " has lost its disk, first needs a new copy from a majority of the voters)"
+                    f"present but not voting: {_abbreviated_list(unproven)} (a voter that was away"
+                    " for long, or has lost its disk, first needs a new copy from a majority of the"
+                    " voters)"
                 )
         elif not membership.has_majority:
             clauses.append("too few of them answer")
@@ -208,12 +209,12 @@ def why_minority(membership: Membership) -> str:
             clauses.append("not enough of them are in sync yet")
         return "; ".join(clauses)
 
-    # There are no voters yet, so the cluster is still being founded.
+    # This node knows of no voters yet, so the initial nodes count instead.
     clauses = [f"{len(live)} of the {membership.cluster_size} initial nodes are present"]
     if silent := sorted(map(str, membership.unmet_seeds)):
         clauses.append(
-            f"no node answered at {_abbreviated_list(silent)} (if none is expected there, remove the address"
-            " from `cluster.join`, or set `cluster.size` to the number of nodes)"
+            f"no node answered at {_abbreviated_list(silent)} (if none is expected there, remove"
+            " the address from `cluster.join`, or set `cluster.size` to the number of nodes)"
         )
     elif len(live) == 1:
         clauses.append(

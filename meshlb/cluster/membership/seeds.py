@@ -73,7 +73,7 @@ class SeedResolver:
         self._changed.set()
 
     async def run(self, on_resolved: Callable[[Seeds], None]) -> None:
-        """Resolve the DNS names repeatedly until cancelled, and call `on_resolved` with each result.
+        """Resolve the DNS names repeatedly until cancelled, and pass each result to `on_resolved`.
 
         If `join` only has addresses, this just waits for `set_join`.
         """
@@ -116,7 +116,8 @@ class SeedResolver:
                 self._failing.add(seed)
                 cause = getattr(error, "strerror", "") or str(error)
                 family_name = "IPv6" if self._family is socket.AF_INET6 else "IPv4"
-                reason = f"no {family_name} address: {cause or f'no answer within {RESOLVE_TIMEOUT_S:g} s'}"
+                cause = cause or f"no answer within {RESOLVE_TIMEOUT_S:g} s"
+                reason = f"no {family_name} address: {cause}"
                 _log.warning(
                     "a name in `cluster.join` does not resolve; retrying",
                     name=seed.name,
@@ -142,14 +143,12 @@ class JoinAttempts:
         Args:
             me: this node's own address, which need not be tried.
             seeds: the addresses at which to look.
-            dns_settles_at: until this time, DNS names are expected to resolve to further members.
+            dns_settles_at: until this time, DNS names may still resolve to further members.
         """
         self._me = me
         self._dns_settles_at = dns_settles_at
         self._known = {me}
-        """The addresses that have been seeds so far, which `set_seeds` does not mark as untried
-        again.
-        """
+        """The addresses that have been seeds so far; `set_seeds` only marks others as untried."""
         self._untried = set[Address]()
         self._accepted = set[Address]()
         self.set_seeds(seeds)

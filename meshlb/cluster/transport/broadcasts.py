@@ -119,7 +119,7 @@ class _InFlight:
         self.done = trio.Event()
 
     def settle(self, member: NodeName, into: set[NodeName]) -> None:
-        """Stop waiting for `member`, and add it to `into`, which is `acknowledged` or `on_member_gone`."""
+        """Stop waiting for `member`, and add it to `into`, which is `acknowledged` or `gone`."""
         if member in self.waiting_for:
             self.waiting_for.discard(member)
             into.add(member)
@@ -153,7 +153,7 @@ class Broadcasts:
         self._handlers: dict[
             TopicName, tuple[Topic[Any], Handler[Any], Handler[Any], Deferral]
         ] = {}
-        """For each topic name, the arguments of `handle`: topic, handler, refuse and defer_ack."""
+        """By topic name, the `topic`, `handler`, `on_refused` and `defer_ack` given to `handle`."""
         self._on_gone: list[OnPeer] = []
         self._in_flight: dict[int, _InFlight] = {}
         self._handled: OrderedDict[tuple[NodeName, BootId, int], None] = OrderedDict()
@@ -267,8 +267,7 @@ class Broadcasts:
         if message.topic not in self._handlers:
             return  # As this node does not acknowledge, the sender's receipt lists it as missing.
         try:
-            # Best-effort messages (`BEST_EFFORT_NUMBER`) and those on a forbidden topic are not
-            # acknowledged.
+            # Best-effort messages and those on a forbidden topic are not acknowledged.
             if message.number == BEST_EFFORT_NUMBER or self._is_refused(
                 self._handlers[message.topic][0]
             ):
@@ -299,9 +298,9 @@ class Broadcasts:
         defer_ack(acknowledge)
 
     def _handle(self, peer: NodeName, message: Broadcast) -> None:
-        topic, handler, refuse, _ = self._handlers[message.topic]
+        topic, handler, on_refused, _ = self._handlers[message.topic]
         try:
-            callback = refuse if self._is_refused(topic) else handler
+            callback = on_refused if self._is_refused(topic) else handler
             callback(peer, topic.unpack(message.payload))
         except MALFORMED as error:
             _log.warning(
@@ -315,8 +314,8 @@ class Broadcasts:
 BACKLOG_BYTES_MAX: Final = 32 * 1024 * 1024
 """The limit for messages queued for a member, in addition to the outbox of its link.
 
-Beyond it the member misses messages. When it has caught up, the `on_link_opened` callbacks of
-`watch` are called.
+Beyond it the member misses messages. When it has caught up, the `opened` callbacks of `watch` are
+called.
 """
 
 

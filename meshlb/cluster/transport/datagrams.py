@@ -284,8 +284,9 @@ TCP_PROBES_TO_WARN: Final = 5
 """A warning is logged after this many probes in a row needed TCP; single datagrams may be lost."""
 
 PROBE_GAP_S_MIN: Final = 0.1
-"""The least gap between probes that count separately. Closer ones were held up at this node, and
-their datagrams may still be unread.
+"""The least gap between probes that count separately.
+
+Closer ones were held up at this node, and their datagrams may still be unread.
 """
 
 REACHABILITY_ADVICE: Final = (
@@ -319,7 +320,7 @@ class Reachability:
         """Note `messages` that came over the stream; `address` is what `peer` advertises."""
         for message in messages:
             if isinstance(message, (Ping, Ack)) and message.seq >= FIRST_LEASE_SEQ:
-                continue  # Pings that renew the quorum lease use TCP, even if datagrams pass.
+                continue  # Lease renewals and path tests use TCP even if datagrams pass.
             if isinstance(message, Ping):
                 # One warning is enough, whichever peer it is about.
                 has_warned = self._tcp_pings.has_reached_threshold
@@ -357,7 +358,10 @@ class _Streaks:
         return any(count >= TCP_PROBES_TO_WARN for count, _ in self._by_peer.values())
 
     def increment(self, peer: NodeName, now: float) -> bool:
-        """Count a message, unless it follows too soon; return True on reaching `TCP_PROBES_TO_WARN`."""
+        """Count a message, unless it follows the previous one within `PROBE_GAP_S_MIN`.
+
+        Return True if that makes the count exactly `TCP_PROBES_TO_WARN`.
+        """
         count, latest_at = self._by_peer.get(peer, (0, -math.inf))
         if now < latest_at + PROBE_GAP_S_MIN:
             return False

@@ -2,7 +2,7 @@
 
 `meshlb.wire.handshake` is the sans-I/O protocol, with an `Initiator` for the node that dials and a
 `Responder` for the node that accepts. This module does its I/O, turns TLS errors into refusals, and
-can check that the certificate names the peer. A `AdmissionCheck` callback decides which peers to
+can check that the certificate names the peer. An `AdmissionCheck` callback decides which peers to
 admit. The caller applies timeouts.
 
 Spec: protocol/spec/handshake.md.

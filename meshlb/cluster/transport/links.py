@@ -405,8 +405,8 @@ class Links:
     def _admit_accepted(self, peer: Identity) -> Refusal | None:
         """Return why a peer that has dialled is refused; None to admit it.
 
-        The limit of links is checked here, after the handshake, so only an authenticated member
-        learns of it.
+        The limit of links is checked here, once the peer is authenticated, so that strangers do not
+        learn of it.
         """
         if len(self._by_name) >= LINKS_MAX and peer.name not in self._by_name:
             return Refusal.TOO_MANY
@@ -540,8 +540,7 @@ class LinkStreams:
         """The node's links; None if it belongs to no cluster."""
         self._buffered: dict[Link, list[bytes]] = {}
         self._encoded: dict[int, tuple[bytes, Message]] = {}
-        """The encodings of the buffered messages by `id()`, so that one for many peers is encoded
-        once.
+        """The encodings of the buffered messages by `id()`, to encode each once for all peers.
 
         Each message is kept too, so that its `id()` cannot be reused.
         """
@@ -582,7 +581,10 @@ class LinkStreams:
 
 
 REKEY_INTERVAL_S: Final = 0.5
-"""The pause between two replaced links while both secrets are held; each repeats some claims."""
+"""The pause between replacing two links while both secrets are held.
+
+Each replacement causes some claims (requests to agree on a pin) to be sent again.
+"""
 
 REMOVED_SECRET_GRACE_S_MAX: Final = 4.0
 """How long a link may stay after `LinkRekeying.step` has found that its secret was removed.
