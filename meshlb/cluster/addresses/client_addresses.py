@@ -53,8 +53,7 @@ class ClientAddresses:
             CLIENT_ADDRESSES_TOPIC,
             self._receive,
             Until.DISCONNECTED,
-            # Keep the report of a disconnected member; `_tick` drops it when the member is
-            # forgotten.
+            # Keep the report of a disconnected member until `_tick` finds the member forgotten.
             grace_s=math.inf,
             on_reconnected=self._post,
         )
@@ -98,10 +97,10 @@ class ClientAddresses:
                 yield NodeAddresses(addresses, standing, self._observed_state_of(member))
 
     def _observed_state_of(self, member: Member) -> Reachability:
-        """Return how `member` looks from here: dead, doubtful (suspect or disconnected) or well."""
+        """Return how `member` looks from here; a live but disconnected one counts as suspect."""
         if not member.is_live:
             return Reachability.DEAD
-        is_well = member.state is MemberState.ALIVE and not self._peer_reports.has_expired(
+        is_reachable = member.state is MemberState.ALIVE and not self._peer_reports.has_expired(
             member.name
         )
-        return Reachability.REACHABLE if is_well else Reachability.SUSPECT
+        return Reachability.REACHABLE if is_reachable else Reachability.SUSPECT

@@ -149,7 +149,7 @@ class AddressClients(Protocol):
         """Wait a limited time for long requests at `hosts` to end; clients notice nothing."""
 
     def drained(self, hosts: Collection[str]) -> AbstractAsyncContextManager[None]:
-        """Do as `delaying_new_connections`, but first give connected clients a few seconds to leave."""
+        """Like `delaying_new_connections`, but first give the clients a few seconds to leave."""
 
     def delaying_new_connections(self, hosts: Collection[str]) -> AbstractContextManager[None]:
         """Return a context in which new connections to `hosts` wait."""
@@ -192,9 +192,7 @@ class AddressCleanup:
             lease_snapshot: a snapshot of the leases that this voter has granted, for the next
                 process.
         """
-        peer_addresses = [
-            member.address for member in self._mesh.members()[1:]
-        ]  # The first is this node.
+        peer_addresses = [member.address for member in self._mesh.members()[1:]]
         destinations = [
             (int(family_of(peer.host)), (peer.host, peer.port)) for peer in peer_addresses
         ]
@@ -334,8 +332,7 @@ class FloatingAddresses:
         self._long_requests_scope = trio.CancelScope()
         """The scope in which a move waits for long requests; an upgrade cancels it."""
         self._step_now = trio.Event()
-        """Set to run the next step at once, for instance as another member has released an address.
-        """
+        """Set to run the next step at once, as when another member has released an address."""
         self._inherited = frozenset[str]()
         """The addresses inherited from the previous process; empty once this process serves."""
         self._is_upgrading = False
@@ -477,7 +474,7 @@ class FloatingAddresses:
         *,
         is_away: bool = False,
     ) -> None:
-        """Restore the state that the previous process had when it handed over in an upgrade."""
+        """Restore the previous process's `held_history`, `addresses_in_use` and `is_away`."""
         self._is_away = is_away
         self._in_use.update(held_history, addresses_in_use)
         self._inherited = frozenset(held_history)
@@ -542,9 +539,8 @@ class FloatingAddresses:
 
     def receive_answer(self, voter: NodeName, reply: LeaseReply) -> None:
         """Use the leases that a voter has granted to this member."""
-        with Contained(
-            _COMPONENT
-        ) as renewal:  # This reports an exception as a bug, and swallows it.
+        # `Contained` reports an exception as a bug, and swallows it.
+        with Contained(_COMPONENT) as renewal:
             renewed = [*self._holder.on_lease_reply(voter, *reply, self._now())]
             if renewed:
                 for address in renewed:
@@ -1098,7 +1094,7 @@ class FloatingAddresses:
     def _update_permanent(self, own_addresses: Sequence[InterfaceAddress]) -> None:
         """Update which floating addresses are permanent addresses of this machine.
 
-        An address that no longer is gets removed, because another member may take it now.
+        An address that is no longer permanent is removed, because another member may take it now.
         """
         was_permanent = self._permanent.here
         self._permanent.update(own_addresses)

@@ -153,8 +153,7 @@ class PermanentAddresses:
         usable = [own.address for own in own_addresses if own.is_connected and not own.is_leased]
         if has_prefix:
             return not any(own.ip in configured.network for own in usable)
-        # The address is configured without a prefix, so use the networks of the machine's
-        # addresses.
+        # The address has no prefix, so use the networks of the machine's addresses.
         return not any(configured.ip in own.network for own in usable)
 
     def _permanent_but_not_floating(self, own_addresses: Sequence[InterfaceAddress]) -> list[str]:

@@ -187,6 +187,7 @@ class _SavedAge(NamedTuple):
     absent_s: int
     address: str
     is_inherited: bool
+    """The value of `_Entry.may_be_other_machine`."""
 
 
 def ages_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[tuple[_SavedAge, ...]]:
@@ -244,8 +245,7 @@ class Overrides:
             for age in self._ages_file.load() or ():
                 entry = self._entries.get(age.subject)
                 if entry is not None and entry.override.stamp_ms == age.stamp_ms:
-                    # The remaining fields of `_SavedAge` are in the same order as those of
-                    # `_Entry`.
+                    # The remaining fields of `_SavedAge` are in the order of those of `_Entry`.
                     self._entries[age.subject] = _Entry(entry.override, *age[2:])
 
     def make(
@@ -290,8 +290,7 @@ class Overrides:
         previous_entries = dict(self._entries)
         inserted = self._insert(overrides, is_in_use=True)
         to_evict = self._targets_to_evict(inserted.keys() - previous_entries.keys())
-        # If a new override would itself be evicted, the table is full. For a reset that is
-        # harmless.
+        # If a new override would itself be evicted, the table is full; a reset may be dropped.
         if any(target in inserted and not is_reset(inserted[target]) for target in to_evict):
             self._entries = previous_entries
             raise OverrideLimitError(
@@ -318,8 +317,7 @@ class Overrides:
         }
         inserted = self._insert(overrides, is_in_use=is_in_use)
 
-        # An override that is evicted on arrival was never in force, so `on_forgotten` does not get
-        # it.
+        # An override that is evicted on arrival was never in force, so `on_forgotten` skips it.
         to_evict = self._targets_to_evict(new_targets)
         for target in new_targets.intersection(to_evict):
             del self._entries[target]

@@ -41,7 +41,7 @@ TalliesByNode = dict[NodeName, dict[str, Tally]]
 
 
 class ResultsSurvey:
-    """Asks the other nodes for their counts, and answers their queries, while this is a member."""
+    """Asks the other nodes for their counts, and answers their queries; lasts as long as `Mesh`."""
 
     def __init__(self, mesh: Mesh, own_tallies: Callable[[PoolName], Mapping[str, Tally]]) -> None:
         """Answer the other members from now on; `own_tallies` returns this node's counts."""

@@ -77,14 +77,15 @@ class ClusterUse(NamedTuple):
     """The result of a survey: each node that may have clients is in one of the two maps."""
 
     answers: dict[NodeName, BackendUse]
-    missing: dict[NodeName, str]
     """The numbers of the nodes that have answered without a `doubt`."""
+    missing: dict[NodeName, str]
+    """The nodes whose numbers are unknown, with the reasons."""
     older: tuple[NodeName, ...]
     """The nodes in `missing` whose release cannot answer."""
 
 
 class BackendSurvey:
-    """Surveys the use of a backend at all nodes, and answers their surveys, while a member."""
+    """Surveys a backend's use at all nodes, and answers their surveys; lasts as long as `Mesh`."""
 
     def __init__(
         self,

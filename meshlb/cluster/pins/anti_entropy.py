@@ -134,8 +134,7 @@ class OwnComparison:
     differing_keys: int = 0
     """The number of differing keys found so far."""
     buckets_listed: int = 0
-    """The number of differing buckets that the peer has listed; any beyond `BUCKETS` are ignored.
-    """
+    """How many differing buckets the peer has listed; any beyond `BUCKETS` are ignored."""
     pending_buckets: deque[tuple[BucketNumber, int]] = field(default_factory=deque)
     """The buckets still to check, each with the peer's hash of its live records."""
     is_bucket_list_complete: bool = False
@@ -305,7 +304,7 @@ class RepairSchedule:
         self._expedite_at = now
 
     def _send_expedited_digests(self, now: float) -> None:
-        """Send another digest to each peer in `_expedited_peers`, or stop waiting at its deadline."""
+        """Send another digest to each expedited peer, or stop waiting for it at its deadline."""
         for peer, deadline in list(self._expedited_peers.items()):
             if now >= deadline:
                 _log.warning("timed out comparing stick tables with a peer", peer=peer)
@@ -634,9 +633,7 @@ class ComparisonClient:
                 break
             bucket, peer_hash = comparison.pending_buckets.popleft()
             records = _live_records(self._store, bucket, now)
-            records_read += (
-                len(records) + 1
-            )  # An empty bucket counts too, so that the loop is bounded.
+            records_read += len(records) + 1  # Reading an empty bucket takes time too.
             if live_hash(records, now) != peer_hash or now >= comparison.keys_sent_at + KEEPALIVE_S:
                 comparison.keys_sent_at = now
                 self._send_keys(comparison, bucket, records)
@@ -650,9 +647,7 @@ class ComparisonClient:
         for start in batch_starts:
             batch = records[start : start + KEYS_PER_MESSAGE_MAX]
             is_last_batch = start == batch_starts[-1]
-            range_end = (
-                bucket_end if is_last_batch else batch[-1][0]
-            )  # The last key of this message's range.
+            range_end = bucket_end if is_last_batch else batch[-1][0]
             keys = tuple(KeyHash(key, record_hash(key, pin)) for key, pin in batch)
             self._streams.send(
                 comparison.peer,
@@ -766,9 +761,8 @@ class ComparisonServer:
                 and self._streams.accepts_more(peer)
             ):
                 records_read += self._send_hashes(peer, comparison, now)
-                comparison.last_activity_at = (
-                    now  # The peer need not answer hashes that equal its own.
-                )
+                # The peer need not answer hashes that equal its own.
+                comparison.last_activity_at = now
 
     def _send_hashes(self, peer: NodeName, comparison: _PeerComparison, now: float) -> int:
         """Send the hashes of the next buckets; return how many records were read."""
@@ -778,9 +772,7 @@ class ComparisonServer:
         while comparison.pending_buckets and records_read < RECORDS_PER_ROUND:
             bucket = comparison.pending_buckets.popleft()
             records = _live_records(self._store, bucket, now)
-            records_read += (
-                len(records) + 1
-            )  # An empty bucket counts too, so that the loop is bounded.
+            records_read += len(records) + 1  # Reading an empty bucket takes time too.
             buckets.append(bucket)
             hashes.append(live_hash(records, now))
         comparison.has_sent_all_hashes = not comparison.pending_buckets

@@ -50,8 +50,8 @@ class PinEvent:
     at: float
     """When this node saw the change, in table time, which operators see as wall-clock time."""
     what: str
-    """One line for operators, such as `moved_count from s1 to s2 by lb-3, epoch 1: s1 is in
-    maintenance`. Only the node that caused the move knows the reason."""
+    """One line for operators, such as `moved from s1 to s2 by lb-3, epoch 1: s1 is in maintenance`.
+    Only the node that caused the move knows the reason."""
 
 
 _PinVersion = tuple[BackendName, int, int, int, NodeName, NodeName, float, float]
@@ -320,7 +320,7 @@ class HealedPartitions:
     def pins_before_merge(
         self, records: Iterable[PinRecord], get_pin: Callable[[SessionKey], Pin | None], now: float
     ) -> list[tuple[SessionKey, Pin | None]]:
-        """Return the live pins that merging `records` may replace, to be passed to `count_moves_after_merge`.
+        """Return the live pins that `records` may replace, for `count_moves_after_merge`.
 
         `get_pin` reads a pin from the table. A key without a live pin is paired with None.
         """
@@ -334,7 +334,7 @@ class HealedPartitions:
         previous_pins: Iterable[tuple[SessionKey, Pin | None]],
         get_pin: Callable[[SessionKey], Pin | None],
     ) -> None:
-        """Count which pins in `previous_pins`, the result of `pins_before_merge`, now have another backend."""
+        """Count the pins from `pins_before_merge` that now have another backend."""
         for key, previous_pin in previous_pins:
             current_pin = get_pin(key)
             if previous_pin is None:

@@ -5,7 +5,7 @@ new ones, and pin them to other backends. So it first pulls a peer's table, and 
 sync". It must also have no gap, that is, no missed entries of a peer's replication log.
 
 `next_sync_step` is the rule, as a pure function of the present situation. `TableSync` tracks that
-situation, and acts on the decision. A node may own slots (the key ranges that it decides on) only
+situation, and acts on the decision. A node may own slots (its share of the keys to decide on) only
 once
 
 * every seed address has been tried, as a member may be there, or `DISCOVERY_S_MAX` has passed. The
@@ -339,7 +339,7 @@ class TableSync:
             self._pins.pull(pull_from.name, is_synced=pull_from.synced)
 
     def _stall_hint(self, decision: SyncDecision) -> str:
-        """Return a hint for operators if a pull from the awaited member has stalled, or else ""."""
+        """Return a hint for operators if a pull from the awaited member has stalled; else empty."""
         member = decision.waits_for
         if member is None or member.name not in self._pins.replication.stalls_by_peer:
             return ""

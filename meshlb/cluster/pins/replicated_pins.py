@@ -345,9 +345,7 @@ class ReplicatedPins(Machine[Effect]):
         self._drop_messages_to(peer)
         self.on_event(PeerConnected(peer, boot_id, has_diverged))
         self.replication.on_stream_opened(peer)
-        self.pull_server.on_stream_closed(
-            peer
-        )  # Stop a transfer that began on the previous stream.
+        self.pull_server.on_stream_closed(peer)  # Stop a transfer on the previous stream.
         self.repair.on_stream_opened(peer, self._now())
 
     def on_stream_closed(self, peer: NodeName) -> None:

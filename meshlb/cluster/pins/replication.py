@@ -24,9 +24,8 @@ Two things are delayed a little, so that fewer frames are sent:
   would otherwise be a third of the frames that a single new pin takes. Other members get them with
   the next digest (the periodic summary of a table), so that a quiet member does not have to ask.
 * `LogCoalescer`: above `PEERS_AT_ONCE_MAX` peers, the log is sent at most every `COALESCE_S`, in
-one
-  frame to each peer. After a quiet moment it is sent at once, and so is everything that a message
-  to one peer must not overtake.
+  one frame to each peer. After a quiet moment it is sent at once, and so is everything that a
+  message to one peer must not overtake.
 
 All methods are called within a round of the member's loop, which commits the store before `flush`
 sends anything. All times are table time; `meshlb.core.pins.pin` defines that, and which pin wins.
@@ -150,8 +149,7 @@ class Replication:
         self.on_stale: Callable[[SessionKey, Pin], None] = lambda key, pin: None
         """Called to drop each pin that the cluster deleted while this node was away."""
         self.merge_old_record: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
-        """Merges a record of the old table into the peer's copy; returns True if the record wins.
-        """
+        """Merges a record of the old table into the peer's copy; returns True if it wins."""
         self.stalls_by_peer: Counter[NodeName] = Counter()
         """How many pulls in a row have stalled with each peer, also on earlier streams."""
         self._chunks_only_peers: set[NodeName] = set()

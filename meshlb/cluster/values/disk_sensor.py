@@ -74,9 +74,7 @@ class DiskSensor:
         """
         now = self._clock()
         began_at = self._flush_began_at
-        durations_s = sorted(
-            self._durations_s.copy()
-        )  # The disk thread may append to it meanwhile.
+        durations_s = sorted(self._durations_s.copy())  # The disk thread may append meanwhile.
         waited_s = 0.0 if began_at is None else now - began_at
         # Allow for twice the quickest flush, because a disk that is always this slow is not hung.
         if waited_s > HUNG_S + 2 * durations_s[0]:

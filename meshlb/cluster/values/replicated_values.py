@@ -6,7 +6,7 @@ machine without I/O, in `core.consensus.agreement`. `ReplicatedValues` runs that
 
 A command goes from `change_soon` into a queue of events, which the loop's next round handles. In
 each round, the loop calls `decide` (run the consensus), `commit` (write the store), `send_to_peers`
-(send to peers) and `answer_clients` (complete commands).
+and `answer_clients`.
 
 Messages that depend on records of this node are sent once these records are on disk. A thread waits
 for the disk while rounds continue; everything that those rounds store meanwhile is written by the
@@ -108,8 +108,7 @@ BATCH_DELAY_S_MAX: Final = 0.005
 While a flush runs and at least `BATCH_COMMANDS_MIN` commands wait, the next round is delayed by
 `BATCH_DELAY_PER_COMMAND_S` per command, at most `BATCH_DELAY_S_MAX`. A write takes two or three
 rounds, so the delays cost at most 0.75 ms per write. That permits over 1,000 writes a second; a
-node's CPU is the tighter
-limit."""
+node's CPU is the tighter limit."""
 
 CHANGES_WAITING_MAX: Final = 20_000
 """The number of commands that may wait for the consensus; further ones are refused."""
@@ -371,9 +370,8 @@ class ReplicatedValues(Machine[Effect]):
             return None
         value = self.consensus.read_leased(key, self.clock())
         if value is not None:
-            if (
-                self.frame.offset_ms
-            ):  # Convert the expiry from the cluster's clock to calendar time.
+            # Convert the expiry from the cluster's clock to calendar time.
+            if self.frame.offset_ms:
                 value = with_shifted_expiry(value, -self.frame.offset_ms)
             self.counters.reads.add(0.0)  # A local read waits for nothing.
             if self.consensus.is_renewal_due:  # The next round renews the lease.
@@ -388,9 +386,8 @@ class ReplicatedValues(Machine[Effect]):
         """
         if self.frame.is_guess and self._is_running:
             self.consensus.delete_hidden(key, self.clock())
-            self.receive(
-                self._wall_clock_event()
-            )  # Any event causes a round, which commits the deletion.
+            # Any event causes a round, which commits the deletion.
+            self.receive(self._wall_clock_event())
 
     async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         """Read and change a value from a task; see `change_soon`.
@@ -528,7 +525,7 @@ class ReplicatedValues(Machine[Effect]):
         machine = self.consensus
         if machine.has_all_keys or machine.abstains:
             return False
-        # A member that is neither a voter nor in sync is about to become a voter.
+        # A member without a vote is not in sync while the list of voters still has space for it.
         return machine.is_voter or not machine.is_in_sync
 
     @property
@@ -641,9 +638,8 @@ class ReplicatedValues(Machine[Effect]):
         """Return when a round is due even without events; infinity for never."""
         if not self._is_running:
             return math.inf
-        if (
-            self.now < self._resume_at
-        ):  # No round runs right after a suspension; see `RESUME_DELAY_S`.
+        # No round runs right after a suspension; see `RESUME_DELAY_S`.
+        if self.now < self._resume_at:
             return self._resume_at
 
         due = self._consensus_due_at
@@ -781,9 +777,8 @@ class ReplicatedValues(Machine[Effect]):
         needs the voters in order to keep its majority.
         """
         machine = self.consensus
-        if (
-            machine.is_in_minority
-        ):  # The voter that acts for this member may just have reported that.
+        # The voter that acts for this member may just have reported that it is in a minority.
+        if machine.is_in_minority:
             self._last_without_majority_at = now
         if machine.voters is not self._reported_voters and machine.is_voter_status_on_disk:
             self._reported_voters = machine.voters
@@ -965,7 +960,7 @@ class ReplicatedValues(Machine[Effect]):
 def _is_dropped_on_abstaining(effect: Effect) -> bool:
     """Return whether to drop an effect that waits for the disk when this member stops voting."""
     if isinstance(effect, Send):
-        # A `LeaseEnd` is still needed, or its receiver would keep reading an old value locally.
+        # A `LeaseEnd`, which revokes a lease for local reads, is kept.
         return not isinstance(effect.message, LeaseEnd)
     return isinstance(effect, (ChangeDone, VotersProven))
 

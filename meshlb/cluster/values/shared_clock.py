@@ -230,7 +230,8 @@ class SharedClock:
 
     def _on_report(self, member: NodeName, report: TimeReport) -> None:
         self._clock.on_report(member, report, now := self._now())
-        state = report.name, report.known.generation, report.known.offset_ms  # `name` is an id.
+        # `report.name` is the id of the member's clock.
+        state = report.name, report.known.generation, report.known.offset_ms
         if self._track_stability(member, state, report.wall_ms, now):
             return  # Nothing has changed lately, so the periodic check is enough.
         # Once the clock is set, re-evaluate at once only for a voter, or for a member whose clock
