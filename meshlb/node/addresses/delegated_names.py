@@ -92,8 +92,8 @@ class DelegatedNames:
         self._cached_settings: DnsSettings | None = None
         """The settings from which `_cached_zones` was built."""
         self._server = NameServer(
-            lambda wire, by_tcp, is_too_much: answer(
-                wire, self._zones(), self.addresses, by_tcp=by_tcp, is_rate_limited=is_too_much
+            lambda wire, by_tcp, is_rate_limited: answer(
+                wire, self._zones(), self.addresses, by_tcp=by_tcp, is_rate_limited=is_rate_limited
             )
         )
         self.outcomes = self._server.outcomes

@@ -52,8 +52,9 @@ class AddressConflict(NamedTuple):
     """A new floating address, and the machine that has it."""
 
     host: str
-    mac: str = ""
     """The IP address."""
+    mac: str = ""
+    """The machine's MAC address; empty if the address `is_permanent`."""
     member: NodeName | None = None
     """The node on that machine, if any. Unless the address `is_permanent`, that node runs a release
     that cannot tell whether it is.

@@ -339,9 +339,8 @@ class PushParticipant:
                 await self.follow_rotations()
                 self._first_round_done.set()
             except (ValuesError, StoreError):
-                wait_s = (
-                    READ_RETRY_S  # The node is starting or cut off, which is reported elsewhere.
-                )
+                # The node is starting or cut off, which is reported elsewhere.
+                wait_s = READ_RETRY_S
             with trio.move_on_after(wait_s):
                 await wakeup.wait()
 

@@ -40,10 +40,8 @@ class PushEffects(NamedTuple):
     def may_write(self, name: str) -> bool:
         """Return False if the node is known to leave the file `name` in its folder unchanged."""
         lines = (*self.obstacles, *self.changes)
-        prefixes = (
-            f"file {name}: ",
-            TRUNCATION_MARK,
-        )  # A truncated list may have left the file out.
+        # A truncated list may have left the file out.
+        prefixes = (f"file {name}: ", TRUNCATION_MARK)
         return not self.ident or any(line.startswith(prefixes) for line in lines)
 
 

@@ -104,10 +104,8 @@ def attachment_writes(
             )
         elif previous_content is None:
             # No push wrote the local file. It is backed up and replaced, unless it is a certificate
-            # for names that the pushed one lacks.
-            from meshlb.config.certificates.loading import (
-                leaf_names_in,  # Large, and rarely needed.
-            )
+            # for names that the pushed one lacks. The import is large, and rarely needed.
+            from meshlb.config.certificates.loading import leaf_names_in
 
             lost = leaf_names_in(item.local_content) - leaf_names_in(item.pushed_content)
             if lost:

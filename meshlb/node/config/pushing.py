@@ -213,9 +213,9 @@ class ConfigPusher:
                 host for host in addresses if host not in floating_addresses_in(last_documents[0])
             ]
         return [
-            f"cluster.addresses: expected an unused address, but {self._describe_conflict(conflict)}"
-            for conflict in await self.new_addresses.conflicts(addresses)
-            if conflict.is_permanent or not takes_addresses
+            f"cluster.addresses: expected an unused address, but {self._describe_conflict(clash)}"
+            for clash in await self.new_addresses.conflicts(addresses)
+            if clash.is_permanent or not takes_addresses
         ]
 
     def _describe_conflict(self, conflict: AddressConflict) -> str:
@@ -769,10 +769,8 @@ class ConfigPusher:
 
     def _members_with_other_token(self) -> tuple[NodeName, ...]:
         """Return the members that report an admin token other than this node's."""
-        matching = (
-            b"",
-            self.participant.token_fingerprint,
-        )  # An empty fingerprint: the member has no token.
+        # An empty fingerprint means that the member has no token.
+        matching = (b"", self.participant.token_fingerprint)
         fingerprints = self.participant.peer_token_fingerprints
         return tuple(sorted(name for name in fingerprints if fingerprints[name] not in matching))
 

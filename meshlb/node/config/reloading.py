@@ -49,7 +49,7 @@ WAITING_MAX = 8
 """The number of reloads that may wait for the one under way; further ones are refused."""
 
 REBIND_TRIES_MAX = 60
-"""How often to try to move the listeners to their new addresses after an upgrade."""
+"""How many times to try to move the listeners to their new addresses after an upgrade."""
 REBIND_EVERY_S = 0.5
 """The pause between attempts to bind a listener whose address the previous process may still
 use."""
@@ -92,8 +92,7 @@ class ReloadFailure:
     faults: tuple[str, ...]
     """The error messages."""
     is_from_file_update: bool = False
-    """Whether only `apply_file_contents` has failed, so that its next success clears this failure.
-    """
+    """Whether only `apply_file_contents` has failed, so that its next success clears this."""
     previous: "ReloadFailure | None" = None
     """The failure before this one, which is reported again once `apply_file_contents` succeeds."""
 

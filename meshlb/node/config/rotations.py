@@ -371,7 +371,7 @@ class CredentialRotator:
 
         Returns:
             (the reports, the errors of live members, the members that are not live and so have not
-                answered).
+            answered).
         """
         # During a lockdown, a thief who learnt the new digest could forge a predecessor.
         if keys := self._mesh.keys:
@@ -521,8 +521,8 @@ def write_rotated(
 ) -> CredentialFile:
     """Apply `rotations` to the credential `file` on disk, and return the resulting credential.
 
-    If the right credentials are already in force, this only updates the history and `ca.pem`, since
-    a push may have brought another CA, and a failure is ignored. With `is_trial`, no file is
+    If the right credentials are already in force, this only updates the history and `ca.pem` (a
+    push may have brought another CA), and ignores a failure to do so. With `is_trial`, no file is
     replaced.
 
     Raises:

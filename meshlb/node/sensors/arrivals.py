@@ -1,9 +1,10 @@
 """Estimates whether clients still reach this node, although a probe of the path to it fails.
 
 A firewall may drop pings, or close a port only to the other members. So a failed check of a port,
-the gateway or the clients' network causes no failover while clients are still served that way. But
-clients that do not get through leave no trace, and a monitoring system may still get through. So
-the new connections of each listener are also compared with those just before the fault.
+the gateway or the clients' network causes no failover while clients are still served that way. If
+none are, the check decides. But clients that do not get through leave no trace, and a monitoring
+system may still get through. So the new connections of each listener are also compared with those
+just before the fault.
 
 Suppose a listener accepted 20 connections a second, and only 2 since the other members find its
 port closed. Then `percent_missing` is 90, and `demand` lets the floating addresses move.
@@ -276,7 +277,7 @@ class ClientArrivals:
         )
 
     def _last_arrivals(self, names: Collection[str]) -> list[int]:
-        """Return the numbers of the last `ARRIVALS_KEPT` rounds in which these listeners had a client."""
+        """Return the last `ARRIVALS_KEPT` rounds in which these listeners had a new client."""
         return sorted({number for name in names for number in self._arrival_rounds.get(name, ())})[
             -ARRIVALS_KEPT:
         ]
@@ -287,7 +288,7 @@ class ClientArrivals:
         return any(number > fault_began + LATE_ROUNDS for number in self._last_arrivals(names))
 
     def _have_rare_clients_stopped(self, subject: str, names: Collection[str]) -> bool:
-        """Return whether clients, which were rare, have stopped with the fault; see `ARRIVALS_KEPT`."""
+        """Return whether the fault has ended a trickle of clients; see `ARRIVALS_KEPT`."""
         arrivals = self._last_arrivals(names)
         if len(arrivals) < ARRIVALS_KEPT or self._has_client_since_fault(subject, names):
             return False
@@ -337,9 +338,8 @@ class ClientArrivals:
         is_unneeded = are_most_local or bool(
             same_version and used & addresses.keys() and not same_version & used
         )
-        if (
-            not is_unneeded and subject in self._gateways.silent_routers
-        ):  # The router may just drop pings.
+        if not is_unneeded and subject in self._gateways.silent_routers:
+            # The router may just drop pings.
             is_unneeded = self._still_serves(subject, used, self._routed_connections(subject, used))
         return self._percent_staying_away(
             subject, same_version & used or used, if_quiet=0 if is_unneeded else 100

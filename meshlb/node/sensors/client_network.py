@@ -277,11 +277,8 @@ class ClientNetworkSensor:
             probed, unopened = self._probe_results(partners)
             # A listener serves this network if it binds the machine's address there, or a wildcard.
             hosts = str(own.address.ip), "0.0.0.0" if own.address.version == 4 else "::", "::"
-            ports = [
-                *dict.fromkeys(
-                    bind.port for bind in self._listener_addresses() if bind.host in hosts
-                )
-            ]
+            binds = self._listener_addresses()
+            ports = [*dict.fromkeys(bind.port for bind in binds if bind.host in hosts)]
             peer_ips = [report.ip for report in partners.values()]
 
             # A node that reaches no other machine either cannot tell that a port is closed.

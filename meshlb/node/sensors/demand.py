@@ -252,17 +252,10 @@ class Demand:
 
         # The fault concerns more than a single backend, and more than local pools.
         if worst[0] is not Check.BACKEND and services_by_check[worst] - local_pools:
-            lost_services = down_pools.union(
-                *(
-                    services_by_check[key]
-                    for key in services_by_check
-                    if key[0] is not Check.BACKEND
-                )
-            )
-            serves_some = (
-                _count_failed_clients(services_by_check, first, last)
-                < (last.total - first.total).total()
-            )
+            wider_checks = (key for key in services_by_check if key[0] is not Check.BACKEND)
+            lost_services = down_pools.union(*(services_by_check[key] for key in wider_checks))
+            failed_count = _count_failed_clients(services_by_check, first, last)
+            serves_some = failed_count < (last.total - first.total).total()
             if lost_services >= {*plane.pools, *self._recent_clients()} and not (
                 serves_some or self._has_working_parent(services_by_check)
             ):

@@ -31,8 +31,7 @@ class GatewaySensor:
         self._faults: dict[str, str] = {}
         """What is wrong with the default route of each IP version; empty if nothing is."""
         self.silent_routers: set[str] = set()
-        """The IP versions whose router has stopped answering pings, but is still a known neighbour.
-        """
+        """The IP versions whose router has stopped answering pings, but is still a neighbour."""
 
     def update(self, hosts: Iterable[str]) -> list[str]:
         """Look up the default routes for replies from `hosts`; return the routers to ping."""

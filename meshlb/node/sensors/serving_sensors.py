@@ -55,7 +55,7 @@ class ServingSensors:
         floating: FloatingAddresses,
         ever_worked: Iterable[str],
     ) -> None:
-        """Create the sensors; `ever_worked` is the `Pings.ever_worked` of the process before an upgrade."""
+        """Create the sensors; `ever_worked` is the previous process's `Pings.ever_worked`."""
         self._mesh = mesh
         self._serving = serving
         self._redis = redis
