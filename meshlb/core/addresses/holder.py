@@ -7,8 +7,7 @@ run any code, and before the voters lease them to anybody else.
 
 The caller runs `Holder.step` periodically, sends the `LeaseRequest` that it returns to all members,
 and passes the voters' replies to `on_lease_reply`. A request lists the addresses that the member
-holds, the free ones that it wants to take (`sought`), and all that it could serve
-(`peers_able_to_hold`).
+holds, the free ones that it wants to take (`sought`), and all that it could serve (`able`).
 
 In two cases the network has a vote too: the member probes for the address by ARP or IPv6 neighbour
 discovery (NDP), and no answer counts as a lease.
@@ -404,7 +403,7 @@ class Holder:
     def _addresses_to_yield(
         self, members: dict[NodeName, _PeerState], voters: VotersList, now: float
     ) -> list[str]:
-        """Return the addresses to give up as the other of two voters holds them too.
+        """Return the addresses to give up because the other of two voters holds them too.
 
         That can happen after a partition. The other voter may keep them only if its list of voters
         is not older than this member's.
@@ -425,8 +424,8 @@ class Holder:
         member leases the address to this one, or needs it itself.
         """
         if len(voters.names) != TWO_VOTERS:
-            # The network votes only on local addresses, and on free ones only if the site is cut
-            # off from the majority.
+            # The network votes only on local addresses. It votes on those that are free only if the
+            # site is cut off from the majority.
             local_addresses = self._site.rivals if self._site.may_keep else {}
             held = [address for address in self._leased_at if address in local_addresses]
             requested = [
@@ -689,7 +688,7 @@ class Holder:
         return tuple(renewed)
 
     def _has_majority(self, request: _SentRequest, address: str) -> bool:
-        """Return whether most voters have leased `address` in answer to the request `request`."""
+        """Return whether most voters have leased `address`, and no rival relies on this member."""
         votes = request.votes[address]
         voter_names = request.voters.names
         is_local_takeover = address in self._site.rivals and address not in self._leased_at
@@ -742,8 +741,8 @@ class Holder:
 
     def is_request_fresh(self, number: int, now: float) -> bool:
         """Return whether an address that was requested with `number` may be renewed now."""
-        asked = self._requests.get(number)
-        return asked is not None and now <= asked.sent_at + LEASE_USABLE_S
+        request = self._requests.get(number)
+        return request is not None and now <= request.sent_at + LEASE_USABLE_S
 
     @property
     def step_interval_s(self) -> float:

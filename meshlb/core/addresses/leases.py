@@ -107,9 +107,7 @@ class AddressLeases:
         self._voters: tuple[int, int] | None = None
         self._leases: dict[str, _Lease] = {}
         self._renews_only_until = 0.0
-        """Until when there may be leases that this voter does not know of, so it grants no new
-        ones.
-        """
+        """Until when this voter grants no new leases, as there may be some that it has missed."""
         self._latest_request_numbers: dict[int, int] = {}
         """The number of the latest request from each namespace."""
         self.granted_count = 0

@@ -54,8 +54,7 @@ class Sites:
     """One member's knowledge of which networks the other members are on.
 
     Attributes:
-        reports: the last report of each other member; only `members_on_network` and `is_witness`
-            are kept.
+        reports: the last report of each other member; only `near` and `is_witness` are kept.
         majority_at: when this member last reached a majority, or started.
     """
 

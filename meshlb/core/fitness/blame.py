@@ -163,7 +163,7 @@ class Blame:
         ):
             return True
         if any(self._has_given_up_for(end, PEER_PATH_CHECKS) for end in ends):
-            return False  # The path was bad before, and lag only hides whether it has recovered.
+            return False  # An end has had a bad path, and lag hides whether that has recovered.
         is_starved = any(
             diagnosis.check is Check.CPU
             for end in ends

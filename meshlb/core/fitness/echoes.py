@@ -138,7 +138,7 @@ class EchoHistory:
 
     @property
     def needs_burst(self) -> bool:
-        """Whether the next round should be a `BURST_PINGS`."""
+        """Whether the next round should have `BURST_PINGS` pings of each size."""
         if not self._rounds:
             return True
         if self._bursts >= BURSTS_MAX:

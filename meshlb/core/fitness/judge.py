@@ -363,7 +363,7 @@ class Judge:
 
     def restore(self, report: Report, timers: Iterable[Sequence[float]]) -> None:
         """Continue from the last report and the `timers` of this node's previous process."""
-        times = {bit: (hold_down_s, quiet_s) for bit, hold_down_s, quiet_s in timers}
+        times = {bit: (hold_down_s, stable_for_s) for bit, hold_down_s, stable_for_s in timers}
         for duty, state in self._states.items():
             state.hold_down_s, state.stable_for_s = times.get(duty, (0.0, 0.0))
             # Releases up to 0.5.0 give up duties for more checks; such reasons are dropped.

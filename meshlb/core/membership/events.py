@@ -73,7 +73,7 @@ Event = DatagramReceived | StreamReceived | StreamOpened | StreamClosed | Lagged
 
 @dataclass(frozen=True, slots=True)
 class SendDatagram:
-    """Messages to encrypt for `peer` and to send to the address `from_members`; they may get lost."""
+    """Messages to encrypt for `peer` and to send to the address `to`; they may get lost."""
 
     to: Address
     peer: NodeName

@@ -163,14 +163,24 @@ _TRANSITIONS: Final[Mapping[tuple[ReportAge, MemberState | None], tuple[ReportOu
     (ReportAge.SAME,   MemberState.SUSPECT): _row("stale",     "confirmed", "died",    "left"),
     (ReportAge.SAME,   MemberState.DEAD):    _row("stale",     "stale",     "stale",   "left"),
     (ReportAge.SAME,   MemberState.LEFT):    _row("stale",     "stale",     "stale",   "stale"),
-    (ReportAge.NEWER_INCARNATION, MemberState.ALIVE):   _row("updated",   "suspected", "died",    "left"),
-    (ReportAge.NEWER_INCARNATION, MemberState.SUSPECT): _row("refuted",   "suspected", "died",    "left"),
-    (ReportAge.NEWER_INCARNATION, MemberState.DEAD):    _row("returned",  "suspected", "updated", "left"),
-    (ReportAge.NEWER_INCARNATION, MemberState.LEFT):    _row("returned",  "suspected", "died",    "updated"),
-    (ReportAge.NEWER_BOOT, MemberState.ALIVE):   _row("restarted", "suspected", "died",    "left"),
-    (ReportAge.NEWER_BOOT, MemberState.SUSPECT): _row("restarted", "suspected", "died",    "left"),
-    (ReportAge.NEWER_BOOT, MemberState.DEAD):    _row("restarted", "suspected", "updated", "left"),
-    (ReportAge.NEWER_BOOT, MemberState.LEFT):    _row("restarted", "suspected", "died",    "updated"),
+
+    (ReportAge.NEWER_INCARNATION, MemberState.ALIVE):
+                                             _row("updated",   "suspected", "died",    "left"),
+    (ReportAge.NEWER_INCARNATION, MemberState.SUSPECT):
+                                             _row("refuted",   "suspected", "died",    "left"),
+    (ReportAge.NEWER_INCARNATION, MemberState.DEAD):
+                                             _row("returned",  "suspected", "updated", "left"),
+    (ReportAge.NEWER_INCARNATION, MemberState.LEFT):
+                                             _row("returned",  "suspected", "died",    "updated"),
+
+    (ReportAge.NEWER_BOOT, MemberState.ALIVE):
+                                             _row("restarted", "suspected", "died",    "left"),
+    (ReportAge.NEWER_BOOT, MemberState.SUSPECT):
+                                             _row("restarted", "suspected", "died",    "left"),
+    (ReportAge.NEWER_BOOT, MemberState.DEAD):
+                                             _row("restarted", "suspected", "updated", "left"),
+    (ReportAge.NEWER_BOOT, MemberState.LEFT):
+                                             _row("restarted", "suspected", "died",    "updated"),
 }
 
 # fmt: on

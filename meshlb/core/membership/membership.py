@@ -201,7 +201,8 @@ class Membership:
         """Return whether a group of unreachable voters needs only one more vote for a majority.
 
         A member that reaches both sides could supply that vote, and this node would then have to
-        stand aside if that group wins the tie (spec: T8).
+        stand aside if that group wins the tie. The winners would not learn of this node's new pins,
+        so a strict node agrees on none meanwhile (spec: T8).
         """
         unreachable = self._majority.unreachable_voters(now)
         group_size_min = max(2, self._majority.quorum_size - 1)
