@@ -326,7 +326,7 @@ class MeshCounters:
     """This node's requests to agree on a session's backend: `hit`, `new`, `moved`, `provisional`.
     """
     sessions_refused: int = 0
-    """New or moved sessions that were refused in strict mode, for lack of a majority."""
+    """New or moved sessions that strict mode has refused, because no pin could be agreed on."""
     deltas_sent: int = 0
     deltas_received: int = 0
     """The incremental updates of the stick table that were sent to peers, and received from them.

@@ -150,7 +150,7 @@ class WorkerGoneError(WorkerError):
 
 
 class Cause(enum.StrEnum):
-    """Why a request has failed, as the single word in its access-log line and its tracing span."""
+    """Why a request or connection has failed, as one word for access logs and tracing spans."""
 
     BAD_REQUEST = enum.auto()
     DENIED = enum.auto()

@@ -117,9 +117,9 @@ def _fits(annotation: Any, names: list[str]) -> bool:
     if "object" in names:
         return True
     if isinstance(annotation, str):  # A quoted annotation, whose classes cannot be imported there.
-        return all(each.partition("[")[0] in names for each in annotation.split(" | "))
+        return all(option.partition("[")[0] in names for option in annotation.split(" | "))
     if get_origin(annotation) in (Union, UnionType):
-        return all(_fits(each, names) for each in get_args(annotation))
+        return all(_fits(option, names) for option in get_args(annotation))
 
     # Reduce `list[int]` to `list`, and a `NewType` to its base type.
     cls = get_origin(annotation) or getattr(annotation, "__supertype__", annotation)

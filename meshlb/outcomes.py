@@ -59,9 +59,9 @@ class Reason(enum.Enum):
     Its `label` is a public interface, and must not change.
     """
 
-    def __init__(self, blame: Blame, words: str) -> None:
+    def __init__(self, blame: Blame, description: str) -> None:
         self.blame = blame
-        self.description = words
+        self.description = description
         """The description, as a clause for messages to the operator."""
         self.label = self.name.lower()
 

@@ -23,9 +23,7 @@ else:
 
 _ORDER_METHODS = ("__lt__", "__le__", "__gt__", "__ge__")
 _declared: list[type[Any]] = []
-"""The classes that `generate_constructors` has yet to check for an `__init__` that is not
-generated.
-"""
+"""The classes that `generate_constructors` has yet to visit."""
 
 
 def generate_constructors() -> Iterator[str]:

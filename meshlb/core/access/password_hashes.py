@@ -8,7 +8,7 @@ It also refuses hashes that are too slow to check. The prefix of a hash names it
 - `{SHA}` and `{SSHA}`: a single SHA-1, without and with a salt.
 
 All but bcrypt exist for the sake of existing password files. MD5-crypt and SHA-crypt are Python
-loops over a digest, whose odd steps are those that the algorithms prescribe.
+loops over a digest. Their steps may look arbitrary, but the algorithms prescribe them.
 """
 
 import base64

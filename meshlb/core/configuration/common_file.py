@@ -295,7 +295,7 @@ def abort_push(agreed: AgreedFile, ident: bytes) -> AgreedFile:
 
 
 def should_adopt_push(pushed: bytes, *, own: bytes, others: Sequence[bytes]) -> bool:
-    """Return whether a node that has missed a push should still replace its own file with it.
+    """Return whether a node that runs another file than the pushed one should switch to that.
 
     Other members may have changed their files since the push, so the majority of them decides. In a
     tie, the node keeps its file if one of them runs that file too.

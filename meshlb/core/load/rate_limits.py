@@ -175,7 +175,7 @@ class Limit:
         return before != (requests_per_s, burst)
 
     def apply_sharing(self, *, part: float, processes: int, keys_max: int) -> None:
-        """Derive the buckets' parameters from this process's situation; see `Limits.set_sharing`."""
+        """Compute the buckets' parameters; for `part` and `processes`, see `Limits.set_sharing`."""
         self._rate_per_s = self._requests_per_s * part
         capacity = max(1.0, self._burst * part)
         self._admit_level_max = capacity - 1 + _TOLERANCE
@@ -302,8 +302,8 @@ class Limit:
             heat = bucket.heat - leaked * self._cooling_factor
             bucket.heat = heat if heat > 0 else 0.0
             if not bucket.is_report_due:
-                untold = bucket.unreported - leaked
-                bucket.unreported = untold if untold > 0 else 0.0
+                unreported = bucket.unreported - leaked
+                bucket.unreported = unreported if unreported > 0 else 0.0
 
     def _add_heat(self, bucket: Bucket, count: float) -> bool:
         """Add `count` requests to the bucket's heat; return whether the client is to be reported.
@@ -336,9 +336,8 @@ class Limit:
             self._rotate(now)
         if len(self):
             return self._rotate_at
-        self._rotate_at = (
-            -math.inf
-        )  # The next client makes `_promote_or_create` watch this limit again.
+        # The next client makes `_promote_or_create` watch this limit again.
+        self._rotate_at = -math.inf
         return math.inf
 
     def _rotate(self, now: float) -> None:
@@ -424,7 +423,10 @@ class Limits:
         self._apply_sharing()
 
     def plan(self, contested: Collection[bytes]) -> "LimitPlan":
-        """Begin to collect the limits of a configuration that is not in force yet."""
+        """Begin to collect the limits of a configuration that is not in force yet.
+
+        `contested` becomes `ambiguous_ids` once the plan is applied.
+        """
         return LimitPlan(self, contested)
 
     def set_sharing(self, *, part: float, processes: int, owed_s: float = 0.0) -> None:

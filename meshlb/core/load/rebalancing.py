@@ -288,8 +288,8 @@ class Rebalance:
         return Ending(
             "failed",
             f"clients do not come back: {disconnected:,} {self._noun} were closed, and only"
-            f" {reconnected:,} were opened within {RECONNECT_S_MAX:g} s. Check that clients reconnect"
-            f" {when}",
+            f" {reconnected:,} were opened within {RECONNECT_S_MAX:g} s. Check that clients"
+            f" reconnect {when}",
         )
 
     def _judge_spread(self, counts: Counts, closed: int) -> Ending | None:

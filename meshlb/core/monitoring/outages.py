@@ -238,7 +238,7 @@ class Outage(NamedTuple):
     scopes: tuple[TrafficScope, ...]
     """The scope that locates the outage best, or several of one kind, such as two backends."""
     label_sets: tuple[TrafficScope, ...]
-    """The label sets at which most of the clients fail."""
+    """The label sets that have a considerable part of the failures."""
     reasons: tuple[str, ...]
     """The reasons, commonest first."""
     failed: int
@@ -358,7 +358,7 @@ class Episode:
 
 
 def _decayed(past: Mapping[Any, float], new_weights: Mapping[Any, float]) -> dict[Any, float]:
-    """Decay the weights of `past`, add `new_weights`, and return the largest in descending order."""
+    """Decay the weights of `past`, add `new_weights`, and return the largest sums, in order."""
     sums = {
         key: DECAY * past.get(key, 0) + new_weights.get(key, 0) for key in {*past, *new_weights}
     }
@@ -384,7 +384,7 @@ class _Baseline:
     period_s: float = 0.0
     """The length of the observed past, which decays at the same rate as `refused`."""
     refused: dict[str, float] = field(default_factory=dict)
-    """The usual refusals: their decaying counts during `period_s`, by reason."""
+    """The usual refusals between served clients: decaying counts during `period_s`, by reason."""
 
     def add(self, refusals: Episode | None, now: float) -> None:
         """Add a step with served clients; `refusals` are those since the previous such step."""
@@ -741,7 +741,7 @@ class _PartialRefusalDetector:
     """Finds services that still serve clients, but refuse a larger share of them than usual."""
 
     def __init__(self, history: _History, total_detector: _RefusalDetector) -> None:
-        """Services that refuse all their clients are left to the detector `total_detector`."""
+        """Services that refuse all their clients are left to `total_detector`."""
         self._history = history
         self._total_detector = total_detector
         self.episodes: dict[TrafficScope, Episode] = {}
@@ -988,7 +988,7 @@ class OutageDetector:
     # Reporting
 
     def suspect_services(self) -> set[TrafficScope]:
-        """Return the services that have an open episode.
+        """Return the services with an open episode of failures, or of refusals of all clients.
 
         Their counts should be reported promptly, because served clients may rule out an outage.
         """
@@ -1008,9 +1008,8 @@ class OutageDetector:
             began_long_after_last_client = episode.first - baseline.served_at > max(
                 CLIENTS_RETURN_S, baseline.overdue_s
             )
-            if (
-                not baseline.steps or began_long_after_last_client
-            ):  # It may be one persistent scanner.
+            if not baseline.steps or began_long_after_last_client:
+                # It may be one persistent scanner.
                 return not self._history.proven_reasons(scope, episode)
 
         if not (baseline and rate) or episode.last - baseline.served_at >= baseline.overdue_s:
@@ -1097,7 +1096,7 @@ class OutageDetector:
     def load_baselines(
         self, saved_rows: Iterable[Any], now: float, *, has_same_settings: bool = False
     ) -> None:
-        """Load the baselines that `saved_rows` saved before the node started.
+        """Load the rows that `saved_baselines` returned before the node started.
 
         Unless `has_same_settings`, the start also counts as a reload.
         """

@@ -435,7 +435,7 @@ class ServedBefore:
     def _judge_refused(
         self, label_set: TrafficScope, sample: ClientSample, *, is_false_claim: bool
     ) -> Remarks:
-        """Return the remarks on a refused client; `is_false_claim` marks an outcome of `false_claims`."""
+        """Return the remarks on a refused client; for `is_false_claim`, see `add_remarks`."""
         outcome = sample.outcome
         has_pages = (label_set.listener, _ANY) in self._pages
         page = self._known_page(label_set, sample.page) if sample.page else None

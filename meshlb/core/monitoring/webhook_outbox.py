@@ -102,7 +102,7 @@ class Notice(NamedTuple):
     finding: str
     """The finding as JSON."""
     serial: int = 0
-    """Its position among the posted notices of this finding, from 1; 0 while it is queued."""
+    """Its position among the posted notices of this finding, from 1; set when it is posted."""
 
     @property
     def course(self) -> Course:
