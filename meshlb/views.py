@@ -5,7 +5,7 @@ the API: `make reference` writes them into docs/openapi.json.
 
 A pin is a stick-table entry, which binds a session key to a backend. A push applies one
 configuration file on all nodes. A finding is something that is wrong, as `meshlb status` reports
-it. The glossary in docs/how-it-works.md has the other terms.
+it. The manual's glossary has the other terms.
 """
 
 from collections.abc import Mapping
@@ -650,7 +650,7 @@ class MemberView:
     clock_ahead_s: float | None = None
     """How far its clock is ahead of this node's; None if that is unknown."""
     # A sick member is alive but degraded, and leaves work (duties) to healthy ones; see `Duty` in
-    # `core.fitness.checks`.
+    # `core/fitness/checks.py`.
     duties_given_up: tuple[str, ...] = ()
     """Empty unless it is sick: any of `slots`, `awaited`, `address`, `dns` and `redis`."""
     condition: str = ""

@@ -60,7 +60,7 @@ def test_each_action_that_settings_can_ask_for_is_tried() -> None:
 def test_each_monitoring_rule_is_applied() -> None:
     source = "".join(path.read_text() for path in sorted(PACKAGE.glob("monitoring/rules/*.py")))
     rules = re.findall(r"^def ([a-z]\w*)\([^)]*\) -> \w+\[Finding\]:", source, re.MULTILINE)
-    assert "of_backends" in rules
+    assert "backend_findings" in rules
     monitoring = "".join(path.read_text() for path in PACKAGE.glob("monitoring/**/*.py"))
     uses = re.sub(r"^(def \w+|from .* import .*)", "", monitoring, flags=re.MULTILINE)
     unused = [rule for rule in rules if not re.search(rf"\b{rule}\b", uses)]

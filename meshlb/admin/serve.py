@@ -33,7 +33,7 @@ from meshlb.net.admin_port.listening import BACKLOG_CONNECTIONS, AdminSocket, op
 from meshlb.net.admin_port.local_users import is_root_or_own_user
 from meshlb.net.containment import keep_running, run_once
 from meshlb.net.sockets.accepting import accept_streams
-from meshlb.net.sockets.unauthenticated import Strangers
+from meshlb.net.sockets.strangers import Strangers
 
 if TYPE_CHECKING:
     from meshlb.net.admin_port.tls import AdminTls, TlsStream

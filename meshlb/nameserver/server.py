@@ -23,8 +23,8 @@ from meshlb.net import own_time
 from meshlb.net.containment import keep_running, run_once
 from meshlb.net.descriptors import fd_limit_for_clients
 from meshlb.net.sockets.accepting import accept_streams
+from meshlb.net.sockets.strangers import Disconnect, Strangers
 from meshlb.net.sockets.udp import receive, receive_destinations
-from meshlb.net.sockets.unauthenticated import Disconnect, Strangers
 
 COMPONENT: Final = "name server"
 """The name of this component in reports of internal errors."""

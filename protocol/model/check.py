@@ -252,7 +252,7 @@ def main() -> int:
     if tool := missing_tool():
         print(f"{tool} is not installed (on Debian: apt-get install spin gcc)", file=sys.stderr)
         return 1
-    runs = [run for run in RUNS if run.is_small or not arguments.raw_request]
+    runs = [run for run in RUNS if run.is_small or not arguments.small]
     if arguments.trace is not None:
         runs = [run for run in RUNS if run.name == arguments.trace]
     unexpected = 0

@@ -52,7 +52,7 @@ VARIANTS = {"compiled": (0, "1"), "plain": (0, "0"), "workers": (2, "1")}
 class Visit:
     sock: ssl.SSLSocket
     session: int
-    has_sent_request: bool = False
+    has_asked: bool = False
 
 
 class Crowd:
@@ -102,10 +102,10 @@ class Crowd:
         if sock.fileno() < 0:
             return
         try:
-            if not visit.has_sent_request:
+            if not visit.has_asked:
                 sock._sslobj.do_handshake()
                 sock.send(b"GET / HTTP/1.1\r\nHost: a\r\nX-Session: %d\r\n\r\n" % visit.session)
-                visit.has_sent_request = True
+                visit.has_asked = True
             self._judge(visit, sock.recv(65536))
         except ssl.SSLWantReadError:
             self._epoll.modify(sock, select.EPOLLIN | select.EPOLLONESHOT)

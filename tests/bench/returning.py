@@ -32,7 +32,7 @@ class Tally:
     failed: int = 0
     again: int = 0
     """Sent again, for the connection ended without an answer."""
-    on_turned_away: int = 0
+    turned_away: int = 0
     """Connections that nobody accepted."""
     took_s: list[float] = field(default_factory=list)
     """Of each answer, from the first attempt on."""
@@ -139,7 +139,7 @@ class Clients:
             try:
                 head = await self._try(kept, port, request)
             except OSError:
-                tally.on_turned_away += 1
+                tally.turned_away += 1
             except _Cut as cut:
                 if cut.had_answer:
                     break

@@ -16,7 +16,7 @@ def test_each_file_and_part_is_in_a_turn_that_exists() -> None:
 
 def test_each_path_of_the_settings_exists() -> None:
     names = [name for rule in turns.SETTINGS["concern"] for name in rule["paths"] + rule["runs"]]
-    names += turns.PARTS["packages"]["files_needed_by"] + turns.SETTINGS["every_turn"]
+    names += turns.PARTS["packages"]["needed_by"] + turns.SETTINGS["every_turn"]
     gone = [
         name for name in names if name not in turns.PARTS and not any(REPOSITORY.glob(f"{name}*"))
     ]

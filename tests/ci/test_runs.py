@@ -236,7 +236,7 @@ def test_the_deadline_hides_no_finding_of_a_fuzzer(tmp_path, monkeypatch) -> Non
         Late(tmp_path / "journal").fuzz()
 
 
-@pytest.mark.parametrize("body", ["assert False", "raise KeyboardInterrupt", "os._read_fd(1)", "("])
+@pytest.mark.parametrize("body", ["assert False", "raise KeyboardInterrupt", "os._exit(1)", "("])
 def test_a_second_run_hides_neither_a_failure_nor_an_aborted_run(project: Project, body) -> None:
     project.add_test("a", FAILS_ONCE)
     project.add_test("b", body)

@@ -24,7 +24,7 @@ CHEAP = Cost(cpu_s=5.0, wait_s=15.0)
 
 
 def needs_packages(file: str) -> bool:
-    return file in PARTS["packages"]["files_needed_by"]
+    return file in PARTS["packages"]["needed_by"]
 
 
 def duration_s(costs: list[Cost], jobs: int) -> float:

@@ -55,7 +55,7 @@ class FakeMesh:
     def proxies(self) -> list[Member]:
         return [member for member in self.view if member.is_live and not member.is_witness]
 
-    def others(self) -> dict[NodeName, BootId]:
+    def live_peers(self) -> dict[NodeName, BootId]:
         return {member.name: member.boot_id for member in self.view[1:] if member.is_live}
 
     def watch(
@@ -74,7 +74,7 @@ class FakeMesh:
 
     async def broadcast(self, topic: Topic[T], said: T, *, timeout_s: float = 2.0) -> Receipt:
         self.post(topic, said)
-        heard = self.others().keys() - self.deaf
+        heard = self.live_peers().keys() - self.deaf
         return Receipt(tuple(sorted(heard)), tuple(sorted(self.deaf)), ())
 
     def lose(self, *names: str) -> None:

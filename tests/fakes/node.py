@@ -127,12 +127,12 @@ def _proxy_counters() -> ProxyCounters:
 
 
 def _config_parts() -> SimpleNamespace:
-    issuance, dates = Issuance(ends_ms=5_000, failures=1), SimpleNamespace(ends={})
+    issuance, dates = Issuance(ends_ms=5_000, failures=1), SimpleNamespace(expiry_times={})
     return SimpleNamespace(
         pusher=None,
         reloader=SimpleNamespace(succeeded=2, failed=1, last_failure=None, certificate_dates=dates),
         kubernetes=SimpleNamespace(fault="", rejected_count=0, gateway_rejected_count=0),
-        certificates=SimpleNamespace(known=lambda: [(("shop.example",), issuance)]),
+        certificates=SimpleNamespace(issuances=lambda: [(("shop.example",), issuance)]),
     )
 
 
@@ -207,21 +207,22 @@ class FakeNode:
             monitor=SimpleNamespace(
                 status=self.status,
                 members=self.members,
-                member_details=SimpleNamespace(added_to=self.with_details),
+                member_details=SimpleNamespace(with_details=self.with_details),
                 events=self.events,
                 traffic=self.traffic,
                 cluster_traffic=SimpleNamespace(view=self.cluster_traffic),
                 pools=SimpleNamespace(
-                    matching=self.some_pools, usage=SimpleNamespace(counted=self.counted_nodes)
+                    matching=self.some_pools,
+                    usage=SimpleNamespace(counted_nodes=self.counted_nodes),
                 ),
-                outages=SimpleNamespace(clients=SimpleNamespace(by=lambda *labels: {})),
+                outages=SimpleNamespace(clients=SimpleNamespace(grouped_by=lambda *labels: {})),
             ),
             confirmations=NoConfirmations(),
             find_routes=self.routes,
             inviter=SimpleNamespace(encrypted_files=self.invitation, thread_limiter=None),
             keys=self.keys,
             metrics=make_registry(self.metrics),
-            audit_log=SimpleNamespace(note=lambda request, body, by: None),
+            audit_log=SimpleNamespace(log_request=lambda request, body, by: None),
             pins=SimpleNamespace(search=self.pins, explain=self.explain, unpin=self.unpin),
             rollouts=SimpleNamespace(record=self._refuse_rollouts),
             splits=SimpleNamespace(
@@ -260,7 +261,7 @@ class FakeNode:
                 pins=SimpleNamespace(healed_partitions=SimpleNamespace(all=self.healed_partitions)),
             ),
             config=SimpleNamespace(
-                pushing=self,
+                pusher=self,
                 reloader=SimpleNamespace(
                     reload=self.reload, warnings=(), certificate_dates=SimpleNamespace(lifetimes=())
                 ),
@@ -456,7 +457,7 @@ class FakeNode:
         sync = {"lb-2": SimpleNamespace(as_of=0.0, differing=4)}
         own = SimpleNamespace(
             limits=SimpleNamespace(view=tuple),
-            address_watch=SimpleNamespace(others=["10.0.0.101"]),
+            address_watch=SimpleNamespace(conflicts=["10.0.0.101"]),
             serving=SimpleNamespace(
                 counters=lambda: WorkerCounters(_proxy_counters()),
                 backends=lambda: [((POOL, "s1"), SimpleNamespace(state="down", is_standby=True))],
@@ -466,7 +467,7 @@ class FakeNode:
                 loop_lags=[LoopLag()],
                 backends_serving=lambda: {POOL: 0},
                 plane=SimpleNamespace(route_splits={}),
-                rooms=SimpleNamespace(apart=list),
+                rooms=SimpleNamespace(misplaced_counts=list),
                 workers=self.workers,
             ),
             mesh=SimpleNamespace(
@@ -474,7 +475,7 @@ class FakeNode:
                 pins=SimpleNamespace(
                     claims=SimpleNamespace(counters=ClaimCounters()),
                     healed_partitions=SimpleNamespace(count=0, moved_count=0),
-                    repair=SimpleNamespace(sync=lambda: sync),
+                    repair=SimpleNamespace(last_comparisons=lambda: sync),
                 ),
                 clock=SimpleNamespace(now=lambda: 3.5),
                 name="lb-1",

@@ -145,15 +145,15 @@ class DictCopy(IncomingCopy):
     ) -> None:
         self._names, self._use = names, use
         self._translator = RunTranslator(names)
-        self._record_count: dict[SessionKey, Pin] = {}
+        self._records: dict[SessionKey, Pin] = {}
 
     def add(self, run: TableRun, now: float) -> None:
         for key, value in self._translator.translate(run, now):
-            assert not self._record_count or key > next(reversed(self._record_count))
-            self._record_count[SessionKey(key)] = unpack(value, self._names)
+            assert not self._records or key > next(reversed(self._records))
+            self._records[SessionKey(key)] = unpack(value, self._names)
 
     def activate(self) -> None:
-        self._use(self._record_count, self._translator.checksums)
+        self._use(self._records, self._translator.checksums)
 
     def abandon(self) -> None:
         """Nothing of it is anywhere."""

@@ -12,4 +12,4 @@ class VotingMesh(FakeMesh):
     def __init__(self, *names: str) -> None:
         super().__init__(*names)
         self.membership = SimpleNamespace(proven_voters=frozenset(names))
-        self.silent, self.disk = (), DiskQueue()
+        self.silent_voters, self.disk = (), DiskQueue()

@@ -33,7 +33,7 @@ PIECES = st.lists(st.binary(max_size=300) | TEXT, max_size=12)
 @given(PIECES)
 def test_a_body_comes_out_as_it_went_in(make, read, pieces: list[bytes]) -> None:
     for is_held in (True, False):
-        change, reader, seen, said = make(is_held=is_held), read(), b"", b""
+        change, reader, seen, said = make(may_buffer=is_held), read(), b"", b""
         for piece in pieces:
             said += piece
             if packed := change.feed(piece):

@@ -69,11 +69,11 @@ class Wan(Lan):
         me, voters = machine.name, machine.voters.names
         if me in self.older:
             return NO_SITE
-        answering = [name for name in voters if name == me or self._chat(me, name, SILENT_S)]
+        answering = [name for name in voters if name == me or self._talk(me, name, SILENT_S)]
         place, others = self.places[me], [name for name in self.machines if name != me]
         own = SiteReport(NEAR[place], place == "x", 2 * len(answering) <= len(voters))
-        helpers = [me, *(name for name in others if self._chat(me, name, DEAD_S))]
-        live = [n for n in others if n in helpers or any(self._chat(h, n, DEAD_S) for h in helpers)]
+        helpers = [me, *(name for name in others if self._talk(me, name, DEAD_S))]
+        live = [n for n in others if n in helpers or any(self._talk(h, n, DEAD_S) for h in helpers)]
         for name in others:
             if own.is_cut_off or self._has_report.get((name, me)) != own:
                 self._send(machine, self.machines[name], self._reported, me, own)
@@ -83,7 +83,7 @@ class Wan(Lan):
         self._terms[me] = sites.review(own, now, others=others, live=live, unsupporting=self.older)
         return self._terms[me]
 
-    def _chat(self, one: str, other: str, within_s: float) -> bool:
+    def _talk(self, one: str, other: str, within_s: float) -> bool:
         return self.now < min(self._heard_at[one, other], self._heard_at[other, one]) + within_s
 
     def _reported(self, machine: Machine, sender: str, report: SiteReport) -> None:

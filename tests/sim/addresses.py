@@ -212,7 +212,7 @@ class Lan(World):
 
     def _known(self, machine: Machine) -> dict[str, Any]:
         others = [name for name in machine.voters.names if name != machine.name]
-        return {"others": others, "gateways": self.gateways}
+        return {"peer_ips": others, "gateways": self.gateways}
 
     def _answers(self, machine: Machine) -> dict[str, NeighbourAnswer]:
         """What known neighbours answer now."""

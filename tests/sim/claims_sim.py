@@ -54,7 +54,7 @@ class Node(Machine[Effect]):
     def __init__(self, sim: "ClaimsSim", name: NodeName, boot_id: BootId) -> None:
         self._sim, self.name = sim, name
         self.store = DictStore()
-        self.consensus = ClaimMachine(name, self.store)
+        self.machine = ClaimMachine(name, self.store)
         self.log = ReplicationLog(boot_id)
         self.is_down = False
         self.links: set[NodeName] = set()
@@ -63,16 +63,16 @@ class Node(Machine[Effect]):
 
     def receive(self, event: Event) -> None:
         if not self.is_down:
-            self._effects += self.consensus.receive(event, self._sim.now)
+            self._effects += self.machine.receive(event, self._sim.now)
             self._lane.wake()
 
     def next_deadline(self) -> float:
-        due = self.consensus.next_deadline()
+        due = self.machine.next_deadline()
         return math.inf if due is None else due
 
     def decide(self, now: float, late_s: float) -> tuple[list[Effect], list[Effect]]:
         if self.next_deadline() <= now:
-            self._effects += self.consensus.handle_timer(now)
+            self._effects += self.machine.handle_timer(now)
         effects, self._effects = self._effects, []
         return [], effects
 
@@ -172,7 +172,7 @@ class ClaimsSim(World):
         node = self.nodes[name]
         if node.is_down:
             return
-        pin = node.consensus.replica.look_up(key, self.now)
+        pin = node.machine.replica.look_up(key, self.now)
         if pin is not None and not move:
             self._note_answer(name, key, pin)
             return
@@ -248,7 +248,7 @@ class ClaimsSim(World):
         """Check what has to hold once all is quiet."""
         self.findings.unanswered = len(self._open_tokens)
         for node in self.nodes.values():
-            if node.consensus.counters.conflicts:
+            if node.machine.counters.conflicts:
                 self.findings.conflicts.append(f"{node.name} has counted conflicts")
         live = [node for node in self.nodes.values() if not node.is_down]
         for key, epoch in self._answers:

@@ -50,8 +50,8 @@ from meshlb.net import own_time
 from meshlb.net.containment import abort_after_bug, keep_running, run_once
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.accepting import accept_streams
+from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import NO_SUCH_ADDRESS, can_bind
-from meshlb.net.sockets.unauthenticated import Strangers
 from meshlb.net.tls.between_nodes import MemberStream, MutualTls
 from meshlb.records import dataclass
 from meshlb.wire.codec import encode_message

@@ -14,7 +14,7 @@ if "meshlb.migration.draft" in sys.modules:  # Only those releases have this mod
     sys.modules["meshlb.foreign_config.source"] = sys.modules["meshlb.migration.source"]
     # Add the names that the new reader imports, and the old schema lacks. The first three can be
     # empty, because only `Draft.finish` needs them.
-    for name in ("CONDITIONS", "FURTHER_CONDITIONS", "TARGETS"):
+    for name in ("CONDITIONS", "FURTHER_CONDITIONS", "POOL_SPLIT_OR_FILES"):
         vars(sys.modules["meshlb.config.schema.route"]).setdefault(name, ())
     vars(sys.modules["meshlb.config.schema.tls"]).setdefault("VERIFY_DEPTH_MAX", 100)
     # The node can only write out instances of its own `Row` class, so make the reader use that.

@@ -73,7 +73,7 @@ def _changed_routing_rules(
         old_listener = old_listeners.get(listener.name, listener)
         if old_listener is not listener:
             # The listener itself is the last rule, since it names the default pool.
-            old_rules = (*old_listener.sni, *old_listener.routes, old_listener)
+            old_rules: _RoutingRules = (*old_listener.sni, *old_listener.routes, old_listener)
             yield old_rules, (*listener.sni, *listener.routes, listener)
 
     for host in (

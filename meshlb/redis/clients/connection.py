@@ -44,8 +44,8 @@ from meshlb.counters import RedisCounters
 from meshlb.errors import Cause, ValuesError
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.reactor import READ, Reactor
+from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import disconnect, local_host, unacked_bytes
-from meshlb.net.sockets.unauthenticated import Strangers
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.clients.connection_drain import ConnectionDrain
 from meshlb.redis.clients.liveness import ClientLiveness, StallDetector, TlsClientLiveness

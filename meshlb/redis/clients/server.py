@@ -33,8 +33,8 @@ from meshlb.net.containment import Contained, abort_after_bug, keep_running, run
 from meshlb.net.descriptors import fd_limit_for_clients
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.accepting import accept_streams
+from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import keep_alive
-from meshlb.net.sockets.unauthenticated import Strangers
 from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
 from meshlb.outcomes import Reason
 from meshlb.redis.clients.arrivals import ArrivalTimes

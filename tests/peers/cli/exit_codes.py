@@ -152,7 +152,7 @@ def reporting(site: InstalledNode, **fields: object) -> Iterator[None]:
 class Row(NamedTuple):
     line: str
     code: int
-    request: str
+    said: str
     fault: Callable[[InstalledNode], AbstractContextManager[Any]] = nullcontext
     keeps_files: bool = False
 

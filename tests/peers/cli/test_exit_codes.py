@@ -58,8 +58,9 @@ def wrong_results(site: InstalledNode, rows: list[Row]) -> Iterator[str]:
             if before and before != site.files():
                 yield f"`{row.line}` has changed files"
         said = " ".join((done.stdout + done.stderr).split())
-        if done.returncode != row.code or row.request not in said or "Traceback" in said:
-            yield f"`{row.line}`: expected {row.code}, {row.request!r}; got {done.returncode}, {said}"
+        if done.returncode != row.code or row.said not in said or "Traceback" in said:
+            expected = f"{row.code}, {row.said!r}"
+            yield f"`{row.line}`: expected {expected}; got {done.returncode}, {said}"
 
 
 def test_no_command_exits_with_0_if_a_part_fails(site: InstalledNode) -> None:

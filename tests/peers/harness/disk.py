@@ -44,20 +44,20 @@ class HangingDisk:
     def __init__(self, folder: Path) -> None:
         """Make what stands in for the system's function, in `folder`."""
         require("cc")
-        self._library, self._set_mark = folder / "hanging.so", folder / "hangs"
+        self._library, self._mark = folder / "hanging.so", folder / "hangs"
         source = folder / "hanging.c"
         source.write_text(_HANGING)
         subprocess.run(["cc", "-shared", "-fPIC", "-o", self._library, source, "-ldl"], check=True)
 
     def use(self, child: Child) -> None:
         """Have it be that of `child` from its next start on."""
-        child.set_environment(LD_PRELOAD=str(self._library), HANGS_WHILE=str(self._set_mark))
+        child.set_environment(LD_PRELOAD=str(self._library), HANGS_WHILE=str(self._mark))
 
     def __enter__(self) -> None:
-        self._set_mark.touch()
+        self._mark.touch()
 
     def __exit__(self, *exception: object) -> None:
-        self._set_mark.unlink()
+        self._mark.unlink()
 
 
 class DiskCall(NamedTuple):

@@ -242,7 +242,7 @@ def exit_quickly(status: int) -> NoReturn:
     atexit._run_exitfuncs()
     sys.stdout.flush()
     sys.stderr.flush()
-    ctypes.CDLL(None).exit(status)  # Unlike `os._read_fd`, this lets preloaded libraries clean up.
+    ctypes.CDLL(None).exit(status)  # Unlike `os._exit`, this lets preloaded libraries clean up.
     raise AssertionError("the process has survived its exit")
 
 

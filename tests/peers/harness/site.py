@@ -43,10 +43,10 @@ class NetworkedMesh:
         site.mesh.start()
         return site
 
-    def run(self, admin_clients: Coroutine[Any, Any, T]) -> T:
+    def run(self, clients: Coroutine[Any, Any, T]) -> T:
         """Run what clients do, at the clients' host."""
         with self.clients.entered():
-            return asyncio.run(admin_clients)
+            return asyncio.run(clients)
 
     def cut(self, *sides: Sequence[int]) -> None:
         """Cut the nodes of different sides off each other; nodes are given by their index."""

@@ -182,7 +182,7 @@ class Operator:
         interrupted = begun[len(ended) :]
         if begun[-1].do == self._restore:
             ended = [] if interrupted else begun[-1:]
-        self._certificates = self._noted.get("certificate")
+        self._issued = self._noted.get("certificate")
         made = {self._init: self._first, self._join: self._second, self._restore: self._spare}
         for machine in made.values():
             machine.node.log = self._folder / f"{machine.node.name}-{cut_at:.4f}.log"
@@ -251,14 +251,12 @@ class Operator:
     def _order(self) -> None:
         self._send("acme", self._first.config.read_text() + ACME.format(self._pebble))
         wait_until(self._certificate, "the certificate is issued")
-        self._certificates = self._certificate()
-        self._noted.setdefault("certificate", self._certificates)
+        self._issued = self._certificate()
+        self._noted.setdefault("certificate", self._issued)
 
     def _check_certificate(self) -> None:
         wait_until(self._certificate, "the certificate is served")
-        assert self._certificate() == self._certificates, (
-            "the certificate was lost, and ordered again"
-        )
+        assert self._certificate() == self._issued, "the certificate was lost, and ordered again"
 
     def _push(self, number: int) -> None:
         """Add a pool, and shift all blocks of the file; the last push has an included file."""

@@ -63,12 +63,12 @@ class Origin:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if connection.recv(1, socket.MSG_PEEK) == TLS_HANDSHAKE:
                 with self._tls.wrap_socket(connection.dup(), server_side=True) as secured:
-                    self._answer_further_in_task(secured)
+                    self._answer_all(secured)
             else:
-                self._answer_further_in_task(connection)
+                self._answer_all(connection)
         self._connections.discard(connection)
 
-    def _answer_further_in_task(self, connection: socket.socket) -> None:
+    def _answer_all(self, connection: socket.socket) -> None:
         while question := connection.recv(READ_BYTES):
             if question.startswith(b"CONNECT"):
                 connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")

@@ -116,7 +116,7 @@ def metadata_and_errors(client: Client) -> None:
     assert dict(said.trailing_metadata())["x-echo"] == "a, b"
     error = error_of(lambda: client.ask("Fail", b"why"))
     assert error.code() is grpc.StatusCode.FAILED_PRECONDITION
-    assert error.member_details() == "no: why – 100%"
+    assert error.details() == "no: why – 100%"
     assert dict(error.trailing_metadata())["reason-bin"] == b"\x00\xff"
     assert error_of(lambda: client.ask("Unknown")).code() is grpc.StatusCode.UNIMPLEMENTED
 

@@ -68,7 +68,7 @@ def test_a_reload_switches_to_findings_only_and_back(site):
 
 def test_a_node_that_does_not_reach_its_parent_proxy_is_unfit(site):
     sick, healthy = site.start(
-        extra_toml=lambda node: (
+        tables=lambda node: (
             f"""
 [[listener]]
 name = "out"

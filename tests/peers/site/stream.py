@@ -77,7 +77,7 @@ class Stream:
         self.tasks: list[asyncio.Task[None]] = []
         self.must_end = asyncio.Event()
         self._chance = Random(seed)
-        self._leader_scope = self._chance.choice([self.up, self.down])
+        self._leading = self._chance.choice([self.up, self.down])
 
     def __str__(self) -> str:
         return f"{self.kind}{' with TLS' * self.has_tls} ({self.name}, {self.habit})"
@@ -124,7 +124,7 @@ class Stream:
         flow.check_end()
 
     async def _write(self, end: StreamEnd, flow: NumberedFlow, opposite: NumberedFlow) -> None:
-        chance, leads = self._chance, flow is self._leader_scope or not end.pieces
+        chance, leads = self._chance, flow is self._leading or not end.pieces
         await end.send(flow.next_piece(chance.choice(MESSAGE_BYTES)))
         while time.monotonic() < self.began_at + self.lasts_s and not self.must_end.is_set():
             pauses_s = {Habit.IDLE: [self.lasts_s], Habit.BRISK: BRISK_PAUSES_S}

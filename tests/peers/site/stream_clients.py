@@ -56,7 +56,7 @@ class StreamClient:
         return reader, writer
 
     async def tcp(self) -> None:
-        await self._chat(*await self._connect("tcp"))
+        await self._talk(*await self._connect("tcp"))
 
     async def connect(self) -> None:
         reader, writer = await self._connect("forward")
@@ -71,9 +71,9 @@ class StreamClient:
                 sock=sock, ssl=self._tls, server_hostname=SERVER_NAME, **framing.PATIENT_TLS
             )
             self._writers.append(writer)
-        await self._chat(reader, writer)
+        await self._talk(reader, writer)
 
-    async def _chat(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(written_head(self._stream.name, []))
         await self._stream.at_client(framing.raw_end(reader, writer))
 
@@ -124,7 +124,7 @@ class StreamClient:
             call = method(metadata=[("stream", self._stream.name)], wait_for_ready=True)
             await self._stream.at_client(StreamEnd(aiter(call), call.write, call.done_writing))
 
-    async def _authenticate(self) -> Streams:
+    async def _log_in(self) -> Streams:
         reader, writer = await self._connect("redis")
         writer.write(f"AUTH {PASSWORD}\r\n".encode())
         await reader.readuntil(b"+OK\r\n")
@@ -133,8 +133,8 @@ class StreamClient:
     async def subscribe(self) -> None:
         """Subscribe and publish at one node, without a library: that would reconnect silently."""
         channel = self._stream.name.encode()
-        pushes, subscriber = await self._authenticate()
-        replies, publisher = await self._authenticate()
+        pushes, subscriber = await self._log_in()
+        replies, publisher = await self._log_in()
         subscriber.write(b"SUBSCRIBE %b\r\n" % channel)
         await pushes.readuntil(b":1\r\n")
 

@@ -73,7 +73,7 @@ class Soak:
         for number in count(1):
             if self._crowd.is_over.wait(SAMPLE_S):
                 return
-            self._watch_near_limits()
+            self._measure()
             for log in self._logs:
                 log.read()
             for violation in self.judge.decide(before=self.judge.now() - VERDICT_DELAY_S):
@@ -81,7 +81,7 @@ class Soak:
             if number % SAMPLES_PER_LINE == 0:
                 print(f"{clock(self.judge.now())}  {self._totals()}{self._usage()}", flush=True)
 
-    def _watch_near_limits(self) -> None:
+    def _measure(self) -> None:
         for node, history in self._histories.items():
             if node is self.site.absent:
                 continue

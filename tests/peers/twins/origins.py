@@ -50,8 +50,8 @@ class Origin:
         self._connections: dict[asyncio.StreamWriter, asyncio.Task[None]] = {}
         self._server: asyncio.Server | None = None
 
-    async def start(self, listener: str, port: int) -> None:
-        self._server = await asyncio.start_server(self._accept, listener, port)
+    async def start(self, host: str, port: int) -> None:
+        self._server = await asyncio.start_server(self._accept, host, port)
 
     def close(self) -> None:
         if self._server is not None:

@@ -26,11 +26,11 @@ INCOMPARABLE = re.compile(
             r"pool .*\.(order\.at|median_s|p95_s)",
             r"(pool|listener) .*\bclients(\..*)?",  # They are sampled every two seconds.
             r"pool .*\bsessions\..*",  # Their period begins again with each process.
-            r"metric (process_|python_|meshlb_loop_lag|\w+_creation_timestamp\b|\w+_seconds_(bucket|sum)).*",
+            r"metric (process_|python_|meshlb_loop_lag|\w+_created\b|\w+_seconds_(bucket|sum)).*",
             r"metric meshlb_worker_process_.*",
             r"metric meshlb_finding\{.*",
             r'metric meshlb_outcomes_total.*(listener="\[|reason="(still_waiting|gave_up)").*',
-            r'metric meshlb_outcomes_total.*reason="(on_client_left|body_stalled|unanswered)".*',
+            r'metric meshlb_outcomes_total.*reason="(client_left|body_stalled|unanswered)".*',
             r'metric meshlb_(backend_connects_total|connections\{kind="upstream"\})',
             r'metric meshlb_values_seconds_count\{kind="read"\}',
             r"metric meshlb_(client_wait_seconds_count|clients_waiting|clients_shed_total).*",

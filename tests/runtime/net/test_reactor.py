@@ -274,7 +274,7 @@ async def test_events_that_come_often_cost_no_pass_of_the_loop_of_trio(reactor: 
     right.close()
 
 
-@pytest.mark.parametrize("enable_fast_path", [lambda _: None, enable_fast_path])
+@pytest.mark.parametrize("speed_up", [lambda _: None, enable_fast_path])
 async def test_a_crowd_that_leaves_holds_nobody_up(reactor: Reactor, speed_up):
     speed_up(reactor)
     ended: Counter[int] = Counter()
@@ -299,7 +299,7 @@ async def test_a_crowd_that_leaves_holds_nobody_up(reactor: Reactor, speed_up):
     asking.close()
 
 
-@pytest.mark.parametrize("enable_fast_path", [lambda _: None, enable_fast_path])
+@pytest.mark.parametrize("speed_up", [lambda _: None, enable_fast_path])
 async def test_events_that_came_in_time_are_handled_before_timeouts(
     reactor: Reactor, speed_up, mock_clock
 ):
@@ -363,7 +363,7 @@ async def test_events_beyond_a_full_batch_are_handled_next_and_before_time_outs(
     assert (max(handled.values()), at_time_out) == (BATCH_EVENTS_MAX, [BATCH_EVENTS_MAX + 1])
 
 
-@pytest.mark.parametrize("enable_fast_path", [lambda _: None, enable_fast_path])
+@pytest.mark.parametrize("speed_up", [lambda _: None, enable_fast_path])
 async def test_periodic_work_can_sleep_until_the_next_event(reactor: Reactor, speed_up):
     speed_up(reactor)
     party, called = Party(reactor), trio.Event()

@@ -14,7 +14,7 @@ from meshlb.proxy.fast_path.loading import enable_fast_path
 
 def end(word):
     print(word, flush=True)
-    os._read_fd(0)
+    os._exit(0)
 
 def on_event(_):
     if os.read(0, 1) == b"2":

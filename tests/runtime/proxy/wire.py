@@ -69,7 +69,7 @@ class Wire:
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self.stream = stream
-        self._recent_senders = bytearray()
+        self._heard = bytearray()
 
     async def say(self, *pieces: bytes) -> None:
         """Each piece on its own."""
@@ -120,16 +120,16 @@ class Wire:
 
     async def goes_on(self) -> bool:
         """Wait for more bytes, which are kept; return False if the FIN comes instead."""
-        self._recent_senders += b"" if self._recent_senders else await self.stream.receive_some()
-        return bool(self._recent_senders)
+        self._heard += b"" if self._heard else await self.stream.receive_some()
+        return bool(self._heard)
 
     async def until(self, mark: bytes) -> bytes:
-        while mark not in self._recent_senders:
+        while mark not in self._heard:
             await self._more()
-        return self._take(self._recent_senders.index(mark) + len(mark))
+        return self._take(self._heard.index(mark) + len(mark))
 
     async def exactly(self, size: int) -> bytes:
-        while len(self._recent_senders) < size:
+        while len(self._heard) < size:
             await self._more()
         return self._take(size)
 
@@ -145,7 +145,7 @@ class Wire:
         """Return all that comes up to the FIN."""
         with trio.move_on_after(PATIENCE_S) as patience:
             while piece := await self.stream.receive_some():
-                self._recent_senders += piece
+                self._heard += piece
                 patience.relative_deadline = PATIENCE_S
             return self._take()
         raise AssertionError(f"expected a close, but it stays open after {self._take()[-200:]!r}")
@@ -177,7 +177,7 @@ class Wire:
         """Nothing comes, and nothing ends."""
         with trio.move_on_after(seconds):
             await self._more()
-        assert not self._recent_senders
+        assert not self._heard
 
     async def head(self) -> Message:
         raw = await self.until(b"\r\n\r\n")
@@ -248,15 +248,15 @@ class Wire:
 
     def _take(self, size: int | None = None) -> bytes:
         """The first `size` bytes of what has been heard, or all."""
-        taken = bytes(self._recent_senders[:size])
-        del self._recent_senders[:size]
+        taken = bytes(self._heard[:size])
+        del self._heard[:size]
         return taken
 
     async def _more(self) -> None:
         piece = await self.stream.receive_some()
         if not piece:
-            raise AssertionError(f"ended early, after {bytes(self._recent_senders[-200:])!r}")
-        self._recent_senders += piece
+            raise AssertionError(f"ended early, after {bytes(self._heard[-200:])!r}")
+        self._heard += piece
 
 
 def reset(sock: trio.socket.SocketType) -> None:

@@ -240,9 +240,9 @@ class Judge:
     def membership(self, process: Process, effects: list[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, MemberChanged):
-                self._check_cluster_tls(process, effect)
+                self._check_member(process, effect)
 
-    def _check_cluster_tls(self, process: Process, changed: MemberChanged) -> None:
+    def _check_member(self, process: Process, changed: MemberChanged) -> None:
         member = changed.member
         if member.name == process.name:
             self._incarnations[member.name] = max(

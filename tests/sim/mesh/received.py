@@ -39,12 +39,12 @@ class Received:
     """Of all processes."""
 
     def __init__(self) -> None:
-        self._recent_senders: dict[BootId, _Heard] = defaultdict(_Heard)
+        self._heard: dict[BootId, _Heard] = defaultdict(_Heard)
         self._gap: tuple[Process, NodeName] | None = None
 
     def linked(self, process: Process, peer: NodeName) -> None:
         """A new stream: what was heard on the old one counts no more."""
-        heard = self._recent_senders[process.me.boot_id]
+        heard = self._heard[process.me.boot_id]
         heard.markers.pop(peer, None)
         heard.told.pop(peer, None)
         heard.waiting.discard(peer)
@@ -52,7 +52,7 @@ class Received:
 
     def heard(self, process: Process, peer: NodeName, messages: Iterable[Message]) -> None:
         """These words are about to be read."""
-        heard = self._recent_senders[process.me.boot_id]
+        heard = self._heard[process.me.boot_id]
         deltas: list[Delta] = []
         is_pull = False
         for message in messages:
@@ -78,7 +78,7 @@ class Received:
 
     def counted(self, process: Process, peer: NodeName, view_id: int) -> str:
         """A process goes by this marker from now on; why it must not."""
-        heard = self._recent_senders[process.me.boot_id]
+        heard = self._heard[process.me.boot_id]
         if peer in process.pins.replication.gaps:
             return f"{process.name} counts a marker of {peer} before it has what came ahead of it"
         if view_id not in heard.told[peer]:
@@ -90,11 +90,11 @@ class Received:
 
     def has_marker(self, process: Process, peer: NodeName, view_id: int) -> bool:
         """Whether `peer` has sent a marker of this view, by what the process may go by now."""
-        return self._recent_senders[process.me.boot_id].markers.get(peer) == view_id
+        return self._heard[process.me.boot_id].markers.get(peer) == view_id
 
     def misplaced(self, process: Process, teller: Process, delta: Delta) -> str:
         """Why a log does not go on where `process` has read it, as far as it reaches back."""
-        read = self._recent_senders[process.me.boot_id].placed.pop(teller.name, None)
+        read = self._heard[process.me.boot_id].placed.pop(teller.name, None)
         if read is None or delta.boot_id != teller.me.boot_id:
             return ""
         seq = read.seq if read.boot_id == delta.boot_id else 0
@@ -106,7 +106,7 @@ class Received:
     def stepped(self, process: Process) -> NodeName | None:
         """After a step; the peer whose gap this process should have noticed in it."""
         gap, self._gap = self._gap, None
-        heard = self._recent_senders[process.me.boot_id]
+        heard = self._heard[process.me.boot_id]
         for peer in heard.waiting:  # words ahead of a marker are still read by the one before it
             heard.markers.pop(peer, None)
         if gap is not None and gap[0].is_running:

@@ -45,7 +45,8 @@ def _membership_unrest(process: Process, processes: list[Process], keepers: list
     if own != first:
         return f"has the view {own}, not {first}"
     if set(own.owners) != {other.name for other in keepers} - {own.excused}:
-        return f"has the owners {own.owners}: {process.dispatcher.not_ready_reason or 'it is in sync itself'}"
+        reason = process.dispatcher.not_ready_reason or "it is in sync itself"
+        return f"has the owners {own.owners}: {reason}"
     if not own.quorate:
         return "is with a minority, though all hosts are there"
     if process.dispatcher.not_ready_reason:

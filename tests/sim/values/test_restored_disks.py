@@ -52,7 +52,7 @@ def rewrite_as_earlier_release(cluster: Cluster, index: int) -> None:
     disk.state = msgpack.packb(((FORMAT, ancestors, former, is_renamed), *rest))
 
 
-@pytest.mark.parametrize("includes_memory", [False, True])
+@pytest.mark.parametrize("has_memory", [False, True])
 @pytest.mark.parametrize("count", [2, 3, 4])
 def test_deleted_values_stay_deleted_however_often_a_snapshot_is_restored(
     count: int, has_memory: bool

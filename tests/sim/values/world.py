@@ -54,7 +54,7 @@ QUICK = {
         "OUTDATED_AFTER_S": 0.2,
         "PAUSE_THRESHOLD_S": 0.6,
         "CHECK_EVERY_S": 0.2,
-        "TURN_S": 0.05,
+        "PROPOSAL_STAGGER_S": 0.05,
         "MINORITY_AFTER_S": 0.3,
         "MINORITY_AT_START_S": 0.8,
         "ABANDON_CLUSTER_AFTER_S": 2.0,

@@ -79,7 +79,7 @@ async def test_a_changed_token_applies_to_open_connections() -> None:
 
 
 async def test_a_valid_token_admits_any_user_and_host_name() -> None:
-    for asked in ({"is_root_or_own_user": False}, {"host": "lb-1.internal"}):
+    for asked in ({"is_owners": False}, {"host": "lb-1.internal"}):
         assert (await ask(token=TOKEN, authorization=BEARER, **asked)).status_code == 200
 
 

@@ -194,7 +194,9 @@ async def test_without_a_token_the_default_address_is_also_served_at_a_unix_sock
 
 
 @pytest.mark.plants_bug
-@pytest.mark.parametrize("name", ["guard.Guard._refusal", "api._json", "serve.ASGIWrapper"])
+@pytest.mark.parametrize(
+    "name", ["guard.Guard._refusal", "api._json_response", "serve.ASGIWrapper"]
+)
 async def test_a_bug_fails_one_request_and_is_counted_once(name: str, monkeypatch) -> None:
     async with served(FakeNode()) as bound, client_of(bound) as client:
         before = bugs.total

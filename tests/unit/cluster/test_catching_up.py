@@ -28,7 +28,7 @@ def joining(*, pins: int = 0, away_s: float | None = None) -> SteppedNode:
 
 
 @pytest.mark.parametrize(
-    ("pins", "away_s", "is_synced", "use_pool"),
+    ("pins", "away_s", "is_synced", "begins_with"),
     [
         (0, None, True, PACKED),
         (0, None, False, PACKED),

@@ -66,7 +66,7 @@ replace = os.replace
 def replace_some(source, target, **folders):
     global count
     if not count:
-        os._read_fd(9)
+        os._exit(9)
     count -= 1
     replace(source, target, **folders)
 os.replace = replace_some

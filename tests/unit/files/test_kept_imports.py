@@ -37,6 +37,6 @@ os.utime(replaced.__file__)
 try:
     replaced.complete()
 except OSError as error:
-    print(error.strerror, kept_imports.in_use().is_complete())
+    print(error.strerror, kept_imports.current_snapshot().is_complete())
 """
     assert output_of(program, tmp_path, site) == "they were replaced while the node started False\n"

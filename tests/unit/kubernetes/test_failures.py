@@ -148,8 +148,8 @@ def plant(monkeypatch: pytest.MonkeyPatch, function: str) -> list[str]:
 @pytest.mark.parametrize(
     ("kind", "function"),
     [
-        ("ingress", "ingresses.parts_of"),
-        ("ingress", "ingresses._missing"),
+        ("ingress", "ingresses.split_by_host"),
+        ("ingress", "ingresses._missing_service_notes"),
         ("ingress", "hosts.translate_host"),
         ("ingress", "ingresses.IngressTranslator._site_of"),
         ("ingress", ""),
@@ -221,7 +221,8 @@ async def test_a_new_access_rule_closes_its_host_at_once_while_rounds_fail(
 
 
 @pytest.mark.parametrize(
-    "function", ["mirror.Mirror.unlisted", "ingresses._missing", "hosts._route_of"]
+    "function",
+    ["mirror.Mirror.unlisted_namespaces", "ingresses._missing_service_notes", "hosts._route_of"],
 )
 async def test_an_unchanged_ingress_keeps_its_routes_until_its_passwords_change(
     autojump_clock, cluster, monkeypatch, function
@@ -249,7 +250,7 @@ async def test_a_new_access_rule_for_all_hosts_closes_them_while_rounds_fail(
 ):
     cluster.ingress("shop.test", "old")
     async with cluster.running():
-        plant(monkeypatch, "mirror.Mirror.unlisted").append("")
+        plant(monkeypatch, "mirror.Mirror.unlisted_namespaces").append("")
         cluster.add("configmaps", "config", data={"whitelist-source-range": "10.0.0.0/8"})
         await trio.sleep(1)
         assert cluster.answers("shop.test") == [503]
@@ -310,7 +311,9 @@ async def test_a_watch_that_fails_is_reported_and_loses_no_change(
         assert (cluster.answers("faulty.test"), cluster.mirror.fault) == (["new"], "")
 
 
-@pytest.mark.parametrize("function", ["controller._watch_scopes", "mirror.Mirror.unlisted"])
+@pytest.mark.parametrize(
+    "function", ["controller._watch_scopes", "mirror.Mirror.unlisted_namespaces"]
+)
 async def test_an_access_rule_that_comes_with_the_default_class_closes_a_held_host(
     autojump_clock, cluster, monkeypatch, function
 ):

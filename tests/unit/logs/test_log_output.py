@@ -217,6 +217,6 @@ from meshlb.logs.log_output import NonBlockingStderr
 outlet = NonBlockingStderr(os.pipe()[1])
 outlet.write("x" * (2 << 20) + "\\n")
 outlet.drain()
-os._read_fd(0)
+os._exit(0)
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=120)

@@ -137,7 +137,7 @@ async def test_a_large_store_is_swept_more_often(autojump_clock) -> None:
     assert len(store.swept) == 3
 
 
-@pytest.mark.parametrize(("quorate", "lifetime_s"), [(True, DOWNTIME_GRACE_S), (False, 200)])
+@pytest.mark.parametrize(("quorate", "kept_s"), [(True, DOWNTIME_GRACE_S), (False, 200)])
 async def test_pins_that_expired_during_a_long_pause_are_kept_for_a_while(
     autojump_clock, monkeypatch, quorate: bool, kept_s: float
 ) -> None:

@@ -49,7 +49,9 @@ def test_a_kill_before_or_after_any_commit_of_the_tables_loses_no_pin(
         for key, pin in expected.items():
             assert worker.get(key) == f"{pin.backend} {pin.epoch}"
         store.sync()
-        assert all(it.flushed == it.groups for it in (store._batch, store._next_batch) if it)
+        assert all(
+            it.flushed_count == it.entry_count for it in (store._batch, store._next_batch) if it
+        )
         with closing(LmdbPins(killed(store, tmp_path / name))) as again:
             for each in (store, again):
                 assert dict(each.scan(None, 1_000)) == expected
@@ -80,15 +82,19 @@ def test_pins_wait_in_memory_if_the_journal_fills_while_the_disk_hangs(store, di
         for number in range(400):
             store.put(a_key(number), a_pin())
             store.commit()
-        assert "too slow" in store.degraded
+        assert "too slow" in store.degraded_reason
         disk.set()
         store._writer.finish()
         store.commit()
-        assert store.degraded, "the caller waits for no disk whose last commit was slow"
+        assert store.degraded_reason, "the caller waits for no disk whose last commit was slow"
         store._writer.finish()
         monkeypatch.setattr(lmdb_pins, "BUSY_S_MAX", 60.0)
         store.sweep(NOW)
-    assert (store.degraded, store.unwritten, len(store.scan(None, 500))) == (None, 0, 400)
+    assert (store.degraded_reason, store.uncommitted_count, len(store.scan(None, 500))) == (
+        None,
+        0,
+        400,
+    )
 
 
 def test_no_copy_begins_or_ends_while_the_disk_hangs(store, disk, monkeypatch):

@@ -48,7 +48,7 @@ def test_a_map_at_its_limit_is_an_error_and_nothing_is_written(
     environment.on_write = reports.append
     with pytest.raises(StoreError, match="has reached"):
         write_many(environment, 1_000)
-    with environment.lmdb.begin_commit() as transaction:
+    with environment.lmdb.begin() as transaction:
         assert transaction.stat()["entries"] == 0
     assert environment.lmdb.info()["map_size"] == 128 * 1024
     write_many(environment, 1)

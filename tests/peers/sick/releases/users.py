@@ -219,15 +219,13 @@ class Users:
         with suppress(*FAILURES), closing(await _connect_to_database()):
             await asyncio.wait_for(self._shop.is_closing.wait(), POOLED_S)
 
-    async def _hold(self, host: str, query_id: int) -> None:
+    async def _hold(self, host: str, number: int) -> None:
         """Keep a connection open, and open another after each cut. A pause is not a cut."""
-        kind = HELD_KINDS[query_id % len(HELD_KINDS)]
+        kind = HELD_KINDS[number % len(HELD_KINDS)]
         target = StreamTarget({"http": (host, WEB_PORT)})
         failed_tries = 0
         while not self._is_over:
-            stream = Stream(
-                kind, host, Habit.CHATTY, has_tls=False, lasts_s=math.inf, seed=query_id
-            )
+            stream = Stream(kind, host, Habit.CHATTY, has_tls=False, lasts_s=math.inf, seed=number)
             task = asyncio.create_task(self._crowd.carry(stream, target, silent_s_max=math.inf))
             while not (stream.errors or self._is_over):  # noqa: ASYNC110 - errors have no event
                 await asyncio.sleep(1)

@@ -43,9 +43,9 @@ class Backend:
         self._tasks: list[asyncio.Task[None]] = []
         self._writers: list[asyncio.StreamWriter] = []
 
-    def start(self, listener: str, port: int) -> None:
-        self.host = listener
-        self._listener = socket.create_server((listener, port))
+    def start(self, host: str, port: int) -> None:
+        self.host = host
+        self._listener = socket.create_server((host, port))
         self._listener.setblocking(False)
         self._spawn(self._accept())
 
@@ -81,11 +81,9 @@ class Backend:
             streams = await _streams(sock.dup(), self._tls if has_tls else None)
             self._writers.append(streams[1])
             sock.close()
-            await self._answer_connection(
-                streams, lambda *both: Arrival(self, *both, has_tls, reported)
-            )
+            await self._converse(streams, lambda *both: Arrival(self, *both, has_tls, reported))
 
-    async def _answer_connection(
+    async def _converse(
         self, streams: Streams, arrival: Callable[[Message, Channel], Arrival]
     ) -> None:
         channel = Http1Channel(streams)

@@ -134,7 +134,7 @@ class Comparison:
         ]
         playbacks = [playback for pair in pairs for playback in pair]
         try:
-            await asyncio.gather(*map(self._run_scenario, self.twins, zip(*pairs, strict=True)))
+            await asyncio.gather(*map(self._play, self.twins, zip(*pairs, strict=True)))
             for compiled, _ in pairs:
                 show(compiled)
             self._check_nodes(cases)
@@ -155,7 +155,7 @@ class Comparison:
         path.write_bytes(CASES.dump_json(list(cases), exclude_defaults=True))
         return path
 
-    async def _run_scenario(self, twin: Twin, playbacks: Sequence[Playback]) -> None:
+    async def _play(self, twin: Twin, playbacks: Sequence[Playback]) -> None:
         for act in range(max(len(each.case.acts) for each in playbacks)):
             twin.write_config("".join(playback.prepare(act) for playback in playbacks))
             status, answer = await twin.ask("/v1/reload", "POST")

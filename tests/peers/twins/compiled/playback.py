@@ -103,7 +103,7 @@ class Playback:
         self._client = Client(self._listener, self._door, stage)
         self._backends: dict[tuple[str, str], Backend] = {}
         self._latest: Backend | None = None
-        self._upgrade_requested: Backend | None = None
+        self._ordered: Backend | None = None
         self._exchange = _Exchange(Request())
         self._held: _Exchange | None = None
         self.transcript = Transcript(self._network)
@@ -202,7 +202,7 @@ class Playback:
         """Take a step; then let the backend answer a request that it has held meanwhile."""
         held, self._held = self._held, None
         if isinstance(step, Order):
-            await self._run_command(step)
+            await self._obey(step)
         else:
             exchange = self._exchange = _Exchange(step)
             with suppress(OSError):
@@ -216,12 +216,10 @@ class Playback:
 
     # The operator ---------------------------------------------------------------------------
 
-    async def _run_command(self, order: Order) -> None:
+    async def _obey(self, order: Order) -> None:
         if order.state != "up":
-            self._upgrade_requested = self._latest
-        if (backend := self._upgrade_requested) is None or backend.pool not in self._document[
-            "pool"
-        ]:
+            self._ordered = self._latest
+        if (backend := self._ordered) is None or backend.pool not in self._document["pool"]:
             return
         pool = backend.pool.replace(PREFIX, self.prefix)
         if order.state == UNPINNED:

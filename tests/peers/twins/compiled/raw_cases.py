@@ -134,7 +134,7 @@ class RawPlayback(Playback):
     async def _take(self, step: Step) -> None:
         number = len(self.transcript.steps)
         if isinstance(step, Order):
-            await self._run_command(step)
+            await self._obey(step)
         elif step.verb != "stranger":
             await self._talk(step, Random(number).randbytes(step.size))
         elif "not_from" in self._listener:

@@ -373,7 +373,7 @@ def _late_openings(document: Document, usual: Request) -> Iterator[Step]:
     if document["listener"][0].get("protocol", "http") == "http":
         for name in OPENINGS:
             known = replace(usual, protocol="HTTP/1.1", other="", connection=name)
-            yield from (known, replace(known, old_pool=name))
+            yield from (known, replace(known, before=name))
 
 
 def _usual(chance: Random, before: Document, after: Document) -> Request:

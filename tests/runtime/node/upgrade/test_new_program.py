@@ -28,7 +28,7 @@ async def started(code: str, *, by_launcher: bool = True) -> NewProgram:
 
 @both_ways
 async def test_the_exit_status_of_a_failure_is_known(by_launcher):
-    program = await started("os._read_fd(3)", by_launcher=by_launcher)
+    program = await started("os._exit(3)", by_launcher=by_launcher)
     assert await program._wait() == 3
 
 

@@ -104,7 +104,7 @@ async def refusal(folder: Path, program: str, *changes: tuple[str, str]) -> Upgr
     ("program", "reason"),
     [
         ("import nothing_of_that_name", "ended with status 1"),
-        ("import os; os._read_fd(0)", "ended with status 0"),
+        ("import os; os._exit(0)", "ended with status 0"),
         ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", "ended with status -9"),
         (hello(conversation=99, version="9", identity={}), "does not know how to take over"),
         (hello(conversation=PROTOCOL_VERSION, version="9", identity={}), "a different node"),

@@ -104,7 +104,7 @@ async def test_a_client_has_given_up_only_if_it_waited_before_it_left(line: Line
         client.far.close()
     await line.serve()
     counted = {row.reason: row.clients for row in line.counters.outcome_rows()}
-    assert counted == {"gave_up": 1, "on_client_left": 3}
+    assert counted == {"gave_up": 1, "client_left": 3}
 
 
 async def test_clients_that_left_before_they_were_accepted_cost_nobody_a_place(line: Line):

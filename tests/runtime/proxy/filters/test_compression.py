@@ -130,7 +130,7 @@ async def test_zstd_is_taken_where_clients_know_it(tmp_path):
 @pytest.mark.parametrize("make", CODINGS.values(), ids=map(bytes.decode, CODINGS))
 @pytest.mark.parametrize("is_held", [True, False])
 def test_a_change_gives_a_whole_body_however_it_is_cut(make, is_held):
-    change: BodyTransform = make(is_held=is_held)
+    change: BodyTransform = make(may_buffer=is_held)
     packed = [change.feed(PAGE[at : at + 700]) for at in range(0, len(PAGE), 700)]
     assert all(packed) or is_held
     whole = b"".join(packed) + change.finish()

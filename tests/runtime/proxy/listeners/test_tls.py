@@ -321,7 +321,7 @@ class HandshakeInProgress:
 
 
 @pytest.mark.parametrize(
-    ("older", "regex_matches_value"),
+    ("older", "is_found"),
     [(tls_handshake.EXAMINED_MAX - 1, True), (tls_handshake.EXAMINED_MAX, False)],
 )
 def test_only_the_oldest_handshakes_are_searched_for_a_stalled_one(older, is_found):

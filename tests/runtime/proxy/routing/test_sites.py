@@ -70,7 +70,7 @@ async def test_only_the_most_specific_site_applies_and_a_new_refusal_at_once(
 
 
 @pytest.mark.parametrize(
-    ("own", "is_forwarded"),
+    ("own", "is_passed"),
     [
         ({"host": "other.test"}, True),
         ({"host": "x.a.test"}, False),

@@ -100,7 +100,7 @@ async def test_a_cookie_that_we_did_not_seal_is_replaced(tmp_path, value):
 
 
 @pytest.mark.parametrize(
-    ("lines", "may_refuse"),
+    ("lines", "is_guarded"),
     [
         ([], False),
         ([b"Cache-Control: private, max-age=60"], False),

@@ -307,7 +307,7 @@ async def test_an_earlier_process_serves_no_request_behind_a_long_response(rig: 
     await client.ended()
 
 
-@pytest.mark.parametrize("has_sent_request", [True, False])
+@pytest.mark.parametrize("has_asked", [True, False])
 async def test_a_client_that_has_moved_may_open_http2_only_with_its_first_bytes(
     tmp_path, has_asked
 ):

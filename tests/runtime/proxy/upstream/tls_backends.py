@@ -51,10 +51,10 @@ class Farm:
             await tls.do_handshake()
             self.resumed.append(bool(tls._ssl_object.session_reused))
             wire = Wire(TlsEnd(tls))
-            wire._recent_senders += await tls.receive_some()
+            wire._heard += await tls.receive_some()
         except trio.BrokenResourceError:
             return
-        if wire._recent_senders:
+        if wire._heard:
             await self._asking.send(wire)
 
     async def accept(self) -> Wire:

@@ -11,7 +11,7 @@ DOWN = {**UP, "state": "down"}
 
 
 @pytest.mark.parametrize(
-    ("others", "nodes", "is_connection_lost"),
+    ("others", "nodes", "is_lost"),
     [
         ([], "alive", False),
         ([UP, DOWN], "alive alive alive", False),

@@ -75,7 +75,7 @@ def test_a_fault_that_only_sessions_notice_has_an_effect(outcome: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("slow", "percentile_s", "effect"),
+    ("slow", "latency_s", "effect"),
     [(1, 1.0, ""), (5, 1.0, "responses became slower"), (1, 2.5, "a response stalled")],
 )
 def test_slow_responses_are_an_effect_if_they_are_many_or_very_slow(

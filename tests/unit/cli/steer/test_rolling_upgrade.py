@@ -33,7 +33,7 @@ class Api:
         self.members["a"] |= {"is_self": True, "features": ["upgrades"]}
         self.outcomes, self.ordered = outcomes, ""
 
-    def ask(self, path: str) -> Any:
+    def get(self, path: str) -> Any:
         status = {**self.members["a"], "ready": True, "upgrade": {"failed_at": None}}
         members = [{**each} for each in self.members.values()]
         if path in ("/v1/status", "/v1/upgrade"):
@@ -45,7 +45,7 @@ class Api:
             name = "a" if path == "/v1/upgrade" else path[-1]
             self.ordered += name
             self.members[name] |= self.outcomes.pop(name, {"pid": 2, "version": "2"})
-        return self.ask(path)
+        return self.get(path)
 
     def upgrade_all(self) -> None:
         RollingUpgrade(self, as_json=False).run()

@@ -822,7 +822,7 @@ async def test_a_joining_process_follows_the_rules_of_its_site_but_reports_no_pa
 ):
     member = LeasingMember("b", "c", "d")
     member.serves = False
-    member.mesh.silent = ("b", "c")
+    member.mesh.silent_voters = ("b", "c")
     member.floating.restore({VIP: (0.0, "no node held it")})
     member.mesh.hear("b", SITE_TOPIC, msgpack.packb([[VIP], False, False]))
     member.mesh.hear("c", SITE_TOPIC, msgpack.packb([[], False, False]))

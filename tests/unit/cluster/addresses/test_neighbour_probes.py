@@ -36,14 +36,14 @@ class BridgedMember:
     def bridge_port(self, index: int, hardware_address: str) -> BridgePort:
         return BridgePort(TAP if hardware_address == "02::77" else CABLE, is_virtual=True)
 
-    def heard(self, index: int) -> list[str]:
+    def recent_senders(self, index: int) -> list[str]:
         return []
 
     async def probe(self, ip: IPv4Address, index: int, answer_s: float) -> NeighbourMachine | None:
         await trio.sleep(answer_s)
         return self.other
 
-    async def answering(
+    async def resolve(
         self, hosts: list[str], index: int, own: IPv4Address, answer_s: float
     ) -> dict[str, str]:
         assert own == IPv4Address("10.0.0.1"), "a question from a floating address would move it"

@@ -49,11 +49,11 @@ def test_a_node_that_starts_in_a_partition_knows_its_site_and_reports_the_cut(tm
     )  # Its network has vanished, but it must go on reporting the address.
     rivals = {HERE: {"b"}}  # Only b could have that address too.
 
-    mesh.silent = ("b", "c")
+    mesh.silent_voters = ("b", "c")
     assert reports.review(VOTERS, now=1.0) == Site(rivals, may_keep=True, is_cut_off=True)
     assert last_report_sent(mesh) == SiteReport(near=(HERE,), is_witness=False, is_cut_off=True)
 
-    mesh.silent = ()
+    mesh.silent_voters = ()
     assert reports.review(VOTERS, now=1.0) == Site(rivals, may_keep=True, is_cut_off=False)
     assert last_report_sent(mesh) == SiteReport(near=(HERE,), is_witness=False, is_cut_off=False)
 
@@ -67,7 +67,7 @@ def test_nothing_is_saved_where_all_nodes_share_a_network(tmp_path):
 
 def test_a_site_that_must_refuse_visitors_keeps_nothing():
     mesh, reports = start(None, refuses=True, hears=TWO_SITES)
-    mesh.silent = ("b", "c")
+    mesh.silent_voters = ("b", "c")
     assert not reports.review(VOTERS, now=1.0).may_keep
 
 

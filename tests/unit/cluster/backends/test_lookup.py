@@ -110,7 +110,7 @@ async def test_questions_that_nobody_answers_are_limited_in_number_and_time(auto
 
 
 @pytest.mark.parametrize(
-    ("given_up", "has_address", "waits"),
+    ("given_up", "has_it", "waits"),
     [(Duty.AWAITED, True, False), (Duty.AWAITED, False, True), (NO_DUTY, True, True)],
 )
 async def test_a_sick_member_is_awaited_only_if_no_other_has_the_backend(

@@ -37,7 +37,7 @@ class Asker(FakeMesh):
             self, own_use=lambda _: OWN, close=lambda _, upto: self.closed_upto.append(upto)
         )
 
-    lacking = Mesh.members_lacking
+    members_lacking = Mesh.members_lacking
 
     def proxies(self):
         return [member for member in self.view if not member.is_witness]

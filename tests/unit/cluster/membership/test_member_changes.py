@@ -53,7 +53,7 @@ class Surroundings:
 
     # Broadcasts and claims.
 
-    def gone(self, name: NodeName) -> None:
+    def on_member_gone(self, name: NodeName) -> None:
         self.left.append(name)
 
     def on_event(self, event: SuspectsChanged) -> None:

@@ -51,8 +51,8 @@ REQUESTS = {
 @pytest.mark.parametrize(
     ("tests", "passing"),
     [
-        ({"among": Networks(["10.0.0.0/8"])}, ["get", "put"]),
-        ({"not_among": Networks(["10.0.0.0/16"])}, ["put", "connect"]),
+        ({"from_networks": Networks(["10.0.0.0/8"])}, ["get", "put"]),
+        ({"not_from_networks": Networks(["10.0.0.0/16"])}, ["put", "connect"]),
         ({"users": frozenset(["*"])}, ["get", "put"]),
         ({"methods": frozenset(["PUT"])}, ["put"]),
         ({"hosts": expressions("^a", "^b")}, ["get", "put"]),

@@ -23,7 +23,7 @@ class Member:
     """One at a bridge, with a cable and a virtual machine; it was started long ago."""
 
     def __init__(self, *gateways, calm=(), began_at=-SPANNING_TREE_DELAY_S):
-        self.known = {"others": [PEER], "gateways": gateways}
+        self.known = {"peer_ips": [PEER], "gateways": gateways}
         self.neighbourhood = Neighbourhood(began_at)
         if calm:
             self.look_around(*calm)

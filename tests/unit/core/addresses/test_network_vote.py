@@ -130,7 +130,7 @@ def test_a_member_that_was_paused_must_acquire_its_address_again():
     assert member.step().request.sought == (), "it is left to that one for a while"
 
 
-@pytest.mark.parametrize(("has_address", "is_first"), [(True, False), (True, True), (False, True)])
+@pytest.mark.parametrize(("has_it", "is_first"), [(True, False), (True, True), (False, True)])
 def test_an_address_is_left_to_another_machine(has_it, is_first):
     member = Member()
     member.step()

@@ -88,7 +88,7 @@ PROXIED = {"line": "X-Forwarded-For: 192.0.2.{user}", "users": 20, "addresses": 
         (
             "needs_tls",
             "JSESSIONID",
-            SECURE | {"is_via_trusted_proxy": True, "line": "Forwarded: proto=http"},
+            SECURE | {"is_relayed": True, "line": "Forwarded: proto=http"},
         ),
         ("needs_secure", "JSESSIONID", LOST | {"attributes": "SameSite=None"}),
         ("wrong_domain", "JSESSIONID", LOST | {"attributes": "Domain=op.example"}),
@@ -123,12 +123,10 @@ HARMLESS = {
     "TLS that ends at a silent proxy": {"attributes": "Secure", "addresses": 1},
     "first visits by TLS that a proxy ends": SECURE | {"line": "Sec-Fetch-Site: none"},
     "forms of a page with TLS": SECURE | {"line": "Origin: https://shop.example"},
-    "a trusted proxy that states no scheme": SECURE | {"is_via_trusted_proxy": True},
+    "a trusted proxy that states no scheme": SECURE | {"is_relayed": True},
     "a proxy that only states the client": SECURE | {"line": "X-Real-IP: 192.0.2.{user}"},
     "two strangers at a site without users": OWN_LOST | PUBLIC | {"addresses": 2},
-    "a stranger behind a trusted proxy": OWN_LOST
-    | PROXIED
-    | {"is_via_trusted_proxy": True, "users": 1},
+    "a stranger behind a trusted proxy": OWN_LOST | PROXIED | {"is_relayed": True, "users": 1},
     "a rule's cookie that changes with each response": {
         "rule": KeyRule(BY_APP.by, "shop_session", 1_800),
         "renewed_bytes": 300,

@@ -364,7 +364,7 @@ def test_a_write_waits_for_the_lease_of_a_silent_member_and_no_longer() -> None:
     assert sum(isinstance(message, Prepare) for message in cluster.sent) == 1
 
 
-@pytest.mark.parametrize("supports_packed_ballots", [False, True])
+@pytest.mark.parametrize("knows_packed", [False, True])
 def test_a_reconnected_member_has_all_keys_only_after_comparing_them(knows_packed: bool) -> None:
     """Else FLUSHDB at a node that is back would leave sessions, and say that there are none."""
     pair = Pair()
@@ -489,7 +489,7 @@ def test_only_the_end_of_an_abstention_overtakes_an_unwritten_list(member) -> No
     member.hear(B, state_of(B, number=2), replace(PULL, voters=2))
     assert member.take(Send) == []
     member.abstain("")
-    assert {each.message for each in member.take(Send) if each.at_once} == {VOTES}
+    assert {each.message for each in member.take(Send) if each.before_commit} == {VOTES}
 
 
 @pytest.mark.parametrize(
@@ -925,7 +925,7 @@ def test_the_offered_changes_of_a_former_voter_are_reported_once(member, is_take
 # Restored disks ----------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("peer", "includes_memory"), [(B, True), (D, False)])
+@pytest.mark.parametrize(("peer", "has_memory"), [(B, True), (D, False)])
 def test_a_restored_member_ends_its_attempts_and_uses_a_new_store(holder, peer, has_memory):
     """E42."""
     holder.tell(ChangeRequested(3, b"l", lambda old: (VALUE, old)))

@@ -269,7 +269,7 @@ def test_a_new_list_or_stream_starts_the_comparison_over(reset) -> None:
 
 
 @pytest.mark.parametrize(
-    ("supports_packed_ballots", "is_whole", "is_packed"),
+    ("knows_packed", "is_whole", "is_packed"),
     [(True, False, True), (False, False, False), (True, True, False)],
 )
 def test_ballots_are_packed_on_a_stream_with_the_feature_until_the_member_is_whole(

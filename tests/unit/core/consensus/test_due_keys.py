@@ -39,7 +39,7 @@ def test_a_key_leaves_the_due_lists_when_its_record_no_longer_needs_work() -> No
 
 
 def test_the_index_is_marked_incomplete_when_it_overflows() -> None:
-    for name in ("DELETIONS_MAX", "STALE_MAX", "EXPIRIES_MAX"):
+    for name in ("TOMBSTONES_MAX", "STALE_MAX", "EXPIRIES_MAX"):
         with patch.object(due_keys, name, 2):
             noted = DueKeys()
             noted.is_complete = True

@@ -403,7 +403,7 @@ def test_an_adopted_list_decides_what_becomes_of_the_records(voters, before, sai
 
 
 @pytest.mark.parametrize(
-    ("time", "said", "is_of_former_cluster"),
+    ("time", "said", "is_former"),
     [
         (StoredTime(), FOREIGN | LATER, True),
         (None, FOREIGN | LATER, False),

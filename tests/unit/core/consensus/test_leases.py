@@ -132,12 +132,12 @@ def test_a_voter_says_how_long_others_have_to_wait(voter):
 
 
 def test_a_voter_that_may_have_forgotten_its_leases_has_everybody_wait(voter):
-    voter.connected(now=10.0)
+    voter.on_peer_connected(now=10.0)
     assert voter.left_s(RECORD.accepted, now=10.0) == LEASE_S
     assert voter.left_s(ZERO, now=10.0) == 0.0
-    voter.connected(now=20.0)
+    voter.on_peer_connected(now=20.0)
     assert voter.left_s(RECORD.accepted, now=20.0) == 0.0
-    voter.voters_changed(now=30.0)
+    voter.on_voters_changed(now=30.0)
     assert voter.left_s(RECORD.accepted, now=30.0) == LEASE_S
 
 
@@ -164,13 +164,13 @@ def test_nothing_is_leased_to_an_outdated_voter_or_during_a_founding(member, vot
 
 def test_a_voter_forgets_the_holders_under_the_previous_list(voter):
     voter.grant(STORE_B, now=0.0)
-    voter.voters_changed(now=0.0)
+    voter.on_voters_changed(now=0.0)
     assert not voter.has_granted(STORE_B)
 
 
 def lease_from_b(member: LocalMember, leases: ReadLeases, now: float = 0.0) -> None:
     leases.renew(reachable_voters=[B], now=now)
-    leases.on_granted(B, member.effects.pop().message.request_if_useful)
+    leases.on_granted(B, member.effects.pop().message.request)
 
 
 @pytest.mark.parametrize(
@@ -188,7 +188,7 @@ def test_a_lease_covers_no_foreign_value_deletion_or_change_of_a_minority(member
 
 
 @pytest.mark.parametrize(
-    "end", [lambda it: it.drop_key(KEY), lambda it: it.connected(B), ReadLeases.clear]
+    "end", [lambda it: it.drop_key(KEY), lambda it: it.on_peer_connected(B), ReadLeases.clear]
 )
 def test_a_new_lease_does_not_bring_back_a_value_that_was_given_up(member, leases, end):
     lease_from_b(member, leases)
@@ -216,9 +216,7 @@ def test_nothing_of_the_old_leases_and_store_is_left_after_clearing(member, leas
     assert not leases.may_add(a_record(proposer=70))
     assert leases.on_granted(B, request=1) is False
     leases.renew(reachable_voters=[B], now=RENEW_AFTER_S)
-    assert leases.on_granted(B, member.effects.pop().message.request_if_useful), (
-        "expected a first lease"
-    )
+    assert leases.on_granted(B, member.effects.pop().message.request), "expected a first lease"
     assert leases.may_add(a_record(proposer=70))
     assert not leases.may_add(RECORD)
 

@@ -273,7 +273,7 @@ def test_a_redirect_loop_needs_only_one_earlier_visitor(page: object, turns: int
     assert site.run(3, lambda n: turns * visit(n) + elsewhere(n))[-1]
 
 
-@pytest.mark.parametrize("is_unchanged_since", [False, True])
+@pytest.mark.parametrize("is_same", [False, True])
 def test_a_restart_loses_routes_only_with_other_settings(site: VisitedSite, is_same: bool) -> None:
     site.run(10, USERS)
     site.restart(has_same_settings=is_same)

@@ -121,7 +121,7 @@ HANDOVERS = {
 }
 
 
-@pytest.mark.parametrize(("views", "owners", "is_pending"), HANDOVERS.values(), ids=HANDOVERS)
+@pytest.mark.parametrize(("views", "owners", "is_awaited"), HANDOVERS.values(), ids=HANDOVERS)
 def test_an_excused_member_is_awaited_if_it_alone_may_have_a_pin(views, owners, is_awaited) -> None:
     barrier = Barrier()
     for view_id, earlier in enumerate(views):

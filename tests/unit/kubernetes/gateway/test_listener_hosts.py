@@ -34,7 +34,7 @@ def https(*references: dict, **more: object) -> dict:
 
 
 @pytest.mark.parametrize(
-    ("hostname", "route_status", "places", "says"),
+    ("hostname", "of_route", "places", "says"),
     [
         ("www.bank.test", "/", "www.bank.test/", {}),
         ("www.bank.test", "/", "www.bank.test/x", {"ssl-passthrough": "true"}),

@@ -73,7 +73,7 @@ def read(tmp_path: Path) -> Read:
 def test_a_gateway_that_asks_for_something_unsupported_serves_nothing(read, spec, reason) -> None:
     made = read({"a": 20_000}, a=spec)["a"]
     assert made.faults["Accepted"].reason == reason
-    assert not made.ports
+    assert not made.target_ports
     assert all(each.scope is None for each in made.listeners)
 
 

@@ -128,7 +128,7 @@ async def test_conditions_follow_the_translation_and_keep_their_time(
 ) -> None:
     fault = Fault("UnsupportedValue", "x" * 99_999)
     async with server.node() as mirror:
-        await server.translate(mirror, unresolved=fault, rules_fault=fault)
+        await server.translate(mirror, reference_fault=fault, rules_fault=fault)
         conditions = server.parents[0]["conditions"]
         assert len(conditions[2]["message"]) == MESSAGE_CHARACTERS_MAX
         conditions.append({"type": "other.test/Seen", "observedGeneration": 1})

@@ -35,7 +35,7 @@ def period(requests: int, time_s: float = 0.001) -> Period:
 
 class Node(FakeMesh):
     membership = SimpleNamespace(voters=frozenset())
-    proxies, lacking = Mesh.proxies, Mesh.members_lacking
+    proxies, members_lacking = Mesh.proxies, Mesh.members_lacking
 
     def post(self, topic, said, *, to=None):
         super().post(topic, said, to=to)

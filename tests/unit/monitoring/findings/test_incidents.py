@@ -82,7 +82,7 @@ def certificate(days: int) -> Facts:
 
 def token(days: int) -> Facts:
     return {
-        "trust": [
+        "trust_warnings": [
             Expiry(Path("t"), "token", TODAY, EXPIRY_WARNING_PERIOD, "").warning(TODAY - days * DAY)
         ]
     }

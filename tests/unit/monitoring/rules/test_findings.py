@@ -91,7 +91,7 @@ def test_findings_beyond_the_limit_of_a_kind_become_one_summary() -> None:
     assert (findings[-1].text, findings[-1].stands_for) == ("And 990 more: backends down", 990)
 
 
-@pytest.mark.parametrize(("ahead_s", "has_host_name"), [(9, False), (11, True), (-11, True)])
+@pytest.mark.parametrize(("ahead_s", "is_named"), [(9, False), (11, True), (-11, True)])
 def test_a_clock_is_named_beyond_ten_seconds(ahead_s: int, is_named: bool) -> None:
     clocks = {"lb-1": 0, "lb-2": ahead_s, "lb-3": 0}
     members = [{"name": n, "state": "alive", "clock_ahead_s": s} for n, s in clocks.items()]

@@ -87,7 +87,7 @@ def test_only_related_findings_and_changes_are_causes() -> None:
 
 
 def test_only_faults_of_the_service_are_failures() -> None:
-    outcomes = ("served", "status_500", "status_404", "on_client_left", "of_a_later_release")
+    outcomes = ("served", "status_500", "status_404", "client_left", "of_a_later_release")
     assert list(filter(is_failure, outcomes)) == ["status_500"]
     assert [each for each in outcomes if classify_clients(POOL, each, 1).refused] == ["status_404"]
 

@@ -32,7 +32,7 @@ class AnsweringNode:
             is_quorate=True,
             members=lambda: [None, self.other],
             broadcasts=SimpleNamespace(
-                handle=lambda topic, call, gone: self.handlers.update({topic: call})
+                handle=lambda topic, call, on_gone: self.handlers.update({topic: call})
             ),
             best_effort=SimpleNamespace(
                 post=lambda topic, *said, to=None: self.posted.extend(said),

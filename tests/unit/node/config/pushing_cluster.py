@@ -53,7 +53,7 @@ class Member:
         self.refusal: list[str] = []
         self.best_effort = self.broadcasts = self
         self.handlers: dict[Topic[Any], Callable[[NodeName, Any], None]] = {}
-        self.handle = lambda topic, handler, gone=None, refuse=None: self.handlers.update(
+        self.handle = lambda topic, handler, on_gone=None, refuse=None: self.handlers.update(
             {topic: handler}
         )
         self.common = PushParticipant(
@@ -128,7 +128,7 @@ class Member:
 
     def post(self, topic: Topic[Any], said: Any, *, to: NodeName | None = None) -> None:
         for member in self.cluster.members.values():
-            if member is not self and to in (None, member.name) and not member.has_write_failed:
+            if member is not self and to in (None, member.name) and not member.is_deaf:
                 member.hear(self.name, topic, said)
 
     def hear(self, sender: NodeName, topic: Topic[Any], said: Any) -> None:

@@ -85,11 +85,11 @@ async def test_a_member_that_was_away_drops_removed_files(
 ) -> None:
     third = cluster.members[NAMES[2]]
     await push(cluster, "ab")
-    third.has_write_failed = third.is_cut_off = True
+    third.is_deaf = third.is_cut_off = True
     cluster.live.remove(third.name)
     await push(cluster, "a", is_forced=True)
     await push(cluster, "ac")
-    third.has_write_failed = third.is_cut_off = False
+    third.is_deaf = third.is_cut_off = False
     cluster.greet(third)
     await trio.sleep(3)
     assert files_of(third) == ["a.toml", "b.toml.before-push-3", "c.toml"]

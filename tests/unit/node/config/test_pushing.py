@@ -289,7 +289,7 @@ async def test_a_hanging_member_fails_the_push_unless_it_is_declared_dead(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, _, third = cluster.members.values()
-    third.has_write_failed = True
+    third.is_deaf = True
     with pytest.raises(AdminError) as caught:
         await first.push()
     assert caught.value.faults == ("lb-3: did not finish checking the file within 75 s",)
@@ -305,7 +305,7 @@ async def test_a_proposal_is_dropped_when_the_pushing_member_dies(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, third = cluster.members.values()
-    third.has_write_failed = True
+    third.is_deaf = True
     async with running_tasks(first.push):
         await trio.sleep(3)
         first.is_cut_off = True
@@ -315,7 +315,7 @@ async def test_a_proposal_is_dropped_when_the_pushing_member_dies(
     cluster.live.remove(first.name)
     await trio.sleep(2)
     assert cluster.agreed.proposed is None
-    third.has_write_failed = False
+    third.is_deaf = False
     await second.push()
     assert cluster.all_use(NEW_FILE, first.name)
 
@@ -324,13 +324,13 @@ async def test_a_member_cut_off_during_a_push_applies_the_file_later(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, third = cluster.members.values()
-    third.has_write_failed = True
+    third.is_deaf = True
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first.push)
         await trio.sleep(3)
-        second.is_cut_off = second.has_write_failed = True
+        second.is_cut_off = second.is_deaf = True
         cluster.live.remove(second.name)
-        third.has_write_failed = False
+        third.is_deaf = False
     assert cluster.all_use(NEW_FILE, second.name)
     await trio.sleep(300)
     assert second.file.digest == digest_of(MINIMAL.encode())
@@ -353,7 +353,7 @@ async def test_losing_the_majority_during_a_push_is_reported_and_changes_nothing
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, _, third = cluster.members.values()
-    third.has_write_failed = True
+    third.is_deaf = True
 
     async def push() -> None:
         with pytest.raises(AdminError, match="the majority was lost during the push"):
@@ -363,7 +363,7 @@ async def test_losing_the_majority_during_a_push_is_reported_and_changes_nothing
         nursery.start_soon(push)
         await trio.sleep(3)
         first.is_cut_off = True
-        third.has_write_failed = False
+        third.is_deaf = False
     first.is_cut_off = False
     await trio.sleep(pushing.TRIAL_S_MAX + 60)
     assert cluster.agreed.proposed is None
@@ -375,9 +375,9 @@ async def test_a_missed_push_that_a_member_refuses_is_reported_and_retried(
 ) -> None:
     first, _, third = cluster.members.values()
     cluster.live.remove(third.name)
-    third.has_write_failed = third.is_cut_off = True
+    third.is_deaf = third.is_cut_off = True
     await first.push()
-    third.refusal, third.has_write_failed, third.is_cut_off = ["x" * 20_000, "y"], False, False
+    third.refusal, third.is_deaf, third.is_cut_off = ["x" * 20_000, "y"], False, False
     cluster.live.append(third.name)
     cluster.greet(third)
     await trio.sleep(common_file.CHECK_EVERY_S)
@@ -584,7 +584,7 @@ async def test_a_returning_member_takes_pushed_files_but_keeps_newer_local_ones(
     first, second, third = cluster.members.values()
     for member in (second, third):
         cluster.live.remove(member.name)
-        member.has_write_failed = member.is_cut_off = True
+        member.is_deaf = member.is_cut_off = True
     await first.push(WITH_USERS, attachments={"lists/users": ALI})
     more = WITH_USERS + b"# from where the list is not"
     await first.push(more)
@@ -594,7 +594,7 @@ async def test_a_returning_member_takes_pushed_files_but_keeps_newer_local_ones(
     later_s = third.clock_ms() / 1_000 + 1_000
     os.utime(place, (later_s, later_s))
     for member in (second, third):
-        member.has_write_failed = member.is_cut_off = False
+        member.is_deaf = member.is_cut_off = False
         cluster.live.append(member.name)
         cluster.greet(member)
     await trio.sleep(common_file.CHECK_EVERY_S + 1)
@@ -740,7 +740,7 @@ async def test_a_push_names_a_member_that_never_applies_the_file(
 
 async def test_a_proposal_expires_soon_after_its_trial(mock_clock, cluster: Cluster) -> None:
     first, _, third = cluster.members.values()
-    third.has_write_failed = True
+    third.is_deaf = True
     async with running_tasks(first.push):
         await trio.sleep(2)
         assert (
@@ -752,7 +752,7 @@ async def test_a_cancelled_push_ends_even_if_the_voters_do_not_answer(
     mock_clock, cluster: Cluster
 ) -> None:
     first, _, third = cluster.members.values()
-    third.has_write_failed = True
+    third.is_deaf = True
     waited_out = []
 
     async def hang(key: bytes, change: Change[Any]) -> None:
@@ -771,7 +771,7 @@ async def test_a_member_that_cannot_learn_the_decision_gives_the_file_up(
     mock_clock, cluster: Cluster, cut_after_s: int
 ) -> None:
     first, second, third = cluster.members.values()
-    third.has_write_failed = True
+    third.is_deaf = True
     decisions = []
 
     async def refuse(key: bytes, change: Change[Any]) -> None:

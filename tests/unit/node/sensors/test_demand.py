@@ -86,7 +86,7 @@ def test_a_lost_pool_matters_if_many_ask_for_it_or_nothing_is_left(lost, asked, 
     assert node.serve(asked) == percent
 
 
-@pytest.mark.parametrize(("main", "fails_at_minority"), [("tool", False), ("app", True)])
+@pytest.mark.parametrize(("main", "is_rare"), [("tool", False), ("app", True)])
 def test_a_local_application_that_has_never_started_is_no_tool(main, is_rare):
     (node := Node()).lose(Check.POOL, "tool")
     node.web.pool, node.is_rare = main, is_rare

@@ -17,15 +17,15 @@ import os, runpy, signal, socket, sys
 def ended(status, last_words=lambda: None):
     if not (pid := os.fork()):
         last_words()
-        os._read_fd(status)
+        os._exit(status)
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
     return pid
 
-line, with_config_argument = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+line, of_node = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 earlier = ended(3)
 line.send(bytes([signal.SIGTERM]))
-ended(7, lambda: with_config_argument.send(os.getpid().to_bytes(4, "big")))
-with_config_argument.close()
+ended(7, lambda: of_node.send(os.getpid().to_bytes(4, "big")))
+of_node.close()
 sys.exit(runpy.run_path(sys.argv[1])["StandIn"](line, earlier).wait())
 """
 

@@ -115,7 +115,7 @@ def test_the_watchdog_runs_only_between_the_start_and_the_stop(tmp_path: Path) -
 def test_an_overloaded_node_feeds_the_watchdog(trouble: str, tmp_path: Path) -> None:
     if not Path("/proc/self/schedstat").exists():
         pytest.skip("this kernel has no statistics of its scheduler")
-    with supervised(f"tell_status('mark'); {trouble}", tmp_path) as (heard, _):
+    with supervised(f"notify_status('mark'); {trouble}", tmp_path) as (heard, _):
         until(MARK, heard)
         assert [heard.recv(100) for _ in range(4)] == [ALIVE] * 4
 

@@ -25,7 +25,7 @@ def below(cookie: str, request: RequestHead, *, outer: bytes = b"", clears_site:
 
 
 @pytest.mark.parametrize(
-    ("said", "keep_alive"),
+    ("said", "goes_on"),
     [
         ("a=/b; Path=/; HttpOnly", "a=/b; Path=/wiki; HttpOnly"),
         ("a=b;path = /c", "a=b;path = /wiki/c"),

@@ -19,7 +19,7 @@ VARIABLES = RequestVariables(client=b"192.0.2.7", host=b"shop", request_id=b"471
 
 
 @pytest.mark.parametrize(
-    ("edits", "came", "keep_alive"),
+    ("edits", "came", "goes_on"),
     [
         (
             HeaderEdits([("X-A", "1"), ("X-Who", "{client} at {host}")], ["x-gone"]),

@@ -20,7 +20,7 @@ def placed(line: bytes, *, outer: bytes = b"") -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("said", "keep_alive"),
+    ("said", "goes_on"),
     [
         (b"Location: /login", b"Location: /wiki/login"),
         (b"location:/?a=/b", b"location:/wiki/?a=/b"),
@@ -87,7 +87,7 @@ def test_only_own_maps_just_the_urls_that_name_the_backend():
 
 
 @pytest.mark.parametrize(
-    ("said", "keep_alive"),
+    ("said", "goes_on"),
     [
         (b"http://Shop/dav/a%20b", b"Destination: http://Shop/a%20b\r\n"),
         (b"https://shop:443//dav/a/", b"Destination: https://shop:443/a/\r\n"),

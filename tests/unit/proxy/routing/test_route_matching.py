@@ -377,7 +377,8 @@ def test_a_redirect_loop_without_a_fallback_gets_no_route():
 )
 def test_the_first_pattern_whose_conditions_hold_wins(client, method, target, taken_by):
     office, others = (
-        RouteConditions(**{name: [ip_network("10.0.0.0/8")]}) for name in ("among", "not_among")
+        RouteConditions(**{name: [ip_network("10.0.0.0/8")]})
+        for name in ("allowed_networks", "excluded_networks")
     )
     places = [
         (b"*b", office),

@@ -16,7 +16,7 @@ from tests.unit.proxy.routing.tables import OFFICE_IP, ask, routes_of
 
 
 @pytest.mark.parametrize(
-    ("path", "target", "restricts_access"),
+    ("path", "target", "is_closed"),
     [
         ("*.php", "/a/b.PHP", True),
         ("*.php", "/a.php/b", False),

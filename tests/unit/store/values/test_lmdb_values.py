@@ -252,7 +252,7 @@ def test_it_is_a_sorted_dict_that_knows_its_size_and_survives_a_kill(
     store.close()
 
 
-@pytest.mark.parametrize("restricts_access", [True, False])
+@pytest.mark.parametrize("is_closed", [True, False])
 def test_an_earlier_release_opens_a_closed_store_and_explains_an_unclosed_one(
     is_closed: bool, tmp_path: Path
 ) -> None:

@@ -158,7 +158,7 @@ def test_the_origin_is_the_last_that_a_trusted_proxy_vouches_for(stated, origin)
         ('for="203.0.113.7:_p-1"', b"203.0.113.7"),
         ('for="[2001:db8::1]:_port"', b"2001:db8::1"),
         ("for=203.0.113.7, for=unknown, for=10.1.1.1", b"10.1.1.1"),
-        ("for=203.0.113.7, for=_differing", PROXY),
+        ("for=203.0.113.7, for=_hidden", PROXY),
         ('for=1.1.1.1, for="1.1.1.1, for=203.0.113.7', b"203.0.113.7"),
         ("proto=https", PROXY),
         ('for="1.1.1.1', PROXY),

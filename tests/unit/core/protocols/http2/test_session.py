@@ -604,7 +604,7 @@ def test_a_connection_is_retired_when_its_stream_ids_run_out(
 
 
 @pytest.mark.parametrize(
-    ("received", "is_mid_frame_or_headers"),
+    ("received", "is_amid_head"),
     [
         (b"", False),
         (GET, False),

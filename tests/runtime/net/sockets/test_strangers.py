@@ -1,7 +1,7 @@
 import resource
 from functools import partial
 
-from meshlb.net.sockets.unauthenticated import Strangers
+from meshlb.net.sockets.strangers import Strangers
 
 
 def test_one_stranger_too_many_replaces_the_one_that_was_added_longest_ago() -> None:
