@@ -158,7 +158,7 @@ def _ineffective_sticky_rules(settings: Settings) -> Iterator[str]:
         if listener.protocol == "http":
             http_pools.update(listener.pools)
             continue
-        # This listener does not parse HTTP, so it can identify a client only by its address or its
+        # With the other protocols, a sticky rule can identify a client only by its address or its
         # certificate.
         for name in listener.pools:
             non_http_pools.add(name)
@@ -543,7 +543,7 @@ def certificate_expiry_warnings(settings: Settings, now: datetime) -> Iterator[s
     This includes CAs, tokens and revocation lists. A revocation list that cannot be used gets a
     warning too.
     """
-    # The result has a `Lifetime` for each item that expires, mixed with items about trust.
-    items = register.read_expiry_facts(settings, register.all_expiring_files(settings))
-    yield from map(str, trust_warnings((f for f in items if not isinstance(f, Lifetime)), now))
-    yield from filter(None, (item.warning(now) for item in items if isinstance(item, Lifetime)))
+    # The result has a `Lifetime` for each item that expires, mixed with facts about trust.
+    facts = register.read_expiry_facts(settings, register.all_expiring_files(settings))
+    yield from map(str, trust_warnings((f for f in facts if not isinstance(f, Lifetime)), now))
+    yield from filter(None, (fact.warning(now) for fact in facts if isinstance(fact, Lifetime)))

@@ -186,7 +186,7 @@ def _why_sessions_cannot_be_shared(pool: Document, owner: Document) -> str:
         )
     if ("discover" in pool) != ("discover" in owner):
         return "expected `discover` in both pools or in neither, so that backends get equal names"
-    # A backend with `sticky = false` gets no sessions, so it need not be in both pools.
+    # No session is pinned to a backend with `sticky = false`, so it need not be in both pools.
     pool_backends, owner_backends = (
         {
             str(backend.get("name"))
@@ -345,7 +345,8 @@ def _check_kubernetes(document: Document) -> Iterator[str]:
 
 def _matches_whole_prefix(route: Mapping[str, Any]) -> bool:
     """Return whether a route matches every request below its host and path."""
-    # A request that is already at the target of a redirect goes on to the next route.
+    # A `redirect` acts like a condition: a request that is already at its target can go on to the
+    # next route.
     is_unconditional = "redirect" not in route and route.keys().isdisjoint(FURTHER_CONDITIONS)
     return is_unconditional and not (route.get("exact") or "*" in str(route.get("path", "")))
 
@@ -682,7 +683,10 @@ def _cluster_can_be_reached(document: Document) -> Iterator[str]:
 
 
 def _exposed_ports_need_credentials(document: Document) -> Iterator[str]:
-    """Check that an admin or Redis port on a non-loopback address has a token or a password."""
+    """Check that an admin or Redis port on a non-loopback address has a token or a password.
+
+    Also refuse an empty `from` of the Redis port.
+    """
     for table_name, credential_option, reason in (
         ("admin", "token_file", "is neither loopback nor a Unix socket"),
         ("redis", "password_file", "is not loopback"),

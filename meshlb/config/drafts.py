@@ -116,7 +116,7 @@ class Drafts:
     """A set of file changes that are staged as drafts and committed together; see `drafts`."""
 
     def __init__(self, journal_anchor: Path, files: Mapping[Path, FileChange]) -> None:
-        """Prepare to change `files`; the journal will be written next to the file `journal_anchor`."""
+        """Prepare to change `files`; the journal will be next to the file `journal_anchor`."""
         self._journal_anchor = journal_anchor.absolute()
         self._files = files
         self._created_folders: list[Path] = []

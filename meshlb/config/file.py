@@ -209,7 +209,7 @@ class ConfigFile:
 
 
 def _overwrite(path: Path, content: bytes, *, restore_on_error: bytes | None = None) -> None:
-    """Write `content` in place; if that fails, write `restore_on_error` before the error is raised."""
+    """Write `content` in place; if that fails, write `restore_on_error`, and raise the error."""
     try:
         with os.fdopen(os.open(path, os.O_WRONLY), "wb") as file:
             file.write(content)

@@ -130,7 +130,7 @@ class Merger:
         """The option path and the table of each listener of the main file, by name."""
 
     def add(self, file: IncludedFile, included_document: Mapping[str, Any]) -> list[str]:
-        """Merge in `included_document`, the parsed `file`, and fill in `file.origins`; return its faults."""
+        """Merge in the parsed content of `file`, and fill in `file.origins`; return its faults."""
         faults = [*_forbidden_key_faults((), included_document, ("listener", "pool"))]
         faults += self._add_pools(file, included_document.get("pool", {}))
         listeners = included_document.get("listener", [])
@@ -155,9 +155,8 @@ class Merger:
                     )
                 else:
                     pools[name] = pool
-                    file.origins[pool_path] = (
-                        pool_path  # A pool has the same path in both documents.
-                    )
+                    # A pool has the same path in both documents.
+                    file.origins[pool_path] = pool_path
                     self._pool_files[name] = file.path
 
     def _add_routes(
@@ -200,4 +199,7 @@ def _forbidden_key_faults(
 ) -> Iterator[str]:
     for key in keys:
         if key not in allowed:
-            yield f"{paths.show(option_path, key)}: {_ALLOWED_CONTENT_TEXT}; other settings belong in the main file"
+            yield (
+                f"{paths.show(option_path, key)}: {_ALLOWED_CONTENT_TEXT};"
+                " other settings belong in the main file"
+            )

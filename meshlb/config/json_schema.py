@@ -20,7 +20,7 @@ from meshlb.config.values.kinds import ValueKind
 FILE_NAME: Final = "meshlb.schema.json"
 
 SCHEMA_DIRECTIVE: Final = f"#:schema ./{FILE_NAME}\n"
-"""The comment at the top of a configuration that points the TOML tools Taplo and Tombi here."""
+"""The comment atop a configuration that points the TOML tools Taplo and Tombi to the schema."""
 
 Schema = dict[str, Any]
 

@@ -270,7 +270,7 @@ def _validate(
     configured_names = [str(name) for _, name in paths.find(document, "node.name")]
     node_name = (configured_names or [socket.gethostname()])[0]
     if any(True for pattern in TLS_OPTIONS for _ in paths.find(document, pattern)):
-        # Imported only here, because that takes half as long as all other imports together.
+        # Imported only here, because this import takes half as long as all the rest.
         from meshlb.config.certificates import tls_faults
 
         faults += tls_faults.faults(document, directory, node_name=node_name)
@@ -342,7 +342,7 @@ def read_users(path: Path) -> dict[str, bytes]:
             continue
         password_hash = after_name.partition(":")[0].strip().encode()  # A comment may follow.
         if colon and name and password_hash[:1] in BLOCKED_HASH_STARTS:
-            users[name] = b""  # The entry makes later lines of this user be ignored.
+            users[name] = b""  # Recorded, so that later lines for this user are ignored.
             continue
         # A line without a valid name is reported like one without a hash.
         if fault := fault_of(password_hash if name and name.isprintable() else b""):

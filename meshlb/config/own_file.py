@@ -25,8 +25,7 @@ GENERATED_SEEDS_COMMENT: Final = "# some of the members at the time of joining"
 _generated_seeds_line = re.compile(
     rf"(?m)^[^#\n]*[\]}}][ \t]*(?:{GENERATED_SEEDS_COMMENT}|# some members of when it joined)"
 )
-"""Matches the end of a list or inline table that is followed by the comment
-`GENERATED_SEEDS_COMMENT`.
+"""Matches a line in which `GENERATED_SEEDS_COMMENT` follows the end of a list or inline table.
 
 It also accepts the wording that builds before 0.2.0 wrote.
 """

@@ -97,7 +97,7 @@ def _compared_options(table: type[Table], key: str) -> dict[str, _Option]:
 
 
 def _normalized_table(table: type[Table], raw_table: Mapping[str, Any], key: str) -> dict[str, Any]:
-    """Return a table's options, normalized by `_normalized_value`, without those at their defaults."""
+    """Return a table's compared options in normalised form, without those at their defaults."""
     options = _compared_options(table, key)
     normalized = {}
     for name in sorted(raw_table.keys() & options):

@@ -18,8 +18,6 @@ from meshlb.config.redaction import redact
 from meshlb.config.schema import LABEL, Settings, Table
 from meshlb.config.values.kinds import FAULTY_ENTRY, FAULTY_PART, SECRET, ValueKind
 
-# A running node of a release up to 0.3.1 may import this module from a newer installation, and the
-# `paths` that it has already loaded lacks `OptionPath`.
 if TYPE_CHECKING:
     from meshlb.config.paths import OptionPath
 
@@ -63,7 +61,7 @@ def _escape_lookalikes(text: str) -> str:
 
 
 def show_value(value: object) -> str:
-    """Format a value as in TOML; a table or a list only becomes "a table" or "a list"."""
+    """Format a value as in TOML; for a table or a list, return just "a table" or "a list"."""
     match value:
         case bool():
             return str(value).lower()
@@ -214,7 +212,10 @@ def _describe_allowed(option_path: OptionPath) -> str:
     if paths.collection_kind_at(Settings, tuple(parent_path)) == "map" and key in paths.known_keys(
         option
     ):
-        return f"a table with a name, [{_toml_header(tuple(parent_path))}.NAME], with `{key}` inside it"
+        return (
+            f"a table with a name, [{_toml_header(tuple(parent_path))}.NAME],"
+            f" with `{key}` inside it"
+        )
     return f"a table, [{_toml_header(option_path)}]"
 
 

@@ -111,8 +111,8 @@ def _redirecting_page(location: bytes) -> bytes:
 
 ERROR_PAGES: Final = public_kind(
     'a table of statuses and files, such as { "503" = "busy.html", "5xx" = ["error.html", '
-    f'"error.json"] }}; each file ends in {", ".join(MEDIA_TYPES)}, or {RESPONSE_SUFFIX} for a whole response '
-    f"as in HAProxy, and is at most {show_size(PAGE_BYTES_MAX)}",
+    f'"error.json"] }}; each file ends in {", ".join(MEDIA_TYPES)}, or {RESPONSE_SUFFIX} '
+    f"for a whole response as in HAProxy, and is at most {show_size(PAGE_BYTES_MAX)}",
     _read,
     lambda pages: "{}",
     is_text=False,

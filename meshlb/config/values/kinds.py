@@ -113,8 +113,7 @@ HOST_HEADERS: Final = frozenset(
 """Header fields whose value begins with a host name, with or without a scheme."""
 
 FAULTY_PART: Final = "faulty_part"
-"""The pydantic error type of a message that replaces the usual "expected …"; see `_custom_error`.
-"""
+"""The pydantic error type of a message that replaces "expected …"; see `_custom_error`."""
 
 FAULTY_ENTRY: Final = "faulty_entry"
 """The pydantic error type of a message that begins with a table's key; see `entry_fault`."""
@@ -213,7 +212,10 @@ class ValueKind:
     show: Callable[[Any], str] = '"{}"'.format
     """The function that formats a value as in the file, for the reference."""
     value_range: tuple[float, float] | None = None
-    """The (minimum, maximum) of a duration, a size or a whole number, for `meshlb import`."""
+    """The (minimum, maximum) of a duration, a size or a whole number.
+
+    `meshlb import` and the translation of Kubernetes objects respect it.
+    """
     is_text: bool = True
     """Whether the value is in quotes in the file."""
     is_public: bool = False

@@ -1,7 +1,7 @@
 """Parses and names a `split`, such as `{ stable = 95, canary = 5 }`.
 
-A split divides a route's new sessions between pools. Its weights come from the configuration file,
-or from an override that a command has set.
+A split divides the new sessions of a route, a listener or an `sni` rule between pools. Its weights
+come from the configuration, or from an override that a command has set.
 """
 
 from collections.abc import Iterable, Mapping
