@@ -39,7 +39,7 @@ def resolve_pool(
     if pool_option is not None:
         return pool_option
 
-    pools = {pool.name: {each.name for each in pool.backends} for pool in fetch_pools(client)}
+    pools = {pool.name: {view.name for view in pool.backends} for pool in fetch_pools(client)}
     if len(pools) == 1:
         return next(iter(pools))
     pools_with_backend = [name for name, backends in pools.items() if backend in backends]
@@ -51,7 +51,8 @@ def resolve_pool(
             f"{name}: {', '.join(sorted(backends))}" for name, backends in pools.items()
         )
         raise CommandUsageError(
-            f"no pool has a backend {backend}; the node has {listing[:NAME_LIST_CHARS_MAX] or 'none'}"
+            f"no pool has a backend {backend}; the node has"
+            f" {listing[:NAME_LIST_CHARS_MAX] or 'none'}"
         )
     lead_in = f"{backend} is in several" if pools_with_backend else "the node has"
     raise CommandUsageError(

@@ -50,7 +50,7 @@ class Section(bytes, enum.Enum):
     """The kind of a frame's record. The first frame, and no other, is `CLUSTER`."""
 
     CLUSTER = b"c"
-    """The key that hashes session keys, and the overrides, such as drains, that commands set."""
+    """The keys for hashing session keys and for cookies, and the overrides, such as drains."""
     PINS = b"p"
     """A page of the stick table."""
     VALUES = b"v"

@@ -47,8 +47,7 @@ class ClusterStore:
         self._force_param = "true" if force else "false"
         self.status = client.get("/v1/status")
         self._clock_offset_ms: float | None = None
-        """The cluster's clock minus this machine's monotonic clock; None until it is first needed.
-        """
+        """The cluster's clock minus this machine's monotonic clock; None until first needed."""
 
     def now_ms(self) -> int:
         """Return the time on the cluster's clock, so that this machine's does not matter."""
@@ -190,7 +189,7 @@ class ClusterStore:
             except NodeRefusedError as error:
                 # A cluster that has just been started may not have its majority yet.
                 is_still_forming = self._is_new_cluster and error.code == "minority"
-                # An error without a code means that the node has not responded.
+                # An error has no code if no proper response has arrived, as after a time-out.
                 is_temporary = is_still_forming or error.code in ("", "not_ready")
                 if not is_temporary or retries == RETRIES_MAX:
                     raise

@@ -104,7 +104,8 @@ def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
 _folder_option = click.option(
     "--folder",
     type=click.Path(file_okay=False, path_type=Path),
-    help=f"The folder with the node's configuration files. Default: {DEFAULT_FOLDER} for the local node.",
+    help=f"The folder with the node's configuration files. Default: {DEFAULT_FOLDER} for the local"
+    " node.",
 )
 
 
@@ -112,7 +113,7 @@ _folder_option = click.option(
 @_copy_options
 @_folder_option
 def backup(
-    client: AdminClient, as_json: bool, place: str, folder: Path | None, **given: Any
+    client: AdminClient, as_json: bool, place: str, folder: Path | None, **copy_options: Any
 ) -> None:
     """Save the cluster's sessions in a file, or copy them to Redis.
 
@@ -125,7 +126,7 @@ def backup(
     FILE replaces an earlier backup once it is complete, unless the cluster has no sessions left.
     The command encrypts it, so use TLS to ask another machine. It needs the role `everything`.
     """
-    options = CopyOptions(**given)
+    options = CopyOptions(**copy_options)
     tally = Tally()
     if "://" in place:
         _copy_redis(client, place, options, tally, is_backup=True)
@@ -172,7 +173,7 @@ def restore(
     pairs: tuple[str, ...],
     without_floating: bool,
     take_addresses: bool,
-    **given: Any,
+    **copy_options: Any,
 ) -> None:
     """Load sessions into the cluster, from a backup, Redis or HAProxy.
 
@@ -186,7 +187,7 @@ def restore(
 
     If the lost machine had further addresses, such as a public one, give --init OLD=NEW for each.
     """
-    options = CopyOptions(**given)
+    options = CopyOptions(**copy_options)
     tally = Tally()
 
     is_init_without_backup = init and (haproxy_table or "://" in place)
@@ -280,8 +281,10 @@ def _save_file(
     with _reporting_file_errors(file_name), output as file:
         with tally.progress(cluster.count() + cluster.status["pins"]):
             archive.write_frames(file, key, _backup_frames(cluster, config_frames, tally))
-        is_without_sessions = file_name != "-" and not tally.total("pins") + tally.total("values")
-        if is_without_sessions:
+        is_file_without_sessions = file_name != "-" and not tally.total("pins") + tally.total(
+            "values"
+        )
+        if is_file_without_sessions:
             archive.refuse_to_overwrite_sessions(Path(file_name), key)
         # Write a new key last, or the retry of a failed backup would trust a leftover key.
         if new_key_file:

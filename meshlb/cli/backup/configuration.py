@@ -130,7 +130,8 @@ def _fetch_from_node(
 ) -> InvitationFiles:
     """Fetch from the node the content in force of the files `names`, or raise `ValueError`.
 
-    The node only returns a file to a caller that proves to have read it on the disk.
+    With each name goes a proof that this command can read that file on the disk. With the main
+    file, the node also returns its included files and its `own_file`.
     """
     proofs = {name: proof_of_reading(on_disk.content[name][1]) for name in names}
     if (packed := store.files_before_edits(proofs)) is None:
@@ -260,7 +261,7 @@ def without_floating_addresses(files: InvitationFiles, folder: Path) -> Invitati
 
 
 def _merged_config(files: InvitationFiles, folder: Path) -> dict[str, Any]:
-    """Return the parsed main file, overlaid with the settings of the node's `own_file_name`."""
+    """Return the parsed main file, overlaid with the file that `node.own_file` names."""
     config_document = files.document(files.config)
     merge_own_document(config_document, files.document(files.own_file_name(folder)))
     return config_document
@@ -347,9 +348,8 @@ def ensure_first_node(
         )
 
     init_from_member_files(files, folder, address, address_changes)
-    if not has_systemd_unit(
-        folder / CONFIG_FILE
-    ):  # Without systemd, the operator has to start the node.
+    # Without systemd, the operator has to start the node.
+    if not has_systemd_unit(folder / CONFIG_FILE):
         raise IncompleteChangeError("once the node runs, repeat this command to load the sessions")
     return _client_for_folder(folder) or client
 

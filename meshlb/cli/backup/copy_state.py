@@ -41,8 +41,8 @@ COMMIT;
 """The tables of the file.
 
 `copied` has the version of each key at its last copy, and `pending` the writes that are under way.
-`server` and `cluster` identify the two sides of the last pass. `seen_keys` has the keys that the
-source has listed in this pass.
+`server` and `cluster` identify the two sides of the last pass. `seen` has the keys that the source
+has listed in this pass.
 """
 
 

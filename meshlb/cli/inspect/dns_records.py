@@ -113,9 +113,8 @@ class DnsRecordCheck:
     def _why_not_served(self, host: str, port: int) -> str:
         """Return why clients are not served at `host`; empty if they seem to be."""
         owner = self._member_by_host.get(host)
-        if owner is not None and not _serves_clients(
-            owner
-        ):  # A frozen node still accepts connections.
+        # Look at the member's state first, because a frozen node still accepts connections.
+        if owner is not None and not _serves_clients(owner):
             return f"its member {owner.name} is {'a witness' if owner.witness else 'away'}"
 
         # Try first the ports of the listeners that are bound to `host` or to all addresses.

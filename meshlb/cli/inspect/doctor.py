@@ -98,7 +98,7 @@ def _client_for(config: Path, tls: ClientTls) -> AdminClient | None:
         except ValueError as error:
             print_error(f"warning: asking the node without a token: {error}")
 
-    # Use TLS unless the node demands a client certificate and the user has none.
+    # Default to the node's CA, unless the node demands a client certificate and the user has none.
     if admin.tls is not None and (admin.tls.client_ca is None or tls.cert):
         tls = tls._replace(ca=tls.ca or admin.tls.issuer_file)
     # Without TLS files, use the plain HTTP that a node accepts from its own machine.

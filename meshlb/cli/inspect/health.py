@@ -122,7 +122,9 @@ def circumstances(incident: Incident, status: StatusView) -> Iterator[str]:
     """Yield since when a finding exists, at which nodes, and until when it is muted."""
     if incident.since is not None:
         age_s = max(0.0, time.time() - datetime.fromisoformat(incident.since).timestamp())
-        yield f"since {plain_text.format_time(incident.since)} ({plain_text.format_duration(age_s)})"
+        yield (
+            f"since {plain_text.format_time(incident.since)} ({plain_text.format_duration(age_s)})"
+        )
     if incident.nodes and status.cluster:
         yield f"seen at {legible(shortened_list(incident.nodes))}"
     if incident.muted_until:

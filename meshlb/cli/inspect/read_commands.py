@@ -387,7 +387,7 @@ def explain(
 
 def _show_explanation(explanation: views.Explanation) -> None:
     """Print the pin of a session, and its history."""
-    # Two nodes keep each pin: its primary (`home`) and its `backup`.
+    # Two nodes agree on the pin of a key: its primary (`home`) and its `backup`.
     backup_note = (
         f"with a copy at {explanation.backup}" if explanation.backup else "without a backup"
     )
@@ -398,9 +398,8 @@ def _show_explanation(explanation: views.Explanation) -> None:
         "address": explanation.endpoint,
         "recognised by": explanation.rule or explanation.by,
         "pinned by": f"{explanation.made_by}, {plain_text.format_time(explanation.made_at)}",
-        "moved": show.format_times(
-            explanation.epoch
-        ),  # The epoch counts how often it was pinned again.
+        # The epoch counts how often the pin has moved.
+        "moved": show.format_times(explanation.epoch),
         "rank": RANK_DESCRIPTIONS.get(explanation.rank, explanation.rank),
         "expires in": f"{plain_text.format_duration(explanation.expires_in_s)}, unless used",
         "kept by": f"{explanation.home}, {backup_note}" if explanation.home else None,

@@ -207,7 +207,8 @@ def healed_partitions(partitions: Sequence[HealedPartitionView], *, moves_max: i
         merging_note = "" if partition.over else ", still merging"
         count = partition.pins_moved
         print_line(
-            f"{format_time(partition.at)}  {names} came back{merging_note}; {format_pins_moved(count)}"
+            f"{format_time(partition.at)}  {names} came back{merging_note};"
+            f" {format_pins_moved(count)}"
         )
         shown_moves = partition.moves[:moves_max]
         for move in shown_moves:
@@ -313,9 +314,8 @@ def cluster_load(backend: BackendView) -> ClusterLoadView:
 def _connections_cell(backend: BackendView, limit: int | None, lower_bound_mark: str) -> str:
     """Format the connections (requests in flight and tunnels) of all nodes to a backend.
 
-    `limit` is the pool's `max_connections`, if any.
-
-    `lower_bound_mark` is "+" if some nodes are not counted, and otherwise empty.
+    `limit` is the pool's `max_connections`, if any. `lower_bound_mark` is "+" if some nodes are not
+    counted, and otherwise empty.
     """
     load = cluster_load(backend)
     text = f"{load.connections:,}{lower_bound_mark}" + ("" if limit is None else f" of {limit:,}")
@@ -448,7 +448,7 @@ def pins(pin_views: Sequence[PinView]) -> None:
             pin.rule or pin.by,
             styled_state(pin.rank),
             Text(pin.made_by),
-            str(pin.epoch),  # The epoch counts how often the key was pinned again.
+            str(pin.epoch),  # The epoch counts how often the pin has moved.
             format_duration(pin.expires_in_s),
         )
     show(table)

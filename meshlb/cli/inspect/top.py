@@ -257,9 +257,8 @@ def _backend_cells(pool: PoolView, backend: BackendView, *, is_lower_bound: bool
 def _align_rows(rows: Sequence[Sequence[Text]], width: int) -> list[Text]:
     """Return a line for each row; if they are too wide, the names in front are shortened."""
     widths = [max(cell.cell_len for cell in column) for column in zip(*rows, strict=True)]
-    other_columns_width = sum(
-        column_width + 2 for column_width in widths[1:]
-    )  # Two spaces precede each of these columns.
+    # Two spaces precede each column but the first.
+    other_columns_width = sum(column_width + 2 for column_width in widths[1:])
     widths[0] = max(len(HEADINGS[0]), min(widths[0], width - other_columns_width))
     for name, state, *numbers in rows:
         # Cut off the start, because the end is what tells the backends of a pool apart.
