@@ -6,7 +6,7 @@ their range when the file is written. `Draft.finish` then repairs what would be 
 an empty pool answers 503, for example, and a listener without its certificate is commented out.
 
 Whatever a reader cannot convert gets a note with advice for the user. An access rule that cannot be
-converted must also fail closed: it is recorded as a `LostRule`, and the module `close_flags` later
+converted must also fail closed: it is recorded as a `LostRule`, and the module `closing` later
 refuses all requests to which it applied, unless the user opts out.
 """
 
@@ -132,8 +132,8 @@ class PoolDraft:
         """Set the pool's sticky rules, given in the order in which the old proxy tried them.
 
         Duplicate rules are dropped. Rules that read the same part of a request share their pins, so
-        they get the same `KEY_FORMAT_OPTIONS` options, and those with a `regex` go first. Rules
-        after `source-ip` are dropped, because every client has an address.
+        they get the same `KEY_FORMAT_OPTIONS`, and those with a `regex` go first. Rules after
+        `source-ip` are dropped, because every client has an address.
         """
         rules_by_source: dict[object, list[Options]] = {}
         for rule in rules:
@@ -289,8 +289,7 @@ class Draft:
             IPv6 socket, and so sees as `::ffff:a.b.c.d`.
         is_part: whether this is an nginx snippet of an Ingress rather than a whole file. The
             options of a snippet must stay on their routes.
-        lost: the access rules that could not be converted, for which `close_flags` will add
-            refusals.
+        lost: the access rules that could not be converted, for which `closing` will add refusals.
     """
 
     can_write_files: bool = False
@@ -420,7 +419,7 @@ class Draft:
                     f"{NOT_STICKY}is not a valid name of a cookie or header; left out",
                 )
 
-        # A rule that uses the whole path or host as its key hides the rules after it.
+        # A rule whose key is the whole path or host always finds one, so it hides later rules.
         earlier_sources = {key_source_of(rule) for rule in valid_rules[:-1] if "regex" not in rule}
         if earlier_sources & {("url-path", ""), ("header", "host")}:
             advice = "every request has a path and a host, so later rules are never used"

@@ -107,6 +107,7 @@ _BALANCE_BY_SCHEDULER: Final = {
     **dict.fromkeys(("sh", "mh", "dh"), "rendezvous"),
 }
 """The `balance` for each IPVS scheduler; with any other scheduler the pool keeps its default."""
+
 _CHECK_TIMEOUT_S: Final = 5
 """The default of keepalived's `connect_timeout`."""
 
@@ -318,9 +319,8 @@ def _read_health(
         health["timeout"] = max(float(seconds), health.get("timeout", 0))
         connect_port = check.find_last("connect_port")
         port = None if connect_port is None else parse_number("".join(connect_port.words))
-        if port and f"{port}" != "".join(
-            real_server.words[1:2]
-        ):  # It is not the server's own port.
+        # The check needs a port only if that is not the server's own.
+        if port and f"{port}" != "".join(real_server.words[1:2]):
             backend.options["health"] = {"port": port}
 
 
@@ -339,7 +339,7 @@ def _note_unconverted(block: Directive, advice_by_keyword: dict[str, str], draft
 
 
 class _Parser:
-    """Parses a file and its includes. Each line is a directive, with or without a block."""
+    """Parses a file and its includes. A line is a directive, perhaps with a block."""
 
     def __init__(self, draft: Draft) -> None:
         self._notes = draft.notes

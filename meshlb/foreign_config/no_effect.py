@@ -65,7 +65,9 @@ NO_EFFECT: Final = {
             \S+-re\w+ (\w+ )?(do-log|sc-\S+|set-log-level|set-retries|(un)?set-var\S*);
             \S+-re\w+ (\w+ )?track-sc\S+; tcp-response inspect-delay; stick-table;
             server: (agent-(addr|inter|port|send)|error-limit|log-\S+|resolve-\S+|shard|usesrc)""",
-        ONLY_NAMES: r"description; guid; id; node; localpeer; (bind|server): (guid\S*|id|label|name)",
+        ONLY_NAMES: (
+            r"description; guid; id; node; localpeer; (bind|server): (guid\S*|id|label|name)"
+        ),
     },
     SourceKind.NGINX: {
         ABOUT_PROCESSES: r"""

@@ -5,7 +5,7 @@ A note is printed as `FILE:LINE: OPTION: ADVICE`. The serious ones also have a l
 - `ROUTE LOST`: requests no longer reach their target.
 - `CLOSED NOW`: an access rule is lost, so everybody is refused where it applied.
 - `OPEN NOW`: an access rule is lost, and clients that it refused may get through.
-- `NOT_STRAY STICKY`: session affinity is lost.
+- `NOT STICKY`: session affinity is lost.
 
 Every note makes `meshlb import --strict` fail, unless its advice ends with `HARMLESS`.
 """
@@ -131,7 +131,7 @@ class Notes:
         self.add(line.place, line.text, advice, exposes=exposes)
 
     def add_not_sticky(self, line: SourceText, advice: str) -> None:
-        """Add a `NOT_STRAY STICKY` note: the session affinity of this line is lost."""
+        """Add a `NOT STICKY` note: the session affinity of this line is lost."""
         self.add_for_line(line, NOT_STICKY + advice)
 
     def add_route_lost(self, line: SourceText, advice: str) -> None:

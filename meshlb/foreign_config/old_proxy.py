@@ -61,9 +61,8 @@ def set_old_servers(pool: PoolDraft, servers: Sequence[Options]) -> None:
         if "cookie" in old_proxy and server.get("cookie") not in (None, "", row["name"]):
             row["cookie"] = server["cookie"]
         # nginx's consistent hash depends on how the address is spelt.
-        if old_proxy.get("hash") == "nginx-consistent" and server.get("spelled") != server.get(
-            "address"
-        ):
+        hashes_spelling = old_proxy.get("hash") == "nginx-consistent"
+        if hashes_spelling and server.get("spelled") != server.get("address"):
             row["address"] = server["spelled"]
     if old_proxy and server_rows != [{"name": row.options["name"]} for row in pool.backends]:
         for row, server in zip(server_rows, servers, strict=True):

@@ -109,7 +109,7 @@ class ForeignKey:
         return self.by == "url-path" or (self.by == "header" and self.is_decoded)
 
     def with_note(self, note: str) -> "ForeignKey":
-        """Return the key with `note`; an existing `NOT_STRAY STICKY` note takes precedence."""
+        """Return the key with `note`; an existing `NOT STICKY` note takes precedence."""
         return self if self.note.startswith(NOT_STICKY) else replace(self, note=note)
 
     def ignoring_case(self) -> "ForeignKey":
@@ -150,7 +150,7 @@ class ForeignKey:
             for number, token in enumerate(openings, 1)
             if group in (str(number), token["name"])
         ]
-        # A rule has only one expression. That of `HOST` just cuts off the port, so it may give way.
+        # A rule has only one `regex`. That of `HOST` just cuts off the port, so it can be replaced.
         if not wanted or self.regex not in ("", HOST.regex):
             return self.with_note(WHOLE_VALUE_ADVICE)
 

@@ -145,17 +145,15 @@ def _add_criterion(case: Case, new: Criterion) -> Iterator[Case]:
             regex_matches = _regex_outcome(plain, regex)
             if regex_matches is None:
                 continue
-            if (
-                regex_matches == regex.is_positive
-            ):  # The expression adds nothing; else it contradicts.
+            # The expression either adds nothing and is dropped, or contradicts the plain criterion.
+            if regex_matches == regex.is_positive:
                 yield from [case] if plain is existing else _add_criterion(case - {existing}, new)
             return
 
         if (existing.option, existing.name) != (new.option, new.name):
             continue  # They test different things.
-        if (
-            replace(existing, is_positive=new.is_positive) == new
-        ):  # It is the same test, or its negation.
+        # The same test adds nothing, and its negation is a contradiction.
+        if replace(existing, is_positive=new.is_positive) == new:
             if existing.is_positive == new.is_positive:
                 yield case
             return
@@ -209,15 +207,13 @@ def _difference(included: Criterion, excluded: Criterion) -> Sequence[Criterion]
         return _with_values(included, methods)
     if included.option == "from":
         networks = networks_outside(included.value, excluded.value)
-        if common_networks(
-            networks, excluded.value
-        ):  # An excluded network is part of a remaining one.
-            return None
+        if common_networks(networks, excluded.value):
+            return None  # An excluded network is part of a remaining one.
         return _with_values(included, networks)
 
     # The option is a host or a path.
     if covers(excluded, included):
-        # The path with other capitals may still match the one, and not be excluded by the other.
+        # The path with other capitals may still match `included`, but not `excluded`.
         if included.is_exact and included.counterexample and excluded.counterexample:
             return [replace(included, value=included.counterexample, counterexample=included.value)]
         return []
@@ -240,7 +236,7 @@ def covers(one: Criterion, other: Criterion) -> bool:
         and other.value.lower() != (other.value.upper())
     ):
         return False  # `other` has letters, and also matches them in the other case.
-    # A prefix such as `/a` matches the path `/a` in addition to those like its sample `/a/…`.
+    # A prefix such as `/a` needs two tests: of its sample `/a/…`, and of the path `/a` itself.
     sample_suffices = other.is_exact or "*" in other.value
     return _matches_path(one, _sample_path(other)) and (
         sample_suffices or _matches_path(one, other.value)

@@ -189,7 +189,7 @@ def edit_on_status(options: Options, statuses: str, action: str, name: str, valu
 def apply_nginx_directive(
     options: Options, directive: Directive, variables: Mapping[str, str] | None = None
 ) -> str:
-    """Apply an nginx directive that edits header fields (one of `ACTION_BY_NGINX_DIRECTIVE`) to `options`.
+    """Apply one of the directives in `ACTION_BY_NGINX_DIRECTIVE` to the `headers` of `options`.
 
     `variables` has the values of further nginx variables by their names, without `$`. Returns the
     advice for a note if meshlb cannot do the same, otherwise an empty text.

@@ -43,7 +43,9 @@ _BUILT_IN: Final = {
     "to_linklocal": requests_matching("to", "169.254.0.0/16:*", "[fe80::/10]:*"),
     "manager": UNKNOWN & requests_matching("path_regex", "^/squid-internal-mgr/"),
 }
-"""The ACLs that Squid predefines. `manager` matches some of the requests for its status pages."""
+"""The ACLs that Squid predefines. `manager` stands for Squid's own status pages; a request with
+their path possibly matches it, but not certainly.
+"""
 _OPTION_BY_REGEX_TYPE: Final = {
     "dstdom_regex": "host_regex",
     "url_regex": "url_regex",
@@ -117,9 +119,8 @@ class Acls:
         """Return the requests that match `word`: the name of an ACL, perhaps after a `!`."""
         name = word.removeprefix("!").lower()
         if name not in self._converted:
-            self._converted[name] = (
-                UNKNOWN  # Setting this first ends the recursion if ACLs form a loop.
-            )
+            # Setting this first ends the recursion if ACLs form a loop.
+            self._converted[name] = UNKNOWN
             if name in self._lines_by_name:
                 self._converted[name] = _BUILT_IN.get(name, NOTHING) | self._convert_acl(name)
             elif name in _BUILT_IN:

@@ -27,8 +27,7 @@ _NON_REFUSING_FAMILIES: Final = re.compile(
     r"redirector|refresh|relaxed|reload|retry|send|short|sleep|spoof|strip|tcp|udp|unlinkd|uri|url|"
     r"vary|windows|zph)_|^(?:chroot|note|umask|workers|request_entities|allow_underscore)$"
 )
-"""Finds the families of directives that refuse no request, except for those in `_REFUSING_ADVICE`.
-"""
+"""Finds the families of directives that refuse no request; `_REFUSING_ADVICE` has exceptions."""
 
 _ADVICE: Final = advice_table(
     {

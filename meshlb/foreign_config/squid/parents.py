@@ -103,7 +103,7 @@ def read_parents(source: SquidFile, acls: Acls, access: AccessRows, draft: Draft
         draft.notes.add_for_line(
             always_lines[0], f"{_BY_DESTINATION_ADVICE}, or by a requested address"
         )
-    # A request also goes direct if it may, and no parent accepts it.
+    # A request also goes direct if no parent accepts it and `never_direct` does not forbid that.
     direct, _ = _destinations(
         (always_direct | ~never_direct & ~with_parent).certain, with_networks=True
     )
@@ -112,9 +112,8 @@ def read_parents(source: SquidFile, acls: Acls, access: AccessRows, draft: Draft
 
 def _parent_of(line: SquidLine, peer_options: dict[str, str], draft: Draft) -> Options | None:
     """Return the options of the parent for a `cache_peer` line; None, with a note, if unusable."""
-    description = " ".join(
-        (line.name, *line.words[:3])
-    )  # Notes omit the options: they may have a password.
+    # Notes omit the options, which may have a password.
+    description = " ".join((line.name, *line.words[:3]))
     host, peer_type, port, *_ = (*line.words, "", "", "")
     url = f"http://[{host.strip('[]')}]:{port}" if ":" in host else f"http://{host}:{port}"
     if peer_type in ("sibling", "multicast"):

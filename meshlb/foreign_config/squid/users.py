@@ -41,7 +41,7 @@ class SquidUsers:
 
         advice = "write the users with `htpasswd -B`"
         if errors and not self.file and draft.can_write_files:
-            # With a file, the rules for users can be kept. No password matches the hash `!`.
+            # With a file, the rules for users can be kept. The hash `!` blocks its user.
             self.file = PLACEHOLDER_FILE
             draft.files[PLACEHOLDER_FILE] = "nobody:!\n"
             advice = (
