@@ -136,7 +136,7 @@ class RealisticClients:
         """How long each address has responded to nobody. This differs from a client's wait, which
         also includes the time for which its backend fails.
         """
-        # Clients whose wait is checked are not rate-limited, so that they ask once a second.
+        # If `--max-gap-for` checks either kind of client, none of them is rate-limited.
         is_wait_checked = options.max_gap_for in CLIENT_KINDS
         self._pacers = (
             [] if is_wait_checked else [RequestPacer(options.rate * RATE_SHARE), session_pacer]
@@ -161,7 +161,7 @@ class RealisticClients:
             for (kind, _), timer in self._client_timers.items()
             if kind == self._options.max_gap_for
         )
-        return not any(wait.is_waiting_since(ended_at) for wait in checked_timers)
+        return not any(timer.is_waiting_since(ended_at) for timer in checked_timers)
 
     def worst_waits(self) -> dict[str, ClientWait]:
         """Return the worst wait of each kind of client."""

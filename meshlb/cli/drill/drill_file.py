@@ -73,9 +73,8 @@ def read(path: Path, ctx: click.Context) -> DrillFile:
         faults = [
             _with_scenario(table) for table in _pop_tables(ctx, document, "fault", FAULT_KEYS)
         ]
-        common = _parse_table(
-            ctx, document, common_keys
-        )  # `_pop_tables` has removed the tables by now.
+        # `_pop_tables` has removed the tables by now.
+        common = _parse_table(ctx, document, common_keys)
     except ValueError as error:
         raise CommandUsageError(f"{path}: {error}") from None
     if not traffic:

@@ -432,7 +432,7 @@ class TemporaryOverride:
     async def _register(
         self, node: DrillNode, own_override: OverrideView | None, *, is_over: bool = False
     ) -> None:
-        """Register the override, if it is known, as this drill's; see `DrillNodes.register_override`."""
+        """Call `DrillNodes.register_override`, unless the drill's override is unknown."""
         if own_override is not None:
             # If the override could not be undone, leave the note, so that the nodes report it.
             override_at = "" if is_over and not self.problem else own_override.at

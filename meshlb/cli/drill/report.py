@@ -3,9 +3,8 @@
 `meshlb.testbed.judgement` checks the promises to each session, such as that it keeps its backend
 and does not wait too long. A violation is a promise that was broken for one session.
 
-`build_report` makes a `Report` with a check for each promise. The `with_…` functions and
-`with_steps_check` add further checks, and `report_lines` formats the result. This module does no
-I/O.
+`build_report` makes a `Report` with a check for each promise. The `with_…` functions add further
+checks, and `report_lines` formats the result. This module does no I/O.
 """
 
 import math
@@ -416,8 +415,8 @@ def with_steps_check(report: Report, problem: str) -> Report:
 def group_events(events: Sequence[DrillEvent]) -> list[tuple[DrillEvent, list[str]]]:
     """Return each event once, at its first report, with the names of all who have reported it."""
     groups: list[tuple[DrillEvent, list[str]]] = []
+    # For each kind, name and state of an event, the reporters of its latest occurrence.
     reporters: dict[tuple[str, str, str], list[str]] = {}
-    """For each kind, name and state of an event, the reporters of its latest occurrence."""
     for event in events:
         seen_by = event.seen_by or "the drill"
         event_key = (event.kind, event.name, event.state)

@@ -247,9 +247,8 @@ class Drill:
             finally:
                 self.recorder.end_fault(trio.current_time())
                 self.problem = self._override.problem
-            await trio.sleep(
-                self._options.request_interval_s
-            )  # Let each session send one more request.
+            # Let each session send one more request.
+            await trio.sleep(self._options.request_interval_s)
 
     async def _run_commands(self) -> None:
         """Run `--fault` and `--repair` if the cluster is healthy, and watch it recover."""
@@ -257,9 +256,8 @@ class Drill:
         # This stays the result if a signal cancels one of the waits before the fault.
         self.problem = "the drill was stopped before its fault"
         await poll_until(lambda: self._nodes.were_polled)
-        await trio.sleep(
-            options.request_interval_s
-        )  # Let each session send a request without the fault.
+        # Let each session send a request without the fault.
+        await trio.sleep(options.request_interval_s)
 
         for group in self._groups:
             if failed_checks := [

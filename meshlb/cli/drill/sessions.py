@@ -10,7 +10,8 @@ it tries nodes until one responds.
 
 A response counts as worse than before if the user would notice it: a server error, say, or a
 redirect or 401 where the session has had a 200. A room is a group of sessions that share a key, and
-so must share a backend.
+so must share a backend. A room that is split between backends has nothing to do with a traffic
+split, which divides a route's sessions among several pools.
 """
 
 import math
@@ -250,10 +251,11 @@ class SessionGroup:
         if self._key_source == FROM_CERTIFICATE:
             yield "all sessions had one certificate, so they tested one pin"
         if self._key_source.startswith(FROM_REQUEST) and KEY_PLACEHOLDER not in self._key_source:
-            yield f"all sessions had one path, so they tested one pin; put {KEY_PLACEHOLDER} into it"
+            yield (
+                f"all sessions had one path, so they tested one pin; put {KEY_PLACEHOLDER} into it"
+            )
         if len(self.options.pools) > 1 and self._has_pins:
-            # With a traffic split, backends are called POOL/NAME; `first` is a session's first
-            # backend.
+            # With a traffic split, backends are called POOL/NAME.
             used_pools = {record.first_backend.rpartition("/")[0] for record in records}
             used_pools |= {record.pin.pool for record in records if record.pin}
             if unused_pools := [pool for pool in self.options.pools if pool not in used_pools]:
@@ -378,7 +380,8 @@ class SessionGroup:
         elif options.speaks_http:
             advice = (
                 "the pool pins by a cookie, or use --cookie, --header, --key-pattern, --source or"
-                f" --client-cert, or put {KEY_PLACEHOLDER} where the key belongs in --path or --send"
+                f" --client-cert, or put {KEY_PLACEHOLDER} where the key belongs in --path or"
+                " --send"
             )
         raise self._error(
             f"{url}: the nodes at --admin have no pin for the test session; check that this URL"
@@ -546,9 +549,8 @@ class SessionGroup:
         if not self._has_pins:
             return [NO_PIN]
         key_sources = [self._key_source]
-        if (
-            len(self.options.pools) > 1
-        ):  # Pools of a traffic split may call their cookies NAME+POOL.
+        # Pools of a traffic split may call their cookies NAME+POOL.
+        if len(self.options.pools) > 1:
             base_name = self._key_source.partition("+")[0]
             key_sources += [
                 cookie for cookie in session.jar.values if cookie.partition("+")[0] == base_name

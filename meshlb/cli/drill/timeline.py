@@ -2,10 +2,9 @@
 
 Times are passed in as readings of one clock, and come out as seconds since the drill started.
 
-A request has one of three outcomes: `record_served`, `unanswered`, or `worse`, which is a server
-error or a response that is worse than the session's earlier ones. `TimelineRecorder` counts each
-request twice: in its interval (one bar of the chart), and in its phase (before, during or after the
-fault).
+A request has one of three outcomes: `served`, `unanswered`, or `worse`, which is a server error or
+a response that is worse than the session's earlier ones. `TimelineRecorder` counts each request
+twice: in its interval (one bar of the chart), and in its phase (before, during or after the fault).
 """
 
 import math

@@ -25,7 +25,7 @@ def tls_for(options: DrillOptions) -> tuple[ssl.SSLContext, str]:
     Raises:
         CommandUsageError: the certificate or its key cannot be used.
     """
-    context = apply_tls_policy(ssl.create_default_context())  # Applies this machine's TLS policy.
+    context = apply_tls_policy(ssl.create_default_context())
     if options.client_cert is None:
         return context, ""
     try:
