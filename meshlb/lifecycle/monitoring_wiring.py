@@ -64,10 +64,11 @@ def build_monitor(
         may_jump=partial(_may_counts_jump, node),
     )
     sessions = SessionStatistics(mesh, lambda: serving.counters().proxy.sessions)
-    outlook = EarlyWarnings(mesh, node.voting, node.addresses, own.limits)
-    left_behind = LeftoverOverrides(mesh.overrides, lambda: serving.plane.pools)
+    warnings = EarlyWarnings(mesh, node.voting, node.addresses, own.limits)
+    leftovers = LeftoverOverrides(mesh.overrides, lambda: serving.plane.pools)
     rule_checks = RuleChecks(state.rule_faults)
-    sources = LiveSources(member, serving, outlook, left_behind, rule_checks, sessions, webhook)
+    sources = LiveSources(member, serving, warnings, leftovers, rule_checks, sessions, webhook)
+    local_report = partial(local_member_report, own, traffic)
 
     monitor = Monitor(
         status_sources=own,
@@ -79,9 +80,7 @@ def build_monitor(
         outages=outages,
         traffic=traffic,
         cluster_traffic=ClusterTraffic(mesh, traffic.periods),
-        member_details=MemberDetails(
-            mesh, partial(local_member_report, own, traffic), cluster_findings.current
-        ),
+        member_details=MemberDetails(mesh, local_report, cluster_findings.current),
         rooms=RoomSurvey(mesh, serving.rooms.connections_of),
         sessions=sessions,
         rule_checks=rule_checks,

@@ -132,7 +132,7 @@ async def _run(
     async with contextlib.AsyncExitStack() as stack:
         spawner = WorkerSpawner()
         inherited = None  # In an upgrade, the message with the old process's sockets and state.
-        next_process: SuccessorProcess | None = None  # None if the node was told to stop at once.
+        successor: SuccessorProcess | None = None  # None if the node was told to stop at once.
         stack.push_async_callback(spawner.reap)
         kubernetes = NodeKubernetes(settings)
         if handoff is not None:
@@ -178,17 +178,15 @@ async def _run(
                     is_handing_over = partial(_is_handing_over, parts)
                     node_tasks.start_soon(keep_running, "watchdog", feed_watchdog, is_handing_over)
                     node_tasks.start_soon(keep_running, "Kubernetes", kubernetes.run)
-                    next_process, may_linger = await _run_nodes(
-                        with_snapshots_if_needed(settings), parts
-                    )
+                    successor, lingers = await _run_nodes(with_snapshots_if_needed(settings), parts)
                     node_tasks.cancel_scope.cancel()
-                await _wind_down(parts, next_process, lingers=may_linger)
+                await _wind_down(parts, successor, lingers=lingers)
                 nursery.cancel_scope.cancel()
-            if next_process is not None:
-                # The service manager still watches this PID. So close everything, and replace this
-                # process with a small program that lasts as long as the node does.
+            if successor is not None:
+                # The supervisor, such as a shell or a container, still watches this PID. So close
+                # everything, and become a small program that lasts as long as the node does.
                 await stack.aclose()
-                next_process.exec_stand_in()
+                successor.exec_stand_in()
 
 
 def _is_handing_over(parts: ProcessParts) -> bool:
@@ -266,7 +264,7 @@ async def _run_nodes(
     """Run one `Node` after another, until the node has stopped or continues in another process.
 
     Returns:
-        The new process if this one has to stand in for it towards the service manager, else None;
+        The new process if this one has to stand in for it towards the supervisor, else None;
         and whether this process may keep the connections that could not move.
     """
     if settings.node.on_unusable_store is None:
@@ -308,7 +306,8 @@ async def _run_nodes(
         signal_message, signal_channel = parts.supervision.begin_handover()
         if await _hand_over(successor, signal_message, settings, parts):
             signal_message.close()
-            if not successor.feeds_watchdog:  # Its release does not feed systemd's watchdog.
+            # Releases up to 0.6.0 may fail to feed systemd's watchdog under load.
+            if not successor.feeds_watchdog:
                 await turn_watchdog_off()
             next_process = await parts.supervision.finish_handover(
                 successor.program, signal_channel
@@ -331,7 +330,7 @@ async def _wind_down(
 async def _linger(parts: ProcessParts, next_process: SuccessorProcess | None) -> None:
     """Serve the connections that could not move until they end, or leave that to the workers."""
     assert parts.serving is not None
-    # Forget the new process: its exit status is for the process that the service manager watches.
+    # Forget the new process: its exit status is for the process that the supervisor watches.
     parts.upgrader.successor = None
     earlier_process = await parts.serving.handover.linger()
     if earlier_process is None:

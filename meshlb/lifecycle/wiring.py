@@ -208,7 +208,7 @@ class Node:
         self.settings = settings
         self.parts = parts
         self.store = store
-        call_each("start", [log_setting_warnings], settings)  # Log warnings about odd settings.
+        call_each("start", [log_setting_warnings], settings)
 
         # Read this before `shift_to_wall_clock` shifts it, so that it stays comparable with the
         # pins' stamps.
@@ -262,9 +262,8 @@ class Node:
         self.absent_addresses = AbsentAddresses(lambda: self.reloader.settings)
         self.readiness = self._new_readiness()
         self.dns = self._new_delegated_names()
-        self.ports = BuiltinServices(
-            self.redis, self.values, self.dns, parts.state.port_outcomes or {}
-        )
+        earlier_outcomes = parts.state.port_outcomes or {}
+        self.ports = BuiltinServices(self.redis, self.values, self.dns, earlier_outcomes)
         self.config_pusher = self._new_config_pusher(values)
         self.upgrades_on_request = self._new_upgrades()
         self.rotator, self.rebalancer = self._new_rotator(values), self._new_rebalancer()
@@ -438,7 +437,7 @@ class Node:
         return certificates
 
     def _new_config_pusher(self, values: "NodeValues | None") -> "ConfigPusher | None":
-        """Return the part that applies pushed configuration; None on a witness or a lone node."""
+        """Return what applies pushed configuration; None on a witness, or without a cluster."""
         cluster = self.settings.cluster
         if cluster is None or cluster.witness or values is None:
             return None
@@ -532,7 +531,8 @@ class Node:
         self._sensors = ServingSensors(self.mesh, self.serving, self.redis, self.addresses, pinged)
 
     def _new_readiness(self) -> Readiness:
-        # In a tie (a partial partition), members compare these to choose the side that wins.
+        # In a tie (a partial partition), the counts of usable pools help to choose the winners.
+        # Whether a winner serves clients affects when the losers return.
         self.mesh.membership.ties.count_pools = lambda: self.readiness.count_usable_pools()
         self.mesh.membership.ties.is_serving = self.mesh.fitness.is_serving
         return Readiness(
@@ -687,9 +687,8 @@ class Node:
             The new process, in which case serving is paused; None if the node has left.
         """
         parts = self.parts
-        if (
-            self._is_first_in_process and parts.handoff is None
-        ):  # In an upgrade, they are handed over.
+        # In an upgrade, the old process hands the recent events over instead.
+        if self._is_first_in_process and parts.handoff is None:
             with Contained("recent events"):
                 restore_events(parts.directory.path)
 
@@ -909,7 +908,7 @@ class Node:
             UpgradeError: the new program cannot take over, and nothing has changed.
         """
         # Write the stick table's journal to its tables now, while clients are still served.
-        # `checkpoint_next_slice` returns whether more is left.
+        # `checkpoint_next_slice` returns False once less than a slice is left.
         with trio.move_on_after(JOURNAL_FLUSH_S_MAX) as flush_scope:
             while self.store.checkpoint_next_slice():  # noqa: ASYNC110 - later, clients would wait for it
                 await trio.sleep(READY_POLL_S / 10)

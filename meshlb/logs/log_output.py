@@ -88,9 +88,8 @@ class NonBlockingStderr(io.TextIOBase):
 
     def write(self, text: str) -> int:
         """Queue all complete lines, and keep an unfinished line for the next call."""
-        complete_lines, newline, partial_line = (
-            getattr(self._local, "begun", "") + text
-        ).rpartition("\n")
+        unwritten = getattr(self._local, "begun", "") + text
+        complete_lines, newline, partial_line = unwritten.rpartition("\n")
         self._local.begun = partial_line
         if newline:
             self._queue_or_drop((complete_lines + newline).encode(errors="backslashreplace"))
@@ -109,9 +108,8 @@ class NonBlockingStderr(io.TextIOBase):
     def _ensure_thread(self) -> bool:
         """Start the writing thread unless it is running; return False if that is not possible."""
         if not self._is_thread_running:
-            self._is_thread_running = (
-                True  # Set it first, in case starting the thread writes to stderr.
-            )
+            # Set this first, in case starting the thread writes to stderr.
+            self._is_thread_running = True
             try:
                 threading.Thread(target=self._run, name="log", daemon=True).start()
             except RuntimeError:  # The machine has no thread to spare just now.

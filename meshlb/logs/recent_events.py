@@ -104,7 +104,7 @@ class RecentEvents:
         return events
 
     def inherit(self, rows: Iterable[Sequence[Any]]) -> None:
-        """Add the events of the process before an upgrade; fields unknown here are dropped."""
+        """Add the events of the process before an upgrade, whose release may have more columns."""
         inherited = [LoggedEvent(*row[: len(LoggedEvent._fields)]) for row in rows]
         with self._lock:
             for event in sorted([*inherited, *self.take()], key=lambda event: event.at):

@@ -73,7 +73,7 @@ class HealthFeed:
         return BackendStates(self._serial, tuple(self._current_states(None)))
 
     def full_update(self, pool_names: ChangedPools = None) -> BackendStates:
-        """Return an update with all states of these pools, which the caller has to send."""
+        """Return all states of these pools under a new serial number; the caller sends them."""
         self._serial += 1
         self._take_sent(pool_names)
         return BackendStates(self._serial, self._record_as_sent(pool_names))
@@ -149,13 +149,12 @@ class HealthFeed:
         """Return the present states of these pools, which the workers are about to get."""
         states = tuple(self._current_states(pool_names))
         for state in states:
-            self._sent_states.setdefault(state.id[0], set()).add(
-                state
-            )  # An id is (pool, backend name).
+            # An id is (pool, backend name).
+            self._sent_states.setdefault(state.id[0], set()).add(state)
         return states
 
     def _send_changes(self, pool_names: ChangedPools) -> None:
-        """Send the states that have changed in these pools, and in the pools in `_changed_pools`."""
+        """Send the states that have changed in these pools, and in the `_changed_pools`."""
         pool_names = None if pool_names is None else self._changed_pools.union(pool_names)
         self._changed_pools = set()
         sent = self._take_sent(pool_names)
@@ -193,8 +192,8 @@ class FailureReporter:
         now = trio.current_time()
         pool = self._pool_of.get(backend.configured_backend)
         was_just_reported = now < self._reported_at.get(backend, -math.inf) + REPORT_EVERY_S
-        # `is_at_failure_threshold`: this failure has reached the threshold of the passive health
-        # check, so it is reported however recent the last report is.
+        # A failure that reaches the threshold of the passive health check is reported, however
+        # recent the last report is.
         if pool is None or (was_just_reported and not backend.is_at_failure_threshold):
             return
         self._reported_at[backend] = now

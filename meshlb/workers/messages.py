@@ -72,7 +72,7 @@ class ClaimResult(NamedTuple):
 
 
 class BackendSnapshot(NamedTuple):
-    """The state of a backend as the main process knows it; the fields are those of `Backend`."""
+    """The state of a backend as the main process knows it; see the attributes of `Backend`."""
 
     id: BackendId
     healthy: bool
@@ -82,7 +82,7 @@ class BackendSnapshot(NamedTuple):
     warmth: float = 1.0
     """The fraction of its full share of new sessions that the backend gets during slow start."""
     cut_off_at: tuple[str, ...] = ()
-    """The backend's IP addresses to which all connections have to be closed."""
+    """The backend's IP addresses to which all connections have to be closed, or `ALL_ADDRESSES`."""
     drained_at: float = 0.0
     """The wall-clock time at which an operator started to drain the backend; otherwise 0."""
     asks_for_drain: bool = False
@@ -128,7 +128,7 @@ class Drain(NamedTuple):
 
 
 class FindLongRequests(NamedTuple):
-    """A query whether a request to one of the local IP addresses `hosts` lasts `so_long_s` or more.
+    """A query whether a request at the local IP addresses `hosts` has taken `so_long_s` or more.
 
     The worker answers `Done`, with a non-empty `fault` if it has such a request.
     """
@@ -319,11 +319,11 @@ class ShareLimits(NamedTuple):
     rate would allow that many.
     """
     place: int = 0
-    """The index of this node's first process among them, at which its round-robin starts."""
+    """The index of this node's first process among the `processes`; its round-robin offset."""
 
 
 class ReportRooms(NamedTuple):
-    """A command to report the connections of all rooms again, as a `RoomReport` may be lost."""
+    """A command to report all rooms again, as a `RoomReport` may have been lost."""
 
 
 # From a worker -------------------------------------------------------------------------------
@@ -383,7 +383,7 @@ class IdentifyBackend(NamedTuple):
 
 
 class Applied(NamedTuple):
-    """An acknowledgement of the `BackendStates`, `Reload` or `BackendsFound` with this serial number."""
+    """The worker has applied the `BackendStates`, `Reload` or `BackendsFound` with this serial."""
 
     serial: int
 

@@ -199,9 +199,8 @@ class Scoreboard:
 
     def clear_worker(self, worker: int, indices: Mapping[BackendId, int]) -> None:
         """Clear the clients, buffers and connections of a worker that has ended."""
-        self._buffered_bytes[worker] = self._buffered_bytes[_ROWS + worker] = (
-            0  # In memory, and on disk.
-        )
+        # One cell is for the bytes in memory, and one for those on disk.
+        self._buffered_bytes[worker] = self._buffered_bytes[_ROWS + worker] = 0
         self.set_clients(worker, NOT_ACCEPTING)
         for index in indices.values():
             self._connection_cells[index * _ROWS + worker] = 0
@@ -352,9 +351,8 @@ class AcceptShare:
     def share_of(self, connections: int) -> int:
         """Return this worker's share of the connections that a listener may have."""
         per_worker, remainder = divmod(connections, self._workers)
-        return per_worker + (
-            self._worker <= remainder
-        )  # The first workers get one of the remainder each.
+        # The first workers get one of the remainder each.
+        return per_worker + (self._worker <= remainder)
 
     def publish_client_count(self) -> int:
         """Write this worker's number of clients to the scoreboard, and return it."""

@@ -138,9 +138,8 @@ class Supervisor:
         """The contents of the files that the settings name, as sent to workers."""
         self._rediscovered_pools: set[PoolName] = set()
         """The pools whose backends service discovery has changed since their settings were sent."""
-        self._resent_at = (
-            time.monotonic()
-        )  # When `_resend_after_failures` last sent all states again.
+        self._resent_at = time.monotonic()
+        """When `_resend_after_failures` last sent all states again."""
         self._is_reload_unfinished = False
         """Whether the last `reload` has raised before all workers were sent the settings."""
         self._is_reload_due = False
@@ -696,7 +695,7 @@ class Supervisor:
                 self._running_plane.backend_watch.health.report_failure(target)
 
     async def _identify_backend(self, slot: WorkerSlot, query: messages.IdentifyBackend) -> None:
-        """Tell a worker whether a backend exists that a pin names, but the worker does not know."""
+        """Answer a worker's query about a backend that a pin names, and that it does not know."""
         pool = self._running_plane.pools.get(query.pool)
         if pool is None:
             return

@@ -144,7 +144,7 @@ class WorkerTable:
                 finally:  # The client gets its answer, even if the store cannot be read.
                     on_done(answer.pin)
         except Exception:
-            abort_callback_owner(on_done)  # Report the bug, and close only this client.
+            abort_callback_owner(on_done)  # Report the bug, and close this client if possible.
 
     def _keep_if_not_stored(self, key: SessionKey, pin: Pin) -> None:
         """Cache `pin` if it is not in the store, so that not every request has to claim it."""
@@ -186,7 +186,7 @@ class WorkerTable:
         """Ask the main process to renew this session's pins, which this worker cannot read."""
         if (now := self._now()) >= self._next_touch_at.get(key, 0.0):
             self._next_touch_at.keep(key, now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
-            # A session has a second pin if its backend has several addresses.
+            # A session may have a second pin, if its backend has several addresses.
             for pin_key in (key, endpoint_key(key)):
                 self._send_or_drop(Touch(pin_key, NO_BACKEND, 0, ttl_s))
 

@@ -54,7 +54,7 @@ def _fork_on_request(command_socket: socket.socket) -> socket.socket | None:
 
     Returns:
         In a new worker, its socket. In the template, None, once the main process has closed its
-            end.
+        end.
     """
     try:
         command_socket.send(b"loaded")

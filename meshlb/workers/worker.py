@@ -4,7 +4,8 @@ The main process sends these messages; the worker's answers are indented:
 
     Setup         opens the store, and builds the data plane with the main process's sockets
       Ready       the worker waits, as the stick table may not be in sync with the cluster yet
-    Open          accepts clients
+    StartAccepting
+                  accepts clients
       Accepting
     Pause         an upgrade begins: accepts no clients, and sends its stick-table queries to the
                   node's next process instead of reading the store
@@ -180,7 +181,7 @@ class Worker:
         """
         self._command_number = 0
         self._is_accept_pending = False
-        """Whether `Open` has arrived, but accepting has not begun yet."""
+        """Whether `StartAccepting` has arrived, but accepting has not begun yet."""
 
     def _open_table(self, directory: str, clock_ahead_s: float) -> WorkerTable:
         """Return a stick table that reads the store, and sends writes to the main process."""
@@ -226,9 +227,8 @@ class Worker:
             sock.close()
 
     def _count_clients(self) -> int:
-        return sum(len(listener.clients) for listener in self._plane.listeners) + len(
-            self._plane.tunnels
-        )
+        connections = sum(len(listener.clients) for listener in self._plane.listeners)
+        return connections + len(self._plane.tunnels)
 
     def _take_received_sockets(self) -> dict[str, socket.socket]:
         sockets = self._received_sockets
@@ -526,9 +526,8 @@ class Worker:
 
         for payload in self._plane.rate_limits.drain_reports():
             self._channel.put(messages.Admitted(payload))
-        if (
-            not self._plane.stick_table.is_paused
-        ):  # In an upgrade, the next process gets these reports.
+        # In an upgrade, the next process gets the reports of rooms.
+        if not self._plane.stick_table.is_paused:
             for report in self._plane.tunnels.rooms.take_reports():
                 self._channel.put(report)
         for sample in self._plane.samples.take():

@@ -206,7 +206,7 @@ class WorkerSlot:
         self.command_done.set()
 
     def send_command(self, command: messages.Message, fds: Sequence[int]) -> None:
-        """Send a command whose answer sets `command_done`; ignore the answers to earlier commands."""
+        """Send a command whose answer sets `command_done`; ignore answers to earlier commands."""
         self.command_error = ""
         self.command_done = trio.Event()
         self._command_number += 1

@@ -203,7 +203,7 @@ class EarlierProcess:
         self._nursery.start_soon(run_once, BUG_LABEL, _give_memory_back)
         while not handover.is_empty(self._plane):
             with Contained(BUG_LABEL):
-                # Close HTTP connections after their current requests.
+                # Close HTTP connections after their requests, except those with NTLM-style logins.
                 self._staying.drain_connections()
             self._report()
             with trio.move_on_after(REPORT_EVERY_S):
@@ -269,9 +269,8 @@ class EarlierProcess:
         self._report()
 
     def _report(self) -> None:
-        if (
-            self._channel.is_flushed or self._reported_connections is None
-        ):  # Reports must not pile up.
+        # After the first report, skip reports while the channel is busy: they must not pile up.
+        if self._channel.is_flushed or self._reported_connections is None:
             # Access control depends on this report and on `_request_access_checks`. So they are not
             # `Contained`: their failure ends the process.
             self._report_connections(logins=list(self._staying.logged_in_clients()))
@@ -410,7 +409,7 @@ class EarlierProcess:
         self._request_access_checks()
 
     async def _report_long_requests(self, payload: dict[str, Any]) -> None:
-        """Answer whether a request at the given local addresses lasts for `for_s` seconds."""
+        """Answer whether a request at the given local addresses has taken `for_s` seconds."""
         clients = self._plane.clients
         is_busy = await clients.has_request_older_than(payload["for_s"], payload["hosts"])
         answer = {"number": payload["number"], "is_busy": is_busy}
