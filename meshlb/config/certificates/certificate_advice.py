@@ -1,8 +1,7 @@
 """Warns about certificates that a node can start with, but that its peers will refuse.
 
 An example is a chain without its intermediate CA. These are warnings and not errors, because only
-the peers know what they trust. `certificate_dates` warns about the expiry of the leaf certificate
-itself.
+the peers know what they trust. `dates` warns about the expiry of the leaf certificate itself.
 """
 
 import functools

@@ -168,9 +168,8 @@ def _certificates_in_block(block: _Block) -> list[FoundCertificate]:
         except ValueError:
             parsed = _parse_pkcs7(block.der)  # Windows also labels PKCS#7 bundles as CERTIFICATE.
         return [FoundCertificate(cert, cert.public_bytes(Encoding.PEM)) for cert in parsed]
-    if (
-        block.label == _TRUSTED_CERTIFICATE
-    ):  # In this form, OpenSSL's trust settings follow the certificate.
+    if block.label == _TRUSTED_CERTIFICATE:
+        # In this form, OpenSSL's trust settings follow the certificate.
         certificate = x509.load_der_x509_certificate(_first_element(block.der))
         return [FoundCertificate(certificate, block.pem)]
     return []
@@ -206,9 +205,9 @@ def _parse_blocks(path: Path, content: bytes) -> list[_Block]:
         p12_out = _shell_path(path, "-converted.p12")
         raise ValueError(
             f"{path}: expected PEM, DER or PKCS#12, but found a Java key store; run `keytool"
-            f" -importkeystore -srckeystore {_shell_path(path)} -destkeystore {p12_out} -deststoretype"
-            f" PKCS12 && openssl pkcs12 -in {p12_out} -nodes -out {_shell_path(path, '-plain.pem')}`,"
-            " and use that file"
+            f" -importkeystore -srckeystore {_shell_path(path)} -destkeystore {p12_out}"
+            f" -deststoretype PKCS12 && openssl pkcs12 -in {p12_out} -nodes -out"
+            f" {_shell_path(path, '-plain.pem')}`, and use that file"
         )
     if _is_pkcs12(content):
         return _parse_pkcs12(path, content)

@@ -1,8 +1,8 @@
 """Reads certificates, private keys and CAs from files, and loads them into TLS contexts.
 
 Every part of meshlb reads such files here, so `meshlb check` and a node cannot disagree. Each chain
-is converted to PEM, ordered leaf first and checked against its key before OpenSSL gets it.
-`certificate_dates` checks the validity period. No message shows a key.
+is converted to PEM, ordered leaf first and checked against its key before OpenSSL gets it. `dates`
+checks the validity period. No message shows a key.
 """
 
 import hashlib

@@ -168,9 +168,8 @@ class Replacements:
         `serves` says whether it is a server's certificate, whose key usage and names matter too.
         """
         trial = trial_context()
-        loading.read_key(
-            self._with_new_content(key)
-        )  # This validates the key, which the next line does not.
+        # `read_key` validates the key, which `load_certificate` does not.
+        loading.read_key(self._with_new_content(key))
         new_chain = loading.load_certificate(
             trial, self._with_new_content(cert), self._with_new_content(key)
         )

@@ -40,7 +40,9 @@ from meshlb.config.certificates.loading import (
 )
 from meshlb.config.certificates.tls_policy import allowed_params, trial_context
 
-if TYPE_CHECKING:  # Nodes up to 0.3.1 import this module late, and their `paths` lacks the name.
+# A running node of a release up to 0.3.1 may import this module from a newer installation, and the
+# `paths` that it has already loaded lacks `OptionPath`.
+if TYPE_CHECKING:
     from meshlb.config.paths import OptionPath
 
 ACME_NAMES_MAX: Final = 100

@@ -36,8 +36,9 @@ Context = TypeVar("Context", bound=ssl.SSLContext)
 
 
 class _MachinePolicy(NamedTuple):
-    ciphers: frozenset[str]
     """The parts of the machine's policy that Python replaces; `ciphers` has OpenSSL's names."""
+
+    ciphers: frozenset[str]
     min_version: int
     security_level: int
 

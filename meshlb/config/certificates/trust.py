@@ -35,7 +35,7 @@ class TrustWarning(NamedTuple):
     ends: datetime | None = None
     """The expiry date of `thing`; None if the warning is not about dates.
 
-    Unlike `item_name`, both `thing` and this date stay the same when the item expires.
+    Unlike `what`, both `thing` and this date stay the same when the item expires.
     """
 
     def __str__(self) -> str:

@@ -50,7 +50,7 @@ class ClientChecksByHost:
         return bool(self._tls.hosts or self.from_sites)
 
     def find(self, host: bytes) -> ClientCheckSettings:
-        """Return the options for `host`, a requested host or SNI name in lower case, or empty."""
+        """Return the options for a requested host or SNI name in lower case, which may be empty."""
         name = host.decode("latin-1")
         found: ClientCheckSettings | None = self._from_tls_hosts.find(name)
         if found is None and self.from_sites:

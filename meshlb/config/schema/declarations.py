@@ -4,7 +4,7 @@ The schema defines such an option with `condition`, `filter_`, `action` or `opti
 pydantic's `Field`. For example, this option is only for HTTP listeners, and causes a warning on
 others:
 
-    compress: bool = option_for(HTTP, default=False, elsewhere=Elsewhere.WARNING)
+    compress: bool = option_for(HTTP, default=False, elsewhere=OnOtherProtocols.WARNING)
 
 Validation, warnings, the reference manual, the admin API, the importers for other proxies' files
 and the compiler of routes for the C fast path all read these declarations, so none of them needs

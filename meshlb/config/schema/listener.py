@@ -123,7 +123,8 @@ class ListenerSettings(DeclaredTable):
 
     # In these declarations, `in_python` marks a feature that the C fast path lacks. `elsewhere`
     # says what happens if a listener with another protocol sets the option; by default it is an
-    # error, whose message ends with `advice`.
+    # error, whose message ends with `advice`. `not_forward` is the reason for which a forward proxy
+    # refuses the option, whatever `elsewhere` says.
     name: Annotated[str, LABEL] = option_for(ALL_PROTOCOLS, REQUIRED)
     """The listener's name in logs and metrics. It must be unique."""
 
