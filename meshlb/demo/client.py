@@ -178,9 +178,7 @@ class DemoClient:
         score.longest_absence_s = max(score.longest_absence_s, absence_s)
 
         back = f"{self.name} is back through {node}"
-        if (
-            previous.boot_id == self._last_backend.boot_id
-        ):  # It is the same backend process as before.
+        if previous.boot_id == self._last_backend.boot_id:  # It is the same backend process.
             if welcome["remembered"] < self._sent_count:
                 self._record_loss(
                     f"{backend} forgot {self._sent_count - welcome['remembered']} messages"

@@ -270,8 +270,8 @@ class Director:
             )
             self._story.add(
                 f"{self._score.connected} clients connected, {self._score.kept_backend} of "
-                f"{self._score.reconnections} returns to their backend, {self._score.moved} moved with "
-                f"cause, {len(self._score.losses)} without; pins: {pins}"
+                f"{self._score.reconnections} returns to their backend, {self._score.moved} moved "
+                f"with cause, {len(self._score.losses)} without; pins: {pins}"
             )
 
     def _on_event(self, event: DemoEvent) -> None:

@@ -1,8 +1,8 @@
 """Shows, alongside the demo, how a floating IP address moves when its machine is cut off.
 
-This needs a system that allows network namespaces. Run it as `python -m
-meshlb.demo.floating_address FOLDER`; each line that it prints becomes an event in the demo's log.
-It is a separate process because it leaves the host's network, and it runs at a low priority.
+Run it as `python -m meshlb.demo.floating_address FOLDER`; each line that it prints becomes an event
+in the demo's log. It needs a system that allows network namespaces. It is a separate process
+because it leaves the host's network, and it runs at a low priority.
 """
 
 import os

@@ -112,7 +112,8 @@ class DemoScreen:
     def _clients(self) -> Text:
         score = self.score
         text = Text(
-            f"{score.connected} clients, {score.messages:,} messages, {score.reconnections} returns: "
+            f"{score.connected} clients, {score.messages:,} messages, "
+            f"{score.reconnections} returns: "
         )
         text.append(f"{score.kept_backend} to their backend", style="green")
         text.append(f", {score.moved} moved, ")
@@ -174,10 +175,11 @@ def summary(score: Score, *, title: str, conflicts: int | None) -> Sequence[str]
     conflict_count = "unknown" if conflicts is None else str(conflicts)
     return (
         title,
-        f"  messages              {score.messages:,}, and {score.cross_checks:,} requests through other nodes",
+        f"  messages              {score.messages:,}, and {score.cross_checks:,} requests through"
+        " other nodes",
         f"  connections lost      {score.dropped}",
-        f"  returns               {score.reconnections}, {score.through_another_node} through another"
-        " node",
+        f"  returns               {score.reconnections}, {score.through_another_node} through"
+        " another node",
         f"  kept their backend    {score.kept_backend}",
         f"  moved with cause      {score.moved}, {score.moved_with_session} still signed in",
         f"  lost without cause    {len(score.losses)}",

@@ -44,9 +44,8 @@ class _OtherUsers(NamedTuple):
 
     def may_enter(self, folder: os.stat_result) -> bool:
         """Return whether these users can pass through a folder."""
-        return (folder.st_dev, folder.st_ino) in self.passable_folders or self.has_access(
-            folder, os.X_OK
-        )
+        folder_id = folder.st_dev, folder.st_ino
+        return folder_id in self.passable_folders or self.has_access(folder, os.X_OK)
 
 
 def open_to_read(path: Path, *, named_in: Path | None = None) -> BinaryIO:

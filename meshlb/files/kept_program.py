@@ -76,7 +76,7 @@ class _WritableSnapshot(ProgramSnapshot):
         """Write the header, list the files to copy, and open the extension modules."""
         super().__init__(_unnamed_file())
         self._pending_parent_folders: dict[str, str] = {}
-        """The future value of `homes`, which has to stay empty until the snapshot is complete."""
+        """The future `parent_folders`, which has to stay empty until the snapshot is complete."""
         self._paths_to_copy: list[str] = []
         """The files that have yet to be copied."""
 
@@ -177,8 +177,8 @@ class _WritableSnapshot(ProgramSnapshot):
 def _bytecode_or_source(path: str, stat: os.stat_result) -> tuple[str, bytes]:
     """Return the path and content of a module's bytecode if up to date, else of its source."""
     bytecode_path = cache_from_source(path)
-    # The header of a .pyc file after its magic number: no flags, the source's mtime and size (PEP
-    # 552).
+    # The header of a .pyc file (PEP 552) after its magic number: no flags, and the source's mtime
+    # and size.
     expected_header = struct.pack("<4xII", int(stat.st_mtime) & 0xFFFFFFFF, stat.st_size)
     with suppress(OSError):
         bytecode = b"" if path.endswith(SOURCE_ONLY_MODULES) else _read(bytecode_path)
@@ -197,7 +197,7 @@ def _read(path: str) -> bytes:
 
 
 def _unnamed_file() -> int:
-    """Return the descriptor of a new temporary file: on `SNAPSHOT_FOLDER` if possible, otherwise in memory."""
+    """Return the descriptor of a new file: in `SNAPSHOT_FOLDER` if possible, or else in memory."""
     with suppress(OSError):
         if shutil.disk_usage(SNAPSHOT_FOLDER).free >= FREE_BYTES_MIN:
             with tempfile.TemporaryFile(dir=SNAPSHOT_FOLDER) as file:

@@ -201,7 +201,7 @@ class SessionRecord:
         It is not if it is a server error, or of a worse class than an earlier status.
         """
         if not is_worse_status(status, self.best_status):
-            # A new best status is one compared with which the old best is worse.
+            # Keep the first status, or one of a better class than the best so far.
             if not self.best_status or is_worse_status(self.best_status, status):
                 self.best_status = status
             return True
@@ -269,9 +269,8 @@ class SessionRecord:
                     f"answered by {answered_by}, and before that by {self._last_responder}"
                 )
                 old_backend = previous_pin.backend
-                excusable = bool(
-                    old_backend
-                )  # No node reports the outage of a backend without a name.
+                # No node reports the outage of a backend without a name.
+                excusable = bool(old_backend)
                 changes.append(
                     BackendChange(old_backend, self._last_response_at, now, description, excusable)
                 )

@@ -226,11 +226,8 @@ class DrillMachines:
         transport = httpx.AsyncHTTPTransport(uds=str(machine.admin), verify=False)
         async with httpx.AsyncClient(transport=transport, trust_env=False) as http:
             try:
-                return dict(
-                    (
-                        await http.get("http://localhost/v1/status", timeout=RESPONSE_TIMEOUT_S)
-                    ).json()
-                )
+                response = await http.get("http://localhost/v1/status", timeout=RESPONSE_TIMEOUT_S)
+                return dict(response.json())
             except (httpx.HTTPError, ValueError):
                 return {}
 
@@ -293,9 +290,9 @@ def one_of_each_network(floating: Collection[InterfaceAddress]) -> list[Interfac
     """Return one floating address per distinct network, with the prefix length to simulate."""
     widened = [
         ip_interface(
-            f"{configured.ip}/{min(configured.network.prefixlen, LONGEST_PREFIX[configured.version])}"
+            f"{address.ip}/{min(address.network.prefixlen, LONGEST_PREFIX[address.version])}"
         )
-        for configured in floating
+        for address in floating
     ]
     return [*{address.network: address for address in widened}.values()]
 

@@ -123,7 +123,7 @@ class Refuse:
     is_synced: bool = True
     """Whether the sender is in sync, that is, has finished joining its cluster.
 
-    If so, the refused peer learns that a cluster exists already, and does not admit it.
+    If so, the refused peer learns that there is a cluster already, which does not let it in.
     """
 
 
@@ -364,10 +364,7 @@ class _Side:
         return SecureStream(self._peer, self._dialect, keys.key_id, sealer, opener, trailing_data)
 
     def _handle_frame(self, kind: FrameKind, body: bytes) -> HandshakeStep:
-        """Handle one message.
-
-        Subclasses handle those that they expect, and leave the others to this.
-        """
+        """Reject a message; subclasses override this to handle the messages that they expect."""
         raise WireError(f"{kind.name} was not expected at this point")
 
 

@@ -100,7 +100,7 @@ ARRAY_ITEMS_MAX = max(
 """The longest array that the msgpack reader accepts."""
 
 KEYRING_SECRETS_MAX = VALUES_PER_FIELD_MAX
-"""The number of cluster secrets that a node holds at the same time."""
+"""The most cluster secrets that a node holds at the same time."""
 
 KEY_OVERRIDES_MAX = 32
 """The number of removed secrets in one KeyringState, and also the number of its cookie keys."""

@@ -245,7 +245,7 @@ class ViewMarker:
 
 @dataclass(frozen=True, slots=True)
 class Delta:
-    """Announces new pins: a section of the sender's log, which numbers its changes to pins.
+    """A section of the sender's replication log, which numbers its changes to pins.
 
     It covers the entries after `after_seq`, up to and including `upto_seq`, except those that a
     later one supersedes. A receiver that has not merged everything up to `after_seq` has missed
@@ -304,7 +304,7 @@ PackedPins = NewType("PackedPins", bytes)
 """Concatenated pins of 39 bytes each, in ascending order of their keys."""
 
 PackedEnds = NewType("PackedEnds", bytes)
-"""Entries of 8 bytes for the pins with a `max_age`: the index in the run, and the expiry."""
+"""Entries of 8 bytes for the pins with a `max_age`: the index in the run, and the absolute end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -413,8 +413,8 @@ class BucketKeys:
 class BucketPins:
     """The answer to a BucketKeys, with the differences in its range of keys.
 
-    `pins` are the answering member's records that were not listed. `wanted` are the listed keys
-    that it lacks.
+    `pins` are the answering member's unexpired records that were not listed, or were listed with
+    another hash. `wanted` are listed keys that it lacks, and asks for.
     """
 
     request: int
@@ -455,7 +455,7 @@ class SettingOverride:
     setting: str
     scope: str
     name: str
-    """The target of the setting, together with `scope`. For a weight, they are backend and pool."""
+    """With `scope`, whose setting it is. For a weight, this is the backend, `scope` its pool."""
     value: Payload
     """The packed value; empty if the configuration applies again."""
     stamp_ms: int

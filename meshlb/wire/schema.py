@@ -234,7 +234,7 @@ def read(value):
         for variable, field_name in zip(variables, fields, strict=True):
             check, conversion = self._check_and_conversion(hints[field_name], variable)
             if check:
-                checks += [check]
+                checks.append(check)
             conversions.append(conversion)
 
         # A default that is a named tuple becomes a plain tuple, as msgpack would have parsed it.
@@ -432,7 +432,8 @@ def _construction_source(cls: type[Any], fields: Mapping[str, str]) -> str:
     arguments = "".join(f"{expression}, " for expression in fields.values())
     if not dataclasses.is_dataclass(cls):
         return f"return new_tuple({cls.__name__}, ({arguments}))"
-    # The constructor is needed to run `__post_init__`, or to set the fields of a frozen class.
+    # The constructor is needed to run `__post_init__`, or to set the fields of a class that is
+    # frozen at run time. The classes of `meshlb.records` are not, even with `frozen=True`.
     if hasattr(cls, "__post_init__") or "__setattr__" in vars(cls):
         return f"return {cls.__name__}({arguments})"
     assignments = "".join(f"made.{name} = {value}; " for name, value in fields.items())

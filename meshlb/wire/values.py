@@ -193,7 +193,7 @@ class RecordAnswer:
 
 @dataclass(frozen=True, slots=True)
 class Agreed:
-    """A short positive answer to several requests at once, whose sender knows all the details.
+    """A short positive answer to several requests at once, if it tells their sender nothing new.
 
     For an Accept it means that the value was accepted. For a Look it means that the voter has
     accepted the ballot `known`, and has promised only that ballot or the next one of the same

@@ -87,8 +87,9 @@ class Feature(enum.IntFlag):
 TERM_SHIFT: Final = 48
 """The position of `Member.term` in the `features` of a MemberUpdate: it has the highest 16 bits.
 
-That counter changes when a member gives up its share of the session keys or takes it back. Releases
-up to 0.4.1 pass these bits on, whereas they would drop a new field.
+That counter rises when a member gives up its share of the session keys or takes it back, and when
+it stands aside (see `Feature.TIES`) or returns. Releases up to 0.4.1 pass these bits on, whereas
+they would drop a new field.
 """
 
 TERM_MODULUS: Final = 1 << 16
@@ -204,8 +205,7 @@ def versions_to_announce(*, is_witness: bool, is_strict: bool) -> Versions:
         return WITNESS_VERSIONS
     if is_strict:
         return OUR_VERSIONS
-    # Only a strict member announces TIES. A member of release 0.7.0 would otherwise stand aside in
-    # any mode, which it does only while all members have TIES.
+    # Leave out TIES: release 0.7.0 stands aside in any mode, but only while all members have TIES.
     return Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES & ~Feature.TIES)
 
 
