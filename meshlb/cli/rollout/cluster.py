@@ -155,5 +155,8 @@ def is_failing(backend: BackendView) -> bool:
 
 
 def is_standby(backend: BackendView) -> bool:
-    """Return whether a backend gets no new clients even while it is up."""
+    """Return whether a backend gets no new clients even while it is up.
+
+    This is unrelated to `BackendView.standby`, which is about backends that are reported as down.
+    """
     return not backend.weight or backend.is_idle_backup

@@ -34,13 +34,13 @@ ONLY_ROLLING: Final = ("pool", "rollback", "drain", "move", "command_timeout")
 
 
 def _parse_percents(
-    ctx: click.Context, param: click.Parameter, given: str | None
+    ctx: click.Context, param: click.Parameter, text: str | None
 ) -> list[int] | None:
-    if given is None:
+    if text is None:
         return None
     # An invalid number becomes 0, which is refused below.
     percents = [
-        whole_number(word.strip(), at_least=1, at_most=100) or 0 for word in given.split(",")
+        whole_number(word.strip(), at_least=1, at_most=100) or 0 for word in text.split(",")
     ]
     if not all(percents) or percents != sorted(set(percents)):
         raise click.BadParameter("expected rising percentages from 1 to 100, such as 5,50,100")
@@ -127,7 +127,7 @@ def _parse_percents(
     help="Write a report as one HTML page to FILE.",
 )
 @click.argument("backends", metavar="[BACKEND]...", nargs=-1)
-def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **given: Any) -> int:
+def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **flags: Any) -> int:
     """Deploy a release step by step, and stop if it is bad.
 
     With --deploy './deploy "$MESHLB_BACKEND"', each backend of the pool, or each BACKEND, is
@@ -152,8 +152,8 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
     from meshlb.cli.rollout.assembly import run_rollout
     from meshlb.cli.rollout.report import EXIT_CODES, Narrator, RolloutReport, RolloutStopError
 
-    _check_options(given)
-    options = given | {name: value for name, value in DEFAULTS.items() if given[name] is None}
+    _check_options(flags)
+    options = flags | {name: value for name, value in DEFAULTS.items() if flags[name] is None}
     report = RolloutReport(title="Rollout", options=_options_for_report(options))
     # Write a first report now, so that a rollout that is killed does not leave the report of an
     # earlier one behind. That does not apply to a pipe or a device.
@@ -193,21 +193,21 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
     return exit_code
 
 
-def _check_options(given: dict[str, Any]) -> None:
+def _check_options(flags: dict[str, Any]) -> None:
     """Refuse options that do not go together."""
-    if bool((given["deploy"] or "").strip()) == bool(given["canary"]):
+    if bool((flags["deploy"] or "").strip()) == bool(flags["canary"]):
         raise CommandUsageError("give either --deploy COMMAND or --canary POOL")
-    if given["canary"] and given["backends"]:
+    if flags["canary"] and flags["backends"]:
         raise CommandUsageError("--canary is for a whole pool; name no BACKEND")
     misplaced: tuple[str, ...]
-    if given["canary"]:
+    if flags["canary"]:
         other_form = "--deploy"
         misplaced = ONLY_ROLLING
     else:
         other_form = "--canary"
         misplaced = ("steps",)
     for name in misplaced:
-        if given[name] is not None:
+        if flags[name] is not None:
             raise CommandUsageError(f"--{name.replace('_', '-')} is only of use with {other_form}")
 
 

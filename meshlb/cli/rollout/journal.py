@@ -85,9 +85,8 @@ class Journal:
         """Return a pool's record, after making sure that no running command owns it."""
         record = self._cluster.send("GET", _path(pool))
         is_owner_running = is_running(unpack_progress(record).process)
-        if (
-            is_owner_running is None
-        ):  # The process cannot be seen from here, so watch for a renewal.
+        if is_owner_running is None:
+            # The process cannot be seen from here, so watch for a renewal.
             self._narrator.record_event(
                 f"checking whether an earlier rollout of pool {pool} still runs"
             )
@@ -103,9 +102,8 @@ class Journal:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Hold the pools' locks during the block, and renew them in a thread."""
-        self._progress_by_pool[self._pool] = (
-            self.progress
-        )  # The caller may have replaced `progress`.
+        # The caller may have replaced `progress`.
+        self._progress_by_pool[self._pool] = self.progress
         ended = threading.Event()
 
         def renew() -> None:

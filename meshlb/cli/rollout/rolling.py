@@ -68,7 +68,7 @@ class RollingDeployment:
         self._maybe_bad = {
             name for name, backend in backends.items() if override_state(backend) == "maintenance"
         }
-        """The backends found in maintenance, where an earlier rollout may have failed."""
+        """The backends found in maintenance; an earlier rollout may have left a bad release."""
 
     def plan(self) -> list[str]:
         """Return the backends left to deploy, or raise an error if the first cannot start."""
@@ -143,8 +143,8 @@ class RollingDeployment:
     def _deploy(self, name: str, later: Sequence[str]) -> None:
         """Deploy to the backend `name`, judge it, and save the result; `later` come after it."""
         progress = self._progress
-        spares = self._steering.standbys
-        next_backend = next((other for other in later if other not in spares), "")
+        standbys = self._steering.standbys
+        next_backend = next((other for other in later if other not in standbys), "")
         try:
             slowness_factor = self._install("deploy", name, done=progress.done)
             result, detail = self._enable_and_judge(

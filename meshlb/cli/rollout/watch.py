@@ -120,9 +120,8 @@ class MoveGracePeriod:
 
     def add(self, period: Tally, now: float) -> None:
         """Note the counts of the period that ends `now`."""
-        if self.awaits_first_refusal and (
-            period.doubtful or period.denied
-        ):  # These count 4xx statuses.
+        # `denied` counts 401 and 403, and `doubtful` statuses such as 404.
+        if self.awaits_first_refusal and (period.doubtful or period.denied):
             self.awaits_first_refusal = False
             self.ends_at = now + MOVE_GRACE_S
             self.periods_after = []
@@ -175,7 +174,7 @@ class ReleaseWatch:
     def measure_before_rollout(self, pools: Sequence[str]) -> None:
         """Measure `pools` before the rollout, as the new release may also break the old one."""
         if not self.limits.requests_min:
-            return  # With `--min-requests 0`, health checks are enough.
+            return  # `--min-requests 0` means not to wait for traffic.
         meter = TrafficMeter(self._cluster, pools)
         recent = Tally()
         deadline = time.monotonic() + min(self.observe_s, MEASURE_BEFORE_S_MAX)

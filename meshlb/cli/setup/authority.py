@@ -68,8 +68,8 @@ def make_ca(folder: Path) -> None:
                 # Not an exact comparison, since ca.pem has two certificates during a rotation.
                 if ca_pem not in file.read():
                     raise NodeRefusedError(
-                        f"{folder / CA_FILE} is of another CA; nothing was written. Move it away, or"
-                        " choose another --folder"
+                        f"{folder / CA_FILE} is of another CA; nothing was written. Move it away,"
+                        " or choose another --folder"
                     )
     except OSError as error:
         reason = f"{error.filename or folder}: {error.strerror or error}"

@@ -125,9 +125,8 @@ def _print_notes(converted: "Conversion") -> None:
         print_error("defaults of the old proxy that differ here:")
         for default, advice in converted.defaults.items():
             echo(f"{default}: {advice}", err=True)
-    if (
-        converted.listeners_without_trusted_proxies
-    ):  # These listeners would mistake a proxy in front of them for the client.
+    # These listeners would mistake a proxy in front of them for the client.
+    if converted.listeners_without_trusted_proxies:
         names = ", ".join(converted.listeners_without_trusted_proxies[:NAMED_LISTENERS_MAX])
         and_others = (
             " and others"

@@ -667,9 +667,8 @@ def source_address(to: str | None = None) -> str:
     Raises:
         CommandUsageError: there is no route.
     """
-    destination = (
-        to or "192.0.2.1"
-    )  # Reserved for documentation, so it normally takes the default route.
+    # 192.0.2.1 is reserved for documentation, so the default route normally applies to it.
+    destination = to or "192.0.2.1"
     try:
         with socket.socket(
             socket.AF_INET6 if ":" in destination else socket.AF_INET, socket.SOCK_DGRAM

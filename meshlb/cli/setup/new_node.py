@@ -132,7 +132,10 @@ def advice_for_unreachable_node(home: Path = DEFAULT_FOLDER) -> str:
             " and `meshlb join TOKEN` joins one; use --admin for a node on another machine"
         )
     if has_systemd_unit(home / CONFIG_FILE):
-        return f"`systemctl start {SYSTEMD_UNIT}` starts the node, and `systemctl status {SYSTEMD_UNIT}` says more"
+        return (
+            f"`systemctl start {SYSTEMD_UNIT}` starts the node, and"
+            f" `systemctl status {SYSTEMD_UNIT}` says more"
+        )
     return f"`meshlb run {home / CONFIG_FILE}` starts the node"
 
 

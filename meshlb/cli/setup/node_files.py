@@ -139,21 +139,21 @@ def letting_node_read(client: "AdminClient", config: Path | None = None) -> Iter
     if folder is None:
         yield
         return
-    shared = grant_access_to_named_files(
+    granted = grant_access_to_named_files(
         folder, config or folder / CONFIG_FILE, is_for_push=config is not None
     )
     try:
         yield
     finally:
         if client.may_have_changed:
-            report_granted_access(shared)
+            report_granted_access(granted)
         else:
-            _revoke_access(folder, shared)
+            _revoke_access(folder, granted)
 
 
-def report_granted_access(shared: GrantedFiles) -> None:
+def report_granted_access(granted: GrantedFiles) -> None:
     """Print the files to which the node keeps its new access."""
-    for path in shared:
+    for path in granted:
         echo(f"{path}: gave the node access to it", err=True)
 
 
@@ -172,13 +172,13 @@ def grant_access_to_named_files(
     folder: Path, config: Path, *, is_for_push: bool = True
 ) -> GrantedFiles:
     """Give the node access to the files in `folder`, as `letting_node_read` describes."""
-    shared: GrantedFiles = {}
+    granted: GrantedFiles = {}
     with suppress(OSError):
         folder_stat = folder.stat()
         if (folder_stat.st_uid, folder_stat.st_gid) == (os.geteuid(), os.getegid()):
-            return shared  # The node runs as the caller.
+            return granted  # The node runs as the caller.
         wanted_bits = 0o070 if is_for_push else 0o050  # The group's rwx, or r-x.
-        shared |= _grant_access(folder, folder / CONFIG_FILE, wanted_bits)
+        granted |= _grant_access(folder, folder / CONFIG_FILE, wanted_bits)
         # Finding the files that the configuration names takes a slow import, so first check
         # whether any file lacks a permission at all.
         if any(
@@ -190,8 +190,8 @@ def grant_access_to_named_files(
                 [*files_needed_by(folder / CONFIG_FILE), *files_needed_by(config)]
             ):
                 # If a path occurs twice, keep its first entry, which has the original mode.
-                shared = _grant_access(folder, folder / name, wanted_bits) | shared
-    return shared
+                granted = _grant_access(folder, folder / name, wanted_bits) | granted
+    return granted
 
 
 def _bits_to_grant(
@@ -242,7 +242,7 @@ def _bits_to_grant(
 
 def _grant_access(folder: Path, path: Path, wanted_bits: int) -> GrantedFiles:
     """Give the node access to `path`, and to the folders on the way to it."""
-    shared = {}
+    granted = {}
     folder_stat = folder.stat()
     with suppress(OSError):
         for step_path, descriptor in _open_each_component(path, folder):
@@ -251,14 +251,14 @@ def _grant_access(folder: Path, path: Path, wanted_bits: int) -> GrantedFiles:
                 file_stat, folder_stat, wanted_bits, is_config=step_path == folder / CONFIG_FILE
             ):
                 os.fchown(descriptor, *_settable_owner(folder_stat))
-                shared[step_path] = file_stat
+                granted[step_path] = file_stat
                 os.fchmod(descriptor, file_stat.st_mode & ~stat.S_ISUID | needed_bits)
-    return shared
+    return granted
 
 
-def _revoke_access(folder: Path, shared: GrantedFiles) -> None:
+def _revoke_access(folder: Path, granted: GrantedFiles) -> None:
     """Restore the former owners and modes, unless a file has been replaced meanwhile."""
-    for path, before in shared.items():
+    for path, before in granted.items():
         with suppress(OSError):
             for _, descriptor in _open_each_component(path, folder):
                 if os.path.samestat(os.fstat(descriptor), before):

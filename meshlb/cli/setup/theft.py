@@ -116,7 +116,7 @@ def replace_stolen(
     is_running = _is_bound(cluster.bind)
 
     def reload(note: Theft = theft, *, force: bool = False) -> Any:
-        """Have the node reload its files; return its progress, or a stand-in if it is stopped."""
+        """Have the node reload its files; return its progress, or a dummy if it is stopped."""
         if not is_running:
             return {"id": note.new_id.hex(), "done": False, "waiting_for": [], "push": None}
         path = f"/v1/theft/{note.new_id.hex()}"
@@ -302,8 +302,8 @@ def _load_settings(config: Path) -> tuple[Settings, ClusterSettings, Path]:
 
 def _write_files(config: Path, files: Mapping[Path, NewFile]) -> None:
     try:
-        with drafts(config, files) as made:
-            made.commit()
+        with drafts(config, files) as staged:
+            staged.commit()
     except OSError as error:
         raise NodeRefusedError(
             f"{error.filename}: {error.strerror}; no credential was replaced. Run this as root; for"

@@ -312,8 +312,9 @@ def remind_of_dns_record(client: AdminClient) -> None:
     for member in _members_or_empty(client):
         if member.is_self and member.client_hosts:
             echo(
-                f"If your site has a DNS record for this machine ({shortened_list(member.client_hosts)}),"
-                " remove it: clients keep coming until its TTL has passed.",
+                "If your site has a DNS record for this machine"
+                f" ({shortened_list(member.client_hosts)}), remove it: clients keep coming until"
+                " its TTL has passed.",
                 err=True,
             )
 

@@ -362,7 +362,8 @@ class BackendWait:
     def _move_sessions(self, spread_s: float) -> None:
         """Move the sessions at an even pace, and put the backends into maintenance."""
         self._print(
-            f"timed out; moving the remaining sessions within {plain_text.format_duration(spread_s)}"
+            "timed out; moving the remaining sessions within"
+            f" {plain_text.format_duration(spread_s)}"
         )
         for start, end in paced_key_ranges(
             max(remainder.pins for remainder in self._remainders), spread_s
@@ -475,11 +476,13 @@ def describe_remainder(remainder: RemainderView) -> str:
     parts = [", ".join(counts)] if counts else []
     if remainder.returning_s:
         parts.append(
-            f"clients may come back for {plain_text.format_duration(math.ceil(remainder.returning_s))}"
+            "clients may come back for"
+            f" {plain_text.format_duration(math.ceil(remainder.returning_s))}"
         )
     if not_draining := [node.name for node in nodes if not node.drained]:
         parts.append(f"not draining at {', '.join(not_draining)}")
-    return f"{name}: {'; '.join([*parts, *_describe_silent_nodes(remainder)]) or 'no request, tunnel or pin'}"
+    details = "; ".join([*parts, *_describe_silent_nodes(remainder)])
+    return f"{name}: {details or 'no request, tunnel or pin'}"
 
 
 def _describe_health(remainder: ProbedRemainder) -> str:
@@ -490,7 +493,8 @@ def _describe_health(remainder: ProbedRemainder) -> str:
         state = f"fails its health check ({fault})" if fault else node.state
         nodes_by_state.setdefault(state or "not configured", []).append(node.name)
     parts = [f"{state} at {', '.join(names)}" for state, names in nodes_by_state.items()]
-    return f"{remainder.backend} of pool {remainder.pool}: {'; '.join([*parts, *_describe_silent_nodes(remainder)])}"
+    details = "; ".join([*parts, *_describe_silent_nodes(remainder)])
+    return f"{remainder.backend} of pool {remainder.pool}: {details}"
 
 
 def _describe_silent_nodes(remainder: RemainderView) -> list[str]:

@@ -65,7 +65,8 @@ def unmute(client: AdminClient, as_json: bool, finding: str) -> None:
         f"; still muted: {', '.join(answer['still_muted'])}" if answer["still_muted"] else ""
     )
     plain_text.print_line(
-        f"the mute of {answer['target']} has ended{still_muted}{plain_text.unacknowledged_suffix(answer)}"
+        f"the mute of {answer['target']} has ended{still_muted}"
+        f"{plain_text.unacknowledged_suffix(answer)}"
     )
 
 

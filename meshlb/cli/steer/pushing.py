@@ -325,8 +325,8 @@ def _require_file_support(client: AdminClient, attachments: Collection[str]) -> 
     if "files" not in member.features:
         raise NodeRefusedError(
             f"{member.name} runs meshlb {member.version}, which cannot receive files"
-            f" with a push: upgrade it first, or copy {', '.join(attachments)} to each node and push"
-            " --without-files"
+            f" with a push: upgrade it first, or copy {', '.join(attachments)} to each node and"
+            " push --without-files"
         )
 
 

@@ -43,7 +43,9 @@ Such a member does not report its state, so a crash shows only when its gossip p
 POLL_S: Final = 0.25
 
 Members = Mapping[str, MemberUpgradeView]
-"""The items of `/v1/upgrades`, by member name. An item's `pid` is 0 if the member has not answered.
+"""The items of `/v1/upgrades`, by member name.
+
+An item's `pid` is 0 if the member has not answered, or runs a release up to 0.4.1.
 """
 
 
@@ -106,9 +108,8 @@ class RollingUpgrade:
                 )
 
         self._wait_until_all_ready()
-        members = self._fetch_members(
-            check="true"
-        )  # Each checks its files with its installed release.
+        # Each member checks its files with its installed release.
+        members = self._fetch_members(check="true")
         members = {
             name: member for name, member in members.items() if names is None or name in names
         }
@@ -229,7 +230,7 @@ class RollingUpgrade:
 
     def _fetch_members(self, **query: str) -> Members:
         answer = self._client.send("GET", "/v1/upgrades", timeout_s=REQUEST_TIMEOUT_S, **query)
-        return {each.name: each for each in decode_each(MemberUpgradeView, answer["upgrades"])}
+        return {view.name: view for view in decode_each(MemberUpgradeView, answer["upgrades"])}
 
     def _record_upgraded(self, name: str, process: str) -> None:
         self.upgraded.append(name)
