@@ -106,10 +106,10 @@ class CertificateChecks:
 
     Attributes:
         lifetimes: the validity period of each usable certificate.
-        issuers: the validity periods of the CAs in the chains of these certificates.
+        issuers: for each certificate, the periods of the CAs in its chain that expire before it.
         faults: for each unusable file, why it cannot be used.
-        trust: the expiry dates of the CAs and CRLs that verify client certificates, by the pair of
-            files (`client_ca`, `client_crl`).
+        trust: the validity periods and defects of the CAs and CRLs that verify client certificates,
+            by the pair of files (`client_ca`, `client_crl`).
     """
 
     def __init__(self) -> None:

@@ -11,7 +11,7 @@ found. A faulty site is held back: it keeps its last good routes, or answers 503
 have got a stricter access rule. Whatever has failed is retried with a backoff, and other changes do
 not wait for that.
 
-`Contained` and `failed.contained` report an exception and suppress it, so the code after their
+`Contained` and `failed.catch_bugs` report an exception and suppress it, so the code after their
 block runs in that case too.
 
 `_on_object_changed` marks an object as dirty and wakes `run`. Its `_run_round` calls `translate`,
@@ -68,7 +68,9 @@ RETRY_S: Final = 2.0
 """The pause after the file for a Secret could not be written."""
 
 ROUND_ROUTES_MAX: Final = 200
-"""Roughly the most routes in one round. Clients stall during a round, so more take several."""
+"""Roughly the most routes in one round. Clients wait while routes are applied, so a larger change
+takes several rounds.
+"""
 
 ROUND_CERTIFICATES_MAX: Final = 50
 """How many certificates are checked in one batch; changed objects wait until it is done."""
@@ -125,7 +127,8 @@ class IngressController:
         assert settings.kubernetes is not None
         self._mirror = mirror
         self._settings = settings.kubernetes
-        # No object may route to the ports of the admin API or of the Redis clients.
+        # A backend that an object names by address or DNS name must not have the port of the admin
+        # API, or that for Redis clients.
         binds = (settings.admin.bind, settings.redis_or_pubsub and settings.redis_or_pubsub.bind)
         own_ports = [bind.port for bind in binds if isinstance(bind, Address)]
         default_certificate = self._settings.default_certificate
@@ -531,7 +534,10 @@ class IngressController:
         return False
 
     async def _tidy_up(self) -> None:
-        """Remove unused files, then check certificates until done, or until an object changes."""
+        """Remove unused files, then check certificates until done, or until an object changes.
+
+        At least one batch of the waiting certificates is checked, even if objects keep changing.
+        """
         if not self._apply_failed:  # Held-back sites may still need the old files.
             await in_own_thread(self._translator.remove_unused_files)
         while self.certificates.has_unchecked_files:

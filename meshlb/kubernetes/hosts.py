@@ -153,8 +153,9 @@ class HostTranslator:
     Attributes:
         files: writes Secrets to files.
         allows_snippets: whether annotations may contain directives of nginx.
-        own_ports: the ports of the admin API and for Redis clients, to which no pool may lead,
-            because the node trusts clients on its own machine there.
+        own_ports: the ports of the admin API and for Redis clients, at which the node trusts
+            clients on its own machine. A backend that an object names by address or DNS name must
+            not have one of them.
         config: the controller's ConfigMap.
         is_in_cluster: whether the node can reach the cluster IPs of Services.
         config_file_pools: the pools in the node's configuration file, which replace generated pools
@@ -234,8 +235,8 @@ class HostTranslator:
 class _NodeSurroundings:
     """The callbacks by which `translate_host` gets pools for Services, and files for Secrets.
 
-    It implements the protocol `Surroundings` for one translation of one host, and records the pools
-    that were requested.
+    It implements the protocol `TranslationContext` for one translation of one host, and records the
+    pools that were requested.
 
     Attributes:
         pools: (Ingress, pool name, settings) for each pool that was requested.
@@ -266,10 +267,8 @@ class _NodeSurroundings:
         name, settings = self.pool_for(service_name, service_object, port, pool)
         self.pools.append((ingress.name, name, settings))
         if settings.sticky and (rule := settings.sticky[0]).by is StickyBy.COOKIE:
-            # The first spelling of a port is its number.
-            self.cookies.setdefault((service_name, port_spellings(service_object, port)[0]), {})[
-                name
-            ] = rule.key_name
+            port_number = port_spellings(service_object, port)[0]
+            self.cookies.setdefault((service_name, port_number), {})[name] = rule.key_name
         return name
 
     def is_pool_overridden(
@@ -323,9 +322,8 @@ class _NodeSurroundings:
             source = f"dns:{service_object['external'].rstrip('.')}:{number}"
 
         settings = _validated_pool({**pool, "discover": source})
-        name = self._pool_name(
-            settings
-        )  # The name is the same with and without `service-upstream`.
+        # The name is the same with and without `service-upstream`.
+        name = self._pool_name(settings)
         # For a Service without a cluster IP, ingress-nginx falls back to the pods too.
         if wants_cluster_ip and (ip := service_object.get("cluster_ip")) and number.isdecimal():
             address = f"[{ip}]:{number}" if ":" in ip else f"{ip}:{number}"

@@ -74,7 +74,7 @@ def _gateway_listeners(
         ):
             template_tls = template.tls or TlsSettings()
             tls = template_tls.model_copy(update=_WITHOUT_CERTIFICATES)
-            # If the template requires client certificates, a plain HTTP copy would bypass that
+            # If the template checks client certificates, a plain HTTP copy would bypass that
             # check, so it refuses all requests.
             refuses_all = not port.has_tls and any(check.client_ca for check in (tls, *tls.hosts))
             listener = template.model_copy(
@@ -220,7 +220,7 @@ class IngressRoutes:
 
     def add_to(self, settings: Settings) -> Settings:
         """Return `settings` plus these sites and pools; the file's pool wins if names collide."""
-        if not any(each.ingress for each in settings.listeners):
+        if not any(listener.ingress for listener in settings.listeners):
             return settings
         # The first unpacking puts the file's pools first in the order; the last lets them win.
         pools = MappingProxyType({**settings.pools, **self.pools, **settings.pools})

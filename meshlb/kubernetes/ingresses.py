@@ -183,7 +183,7 @@ class IngressTranslator:
     """Translates the objects that have changed. Its methods block.
 
     The work is queued as steps in `_queue`. Each step returns its approximate cost in routes, which
-    `translate` deducts from its budget. A `failed.contained` block reports and swallows a bug's
+    `translate` deducts from its budget. A `failed.catch_bugs` block reports and swallows a bug's
     exception, so the code after a `return` in such a block is the fallback.
 
     Attributes:
@@ -566,7 +566,7 @@ class IngressTranslator:
             self._queue.add(namespace, self._read_gateways, namespace)
         # A listener may allow namespaces by their labels, and that applies to Ingresses too.
         if relabelled := self.gateway.relabelled_namespaces:
-            for ingress in (each for each in self._ingresses if each.namespace in relabelled):
+            for ingress in (name for name in self._ingresses if name.namespace in relabelled):
                 for host in self._ingresses[ingress].parts:
                     self._on_site_objects_changed(host, ingress.namespace)
             relabelled.clear()
@@ -621,9 +621,8 @@ class IngressTranslator:
         fault = _OVER_PATH_LIMIT if self._is_over_limit(route_id) else None
         namespace = route_id.name.namespace
         if (old := self.gateway.routes.get(route_id)) and old.findings.policies:
-            self._may_have_unused_files = (
-                True  # The CA files of its BackendTLSPolicies may become unused.
-            )
+            # The CA files of its BackendTLSPolicies may become unused.
+            self._may_have_unused_files = True
         changed_sites = set[str]()
         retry = partial(self._queue.add, namespace, self._translate_route, route_id)
         with self.failed.catch_bugs(("translate", route_id), retry):
@@ -633,9 +632,8 @@ class IngressTranslator:
         with self.failed.catch_bugs(("substitute", route_id), retry, affected_sites):
             if self.failed.has_failed(("translate", route_id)):
                 changed_sites = self.gateway.install_fallback(route_id)
-            if self.failed.has_failed(
-                ("substitute", route_id)
-            ):  # Its sites may not have been queued.
+            if self.failed.has_failed(("substitute", route_id)):
+                # The previous attempt has failed, and may not have queued the route's sites.
                 changed_sites |= affected_sites()
             ingress_scope = self.gateway.scopes.get("")
             for key in changed_sites:
@@ -699,15 +697,13 @@ class IngressTranslator:
 
         # Only the scope "" has Ingresses, whose access rules a route could bypass.
         parts = ingress_host.parts if ingress_host and routes else ()
-        why_refused = (
-            ""
-            if scope_name
-            else gateway_sites.bypassed_access_rule(parts, self._host_translator.config)
-        )
+        config = self._host_translator.config
+        why_refused = "" if scope_name else gateway_sites.bypassed_access_rule(parts, config)
         refusals = self._refusals_at(key, routes, owner, why_refused)
         self.gateway.set_refusals(key, refusals)
         routes = {route_id: route for route_id, route in routes.items() if route_id not in refusals}
-        trusted = owner, scope.gateway.namespace  # The namespaces whose wildcards may follow.
+        # Unless hosts are shared, requests fall through only to wildcards of these namespaces.
+        trusted = owner, scope.gateway.namespace
 
         def may_fall_through_to(wildcard: str) -> bool:
             """Return whether requests that match no route here may go on to `wildcard`."""
@@ -731,11 +727,8 @@ class IngressTranslator:
         )
         # If the HTTPS listener excludes an Ingress here, keep the HTTPS table only if a route is
         # attached with TLS. The keys of `route.sites[key]` say whether a listener has TLS.
-        if (
-            tables.site
-            and is_excluded
-            and not any(True in route.sites[key] for route in routes.values())
-        ):
+        has_tls_route = any(True in route.sites[key] for route in routes.values())
+        if tables.site and is_excluded and not has_tls_route:
             tables = tables._replace(site=replace(tables.site, secure=()))
 
         by_pool: dict[PoolName, list[tuple[Age, ObjectId, PoolSettings]]] = {}
@@ -760,9 +753,7 @@ class IngressTranslator:
                 key, routes, tables.shared_site, tls_part
             ):
                 notes.setdefault(object_id, []).insert(0, note)
-        elif scope_name and (
-            global_rule := gateway_sites.global_access_rule(self._host_translator.config)
-        ):
+        elif scope_name and (global_rule := gateway_sites.global_access_rule(config)):
             note = f"`{global_rule}` in the controller's ConfigMap does not protect {scope.gateway}"
             notes = {object_id: [note] for object_id in routes}
         if notes:
@@ -790,7 +781,8 @@ class IngressTranslator:
                     why_refused or reason or reason_by_namespace.get(route_id.name.namespace, "")
                 )
                 reason = reason or self._why_bypasses_access_rule(key, route_id)
-            # An ACME solver in the Gateway's namespace may use any host.
+            # An ACME solver may use any host if it is in the Gateway's namespace, which has the
+            # Gateway's certificates.
             if reason and not (
                 route.is_acme_solver and self._is_in_gateway_namespace(key, route_id.name)
             ):
@@ -838,7 +830,7 @@ class IngressTranslator:
         return ""
 
     def _is_in_gateway_namespace(self, key: str, name: Name) -> bool:
-        """Return whether an object is in the namespace of a site's Gateway and its certificates."""
+        """Return whether an object is in the same namespace as the Gateway of the site `key`."""
         scope = self.gateway.scopes.get(split_key(key)[0])
         return scope is not None and scope.gateway.namespace == name.namespace
 
@@ -878,10 +870,10 @@ class IngressTranslator:
         """
         # An ACME solver is exempt if the host has no owner, or if it is in the Gateway's namespace.
         exempt_if_solver = (
-            each for each in names if not owner or self._is_in_gateway_namespace(host, each)
+            name for name in names if not owner or self._is_in_gateway_namespace(host, name)
         )
-        solvers = {each for each in exempt_if_solver if self._is_solver(host, each)}
-        names = [each for each in names if each not in solvers]
+        solvers = {name for name in exempt_if_solver if self._is_solver(host, name)}
+        names = [name for name in names if name not in solvers]
         if owner or not names:
             return {
                 name: reason for name in names if (reason := _why_owned_by_other(host, name, owner))
@@ -893,13 +885,13 @@ class IngressTranslator:
         # rejected if another namespace has an older route here.
         routes = self.gateway.routes_at(host_of(host))
         route_ages = {
-            each: self.gateway.age(each) for each in routes if not routes[each].is_acme_solver
+            route: self.gateway.age(route) for route in routes if not routes[route].is_acme_solver
         }
         _, oldest = min((self._ingresses[names[0]].age, *route_ages.values()))
         rejected = {}
-        for name in (each for each in names if each.namespace != oldest.namespace):
+        for name in (ingress for ingress in names if ingress.namespace != oldest.namespace):
             foreign_route = next(
-                (each for each in route_ages if each.name.namespace != name.namespace), None
+                (route for route in route_ages if route.name.namespace != name.namespace), None
             )
             if foreign_route and route_ages[foreign_route] < self._ingresses[name].age:
                 rejected[name] = (
@@ -1237,7 +1229,7 @@ def _substitute(
 ) -> _Ingress:
     """Return a stand-in for an Ingress whose split has hit a bug.
 
-    That is its last good version, unless the new one may have a stricter access rule. In that case
+    That is its last good version. If there is none, or the new one may have a stricter access rule,
     it is a rejected version, whose paths answer 503.
     """
     if old is not None:
@@ -1269,7 +1261,7 @@ def _missing_service_notes(parts: Iterable[HostIngress]) -> list[str]:
 
 
 def _path_count(ingress: Object | None) -> int:
-    """Return how many paths an Ingress counts for: at least 1 for each rule, and 1 in all."""
+    """Return the number of paths in an Ingress; an empty rule or Ingress counts as one path."""
     if ingress is None:
         return 0
     rules = ingress["spec"].get("rules", ())
@@ -1283,7 +1275,7 @@ def _competing_sites(key: str) -> set[str]:
         hosts = {"", ANY_HOST}
     else:
         hosts = {host, f"*.{host.partition('.')[2]}", *covering_wildcards(host)} - {ANY_HOST}
-    return {site_key(scope, each) for each in hosts}
+    return {site_key(scope, competitor) for competitor in hosts}
 
 
 def _why_owned_by_other(host: str, name: Name, owner: str) -> str:

@@ -195,7 +195,9 @@ def _trim_gateway_object(manifest: Object) -> Object:
         "created": metadata["creationTimestamp"],
         "generation": metadata.get("generation", 1),
         "version": metadata.get("resourceVersion", ""),
-        "annotations": {k: v for k, v in annotations.items() if k.startswith(OWN_PREFIX)},
+        "annotations": {
+            key: value for key, value in annotations.items() if key.startswith(OWN_PREFIX)
+        },
         "spec": manifest.get("spec") or {},
         "status": manifest.get("status") or {},
     }

@@ -288,8 +288,10 @@ class Mirror:
 
     def unlisted_namespaces(self, kind: Kind) -> set[str]:
         """Return the namespaces in which `kind` has not been listed yet; "" stands for all."""
-        collections = (each for each in self._collections.values() if each.kind is kind)
-        return {each.namespace for each in collections if each.synced_at is None}
+        collections = (
+            collection for collection in self._collections.values() if collection.kind is kind
+        )
+        return {collection.namespace for collection in collections if collection.synced_at is None}
 
     def path_of(self, kind: Kind, name: Name) -> str:
         """Return the URL path of an object, in the version of the API that the server has."""
@@ -422,9 +424,8 @@ class Mirror:
                     retry_after_s = self._handle_failure(
                         collection, error, keeps_failing=keeps_failing
                     )
-                    if (
-                        collection.absence_error is error
-                    ):  # This error has made the collection ABSENT.
+                    if collection.absence_error is error:
+                        # This error has made the collection ABSENT.
                         await self._pause_while_absent(collection.kind, retry_after_s)
                         continue
                 if trio.current_time() > began_at + 2 * RETRY_S_MAX:
@@ -448,7 +449,7 @@ class Mirror:
     async def _pause_while_absent(self, kind: Kind, retry_after_s: float) -> None:
         """Wait until an absent kind should be listed again; see `POLL_EVERY_S`."""
         await trio.sleep(max(retry_after_s, 2 * RETRY_S_MIN))
-        # Shortly after another kind has appeared, the short pause above is all.
+        # For a while after another kind has appeared, poll without any further pause.
         if trio.current_time() > self._kind_appeared_at + POLL_EVERY_S:
             is_needed = kind is BACKEND_TLS_POLICIES and any(self.all(GATEWAYS))
             pause_s = POLL_EVERY_S if kind is GATEWAY_CLASSES or is_needed else WATCH_S
@@ -613,8 +614,9 @@ class Mirror:
     def _can_start_without(self, collection: MirroredCollection) -> bool:
         """Return whether the node may become ready, although it may not read this collection.
 
-        It may for the IngressClasses, and for a kind that it can read in another namespace. A node
-        that is refused a kind in all namespaces stays unready, or it would replace a working node.
+        It may if the collection is `permanent`, and either has the IngressClasses, or has a kind
+        whose objects are known in some namespace. A node that is refused a kind in all namespaces
+        stays unready, or it would replace a working node.
         """
         kind = collection.kind
         return (kind, collection.namespace) in self.permanent and (

@@ -165,15 +165,23 @@ def _backend_pods(slices: Collection[Object], port: _Port | None) -> list[Pod]:
         return []
 
     # The third address type, FQDN, is deprecated.
-    ipv4_slices = [each for each in slices if each["family"] == "IPv4"]
-    ipv6_slices = [each for each in slices if each["family"] == "IPv6"]
+    ipv4_slices = [
+        endpoint_slice for endpoint_slice in slices if endpoint_slice["family"] == "IPv4"
+    ]
+    ipv6_slices = [
+        endpoint_slice for endpoint_slice in slices if endpoint_slice["family"] == "IPv6"
+    ]
     found = list(_pods_in_slices(ipv4_slices, port, skipped_names=()))
     if ipv6_slices:
         # Skip the pods that have an IPv4 address too. An endpoint without a name ("") may be the
         # second address of any of them.
         ipv4_names = {
             "",
-            *(endpoint["name"] for each in ipv4_slices for endpoint in each["endpoints"]),
+            *(
+                endpoint["name"]
+                for endpoint_slice in ipv4_slices
+                for endpoint in endpoint_slice["endpoints"]
+            ),
         }
         found += list(_pods_in_slices(ipv6_slices, port, skipped_names=ipv4_names if found else ()))
     return as_backends(

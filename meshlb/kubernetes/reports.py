@@ -78,8 +78,8 @@ class Attempt:
     """The latest attempt of a write that still seems to be needed.
 
     Attributes:
-        fault: why it has failed; empty if it has succeeded, but the node's watch has not delivered
-            the result yet.
+        fault: why it has failed. It is empty after a harmless failure, and after a success whose
+            result the node's watch has not delivered yet.
     """
 
     fault: str
@@ -119,7 +119,7 @@ class IngressReports:
     @property
     def fault(self) -> str:
         """What cannot be written, and why; empty if nothing has failed."""
-        return summarize_faults(each.fault for each in self._attempts.values())
+        return summarize_faults(attempt.fault for attempt in self._attempts.values())
 
     async def run(self, get_findings: Callable[[], IngressFindings | None]) -> None:
         """Write the statuses and Events that are missing or outdated, until cancelled.
@@ -193,7 +193,8 @@ class IngressReports:
         previous = self._attempts.get(write)
         fault = ""
         backoff_s = REPORT_EVERY_S if previous is None else min(2 * previous.backoff_s, RETRY_S_MAX)
-        error_prefix = f"cannot write {'an Event' if write.event_name else 'the status'} of the {write.object_id}"
+        subject = "an Event" if write.event_name else "the status"
+        error_prefix = f"cannot write {subject} of the {write.object_id}"
         with Contained("Kubernetes status") as sending:
             try:
                 await self._send(write)
@@ -283,8 +284,9 @@ def _reasons_and_messages(
 def _is_harmless(write: Write, error: ApiError) -> bool:
     """Return whether a write has failed for a reason that need not be reported.
 
-    That is so if the object or its namespace is being deleted, or after a 409 Conflict: the object
-    has a newer version, or the Event exists already.
+    That is so if the object is gone, or its namespace is being deleted. A 409 Conflict is harmless
+    too, except for the status of an Ingress: it means that a Gateway API object has a newer
+    version, or that the Event exists already.
     """
     is_gone = error.status == HTTPStatus.NOT_FOUND or "NamespaceTerminating" in error.causes
     return is_gone or (error.status == HTTPStatus.CONFLICT and not write.addresses)

@@ -140,8 +140,7 @@ class SavedCopy:
         except OSError:
             pass
         except (ValueError, LookupError, TypeError):
-            # The file is not renamed to keep it for inspection: a Secret in it would outlive its
-            # deletion.
+            # Do not move the damaged file aside: a Secret in it would then outlive its deletion.
             _log.warning("ignoring a damaged copy of Kubernetes objects", path=str(path))
         return None
 

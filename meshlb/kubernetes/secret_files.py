@@ -58,7 +58,8 @@ class SecretFiles:
         `secret` is None if the Secret does not exist.
 
         Raises:
-            ValueError: the Secret is missing, too large, or lacks a key; the message says which.
+            ValueError: the Secret is missing, too large, or lacks `tls.crt` or `tls.key`; the
+                message says which.
             OSError: the file cannot be written.
         """
         keys = ("tls.crt", "tls.key")

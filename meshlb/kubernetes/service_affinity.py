@@ -20,7 +20,11 @@ from meshlb.kubernetes.translation.shared_affinity import inheritable_affinity
 
 _SHARING_ANNOTATIONS: Final = [
     SHARED_KEY,
-    *(p + name for p in PREFIXES for name in ("session-cookie-domain", "upstream-hash-by")),
+    *(
+        prefix + name
+        for prefix in PREFIXES
+        for name in ("session-cookie-domain", "upstream-hash-by")
+    ),
 ]
 _ServicePort = tuple[Name, str]
 _Creation = tuple[str, Name]  # The timestamp of an Ingress, and its name to break ties.
