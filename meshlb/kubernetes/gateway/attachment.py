@@ -141,7 +141,7 @@ def scopes_of(gateways: Mapping[Name, Gateway]) -> dict[str, Scope]:
                 scope.add(listener)
                 scope_at_port[listener.port] = scope
 
-        # An accepted listener has no scope only if it has no usable certificate.
+        # In a Gateway that is served, an accepted listener without a scope lacks a certificate.
         for listener in gateway.listeners:
             lacks_certificate = listener.scope is None and "Accepted" not in listener.faults
             if lacks_certificate and listener.port in scope_at_port:

@@ -92,7 +92,7 @@ def backend_tls(service: Name, port: int, lookup: Lookup, files: SecretFiles) ->
 def _translate_policy(
     policy: ObjectId, manifest: Object, lookup: Lookup, files: SecretFiles
 ) -> BackendTls:
-    """Translate one policy. It is accepted as long as one of its CA references is usable."""
+    """Translate one policy. An invalid CA reference does not refuse it if another one is usable."""
     ca_file = refusal = reference_fault = None
     try:
         options = _name_options(manifest["spec"])

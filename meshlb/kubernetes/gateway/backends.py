@@ -52,8 +52,8 @@ _APP_PROTOCOLS: Final[Mapping[str, Options]] = {
 }
 """The pool options for each `appProtocol` of a port (GEP-1911).
 
-Helm charts use many other values, such as `tcp`. These are ignored, unless they begin with
-`kubernetes.io/`.
+Helm charts use many other values, such as `tcp`. These are ignored, except that an unknown value
+which begins with `kubernetes.io/` makes the reference invalid.
 """
 
 

@@ -67,8 +67,8 @@ class GatewayIndex:
         attachments: the listeners and sites at which each route is to be served.
         routes: the translation of each route. It is updated later than `attachments`, once the
             limits of the route's namespace have been checked.
-        route_sites: relates each translated route to the keys of its sites. `route_sites.values` is
-            keyed by route, and `route_sites.keys` by site.
+        route_sites: relates each translated route to the keys of its sites. Its `values_by_key` is
+            keyed by route, and its `keys_by_value` by site.
         relabelled_namespaces: the namespaces whose labels may have changed; `ingresses` clears this
             set.
     """
@@ -81,9 +81,8 @@ class GatewayIndex:
             own_object = (
                 settings.gateway_service or settings.status_service or settings.gateway or ""
             )
-            self._node_namespace = own_object.partition("/")[
-                0
-            ]  # These settings are `NAMESPACE/NAME`.
+            # These settings have the form `NAMESPACE/NAME`.
+            self._node_namespace = own_object.partition("/")[0]
         self._objects: dict[tuple[str, str], dict[str, Object]] = {}
         """All objects, keyed by (kind, namespace) and then by name."""
         self.gateways: Mapping[Name, Gateway] = {}
@@ -175,11 +174,9 @@ class GatewayIndex:
 
     def clear_stale(self) -> None:
         """Forget the result of `stale_work`, once the caller has queued all of that work."""
-        self._stale_namespaces, self._stale_attachments, self._stale_translations = (
-            set(),
-            set(),
-            set(),
-        )
+        self._stale_namespaces = set()
+        self._stale_attachments = set()
+        self._stale_translations = set()
 
     def read_gateways(
         self, namespace: str, files: SecretFiles, checks: CertificateChecks

@@ -111,9 +111,7 @@ class _GatewayReader:
         # Find the Service through which clients reach the Gateway. The shared Gateway uses a
         # configured Service itself; each other Gateway has a copy of `gateway_service`.
         configured = (self.is_shared and settings.status_service) or settings.gateway_service
-        self._service_name = Name(
-            *(configured or "/").split("/")
-        )  # The name is empty if there is none.
+        self._service_name = Name(*(configured or "/").split("/"))  # Empty if there is none.
         if configured and not self.is_shared:
             self._service_name = service_name(self._service_name, name, manifest["uid"])
         self._service = lookup.get("Service", self._service_name) if configured else None
@@ -171,9 +169,8 @@ class _GatewayReader:
             allowed_namespaces=allowed_routes.get("namespaces") or {},
         )
 
-        if len(listener.route_kinds) < len(
-            set(requested_kinds)
-        ):  # Some requested kind is not supported.
+        if len(listener.route_kinds) < len(set(requested_kinds)):
+            # Some requested kind is not supported.
             expected = "expected only HTTPRoute and GRPCRoute in `allowedRoutes.kinds`"
             listener = _with_faults(listener, ResolvedRefs=Fault("InvalidRouteKinds", expected))
         if fault := _listener_fault(raw, self._manifest["spec"]):

@@ -175,13 +175,9 @@ def _add_grpc_method(match: Match, raw: object, field_path: str) -> None:
 
     # A method without a service needs an expression too, in which any service matches.
     if match_type == _REGEX_TYPE or (match_type == "Exact" and method and not service):
-        segments = (
-            f"(?:{validate_option('path_regex', pattern, field_path).removeprefix('^').removesuffix('$')})"
-            for pattern in (
-                service or "[^/]+",
-                _as_regex(match_type, method, field_path) or "[^/]+",
-            )
-        )
+        patterns = service or "[^/]+", _as_regex(match_type, method, field_path) or "[^/]+"
+        validated = (validate_option("path_regex", pattern, field_path) for pattern in patterns)
+        segments = (f"(?:{pattern.removeprefix('^').removesuffix('$')})" for pattern in validated)
         match.path_options = {
             "path_regex": validate_option("path_regex", f"^/{'/'.join(segments)}$", field_path)
         }

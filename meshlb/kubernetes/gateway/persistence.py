@@ -163,10 +163,8 @@ def sticky_rules(raw: object, field_path: str) -> StickyRules:
             field_path, "a header without another meaning, such as X-Session", name
         )
     header_rule = {"by": "header", "name": name, **timeouts}
-    if (
-        StickyBy.HEADER,
-        name,
-    ) in ID_SOURCES:  # This is MCP's session id, which only the pod may issue.
+    if (StickyBy.HEADER, name) in ID_SOURCES:
+        # This is the session id of the Model Context Protocol, which only the pod may issue.
         return (header_rule,)
     # The first rule sends the cookie's value in the header. The second one is for clients that
     # choose their own values.

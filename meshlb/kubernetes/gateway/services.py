@@ -189,9 +189,8 @@ class GatewayServices:
                 retry_after_s = 0.0
                 if current_gateways is None:
                     self.fault = ""
-                    self._next_reconcile_at = (
-                        0.0  # Reconcile as soon as this node becomes the writer.
-                    )
+                    # Reconcile as soon as this node becomes the writer.
+                    self._next_reconcile_at = 0.0
                 elif (
                     required_ports != previous_ports
                     or trio.current_time() >= self._next_reconcile_at
@@ -209,7 +208,7 @@ class GatewayServices:
         if kind is not SERVICES or name.namespace != self._template.namespace:
             return
         self._next_reconcile_at = 0.0
-        # In the cache, a Service that was made for a Gateway has its name under "gateway".
+        # In the cache, a Service that was made for a Gateway names that Gateway under "gateway".
         if old is not None and "gateway" in old:
             new_targets = (new or {}).get("targets", {})
             for port in set(old["targets"].values()) - set(new_targets.values()):

@@ -173,9 +173,8 @@ class StatusMerge:
                 ]
             elif key in ("parents", "ancestors"):
                 reference_key = f"{key[:-1]}Ref"  # `parentRef` or `ancestorRef`
-                new = self._merge_shared_list(old, wanted_entries, reference_key)[
-                    : ENTRIES_MAX[key]
-                ]
+                merged = self._merge_shared_list(old, wanted_entries, reference_key)
+                new = merged[: ENTRIES_MAX[key]]
             if new != old:
                 changed[key] = new
         return changed

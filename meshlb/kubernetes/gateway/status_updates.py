@@ -58,8 +58,7 @@ class StatusUpdates:
         self._to_compare: set[ObjectId] = set()
         """The objects that have changed, or whose findings have, since they were last compared."""
         self._last_writes: dict[ObjectId, tuple[int, tuple[str, str]]] = {}
-        """For each object's latest write: its digest, and the object's versions before and after.
-        """
+        """For each object's latest write: (its digest, the object's versions before and after)."""
         self.outdated: dict[ObjectId, int] = {}
         mirror.listeners.append(self._on_object_changed)
 
@@ -77,7 +76,7 @@ class StatusUpdates:
             self._to_compare.add(object_id)
 
     async def compare(self, findings: GatewayFindings) -> None:
-        """Bring `outdated` up to date with `findings`, the outcome of the latest translation."""
+        """Bring `outdated` up to date with `findings`, those of the routes that are in force."""
         if findings is not self._findings:
             old_findings = self._findings
             policies = policies_in_use(findings)
@@ -105,17 +104,17 @@ class StatusUpdates:
                 self.outdated[object_id] = update.digest
             await trio.lowlevel.checkpoint()
 
-    async def write(self, about: ObjectId) -> None:
+    async def write(self, object_id: ObjectId) -> None:
         """Update the status of an object, if it is still outdated.
 
         Raises:
             ApiError: with status 409 if the object has changed meanwhile.
         """
-        if (update := self._update_for(about)) is None:
+        if (update := self._update_for(object_id)) is None:
             return
-        kind = GATEWAY_KINDS[about.kind]
+        kind = GATEWAY_KINDS[object_id.kind]
         changes = update.changes
-        path = f"{self._mirror.path_of(kind, about.name)}/status"
+        path = f"{self._mirror.path_of(kind, object_id.name)}/status"
         # With `resourceVersion`, the patch fails if the object has changed meanwhile.
         precondition = {"metadata": {"resourceVersion": update.version}}
         try:
@@ -128,10 +127,11 @@ class StatusUpdates:
             changes = {**changes, "supportedFeatures": None}
             result = await self._mirror.api.patch(path, {**precondition, "status": changes})
 
-        if self._mirror.get(kind, about.name) is not None:  # It may have been deleted meanwhile.
+        # The object may have been deleted meanwhile.
+        if self._mirror.get(kind, object_id.name) is not None:
             new_version = result.get("metadata", {}).get("resourceVersion", "")
-            self._last_writes[about] = update.digest, (update.version, new_version)
-            self._to_compare.add(about)
+            self._last_writes[object_id] = update.digest, (update.version, new_version)
+            self._to_compare.add(object_id)
 
     def _update_for(self, object_id: ObjectId) -> _Update | None:
         """Return the patch that an object's status needs, or None if nothing is to be written."""
