@@ -57,7 +57,7 @@ class HostDraft:
     Attributes:
         http_routes: the routes for clients without TLS, in order; they include those of aliases.
         https_routes: the routes for clients with TLS.
-        has_tls: whether an Ingress lists the host in its `tls`, or has a certificate for it there.
+        has_tls: whether an entry in the `tls` of an Ingress applies to the host.
         passthrough_pool: the pool to which TLS is passed through; empty if the nodes terminate TLS.
         client_check: the TLS options for verifying client certificates; None if no Ingress has
             any in force.

@@ -99,7 +99,7 @@ def login_service(
 ) -> LoginService | None:
     """Return the Ingress's login service, or else the global one of the ConfigMap.
 
-    Return None if there is none, or if it cannot be translated; a finding then records that.
+    Return None if there is none. If its URL cannot be translated, add a finding and return None.
     """
     if annotations.has("auth-url"):
         url, method, sign_in_page, redirect_parameter, response_headers = (

@@ -162,7 +162,7 @@ def external_backends(external_name: str, port: object) -> list[Options]:
 def option_kind(table: type[Table], option: str) -> Any:
     """Return the schema's `ValueKind` (parser and limits) for an option such as `auth.path`.
 
-    For a numeric option, its `between` is the pair (minimum, maximum).
+    For a numeric option, its `value_range` is the pair (minimum, maximum).
     """
     return paths.at(table, tuple(option.split(".")))
 

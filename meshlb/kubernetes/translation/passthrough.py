@@ -107,10 +107,11 @@ def _reencrypt(host: HostState, owner: IngressState) -> None:
 
 
 def with_421_if_passthrough(host: HostState, https_routes: list[RouteDraft]) -> list[RouteDraft]:
-    """Return `https_routes`, with a 421 (Misdirected Request) for a host that is passed through.
+    """Return `https_routes`; if the host is passed through, a 421 replaces its own routes.
 
     A browser may send a request for this host on its connection to another host with the same
-    certificate. After a 421, it opens a new connection with the right server name (SNI).
+    certificate. After a 421 (Misdirected Request), it opens a new connection with the right server
+    name (SNI).
     """
     if not host.draft.passthrough_pool:
         return https_routes

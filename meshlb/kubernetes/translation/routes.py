@@ -111,9 +111,8 @@ def _route_groups(
     wrapping_routes = None  # Its other routes, which are merged into those of each location.
     rewritten = []  # The locations for the snippet's rewrites, which are tried first.
     yielded: list[RouteDraft] = []
-    host.oldest_with_annotation(
-        snippets.SERVER_SNIPPET
-    )  # Called only to warn the Ingresses with a later snippet.
+    # This is called only to warn the newer Ingresses that have a different snippet.
+    host.oldest_with_annotation(snippets.SERVER_SNIPPET)
     snippet_owner = next(
         (ingress for ingress in served if snippets.SERVER_SNIPPET in ingress.snippets), None
     )

@@ -18,7 +18,10 @@ from meshlb.kubernetes.translation.objects import SERVICE_UPSTREAM, Finding, Opt
 
 
 def share_affinity(host: HostState) -> None:
-    """Let Ingresses without affinity inherit it from the oldest sticky one with the same pods."""
+    """Let Ingresses without affinity inherit it from the oldest sticky one with the same pods.
+
+    The result is stored in `IngressState.inherited_affinity`.
+    """
     sticky_owner_by_pods: dict[tuple[str, ...], IngressState] = {}
     non_sticky: list[IngressState] = []
     # A host's only Ingress can inherit only from other hosts, through `HostIngress.affinity`.

@@ -237,9 +237,8 @@ def _findings(
                 conditions_json=json.dumps(conditions),
             )
 
-    add_refusals_for_lost_rules(
-        draft
-    )  # Adds the refusing routes for the rules that are in `draft.lost` again.
+    # By now, `draft.lost` has only the rules whose paths are to be refused.
+    add_refusals_for_lost_rules(draft)
     for position, advice, is_access_rule in draft.notes.each():
         yield Finding(name, advice, is_access_rule=is_access_rule, line=position.line)
 
