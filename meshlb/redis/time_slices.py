@@ -60,9 +60,7 @@ class JobQueue:
         self._next_slice_due = trio.Event()
         """The event that wakes `run` to start a new time slice."""
         self._last_cpu_time = time.thread_time()
-        """The last reading of the thread's CPU time; no job since can have used more than the
-        increase.
-        """
+        """The thread's CPU time at the last reading; it bounds what a later job can have used."""
 
     @property
     def is_idle(self) -> bool:

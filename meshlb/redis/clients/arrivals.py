@@ -29,9 +29,7 @@ class ArrivalTimes:
         self._socket_count = 0
         self._has_sockets = trio.Event()
         self._polled_at = -math.inf
-        """The time of the last poll, at which the sockets that are not in `_unread_since` were
-        empty.
-        """
+        """The time of the last poll. Sockets that are not in `_unread_since` were empty then."""
         self._unread_since: dict[int, float] = {}
         """For each descriptor with unread bytes at the last poll: when it was last seen empty."""
 

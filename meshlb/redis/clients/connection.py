@@ -267,8 +267,7 @@ class Connection:
         self._next_request: CommandPlan | Call | Work | None = None
         """The next request in executable form, if it has been parsed but not yet started."""
         self._is_submitting = False
-        """Whether `Keyspace.change_soon` is running, which may report an error before it returns.
-        """
+        """Whether `Keyspace.change_soon` is running; it may report an error before it returns."""
         self._is_advance_scheduled = False
         self._publish_deferrals_left = PUBLISH_DEFERRALS_PER_READ
         """How many more PUBLISH requests of the latest read have to wait for other clients."""
@@ -640,8 +639,9 @@ class Connection:
     def _parse_request(self) -> CommandPlan | Call | Work | None:
         """Take the next complete request from the reader, and return its executable form.
 
-        That is a `CommandPlan` for a command on keys, a `Call` for a command on no key that can
-        start at once, or `Work` for the task. None means that no complete request has arrived.
+        That is a `CommandPlan` if the command's plan has a single step, a `Call` for a command on
+        no key that can start at once, or else `Work` for the task. None means that no complete
+        request has arrived.
         """
         try:
             request = self._reader.next()
@@ -733,8 +733,8 @@ class Connection:
 
         if replies:
             self._outbox.send_now(b"".join(replies))
-        # If the time slice has ended with requests left, they join the pipeline before it is
-        # submitted in a later slice.
+        # If the time slice has ended with requests left, submit nothing yet: a later slice adds
+        # them to the pipeline first.
         if request is None or started_count < REQUESTS_PER_SLICE_MAX:
             self._submit_all()
 

@@ -134,20 +134,20 @@ class ConnectionDrain:
 
     def on_reply_sent(self) -> None:
         """Note that the client was sent a reply, and disconnect it if this is a good moment."""
-        departure = self.progress
-        assert departure is not None
-        departure.note_reply()
+        progress = self.progress
+        assert progress is not None
+        progress.note_reply()
         if self.awaits_handover:
             self.try_to_finish()
             return
 
         # A client that uses blocking commands, such as a job queue's worker, usually sends the
         # next one right away, so the drain does not wait for it to pause.
-        closes_now = departure.skips_pause or self._client.has_blocked
+        closes_now = progress.skips_pause or self._client.has_blocked
         if (
             closes_now
             and not self._is_busy
-            and (departure.is_forced or not self._has_transaction_or_lock)
+            and (progress.is_forced or not self._has_transaction_or_lock)
         ):
             self._connection.close_if_no_input()
 

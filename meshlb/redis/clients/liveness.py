@@ -196,9 +196,7 @@ class TlsClientLiveness(ClientLiveness):
         self._last_data_window = -math.inf, -math.inf
         """The earliest and the latest time at which the most recent data can have arrived."""
         self._known_request_at = -math.inf
-        """The arrival time of data that was a request and not close_notify, since more data
-        followed.
-        """
+        """The arrival time of data that cannot have been a close_notify, as more data followed."""
 
     def _tcp_info(self) -> TcpInfo:
         """Return the connection's state as the kernel would report it without TLS."""
@@ -217,9 +215,8 @@ class TlsClientLiveness(ClientLiveness):
 
         # The client has closed. Report its close_notify like a FIN, and not as data.
         state = _CLOSE_WAIT if tcp.state == _ESTABLISHED else tcp.state
-        closed_ago_s = min(
-            tcp.data_age_s, tcp.packet_age_s
-        )  # Data alone may not renew `packet_age_s`.
+        # Data alone may not renew `packet_age_s`.
+        closed_ago_s = min(tcp.data_age_s, tcp.packet_age_s)
         request_age_s = now - max(self._earliest_request_at(), self._known_request_at)
         return TcpInfo(state, request_age_s, closed_ago_s)
 

@@ -1,7 +1,8 @@
 """Decides which pipelined requests of a client run concurrently, and keeps the replies in order.
 
 Clients in Node.js send the requests of all their users over one connection, without waiting for
-replies, so reads do not wait for each other.
+replies, so reads do not wait for each other. A request that changes at most a key's expiry counts
+as a read here; see `CommandPlan.may_run_concurrently`.
 
 A write starts once all requests before it are done, and the requests after it wait for it. If a
 client sends a write and then releases a lock, the write is therefore complete before anybody else
@@ -98,13 +99,11 @@ class Pipeline:
         """
         if not self._waiting or self._awaits_task:
             return ()
-        if self._waiting[
-            0
-        ].plan.may_run_concurrently:  # It is a read, which may overlap other reads.
+        if self._waiting[0].plan.may_run_concurrently:  # A read may overlap other reads.
             if self._is_write_in_flight or self._in_flight >= READS_IN_FLIGHT_MAX:
                 return ()
             count = 1
-        elif self._in_flight:  # It is a write, which waits for all requests before it.
+        elif self._in_flight:  # A write waits for all requests before it.
             return ()
         else:
             self._is_write_in_flight = True

@@ -339,9 +339,8 @@ class RedisServer:
             ]
 
         grace_s = 0.0
-        if (
-            mode is DrainMode.RECONNECT_ELSEWHERE
-        ):  # Short-lived clients, such as PHP's, leave on their own.
+        if mode is DrainMode.RECONNECT_ELSEWHERE:
+            # Short-lived clients, such as PHP's, leave on their own.
             grace_s = min(GRACE_S, timeout_s * GRACE_FRACTION_MAX)
         await trio.lowlevel.checkpoint()  # Let the tasks of clients that were just accepted start.
 

@@ -204,9 +204,8 @@ class RedisTls:
         try:
             await stream.shake_hands(scheduler)
         except OSError as error:
-            pop_refused_certificate(
-                stream.channel.tls
-            )  # Discard the record of a refused certificate, if any.
+            # Forget the refused certificate, if the handshake has recorded one.
+            pop_refused_certificate(stream.channel.tls)
             reason = (
                 Reason.TLS_BROKEN_OFF if is_connection_loss(error) else reason_with_client(error)
             )

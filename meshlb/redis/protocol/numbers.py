@@ -40,7 +40,7 @@ HIGHEST_EXPONENT: Final = 16_383
 """The highest binary exponent of a `long double`."""
 
 _SMALLEST_MAGNITUDE: Final = Decimal("1.9e-4951")
-"""The smallest magnitude, other than 0, that does not underflow in a `long double`."""
+"""About the smallest magnitude that a `long double` does not round to 0."""
 _LARGEST_MAGNITUDE: Final = Decimal("1.1897314953572318e+4932")
 """The largest magnitude that a `long double` can hold."""
 

@@ -82,7 +82,7 @@ A piece may hold hundreds of an array's strings, so this allows for thousands of
 
 
 def encode_if_short(reply: Reply, dialect: ReplyDialect) -> bytes | None:
-    """Encode `reply` at once; return None if it is so long that the async `encode_reply` is needed."""
+    """Encode `reply` at once; return None if it is so long that it needs `encode_reply`."""
     # Shortcuts for the most common replies. `isinstance` would also match `EncodedReply`.
     if type(reply) is bytes:
         return resp.bulk(reply)

@@ -226,7 +226,7 @@ class RequestReader:
         return True
 
     def _read_header(self, type_byte: int) -> int | None:
-        """Parse a header line that begins with `type_byte`; return its number, or None if incomplete."""
+        """Parse a line of `type_byte` and a number; return the number, or None if incomplete."""
         buffer = self._buffer
         start = self._offset
         if len(buffer) == start:

@@ -56,9 +56,7 @@ class Patterns:
 
     def __init__(self) -> None:
         self._by_prefix: dict[int, dict[bytes, dict[SubscribedName, re.Pattern[bytes] | None]]] = {}
-        """The patterns by prefix length, then by prefix; each with its regex, or None until
-        compiled.
-        """
+        """The patterns by prefix length and prefix, each with its regex (None until compiled)."""
 
     def add(self, name: SubscribedName) -> None:
         """Add the pattern `name`."""

@@ -6,7 +6,7 @@ one of the keys before the commit. `execute_pipelined` also combines pipelined r
 
 Commands come as plans (`CommandPlan`), which have one step for each key: a function from the key's
 content to its new content and a reply. A command that needs a transaction has the placeholder
-`require_transaction` as its step, and its real work in `plan.several`.
+`require_transaction` as its step, and its real work in `plan.transaction`.
 """
 
 import random
@@ -188,7 +188,7 @@ async def execute_without_snapshot(
 ) -> list[Reply] | None:
     """Execute `plans` with one step each atomically, without reading a snapshot first.
 
-    Each key is read in the same round trip in which it is locked for the write.
+    Each key is read and locked in a single change; see `Commits.change_atomically`.
 
     Returns:
         Their replies, including errors. None if nothing was done, because the plans need a full

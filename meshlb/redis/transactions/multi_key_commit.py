@@ -54,7 +54,10 @@ _INTENT_PREFIX: Final = bytes([0x93, INTENT_VERSION])
 """The first bytes of every write intent: a MessagePack array of three items, and this version."""
 
 DECISION_PREFIX: Final = b"\xff"
-"""The first byte of a decision's key. In a client's key, that byte is the database's number."""
+"""The first byte of a decision's key.
+
+A client's key begins with its database's number, and no database has this number.
+"""
 
 UNDECIDED_S_MAX: Final = 3.0
 """How long a node waits for the decision on a write intent before it aborts the commit."""
@@ -120,9 +123,7 @@ class _ChangeRequest:
     since: Ballot | None
     """The version that the value must still have; None for any version."""
     is_client_waiting: Callable[[], bool] | None
-    """The function that returns whether the client still waits for the change; see
-    `IS_CLIENT_WAITING`.
-    """
+    """The check whether the client still waits for the change; see `IS_CLIENT_WAITING`."""
 
 
 _CONFLICTS: Final = (ChangedError, _UndecidedError)
@@ -181,27 +182,29 @@ class Commits(ValueLayer[SharedValues]):
         `resolve` must be None, since this layer resolves the stored values itself.
         """
         assert resolve is None
-        job = _ChangeRequest(change, on_done, since, IS_CLIENT_WAITING.get())
+        request = _ChangeRequest(change, on_done, since, IS_CLIENT_WAITING.get())
         if key in self._waiting:  # Do not overtake earlier changes that wait for a decision.
-            self._waiting[key].append(job)
+            self._waiting[key].append(request)
         else:
-            self._submit(key, job)
+            self._submit(key, request)
 
-    def _submit(self, key: bytes, job: _ChangeRequest) -> None:
-        """Submit `job` to consensus; if it meets an undecided intent, queue it for a retry."""
+    def _submit(self, key: bytes, request: _ChangeRequest) -> None:
+        """Submit `request` to consensus; if it meets an undecided intent, queue it for a retry."""
 
         def on_done(answer: Any) -> None:
             if not isinstance(answer, _UndecidedError):
-                job.on_done(answer)
+                request.on_done(answer)
             elif key in self._waiting:
-                self._waiting[key].append(job)
+                self._waiting[key].append(request)
             else:
-                self._waiting[key] = deque([job])
+                self._waiting[key] = deque([request])
                 trio.lowlevel.spawn_system_task(
                     keep_running, "Redis server", self._retry_waiting, key, answer.commit_id
                 )
 
-        self._values.change_soon(key, job.change, on_done, since=job.since, resolve=self._resolve)
+        self._values.change_soon(
+            key, request.change, on_done, since=request.since, resolve=self._resolve
+        )
 
     def _resolve(self, stored: Value) -> Value | None:
         """Return the value that `stored` stands for if it is an intent, or else `stored` itself.
@@ -230,14 +233,14 @@ class Commits(ValueLayer[SharedValues]):
         except Exception as bug:
             report_bug("Redis server")
             error = bug
-        for job in self._waiting.pop(key):
+        for request in self._waiting.pop(key):
             with Contained("Redis server"):
                 if error is None:
                     # Nothing else runs in this task, so the variable needs no reset.
-                    IS_CLIENT_WAITING.set(job.is_client_waiting)
-                    self._submit(key, job)
+                    IS_CLIENT_WAITING.set(request.is_client_waiting)
+                    self._submit(key, request)
                 else:
-                    job.on_done(error)
+                    request.on_done(error)
 
     async def _ask_for_decision(self, commit_id: bytes) -> None:
         """Ask the cluster once for a commit's decision, and cache it; abort an overdue commit.
@@ -531,7 +534,9 @@ def _pack_intent(intent: _WriteIntent) -> Value:
 
 
 def _unpack_intent(value: Value) -> _WriteIntent:
-    _, _, (commit, before, after) = msgpack.unpackb(value.data)
+    _, _, (commit_id, before, after) = msgpack.unpackb(value.data)
     return _WriteIntent(
-        commit, None if before is None else Value(*before), None if after is None else Value(*after)
+        commit_id,
+        None if before is None else Value(*before),
+        None if after is None else Value(*after),
     )

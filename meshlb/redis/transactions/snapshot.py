@@ -74,7 +74,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
         self.publications: list[Publication] = []
 
     async def commit(self) -> bool:
-        """Commit all changes atomically; return False if a value that was read has changed."""
+        """Commit all changes atomically; return False after a conflict with another writer."""
         deferred = self._deferred_changes
         self._deferred_changes = []
         await self.read([key for key, _ in deferred])
@@ -115,7 +115,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
             raise
 
     async def lock_and_read(self, keys: Iterable[bytes]) -> None:
-        """Read `keys` and lock them, so that nobody changes them before this transaction ends."""
+        """Read those of `keys` that are unread, and lock them until this transaction ends."""
         unread_keys = {key for key in keys if key not in self.read_set}
         self.read_set.update(await self._values.lock_and_read(self._commit_id, unread_keys))
 

@@ -36,7 +36,9 @@ PASSWORD_KEY: Final = "password"
 Releases up to 0.2.0.dev0 do not send it.
 """
 
-_COMMAND_WORDS: Final = {id(each): name.encode().split(b"|") for name, each in COMMANDS.items()}
+_COMMAND_WORDS: Final = {
+    id(command): name.encode().split(b"|") for name, command in COMMANDS.items()
+}
 """The words that name each command, such as `CLIENT ID`, by the `id()` of its `Command`."""
 
 
