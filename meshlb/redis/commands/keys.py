@@ -142,7 +142,7 @@ def _expire_planner(command: str, unit_ms: int, *, is_absolute: bool) -> Planner
 def _may_replace_expiry(conditions: set[bytes], old_expiry_ms: int, new_expiry_ms: int) -> bool:
     """Return whether NX, XX, GT and LT allow the expiry `old_expiry_ms` to become `new_expiry_ms`.
 
-    A `old_expiry_ms` of 0 means that the key never expires, which is later than any time.
+    An `old_expiry_ms` of 0 means that the key never expires, which is later than any time.
     """
     return not (
         (b"NX" in conditions and old_expiry_ms)

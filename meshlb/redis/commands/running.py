@@ -38,7 +38,7 @@ class Call(NamedTuple):
 
 
 def may_run_without_task(client: ClientState, call: Call) -> bool:
-    """Return whether the connection can start `call` with `run_without_task`, instead of in its task.
+    """Return whether `run_without_task` can start `call`, outside the connection's task.
 
     That applies to a command without keys from a client that has logged in, unless the command has
     to be queued for EXEC, or is one of those that are allowed before the login.
@@ -89,8 +89,7 @@ async def run_together(
 
     Raises:
         StaleError: a key in `watched` has changed; nothing was done.
-        ValuesError: the cluster has not confirmed the transaction. Either nothing was done, or
-            the outcome is unknown; the error says which.
+        ValuesError: either nothing was done, or the outcome is unknown; the error says which.
     """
     assert client.keyspace is not None
     atomic_calls = [call for call in calls if not call.command.is_publish]

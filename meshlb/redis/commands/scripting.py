@@ -157,7 +157,7 @@ class _Invocation(NamedTuple):
 
 
 def _parse_invocation(arguments: Request, *, is_evalsha: bool, is_read_only: bool) -> _Invocation:
-    """Parse the arguments of EVAL, which also caches the script, or with `is_evalsha` of EVALSHA."""
+    """Parse the arguments of EVAL or EVALSHA; for EVAL, also cache the script."""
     source_or_sha, numkeys, *keys_and_argv = arguments
     if is_evalsha:
         script = SCRIPTS.get(source_or_sha)
@@ -176,7 +176,7 @@ def _parse_invocation(arguments: Request, *, is_evalsha: bool, is_read_only: boo
 
 
 def _eval_planner(*, is_evalsha: bool, is_read_only: bool) -> Planner:
-    """Return the planner of EVAL, or EVALSHA if `is_evalsha`; `is_read_only` selects the _RO form."""
+    """Return the planner of EVAL, EVALSHA, EVAL_RO or EVALSHA_RO."""
 
     def plan(arguments: Request) -> CommandPlan:
         invocation = _parse_invocation(arguments, is_evalsha=is_evalsha, is_read_only=is_read_only)
@@ -304,9 +304,8 @@ class _SingleKeyScript(SteppedChange):
             try:
                 reply = yield from self._invocation.execute(effects)
             except _UnreadError:
-                SCRIPTS.using_undeclared_keys.add(
-                    sha
-                )  # Its later calls go straight to a transaction.
+                # Later calls of this script go straight to a transaction.
+                SCRIPTS.using_undeclared_keys.add(sha)
                 raise SeveralKeysError from None
             except MissingError as missing:
                 yield missing  # The caller loads what is missing before it resumes this generator.
@@ -349,7 +348,7 @@ class _ScriptEffects:
         *,
         guess: Callable[[bytes], tuple[Value | None, Document | None]] | None = None,
     ) -> None:
-        """Copy the documents in `documents`, which has None for a key that does not exist.
+        """Copy the keys' `documents`, in which None stands for a key that does not exist.
 
         Args:
             now_ms: the time that all commands of this run see.
@@ -423,7 +422,7 @@ class _ScriptEffects:
         return outcome.reply
 
     def _count_elements(self, elements: int) -> None:
-        """Charge the script with `elements`; at the limit, raise an error that Lua cannot catch."""
+        """Charge the script with `elements`; beyond the limit, end it with an `UncaughtError`."""
         self._elements_used += elements
         if self._elements_used > ELEMENTS_PER_SCRIPT_MAX:
             raise UncaughtError("the script makes too many calls for a key of this size")

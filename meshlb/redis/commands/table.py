@@ -8,7 +8,7 @@ a `CommandPlan`. That plan consists of steps, each a pure function of what one k
 
 - `command`: a command that uses no keys, such as PING.
 - `plan`: a planner whose steps are independent of each other, as for GET and DEL.
-- `script_planner`: a planner whose steps have to run in order and atomically, as for RENAME.
+- `atomic_plan`: a planner whose steps have to run in order and atomically, as for RENAME.
 - `task`: an async function, for a command that has to await something, such as BLPOP.
 """
 
@@ -55,9 +55,7 @@ class Command:
     no_auth: bool = False
     """Whether the command is allowed before the client has given the password, as in Redis."""
     for_subscribers: bool = False
-    """Whether a RESP2 client with subscriptions may send it; see
-    `ClientState.is_in_subscriber_mode`.
-    """
+    """Whether it is allowed in subscriber mode; see `ClientState.is_in_subscriber_mode`."""
     is_queued: bool = True
     """Whether the command is queued until EXEC if the client has sent MULTI."""
     is_publish: bool = False
@@ -101,7 +99,7 @@ class CommandTable(dict[str, Command]):
         is_queued: bool = True,
         script_planner: Planner | None = None,
     ) -> Callable[[AsyncHandler], AsyncHandler]:
-        """Declare a command that an async function executes; scripts use the planner `script_planner`."""
+        """Declare a command that an async function executes; scripts use `script_planner`."""
         return self._make_decorator(
             "task",
             name,
@@ -135,12 +133,12 @@ class CommandTable(dict[str, Command]):
         return register
 
     def _make_decorator(
-        self, part: str, name: str, arguments_min: int, arguments_max: int | None, **fields: Any
+        self, field: str, name: str, arguments_min: int, arguments_max: int | None, **fields: Any
     ) -> Callable[[F], F]:
-        """Return a decorator that stores its function in the `Command` field named `part`."""
+        """Return a decorator that stores its function in the `Command` field named `field`."""
 
         def register(function: F) -> F:
-            fields[part] = function
+            fields[field] = function
             self[name] = Command(
                 range(arguments_min, (arguments_max or arguments_min) + 1), **fields
             )

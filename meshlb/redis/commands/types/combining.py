@@ -125,7 +125,7 @@ class _SourceReader:
         return isinstance(self._elements_or_size[key], int)
 
     def _read(self, key: bytes, document: Document | None, now_ms: int) -> KeyOutcome:
-        """Read the necessary elements of `key`, or only its size if they are not known yet."""
+        """Read the necessary elements of `key`; until it is known which they are, only its size."""
         content = None if document is None else document.content
         if content is None:
             self._elements_or_size[key] = {}
@@ -274,8 +274,8 @@ _declare_read_command(
     _intercard_parser(lambda keys: _set_query(keys, _intersection), _check_sintercard_numkeys),
 )
 
-for _operation, _algebra in _OPERATIONS.items():
-    _declare_set_commands(f"S{_operation}", _algebra)
+for _name, _operation in _OPERATIONS.items():
+    _declare_set_commands(f"S{_name}", _operation)
 
 
 # Sorted sets -------------------------------------------------------------------------------
@@ -391,5 +391,5 @@ _declare_read_command(
     "ZINTERCARD", 2, _intercard_parser(lambda keys: _sorted_set_query(keys, _intersection))
 )
 
-for _operation, _algebra in _OPERATIONS.items():
-    _declare_sorted_set_commands(f"Z{_operation}", _algebra)
+for _name, _operation in _OPERATIONS.items():
+    _declare_sorted_set_commands(f"Z{_name}", _operation)

@@ -184,9 +184,8 @@ async def _blocking_move(client: ClientState, keyspace: Keyspace, arguments: Req
                     _move([target, source, target_side, source_side])
                 )
 
-        await run_transaction(
-            keyspace, move_back
-        )  # One transaction, so that the check still holds.
+        # The check and the move are one transaction, so that nobody takes the item in between.
+        await run_transaction(keyspace, move_back)
 
     call = Call(COMMANDS["LMOVE"], lmove_arguments)
 

@@ -6,7 +6,7 @@ a write, the planner gives `write_plan` a function that changes the set in place
 names the members that have to be loaded if the set is large; `ON_DEMAND` leaves that to the
 function.
 
-An `ScoredElement` is (score, member), and its rank is its index in ascending order. A range is
+A `ScoredElement` is (score, member), and its rank is its index in ascending order. A range is
 handled in two stages, because the arguments are parsed before the set is read. For
 `ZRANGEBYSCORE key (1 5`, `_parse_score_range` parses the bounds into a `_RankSelector`. That
 function later finds the ranks in the set, and `_items_at` returns their items.
@@ -377,9 +377,8 @@ def _range(arguments: Request) -> CommandPlan:
 def _store_range(arguments: Request) -> CommandPlan:
     target, key, start, end, *option_words = arguments
     select_ranks, options = _parse_zrange(start, end, option_words)
-    selected: list[
-        ScoredElement
-    ] = []  # The step that reads the source fills this for the step that stores.
+    # The step that reads the source fills this list for the step that stores the result.
+    selected: list[ScoredElement] = []
 
     def read_source(scores: Scores) -> Reply:
         items = scores.in_order()

@@ -165,9 +165,9 @@ def _add(arguments: Request) -> CommandPlan:
 
 @COMMANDS.plan("XTRIM", 3, MANY)
 def _trim(arguments: Request) -> CommandPlan:
-    key, *words = arguments
-    trim = _take_trim_option(words)
-    if words:
+    key, *unparsed = arguments
+    trim = _take_trim_option(unparsed)
+    if unparsed:
         raise CommandError(SYNTAX_ERROR)
     return _removal_plan(key, trim.apply, "xtrim")
 
