@@ -1,6 +1,6 @@
 """Applies a command to one key through consensus, without letting slow commands block the node.
 
-The consensus layer calls an `ChangeAttempt` with the key's current value, perhaps several times, to
+The consensus layer calls a `ChangeAttempt` with the key's current value, perhaps several times, to
 get the new value. That call cannot await, which is fine for INCR. But a long transaction takes too
 much time, and a command on a large hash may first have to load or store parts, the separate values
 that hold its fields (see `elements`). The attempt then changes nothing and returns `NeedsTask`. A
@@ -88,7 +88,7 @@ _NewParts: TypeAlias = PartRewrite | ItemMove | NewChunks
 
 
 class _NeedsSplit(NamedTuple):
-    """A request from `_compute_change` to move `elements` to new parts, because the value is too large."""
+    """A request to move `elements` to new parts, because the key's value is too large."""
 
     elements: _Divisible
 
@@ -140,8 +140,7 @@ class ChangeAttempt:
         They are kept here because the cache may drop them at any time.
         """
         self._result: _ChangeResult | None = None
-        """The result of the latest call from consensus; None if that call failed or needed a task.
-        """
+        """The result of the latest call from consensus; None if it failed or needed a task."""
         self._prepared: _ChangeResult | None = None
         """The result that a task has computed. It applies while the key's value is unchanged."""
         self._new_parts: _NewParts | None = None
@@ -202,8 +201,8 @@ class ChangeAttempt:
         """Compute the change from the value `current`, and return the result.
 
         Yields:
-            A `MissingError`, a `ExternalWait` or a `_NeedsSplit` for the caller to resolve; or None
-                where a long change may be paused.
+            A `MissingError`, an `ExternalWait` or a `_NeedsSplit` for the caller to resolve; or
+                None where a long change may be paused.
         """
         is_first_try = self._part_contents is None  # No task has prepared this change yet.
         document = None

@@ -196,7 +196,7 @@ class SteppedChange(ABC):
 
         Yields:
             None where the work may be paused; a `MissingError` if parts of the key have to be
-                loaded first; or a `ExternalWait` that has to be waited for.
+                loaded first; or an `ExternalWait` that has to be waited for.
         """
 
     def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:

@@ -268,9 +268,8 @@ def _pack_stream(stream: EntryStream) -> list[Any]:
 
 def _unpack_stream(packed: Any) -> EntryStream:
     uid, ms, sequence, trimmed, chunks, tail, *optional_fields = packed
-    deleted_ids = (
-        optional_fields[0] if optional_fields else ()
-    )  # A flat list that alternates milliseconds and sequence number.
+    # This is a flat list that alternates milliseconds and sequence number.
+    deleted_ids = optional_fields[0] if optional_fields else ()
     return EntryStream(
         _unpack_string(uid),
         EntryId(int(ms), int(sequence)),
@@ -297,5 +296,5 @@ _CODECS_BY_TYPE: Final[dict[type, _Codec]] = {
     ListItems: _Codec("list", "l", list, _unpack_items, LIST_VERSION),
     EntryStream: _Codec("stream", "x", _pack_stream, _unpack_stream),
 }
-_CODECS_BY_LETTER: Final = {form.letter: form for form in _CODECS_BY_TYPE.values()}
+_CODECS_BY_LETTER: Final = {codec.letter: codec for codec in _CODECS_BY_TYPE.values()}
 _packer = msgpack.Packer(autoreset=True)

@@ -423,9 +423,8 @@ class Elements(dict[bytes, V], Generic[V]):
         old_division = self.division or Division(NO_PARTS, rewrite.contents.get)
         division = Division(rewrite.after, old_division.find_part)
         for name in {*self, *old_division.loaded, *old_division.deleted, *rewrite.merged_elements}:
-            content = rewrite.contents.get(
-                division.part_of(name)
-            )  # None: its part was not rewritten.
+            # This is None if the element's part was not rewritten.
+            content = rewrite.contents.get(division.part_of(name))
             if content is None and name in old_division.loaded:
                 division.loaded[name] = old_division.loaded[name]
             elif content is None and name in old_division.deleted:

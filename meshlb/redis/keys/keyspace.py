@@ -224,7 +224,9 @@ class Keyspace:
         self.values.abort()
 
     async def commit(self) -> bool:
-        """Commit the transaction; return False instead if a key that it has read has changed.
+        """Commit the transaction; return False instead after a conflict with another writer.
+
+        The usual conflict is that a key which the transaction has read has changed.
 
         Raises:
             ValuesError: nothing was changed, or the outcome is unknown (the error says so).
@@ -397,9 +399,8 @@ class Keyspace:
         pace = TaskPace()
 
         async def run_step(index: int) -> None:
-            await (
-                pace.yield_if_due()
-            )  # Within a transaction steps do not wait, so let other tasks run.
+            # Within a transaction a step may not wait for anything, so let other tasks run here.
+            await pace.yield_if_due()
             if refusals:
                 replies[index] = refusals[0]
                 return
@@ -438,24 +439,24 @@ class Keyspace:
         return outcome if outcome.document is document else None
 
     def change_soon(
-        self, step: KeyStep, take: Callable[[KeyOutcome | NeedsTask | Exception], None]
+        self, step: KeyStep, on_done: Callable[[KeyOutcome | NeedsTask | Exception], None]
     ) -> None:
         """Execute a step like `change`, but with a callback instead of a task.
 
-        `take` gets the outcome, and must pass its events to `publish_events`. Only an error can
+        `on_done` gets the outcome, and must pass its events to `publish_events`. Only an error can
         reach the callback before this method returns. If the callback gets a `NeedsTask`, nothing
         was changed, and the caller has to use `change` instead.
         """
         try:
             attempt = self._new_attempt(*step)
         except CommandError as error:
-            take(error)
+            on_done(error)
             return
 
         def on_answer(answer: KeyOutcome | NeedsTask | Exception) -> None:
             if not isinstance(answer, Exception):
                 attempt.remove_unused_parts()
-            take(answer)
+            on_done(answer)
 
         self.values.change_soon(attempt.key, attempt, on_answer)
 

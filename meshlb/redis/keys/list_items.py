@@ -132,7 +132,7 @@ class ListItems:
     # Changing ----------------------------------------------------------------------------
 
     def add(self, new_items: Sequence[bytes], *, is_left: bool) -> None:
-        """Push the items `new_items` onto one end, one after the other, so that the last is outermost."""
+        """Push `new_items` onto one end, one after the other, so that the last is outermost."""
         if is_left:
             self.left[:0] = new_items[::-1]
         else:

@@ -69,9 +69,7 @@ CHUNK_MARGIN_S: Final = 3600
 
 _NAME_BYTES: Final = 8
 _OWNER_HASH_BYTES: Final = 8
-"""The size of the hash of the owner, with which the stored key of a part begins after
-`PART_KEY_PREFIX`.
-"""
+"""The size of the owner's hash, which follows `PART_KEY_PREFIX` in the stored key of a part."""
 
 
 CACHED_DOCUMENTS_MAX: Final = 64

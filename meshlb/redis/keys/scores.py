@@ -28,9 +28,10 @@ _ScoresByName: TypeAlias = Mapping[bytes, float | None]
 
 
 FULL_SORT_DIVISOR: Final = 4
-"""If a set's parts have changed, and more than one in this many elements, it is sorted again.
+"""The threshold for sorting a set again after some of its parts were rewritten.
 
-Otherwise each changed element is moved individually.
+That happens if more than one in this many elements have changed. Otherwise each changed element is
+moved individually.
 """
 
 
@@ -208,7 +209,7 @@ class Ranking:
         new_parts: Sequence[bytes],
         contents: Iterable[PartContent],
     ) -> Generator[None, None, None]:
-        """Find the elements that differ between two lists of parts, and note them in `_last_comparison`.
+        """Note in `_last_comparison` which elements differ between two lists of parts.
 
         `contents` are those of the parts that only one of the lists has. The generator yields after
         each of them.

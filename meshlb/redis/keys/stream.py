@@ -28,7 +28,7 @@ Releases up to 0.8.0 record it for a chunk that is made during a command such as
 """
 
 ID_HALF_MAX: Final = 2**64 - 1
-"""The greatest value of either half of an entry's id, which has 64 bits each."""
+"""The greatest value of either half of an entry's id; each half has 64 bits."""
 
 _ID_HALF_BYTES: Final = 8
 _COUNT_BYTES: Final = 4
@@ -230,9 +230,8 @@ class EntryStream:
 
     def _live_entries(self, chunk_index: int) -> list[Entry]:
         """Return the entries of a chunk, or of the tail, that were neither trimmed nor deleted."""
-        trimmed_count = (
-            0 if chunk_index else self.trimmed_count
-        )  # Only the first chunk has trimmed entries.
+        # Only the first chunk has trimmed entries.
+        trimmed_count = 0 if chunk_index else self.trimmed_count
         entries = self._all_entries(chunk_index)[trimmed_count:]
         deleted_ids = {*self.deleted_ids}
         return [entry for entry in entries if entry.id not in deleted_ids]

@@ -196,9 +196,8 @@ def _to_msgpack(value: Any, depth: int = 0) -> bytes:
     """Return a Lua value as msgpack. A value that has no such form, like a function, is nil."""
     packer: Any = _packer
     if isinstance(value, bytes):
-        value = value.decode(
-            errors=_KEEP_INVALID_BYTES
-        )  # A Lua string is packed as `str`, not as `bin`.
+        # A Lua string is packed as `str`, not as `bin`.
+        value = value.decode(errors=_KEEP_INVALID_BYTES)
     elif isinstance(value, float):
         packer = _float32_packer if _fits_float32(value) else _packer
     elif not isinstance(value, int):

@@ -29,7 +29,7 @@ CALLS_MAX: Final = 20_000
 """The most Redis commands in one run of a script."""
 
 CALL_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The size of a command with its arguments. A value has at most 1 MiB; MSET stores several."""
+"""The maximum size of a command with its arguments; MSET stores several values of up to 1 MiB."""
 
 MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit of Lua's memory during a run, including all scripts that are kept compiled."""

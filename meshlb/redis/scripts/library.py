@@ -104,9 +104,9 @@ class ScriptCache:
         ]
 
     def restore(self, state: Iterable[tuple[bytes, bool]]) -> None:
-        """Cache the scripts that `ScriptCache.state` has returned, in this process or in another."""
-        for text, is_loaded in state:
-            self.add(script_of(text), from_script_load=is_loaded)
+        """Cache the scripts that the method `state` has returned, here or in another process."""
+        for text, from_script_load in state:
+            self.add(script_of(text), from_script_load=from_script_load)
 
     def clear(self) -> None:
         """Drop all scripts."""

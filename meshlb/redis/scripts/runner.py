@@ -8,7 +8,7 @@ together.
 `run` takes a process from the pool `_ProcessPool`, and a `_Conversation` answers the script's
 commands until it ends. These are generators (`Pausable`) instead of coroutines, because scripts
 also run inside a consensus callback, which cannot await. They yield None where other tasks may run,
-or a `ExternalWait`, on which the caller either awaits `wait` or calls `block`. Closing a generator
+or an `ExternalWait`, on which the caller either awaits `wait` or calls `block`. Closing a generator
 abandons the script.
 """
 
@@ -291,9 +291,8 @@ class _Process:
         if self.has_ended:
             return
         self.has_abandoned_script = True
-        with suppress(
-            _EndedError
-        ):  # `wait_for_abandoned_script` notices that before the process is used again.
+        # If the process has ended, `wait_for_abandoned_script` notices that before its next use.
+        with suppress(_EndedError):
             self.send(None)
 
     def wait_for_abandoned_script(self) -> Pausable[None]:
@@ -308,9 +307,8 @@ class _Process:
             message = self.receive()
             _BUDGET.spend(time.perf_counter() - started_at)
             if message is not _NO_MESSAGE:
-                self.has_abandoned_script = not isinstance(
-                    message, dict
-                )  # A dict is a script's last message.
+                # A dict is a script's last message.
+                self.has_abandoned_script = not isinstance(message, dict)
             elif not self._has_started:
                 # The process is still starting up, which does not count against the time limit.
                 yield self.readable
@@ -374,9 +372,8 @@ class _Conversation:
                     yield from self._pause(None)
 
             self.has_ended = True
-            yield from self._execute_deferred(
-                message.get("posted", ())
-            )  # The last deferred commands.
+            # The last message has the remaining deferred commands.
+            yield from self._execute_deferred(message.get("posted", ()))
         finally:
             _BUDGET.spend(time.perf_counter() - self._slice_started_at)
         return message
