@@ -22,17 +22,18 @@ from meshlb.views import KeepsJson
 V = TypeVar("V")
 
 
-def decode(view: type[V], sent: Mapping[str, Any]) -> V:
+def decode(view: type[V], json_object: Mapping[str, Any]) -> V:
     """Return a JSON object as an instance of `view`."""
-    return cast("V", _decoder(view)(sent))
+    return cast("V", _decoder(view)(json_object))
 
 
-def decode_each(view: type[V], sent: Iterable[Mapping[str, Any]]) -> list[V]:
+def decode_each(view: type[V], json_array: Iterable[Mapping[str, Any]]) -> list[V]:
     """Return the objects of a JSON array as instances of `view`."""
-    return [decode(view, json_object) for json_object in sent]
+    return [decode(view, json_object) for json_object in json_array]
 
 
 def _new_decoder(hint: Any) -> Callable[[Any], Any]:
+    """Return a function that converts a JSON value to the type that the annotation `hint` names."""
     origin = get_origin(hint)
     type_args = get_args(hint)
     if origin is UnionType:  # The only unions in views are `X | None`.
@@ -53,6 +54,7 @@ def _new_decoder(hint: Any) -> Callable[[Any], Any]:
 
 
 _decoder: Callable[[Any], Callable[[Any], Any]] = cache(_new_decoder)
+"""`_new_decoder` with a cache, so that the decoder of each type is built only once."""
 
 
 def _dataclass_decoder(view: Any) -> Callable[[Any], Any]:
@@ -61,8 +63,8 @@ def _dataclass_decoder(view: Any) -> Callable[[Any], Any]:
         field.name for field in fields(view) if field.default is field.default_factory is MISSING
     }
 
-    def decode_view(sent: Any) -> Any:
-        json_object = {} if sent is None else sent
+    def decode_view(json_value: Any) -> Any:
+        json_object = {} if json_value is None else json_value
         values = {}
         for name, decoder in decoders.items():
             if name in json_object or name in required:

@@ -124,9 +124,8 @@ WORDINGS: Final = {
     "discovery changed the backends of a pool": EventWording(
         "backend", "The backends of pool {pool} have changed; new: {new}; leaving: {leaving}"
     ),
-    "request failed: no complete response from a backend; logged at most once a minute": EventWording(
-        "backend", _request_failed
-    ),
+    "request failed: no complete response from a backend;"
+    " logged at most once a minute": EventWording("backend", _request_failed),
     "configuration reloaded": EventWording(
         "configuration", "The configuration was reloaded; changes: {changes}"
     ),
@@ -142,7 +141,8 @@ WORDINGS: Final = {
     "reload failed; nothing was changed": EventWording(
         "configuration", "A reload failed: {faults}"
     ),
-    "the cluster accepted a configuration pushed by this user, under this serial number": EventWording(
+    "the cluster accepted a configuration pushed by this user,"
+    " under this serial number": EventWording(
         "configuration", "The cluster accepted push {number} by {by}"
     ),
     "wrote to disk the configuration with this serial number, pushed by this user": EventWording(
@@ -211,7 +211,7 @@ def _without_rejoining(events: Iterable[LoggedEvent]) -> Iterator[LoggedEvent]:
     """Skip the start and rejoin events that the new process of an upgrade logs."""
     is_upgrading = False
     for entry in events:
-        # An upgrade lasts from this message to its next one, which reports success or failure.
+        # This message begins an upgrade. Any other that starts with "upgrade" counts as its end.
         if entry.event.startswith("upgrade"):
             is_upgrading = entry.event == "upgrade: the new program is there"
         # A warning, or a member's change from a `previous` state, is news even during an upgrade.

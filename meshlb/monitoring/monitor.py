@@ -93,9 +93,8 @@ class Monitor:
                 for batch in pool_batches(self.status_sources.serving.plane.pools.values()):
                     self.pools.scan(batch, states)
                     await trio.lowlevel.checkpoint()
-                states.keep_only(
-                    self.status_sources.serving.plane.pools
-                )  # A reload may have removed some.
+                # A reload may have removed pools during the scan.
+                states.keep_only(self.status_sources.serving.plane.pools)
                 with Contained("checks of stickiness"):
                     self._check_stickiness()
                 self._evaluate(states)

@@ -30,9 +30,8 @@ def first_pools(pools: list[Pool], limit: int | None, failing: Collection[str] =
     """
     if limit is None or len(pools) <= limit:
         return pools
-    return sorted(pools, key=lambda pool: (pool.name not in failing, _health_sort_key(pool)))[
-        :limit
-    ]
+    worst_first = sorted(pools, key=lambda pool: (pool.name not in failing, _health_sort_key(pool)))
+    return worst_first[:limit]
 
 
 def _health_sort_key(pool: Pool) -> tuple[bool, bool, bool]:

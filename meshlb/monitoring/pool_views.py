@@ -75,13 +75,16 @@ class PoolViews:
         return self._views_of(first_pools(matching, limit, failing), with_loads=True), len(matching)
 
     def _views_of(self, pools: Collection[Pool], *, with_loads: bool) -> tuple[PoolView, ...]:
-        # Without `with_loads`, most cluster-wide figures are left empty, as `scan` needs none.
+        """Return a view of each of the `pools`.
+
+        Without `with_loads`, most cluster-wide figures are left empty, as `scan` needs none.
+        """
         plane = self._serving.plane
         pins, with_fallback = self._store.counts(), find_pools_with_fallback(plane)
         loads = self.usage.cluster_loads() if with_loads else {}
         response_stats = self._traffic.backend_stats.cluster_wide()
         waiting = self._serving.backend_counts.waiting()
-        protocols = protocols_by_pool(plane.settings.listeners)
+        pool_protocols = protocols_by_pool(plane.settings.listeners)
         failing = failing_backends(self._cluster_findings.current() if with_loads else ())
         pool_clients = self._outages.clients.grouped_by("pool") if with_loads else {}
         backend_clients = self._outages.clients.grouped_by("pool", "backend") if with_loads else {}
@@ -112,7 +115,8 @@ class PoolViews:
                     failing=failing.get(pool.name, {}).get(backend.name, ""),
                     standby=backend.is_standby,
                     reserve=reserve.get(backend.name, ""),
-                    order=self._state_override(pool.name, backend.name),  # The API's name for it.
+                    # `order` is the API's name for a state that an operator has set.
+                    order=self._state_override(pool.name, backend.name),
                     configured_weight=backend.configured_weight,
                     warmth=backend.warmth,  # The progress of slow start.
                     in_panic=backend in in_panic,
@@ -125,10 +129,8 @@ class PoolViews:
                 for backend in pool.backends.values()
             )
 
-            discovery, client_protocols = discovery_view(plane, pool), protocols.get(pool.name, ())
-            unserved = unserved_pool_finding(
-                pool.name, pool.settings, backends, discovery, client_protocols
-            )
+            discovery, protocols = discovery_view(plane, pool), pool_protocols.get(pool.name, ())
+            fault = unserved_pool_finding(pool.name, pool.settings, backends, discovery, protocols)
             return PoolView(
                 name=pool.name,
                 balance=pool.settings.balance,
@@ -139,7 +141,7 @@ class PoolViews:
                 max_connections=pool.settings.max_connections,
                 discovery=discovery,
                 # An unavailable pool is harmless if other pools of its split serve its clients.
-                unserved=unserved.sentence if unserved and pool.name not in with_fallback else "",
+                unserved=fault.sentence if fault and pool.name not in with_fallback else "",
                 has_rooms=pool.has_rooms,
                 cookie_ttl_s=next((r.ttl_s for r in pool.rules if r.by is StickyBy.COOKIE), None),
             )
@@ -206,6 +208,7 @@ def _address_text(address: Address) -> str:
 
 
 def _state_reason(pool: Pool, backend: Backend) -> str:
+    """Return why `backend` is in its current state, in words for operators; it may be empty."""
     if backend.is_standby:
         return "a healthy standby"
     # Without discovery, a leaving backend is one that only another node's configuration lists.
@@ -222,12 +225,13 @@ def _state_reason(pool: Pool, backend: Backend) -> str:
     return backend.reason
 
 
-def _response_fields(lately: ResponseStatistics | None) -> dict[str, Any]:
-    if lately is None:
+def _response_fields(stats: ResponseStatistics | None) -> dict[str, Any]:
+    """Return the fields of `BackendView` about a backend's recent responses."""
+    if stats is None:
         return {}
     return {
-        "requests": lately.requests,
-        "errors": lately.errors,
-        "median_s": quantile(0.5, lately.first_byte_histogram),
-        "p95_s": quantile(0.95, lately.first_byte_histogram),
+        "requests": stats.requests,
+        "errors": stats.errors,
+        "median_s": quantile(0.5, stats.first_byte_histogram),
+        "p95_s": quantile(0.95, stats.first_byte_histogram),
     }

@@ -54,17 +54,17 @@ def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeigh
 
 
 def _routes_of_splits(settings: Settings) -> dict[PoolWeights, dict[str, None]]:
-    """Return the listeners, hosts and paths of the routes with each split."""
+    """Return, for each split, labels of the routes that use it, such as "web: example.com/app"."""
     routes: dict[PoolWeights, dict[str, None]] = {}  # The inner dicts serve as ordered sets.
-    # Most sites are simple and have no splits, so only the others (`non_simple`) are searched.
-    special_sites = Sites(settings.sites.non_simple)
+    # Most sites are simple and have no splits, so only the others are searched.
+    non_simple_sites = Sites(settings.sites.non_simple)
     for listener in settings.listeners:
         if listener.split is not None:
             routes.setdefault(listener.split, {})[listener.name] = None
         for sni in listener.sni:
             if sni.split is not None:
                 routes.setdefault(sni.split, {})[f"{listener.name}: {', '.join(sni.names)}"] = None
-        for route in all_routes(listener, special_sites):
+        for route in all_routes(listener, non_simple_sites):
             if route.split is not None:
                 host_path = (route.host or "") + (route.path or "")
                 label = f"{listener.name}: {host_path}" if host_path else listener.name
@@ -81,7 +81,7 @@ def _split_pool_views(split: Split[Pool], pins: Mapping[PoolName, int]) -> Itera
         yield SplitPoolView(
             name=pool.name,
             weight=split.weights[pool.name],
-            # A backup pool is configured with a negative weight, which is shown as 0.
+            # The configured weight of a backup pool is stored as a negative number; show it as 0.
             configured_weight=max(0, split.configured_weights[pool.name]),
             share=shares[pool.name],
             is_available=pool.chooser.balancer.accepts_sessions,
@@ -91,6 +91,7 @@ def _split_pool_views(split: Split[Pool], pins: Mapping[PoolName, int]) -> Itera
 
 
 def _orphaned_override_pools(override: SplitOverride) -> Iterable[SplitPoolView]:
+    """Yield the pools of an override whose split no route has any more."""
     for name, weight in override.weights.items():
         # If the override moves sessions, it moves those of the pools with weight 0.
         moves_sessions = override.moves_sessions and not weight

@@ -332,11 +332,11 @@ def _rotation_fields(config: ConfigParts) -> dict[str, Any]:
 
 def _push_fields(config: ConfigParts) -> dict[str, Any]:
     """Return the fields of `ConfigView` about the configuration that is pushed to all nodes."""
-    if (pushing := config.pusher) is None:
+    if (pusher := config.pusher) is None:
         return {}
-    pushed = pushing.participant.agreed
+    pushed = pusher.participant.agreed
     if pushed.file is None:  # Nothing has been pushed yet.
-        return {"differing": pushing.differing_members(), "waiting_for": pushing.waiting_for}
+        return {"differing": pusher.differing_members(), "waiting_for": pusher.waiting_for}
     return {
         "pushed": PushedView(
             number=pushed.number,
@@ -345,8 +345,8 @@ def _push_fields(config: ConfigParts) -> dict[str, Any]:
             at=iso_time(pushed.at_ms / SECOND_MS),
             files=tuple(pushed.file.attachments),  # The files that were pushed along with it.
         ),
-        "differing": pushing.differing_members(),
-        "waiting_for": pushing.waiting_for,
+        "differing": pusher.differing_members(),
+        "waiting_for": pusher.waiting_for,
     }
 
 

@@ -50,7 +50,6 @@ class BuiltinServices:
     values: "NodeValues | None"
     """The replicated data of Redis clients; None if they cannot store any."""
     name_server: DelegatedNames
-    """The name server."""
     earlier_outcomes: PortOutcomes
     """The counts from before an upgrade that are missing from these parts' own counters."""
 

@@ -183,7 +183,7 @@ class OutageWatch:
         self._busy_s += STEP_S
 
         # A client may claim in a TLS alert that our certificate has expired. If all certificates
-        # are valid, that is the client's fault. The last part of a row's key is its outcome.
+        # are valid, that claim is false. The last part of a row's key is its outcome.
         cert_expired = Reason.OWN_CERT_EXPIRED.label
         is_false_claim = (
             any(key[4] == cert_expired for key in new_counts) and self._are_certificates_valid()
@@ -245,8 +245,8 @@ class OutageWatch:
             # Either the clients never reached a pool, or their pool has been removed.
             return not label_set.pool
         if outage.reasons[0] in NO_BACKEND_LABELS:
-            # The pool had no reachable backend. It is repaired if one has come up since the last
-            # failure.
+            # The clients could reach no backend. That counts as repaired if one has come up since
+            # the last failure.
             return not any(
                 backend.accepts_new and backend.state_since > outage.last
                 for backend in pool.backends.values()

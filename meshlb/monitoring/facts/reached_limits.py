@@ -7,9 +7,10 @@ docs/architecture.md lists the limits.
 There are two polls:
 
 * `limit_usages` yields a `LimitUsage` for each limit, from which `update_reached` finds those that
-are reached. * `gradual_usages` and `_measure_files` yield a `ResourceUsage` (amount used and
-capacity) for each resource that
-  fills up gradually, such as a disk. From these, `update_near` finds those that are nearly full.
+  are reached.
+* `gradual_usages` and `_measure_files` yield a `ResourceUsage` (amount used and capacity) for each
+  resource that fills up gradually, such as a disk. From these, `update_near` finds those that are
+  nearly full.
 """
 
 import os
@@ -68,7 +69,9 @@ HYSTERESIS_FACTOR: Final = 1.25
 
 FLOW_REMEDIES: Final = {
     FlowLimitCause.MAX_CONNECTIONS: "raise `max_connections`",
-    FlowLimitCause.OPEN_FILES: "raise the limit on open files (`ulimit -Hn`, LimitNOFILE= of systemd)",
+    FlowLimitCause.OPEN_FILES: (
+        "raise the limit on open files (`ulimit -Hn`, LimitNOFILE= of systemd)"
+    ),
     FlowLimitCause.PORT_RANGE: "widen net.ipv4.ip_local_port_range and reload",
     FlowLimitCause.FREE_PORTS: "widen net.ipv4.ip_local_port_range",
 }
@@ -87,8 +90,7 @@ class LimitUsage(NamedTuple):
     most: int
     """The value of the limit."""
     is_reached: bool
-    """Whether the limit is reached right now. A brief excess between polls shows only in `times`.
-    """
+    """Whether the limit is reached right now; an excess between polls shows only in `times`."""
     times: int
     """How often the limit was exceeded since the start; 0 if that is not counted."""
     beyond: str
@@ -300,10 +302,9 @@ def ephemeral_port_usages(pools: Iterable[Pool], port_count: int) -> Iterator[Re
     used: Counter[tuple[str, int]] = Counter()
     for pool in pools:
         for backend in pool.backends.values() if pool.settings.protocol != "h2" else ():
-            if (in_use := backend.node_connections) and not isinstance(
-                backend.address, UnixAddress
-            ):
-                used[str(backend.address), len(backend.endpoints) or 1] += in_use
+            connections = backend.node_connections
+            if connections and not isinstance(backend.address, UnixAddress):
+                used[str(backend.address), len(backend.endpoints) or 1] += connections
     remedy = "widen net.ipv4.ip_local_port_range, or add backends"
     for (address, endpoint_count), count in used.items():
         yield ResourceUsage(
@@ -442,7 +443,7 @@ def _client_limit_usages(parts: LimitedParts, proxy: ProxyCounters) -> Iterator[
                 limit="max_connections",
                 where=f"listener {name}",
                 most=settings[name].max_connections,
-                # `full_by_limit` counts the processes that have stopped accepting clients.
+                # `full_by_limit` counts the processes that this limit keeps from accepting clients.
                 is_reached=counters.full_by_limit >= processes,
                 times=0,
                 beyond="new clients wait",

@@ -124,9 +124,8 @@ class RecentClients:
         for key in self._unreported:
             by_service.setdefault(TrafficScope("", *key[:4]).service, []).append(key)
 
-        suspects = (
-            self._detector.suspect_services()
-        )  # The services at which clients have recently failed.
+        # The rows of a service that may have an outage are urgent, as they may also rule one out.
+        suspects = self._detector.suspect_services()
         rows_taken = Counter[bool]()  # Urgent rows and other rows each have their own budget.
         # A service's rows stay together: failures without the successes would look like an outage.
         for service, keys in by_service.items():

@@ -58,15 +58,17 @@ class ResponseStatistics:
         """
         if before is None or before.requests > self.requests:
             return self
-        times = tuple(map(sub, self.first_byte_histogram, before.first_byte_histogram))
+        histogram = tuple(map(sub, self.first_byte_histogram, before.first_byte_histogram))
         return ResponseStatistics(
-            self.requests - before.requests, self.errors - before.errors, times
+            self.requests - before.requests, self.errors - before.errors, histogram
         )
 
     def plus(self, other: "ResponseStatistics") -> "ResponseStatistics":
         """Return the sum of these statistics and `other`."""
-        times = tuple(map(add, self.first_byte_histogram, other.first_byte_histogram))
-        return ResponseStatistics(self.requests + other.requests, self.errors + other.errors, times)
+        histogram = tuple(map(add, self.first_byte_histogram, other.first_byte_histogram))
+        return ResponseStatistics(
+            self.requests + other.requests, self.errors + other.errors, histogram
+        )
 
 
 ByBackend = dict[tuple[str, str], ResponseStatistics]
@@ -154,13 +156,10 @@ def _parse_rows(rows: Iterable[Sequence[Any]]) -> dict[BackendId, ResponseStatis
     """Return the statistics in a member's report; raise `ValueError` if it is malformed."""
     by_backend = {}
     for pool, backend, *numbers in rows:
-        is_well_typed = [*map(type, (pool, backend, *numbers))] == [
-            str,
-            str,
-            *[int] * _NUMBERS_PER_ROW,
-        ]
+        types = [*map(type, (pool, backend, *numbers))]
+        is_well_typed = types == [str, str, *[int] * _NUMBERS_PER_ROW]
         if not is_well_typed or not all(0 <= number <= _NUMBER_MAX for number in numbers):
             raise ValueError("the report of backend responses is malformed")
-        requests, errors, *times = numbers
-        by_backend[pool, backend] = ResponseStatistics(requests, errors, tuple(times))
+        requests, errors, *histogram = numbers
+        by_backend[pool, backend] = ResponseStatistics(requests, errors, tuple(histogram))
     return by_backend

@@ -53,8 +53,7 @@ class ClusterFindings:
         self._reports = FindingReports(mesh)
         self._local_findings: list[Finding] = []
         self._peer_findings: dict[str, list[Finding]] = {}
-        """The other members' findings, by member, as of the last call of `_collect_peer_findings`.
-        """
+        """The other members' findings, by member, as `_collect_peer_findings` last read them."""
         self._absent_member_findings: dict[str, list[Finding]] = {}
         """The last findings in `MACHINE_KINDS` of each absent member that is expected back."""
         self._sick_addresses: dict[tuple[str, str], Address | None] = {}
@@ -111,9 +110,8 @@ class ClusterFindings:
         previous = self._peer_findings
         self._peer_findings = self._without_outdated_sickness(self._reports.by_member())
 
-        for name in (
-            previous.keys() - self._peer_findings.keys()
-        ):  # Their reports have just expired.
+        just_expired = previous.keys() - self._peer_findings.keys()
+        for name in just_expired:
             # A certificate that other nodes report too may be shared; rely on their reports.
             still_reported = (
                 finding

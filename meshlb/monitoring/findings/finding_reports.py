@@ -32,8 +32,7 @@ DETAILS_EVERY_S: Final = 10.0
 """The least time between reports that differ only in details, such as a count that keeps rising."""
 
 PAGES_MAX: Final = 16
-"""The most pages (messages) of a report. Errors come first, so a longer one loses warnings first.
-"""
+"""The most pages (messages) of a report. A longer one is cut at the end, where the warnings are."""
 
 TEXT_BYTES_MAX: Final = 600
 NODES_MAX: Final = 8
@@ -93,7 +92,7 @@ class FindingReports:
         """Return the findings of each member whose report is not stale."""
         return dict(self._reports.latest().items())
 
-    def send(self, found: Sequence[Finding]) -> None:
+    def send(self, findings: Sequence[Finding]) -> None:
         """Broadcast this node's findings if they have changed since the last report.
 
         A change that affects only their details is sent once enough time has passed.
@@ -107,10 +106,10 @@ class FindingReports:
         )
         if (
             last_sent is None
-            or _essentials(found) != _essentials(last_sent)
-            or (are_details_due and found != last_sent)
+            or _essentials(findings) != _essentials(last_sent)
+            or (are_details_due and findings != last_sent)
         ):
-            self._sent = found
+            self._sent = findings
             self._sent_at = now
             self._send_to(None)
 

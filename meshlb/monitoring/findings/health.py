@@ -140,7 +140,7 @@ class Health:
         now = time.monotonic()
         health_check = pool.settings.health
         # The health checks need this long to tell a standby from a failed backend.
-        role_known_s = health_check.interval_s * health_check.fall + 2 * health_check.timeout_s
+        detection_s = health_check.interval_s * health_check.fall + 2 * health_check.timeout_s
         return [
             BackendSnapshot(
                 name=backend.name,
@@ -150,8 +150,8 @@ class Health:
                 is_in_service=backend.admin_state is BackendState.UP,
                 is_starting=now < backend.startup_grace_until,
                 is_standby=backend.is_standby,
-                backup_tier=backend.precedence[0],  # Its backup tier; 0 for a regular backend.
-                standby_detection_s=role_known_s if health_check.has_standbys else 0.0,
+                backup_tier=backend.precedence[0],
+                standby_detection_s=detection_s if health_check.has_standbys else 0.0,
             )
             for backend in pool.backends.values()
         ]
