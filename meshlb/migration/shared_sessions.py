@@ -78,9 +78,8 @@ def _try_to_share(pool: PoolDraft, owner: PoolDraft) -> bool:
     """
     backends = _sticky_backends(pool)
     owner_backends = _sticky_backends(owner)
-    non_sticky_names = {row.options["name"] for row in pool.backends} - {
-        backend["name"] for backend in backends
-    }
+    all_names = {row.options["name"] for row in pool.backends}
+    non_sticky_names = all_names - {backend["name"] for backend in backends}
     common_keys = {*_session_keys(pool)} & {*_session_keys(owner)}
     hashes_key = pool.options.get("old_proxy", {}).get("hash_of") == "key"
     # Without a common stick table, such pools chose the same machine only if their hashes agreed.

@@ -33,7 +33,10 @@ def cloud_of(class_name: str, annotations: YamlNode) -> str:
 
 
 def defaults_to_exact(path: YamlNode, cloud: str) -> bool:
-    """Return whether the cloud's load balancer matches this path exactly; it has no `*`."""
+    """Return whether this path, which has no `*`, is matched exactly by the cloud's default.
+
+    That default does not apply if the `pathType` is `Exact` or `Prefix`.
+    """
     text = path["path"].text
     has_explicit_type = path["pathType"].text in ("Exact", "Prefix")
     # For Azure `/` always is the whole site.

@@ -720,7 +720,7 @@ class _Reader:
 
 
 def _is_catch_all(route: RouteDraft) -> bool:
-    """Return whether a route handles every request for its host."""
+    """Return whether a route takes every request for its host, and is not a redirect."""
     return route.options.keys().isdisjoint((*FURTHER_CONDITIONS, "path", "redirect"))
 
 

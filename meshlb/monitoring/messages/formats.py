@@ -106,10 +106,9 @@ def _google_chat_body(message: Message) -> dict[str, Any]:
 
 
 def _discord_body(message: Message) -> dict[str, Any]:
+    text = _escape_markdown(message.text)
     return {
-        "content": _escape_markdown(message.text)
-        .encode()[:DISCORD_BYTES_MAX]
-        .decode(errors="ignore"),
+        "content": text.encode()[:DISCORD_BYTES_MAX].decode(errors="ignore"),
         "allowed_mentions": {"parse": []},
         "flags": _SUPPRESS_EMBEDS,
     }

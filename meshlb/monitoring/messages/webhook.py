@@ -145,9 +145,7 @@ class Webhook:
         self._ping_threads = trio.CapacityLimiter(THREADS_MAX)
         self._test_threads = trio.CapacityLimiter(THREADS_MAX)
         self._is_mail = False
-        """Whether the receiver is a mail relay. `_send_blocking` finds that out when settings are
-        checked.
-        """
+        """Whether the receiver is a mail relay, as `_send_blocking` has last found."""
         self._mail_scope = trio.CancelScope()
         self._mail_started_at = math.inf
         """When the mail in progress was started; infinity if there is none."""
@@ -158,8 +156,7 @@ class Webhook:
         self._announced_state = SenderState()
         self._observed_ids: set[str] = set()
         self._checked_settings: WebhookSettings | None = None
-        """The settings that were last validated; None before that, and while there is no webhook.
-        """
+        """The settings that were last validated; None before that, or without a webhook."""
         self._settings_error = ""
         """What is wrong with these settings; empty if they can be used."""
         self._last_failure = ""
@@ -373,10 +370,8 @@ class Webhook:
             self._announce()
             return
         self._wake.set()
-        if (
-            self._checked_settings is None
-        ):  # The loop has yet to ask the peers what they have posted.
-            return
+        if self._checked_settings is None:
+            return  # `_post_when_due` has yet to ask the peers what they have posted.
 
         self._observed_ids = {finding.id for finding in findings}
         open_alerts = {

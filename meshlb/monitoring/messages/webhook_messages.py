@@ -63,9 +63,8 @@ def start_notice(finding: Finding) -> Notice:
         "course": Course(extent=max(1, finding.extent)),
     }
     content = json.dumps(fields, ensure_ascii=False)
-    is_start = True
     is_error = finding.severity == ERROR
-    return Notice(finding.id, is_start, is_error, nodes, content)
+    return Notice(finding.id, is_start=True, is_error=is_error, nodes=nodes, finding=content)
 
 
 def message_of(notice: Notice, source: MessageSource) -> Message:

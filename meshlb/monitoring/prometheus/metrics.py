@@ -508,7 +508,9 @@ def _certificate_metrics(config: ConfigParts) -> dict[str, MetricValues]:
     acme_certificates = sorted(config.certificates.issuances(), key=lambda entry: entry[1].failures)
     by_name = {name: issuance for names, issuance in acme_certificates for name in names}
     return {
-        "meshlb_certificate_expiry_timestamp_seconds": config.reloader.certificate_dates.expiry_times,
+        "meshlb_certificate_expiry_timestamp_seconds": (
+            config.reloader.certificate_dates.expiry_times
+        ),
         "meshlb_acme_certificate_expiry_timestamp_seconds": {
             name: issuance.ends_ms / SECOND_MS for name, issuance in by_name.items()
         },

@@ -173,7 +173,7 @@ def evaluate_rules(
     Args:
         evidence: the snapshot of the node.
         sources: the running node; if None, the rules that need it are skipped.
-        results: contains the exceptions of rules; if None, they reach the caller.
+        results: catches the exceptions of rules; if None, they reach the caller.
     """
     run_rule: Callable[..., Iterable[Finding]] = results.run if results else operator.call
     findings = [finding for rule in RULES for finding in run_rule(rule.from_evidence, evidence)]

@@ -79,7 +79,10 @@ FIRST_CHECKS_S: Final = 5.0
 
 
 def with_grace_period(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Finding]:
-    """Yield the incidents, with recent `TRANSIENT_ERRORS` as warnings unless the pool's clients fail."""
+    """Yield the incidents, with recent `TRANSIENT_ERRORS` downgraded to warnings.
+
+    They remain errors if the clients of their pool are failing.
+    """
     grace_s = min(GRACE_S, evidence.status.uptime_s - FIRST_CHECKS_S)
     pools_with_outage = {
         labels.pool
@@ -117,18 +120,16 @@ def backend_findings(evidence: Evidence) -> Iterator[Finding]:
                 finding_type = BACKEND_STARTING
             else:
                 finding_type = BACKEND_DOWN
+            detection_s = backend.standby_detection_s
+            may_alert = pool_still_serves and backend.is_in_service
             yield finding_type(
                 pool=pool,
                 backend=backend.name,
                 reason=backend.reason,
                 # A standby also counts as down while healthy, so `in_state_for_s` does not date its
                 # failure.
-                since=None
-                if backend.standby_detection_s
-                else iso_time(evidence.now - backend.in_state_for_s),
-                after_s=backend.standby_detection_s
-                if pool_still_serves and backend.is_in_service
-                else ONLY_IF_OPEN,
+                since=None if detection_s else iso_time(evidence.now - backend.in_state_for_s),
+                after_s=detection_s if may_alert else ONLY_IF_OPEN,
             )
 
     for pool, backend_name, reason in evidence.flapping_backends:
@@ -146,9 +147,8 @@ def split_findings(evidence: Evidence) -> Iterator[Finding]:
     pools_with_finding = set(status.backends_down)
     for name, backends in evidence.pools.items():
         if not any(backend.has_failed and backend.is_in_service for backend in backends):
-            pools_with_finding.discard(
-                name
-            )  # A backend that was drained and then stopped is no finding.
+            # A backend that was drained and then stopped is no finding.
+            pools_with_finding.discard(name)
     pools_with_finding.update(status.unserved_pools)
 
     for split in status.splits:

@@ -103,10 +103,7 @@ class Evidence(NamedTuple):
     has_stolen_secrets: bool = False
     """Whether `meshlb keys rotate --stolen` has begun at the node, and has not ended."""
     lacks_new_secret: bool = False
-    """Whether that command has marked the secrets file, but not yet added the new secret.
-
-    The mark is a `# Stolen` line.
-    """
+    """Whether the secrets file has that command's `# Stolen` line, but not the new secret."""
     refused_credentials: Sequence["CredentialFile"] = ()
     """The files in which the node has found a revoked credential."""
     awaited_voters: Sequence[str] = ()

@@ -356,10 +356,8 @@ def _is_worth_reporting(diagnosis: Diagnosis, evidence: Evidence) -> bool:
 
     # Remove the members that have the same fault, and see whether one that serves clients is left.
     for other in evidence.diagnoses:
-        if (other.check, other.subject) == (
-            diagnosis.check,
-            diagnosis.subject,
-        ) and not other.is_over:
+        is_same_fault = (other.check, other.subject) == (diagnosis.check, diagnosis.subject)
+        if is_same_fault and not other.is_over:
             alive.pop(other.members[0], None)
     return any(not member.witness for member in alive.values())
 

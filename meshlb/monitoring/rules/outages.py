@@ -24,8 +24,7 @@ RECENT_CHANGE_S: Final = 120.0
 """A reload, push, upgrade or override is named if an outage began within this time after it."""
 
 BUILT_IN_LISTENERS: Final = {REDIS_PORT: "the Redis port", NAME_SERVER: "the name server"}
-"""The descriptions of meshlb's own services, by the listener names that their clients count under.
-"""
+"""The descriptions of meshlb's own services, by the names under which they count as listeners."""
 
 EXPLAINED_REASONS: Final = {
     "certificates": {
@@ -40,8 +39,7 @@ EXPLAINED_REASONS: Final = {
     "members_missing": {Reason.NO_QUORUM},
     "disk": {Reason.DISK_FAILED},
 }
-"""The failure reasons that each kind of finding explains, if the finding names no pool or listener.
-"""
+"""The failure reasons that a finding of each kind explains, if it names no pool or listener."""
 
 CLIENTS_FAIL: Final = FindingType(
     "errors",
@@ -56,20 +54,12 @@ def outage_findings(evidence: Evidence, others: Sequence[Finding]) -> Iterator[F
     """Yield a finding for each outage; its causes are those of `others` that may explain it."""
     for outage in evidence.outages[:OUTAGES_MAX]:
         reasons = "; ".join(map(describe, outage.reasons[:NAMES_SHOWN]))
-        common_labels = _common_labels(outage)
+        common = _common_labels(outage)
         scope = outage.scopes[0]
         causes = [other.sentence for other in others if _explains(other, outage, evidence)]
         # Name the listener and the backend that all failures share, unless the scope already does.
-        where = (
-            f"; listener {common_labels.listener}"
-            if common_labels.listener and not scope.listener
-            else ""
-        )
-        where += (
-            f"; backend {common_labels.backend}"
-            if common_labels.backend and not scope.backend
-            else ""
-        )
+        where = f"; listener {common.listener}" if common.listener and not scope.listener else ""
+        where += f"; backend {common.backend}" if common.backend and not scope.backend else ""
         yield CLIENTS_FAIL(
             severity=WARNING if outage.is_minor else ERROR,
             service="\n".join(outage.service),
@@ -80,7 +70,7 @@ def outage_findings(evidence: Evidence, others: Sequence[Finding]) -> Iterator[F
             where=where,
             since=iso_time(outage.since),
         )._replace(
-            about={label: name for label, name in common_labels._asdict().items() if name},
+            about={label: name for label, name in common._asdict().items() if name},
             backends=tuple(
                 sorted(
                     {

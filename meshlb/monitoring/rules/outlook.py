@@ -95,9 +95,7 @@ class ResourceUsage(NamedTuple):
     maximum: int
     remedy: str
     margin: float | None = None
-    """The remainder at which the limit counts as near; None means `DEFAULT_MARGIN_SHARE` of the
-    limit.
-    """
+    """The limit is near if at most this is left; None means `DEFAULT_MARGIN_SHARE` of `maximum`."""
 
     def is_near(self, factor: float = 1.0) -> bool:
         """Return whether at most `factor` times the margin is left."""
@@ -129,7 +127,7 @@ def with_doctor_margin(usage: ResourceUsage) -> ResourceUsage:
 
 
 def near_limit_finding(usage: ResourceUsage, after_s: float = 0.0) -> Finding:
-    """Return the finding for a resource that is nearly used up, to be reported `after_s`."""
+    """Return the finding for a nearly used-up resource; it is reported once it lasts `after_s`."""
     limit = " of ".join(filter(None, (usage.limit, usage.where)))
     return NEAR_LIMIT(
         limit=limit, used=usage.used, most=usage.maximum, remedy=usage.remedy, after_s=after_s
@@ -163,7 +161,7 @@ def voter_findings(
     missing = sorted(voters - voting)
     spare_voters = len(voting) - majority_of(len(voters))
     if missing and spare_voters <= 0:
-        if spare_voters:  # It is negative: the majority is lost, which has its own finding.
+        if spare_voters:  # It is negative, so it is too late for an early warning.
             finding_type = TOO_FEW_VOTERS
             after_s = ONLY_IF_OPEN
         else:
