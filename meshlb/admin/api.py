@@ -156,8 +156,8 @@ async def _run_and_audit(route: AdminRoute, call: Call) -> object:
 
     result = await route.handler(call)
 
-    # A long command sends many requests as its steps, and they would flood the log. But a step
-    # that a caller can send without any logged request before it is logged now and then.
+    # A long command sends many requests as its steps, which would flood the log. Steps that need no
+    # earlier, logged request are still logged now and then, so that they leave a trace.
     if not route.is_repeated_step:
         call.parts.audit_log.log_request(call.request, call.parsed_body, verified_caller)
     elif route.role is EVERYTHING or route.has_no_logged_start:

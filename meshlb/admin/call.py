@@ -66,7 +66,7 @@ class Call:
         return value == "true"
 
     def filter_text(self) -> str:
-        """Return the parameter `filter_text` in lower case: text that listed items must contain."""
+        """Return the parameter `match` in lower case: the text that listed items must contain."""
         return self.query.get("match", "").lower()
 
     def limit(self) -> int | None:

@@ -90,9 +90,7 @@ class Guard:
         self._named_tokens = named_tokens
         self._is_privileged_user = is_privileged_user
         self._is_known_privileged = False
-        """Whether `_is_privileged_user` has returned True; it is then not asked again for this
-        connection.
-        """
+        """Whether `_is_privileged_user` has returned True, after which it is not called again."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass the request on, or refuse it."""

@@ -66,7 +66,8 @@ def _warn_of_split(split: Split[Pool], *, is_changed: bool) -> Iterator[str]:
                 + (f", or run `meshlb split {advised_weights}`" if usable_pools else "")
             )
         elif is_changed:
-            yield f"pool {pool.name} has a weight, but gets no clients: {_why_no_new_sessions(pool)}"
+            reason = _why_no_new_sessions(pool)
+            yield f"pool {pool.name} has a weight, but gets no clients: {reason}"
 
 
 def _why_no_new_sessions(pool: Pool) -> str:
@@ -191,7 +192,7 @@ class OverridesInForce:
                 yield old_name, new_name, override._replace(weights=zeros | override.weights)
 
     def mark_carried_over(self, split: str) -> None:
-        """Note that the override of `split` was carried over, so that `warn_of_ended` does not warn."""
+        """Note that the override of `split` was carried over, so that `warn_of_ended` skips it."""
         self._split_overrides.pop(split, None)
 
     def warn_of_ended(self) -> Iterator[str]:
@@ -215,7 +216,8 @@ class OverridesInForce:
     def _warn_of_ended_for_backends(self) -> Iterator[str]:
         """Yield warnings about a maintenance that has ended, and about renamed backends."""
         pools = self._plane.pools
-        orphans = {}  # The overrides of backends that no longer exist, described, by address.
+        # A description of the override of each backend that no longer exists, by its address.
+        orphans = {}
         for (pool_name, name), (old_backend, old_state) in self._overridden_backends.items():
             new_backend = pools[pool_name].backends.get(name) if pool_name in pools else None
             if new_backend is None:

@@ -199,7 +199,7 @@ class DrainCommands:
         for sharing_pool in pool.pools_sharing_backend(backend.name):
             self._survey.close_tunnels((sharing_pool.name, backend.name), positions.stop)
 
-        # After the last range the caller may stop the backend, so let that save its rooms first.
+        # After the last range the caller may stop the backend, so let it save its rooms first.
         if start < end == 1:
             await trio.sleep(self._saving_rooms_s(backend.name))
         return MovedView(pool=pool.name, backend=backend.name, moved=moved)

@@ -23,7 +23,7 @@ class InvitationLog:
     """The log of the requests for one member's files."""
 
     def __init__(self) -> None:
-        # An eavesdropper can replay a proof, so each proof is accepted only once.
+        # An eavesdropper can replay a proof, so a repeated one is logged as a request without one.
         self._proof_throttle = LogThrottle(math.inf)
         self._unproven_throttle = LogThrottle(UNPROVEN_LOG_INTERVAL_S)
 

@@ -217,8 +217,7 @@ class KeyCommands:
     def _refuse_if_cookies_need(self, key_id: KeyId, replacement: KeyOverride | None) -> None:
         """Refuse while clients may still return with cookies that this secret has sealed.
 
-        `replacement` is the `use` command after which the secret has sealed no more cookies, if
-        any.
+        `replacement` is the `use` command that has chosen another secret in its place, if any.
         """
         if replacement is None:
             return

@@ -141,9 +141,8 @@ class PoolRebalance:
         if not self._mesh.is_quorate:
             raise AdminError(409, "no_majority", "a minority of the cluster cannot move sessions")
 
-        unconfirmed = list(
-            unreachable_nodes(self._mesh)
-        )  # These may have clients behind a partition.
+        # Unreachable nodes may still have clients, behind a partition.
+        unconfirmed = list(unreachable_nodes(self._mesh))
         if not unconfirmed:
             unconfirmed = await self._usage.moved_sessions.announce((pool.name, source), keys)
         if unconfirmed:
@@ -250,9 +249,10 @@ def _issued_ids_of(pool: Pool) -> IssuedIds:
 
 
 def _hash_chooser_of(pool: Pool) -> Callable[[SessionKey], BackendName | None]:
-    """Return a function that gives the backend of a key's hash, or None if the pool uses no hash.
+    """Return a function that gives the backend of a key's hash.
 
-    It ignores this node's zone and the backends' load.
+    That function ignores this node's zone and the backends' load. It returns None for every key if
+    the pool does not balance by hash.
     """
     if not pool.chooser.balances_by_hash:
         return lambda key: None

@@ -82,7 +82,7 @@ def _view(
                 name=node.name,
                 before=node.before,
                 connections=node.connections,
-                websockets=node.connections,  # The former name of `connections`.
+                websockets=node.connections,  # The API also has the count under this name.
                 surplus=surplus.get(node.name, 0),
             )
             for node in progress.nodes

@@ -1,7 +1,7 @@
 // How clients get to a pool: listeners, routes, splits and certificates.
 
 const ROUTE_COLUMNS = [["Route"], ["Target"], ["Options"]];
-const EXPIRING_S = 14 * 86400; // The node's own warning about a certificate begins at the same time.
+const EXPIRING_S = 14 * 86400; // The node's own warning about a certificate comes at most this early.
 
 function routeRow(route) {
   const hostAndPath = `${route.host}${route.path}` || small("any host and path");

@@ -181,9 +181,8 @@ async def _read_range(call: Call) -> MsgpackResponse:
 )
 async def _list_keys(call: Call) -> MsgpackResponse:
     """Return a page of Redis keys, from the one in the body on."""
-    start = (
-        await call.read_body(BODY_BYTES_MAX) or b"\0"
-    )  # The first byte is the database's number.
+    # The first byte of a key is the number of its database.
+    start = await call.read_body(BODY_BYTES_MAX) or b"\0"
     with _keyspace(call) as keyspace:
         # This is imported late, because most nodes have no Redis clients.
         from meshlb.redis.keys.saved_values import keys_from

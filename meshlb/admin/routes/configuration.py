@@ -123,7 +123,7 @@ async def _preview(call: Call) -> PushPreviewView:
 
 
 def _author(call: Call) -> str:
-    """Return the name that the caller gives for itself in the parameter `author`."""
+    """Return the name that the caller gives for itself in the parameter `by`."""
     author = call.query.get("by") or "somebody"
     if len(author) > AUTHOR_CHARACTERS_MAX or not author.isprintable():
         raise bad_request(f"`by` must have at most {AUTHOR_CHARACTERS_MAX} printable characters")

@@ -41,7 +41,7 @@ class PoolList(TypedDict):
 async def _pools(call: Call) -> PoolList:
     """List the pools and their backends.
 
-    `filter_text` finds names, addresses and states.
+    `match` finds names, addresses and states.
     """
     pools, matching = call.monitor.pools.matching(call.filter_text(), call.limit())
     return {"pools": pools, "matching": matching, "nodes": call.monitor.pools.usage.counted_nodes()}
