@@ -75,7 +75,7 @@ def direct_response_options(line: Line, notes: Notes) -> Options:
     """
     status = direct_response_status(line) or 0
     if status >= 400 or line.first_argument in ("deny", "tarpit"):
-        # A route can refuse only with certain statuses, and always sends meshlb's own page.
+        # A route can refuse only with certain statuses, and without the rule's body or headers.
         status_differs = status != refusal_option(status)["refuse"] and str(status) in line.words
         if status_differs or re.search(r" (?:errorfiles?|(?:lf-)?(?:file|string)|hdr) ", line.text):
             advice = "clients get meshlb's own page with status {refuse}: see `answer` of a route"

@@ -4,7 +4,7 @@ For example, lines between `.if defined(TLS)` and `.endif` are kept only if `TLS
 "Environment variables" and "Conditional blocks" in HAProxy's configuration manual.
 
 If a condition depends on an unset variable or on how HAProxy was built, we can only guess which
-branch HAProxy took. A wrong guess must not silently admit clients. So a `UNREADABLE_RULE` line,
+branch HAProxy took. A wrong guess must not silently admit clients. So an `UNREADABLE_RULE` line,
 which makes the import fail closed, is emitted for each `allow` in a guessed branch, and for each
 rule that may refuse clients in a branch that a guess has left out.
 """
@@ -126,9 +126,8 @@ def active_lines_of(
             yield Line(line.place, expanded_words, comment)
         else:
             _note_left_out(blocks, notes)
-            if (
-                words[0] in SECTION_KINDS
-            ):  # The rules that follow belong to a section that is left out.
+            if words[0] in SECTION_KINDS:
+                # The rules that follow belong to a section that is left out.
                 blocks[-1].is_guess = False
             if all(block.is_active or block.is_guess for block in blocks) and may_refuse(line):
                 yield Line(

@@ -419,17 +419,13 @@ def _text_condition(
     if "sni" in fetch and is_access_rule:
         return None
     if "sni" in fetch or (fetch == "hdr" and name == "host"):
-        converters_are_harmless = HARMLESS_HOST_CONVERTERS.issuperset(converters)
-        condition = (
-            _host_condition(method, values, is_exact=is_exact) if converters_are_harmless else None
-        )
+        is_same_host = HARMLESS_HOST_CONVERTERS.issuperset(converters)
+        condition = _host_condition(method, values, is_exact=is_exact) if is_same_host else None
         sample_has_port = {*converters} <= {"lower"}
         # HAProxy sees the port in Host, and a route's `host` does not. So an access rule may have
         # to fall through, and test Host like any other header.
-        needs_header_test = sample_has_port and (
-            context.match_effect == ALLOWS or (is_access_rule and condition is None)
-        )
-        if not needs_header_test:
+        needs_header_test = context.match_effect == ALLOWS or (is_access_rule and condition is None)
+        if not (sample_has_port and needs_header_test):
             return condition
 
     url_test_begins_with_path = method == "beg" or (method == "str" and is_access_rule)
@@ -556,9 +552,8 @@ def _exact_value_condition(
         # For HAProxy a comma also ends a cookie, so search the whole Cookie header.
         start = rf"(?:^|[;,])\s*{re.escape(name)}\s*=\s*"
         regex = _regex_for(method, value, start, r"\s*(?:[;,]|$)")
-        if (
-            start not in regex
-        ):  # An expression without a start anchor still lacks the cookie's name.
+        # An expression without a start anchor still lacks the cookie's name.
+        if start not in regex:
             regex = f"{start}[^;,]*(?:{regex})"
         option = "header"
         name = "Cookie"

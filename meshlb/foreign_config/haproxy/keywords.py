@@ -113,7 +113,9 @@ PROXY_KEYWORDS: Final = advice_table(
 GLOBAL_KEYWORDS: Final = advice_table(
     {
         "log": _LOG_ADVICE,
-        "ssl-default-bind-ciphers ssl-default-bind-ciphersuites ssl-default-bind-curves": CIPHERS_ADVICE,
+        "ssl-default-bind-ciphers ssl-default-bind-ciphersuites ssl-default-bind-curves": (
+            CIPHERS_ADVICE
+        ),
         "ssl-default-server-ciphers ssl-default-server-ciphersuites": CIPHERS_ADVICE,
         "ssl-default-server-options": "set `tls` of the pools instead",
     },
@@ -196,7 +198,9 @@ BIND_OPTIONS, BIND_WITH_VALUE = _option_tables(
         "ca-ignore-err= crt-ignore-err=": "meshlb accepts only valid client certificates",
         "ca-sign-file= generate-certificates": "list all certificates in `tls`: meshlb makes none",
         "ca-sign-pass=": "",
-        "ciphers= ciphersuites= client-sigalgs= curves= ecdhe= sigalgs= ssl-max-ver=": CIPHERS_ADVICE,
+        "ciphers= ciphersuites= client-sigalgs= curves= ecdhe= sigalgs= ssl-max-ver=": (
+            CIPHERS_ADVICE
+        ),
         "ech=": NO_COUNTERPART,
         "no-tls-tickets": SESSION_TICKETS_ADVICE,
         "force-sslv3 force-tlsv10 force-tlsv11": "clients need at least TLS 1.2",
@@ -229,7 +233,9 @@ SERVER_OPTIONS, SERVER_WITH_VALUE = _option_tables(
         "check-via-socks4 socks4=": "meshlb connects to backends directly, without a proxy",
         "force-sslv3 force-tlsv10 force-tlsv11": "backends need at least TLS 1.2",
         "check-alpn= check-proto= check-sni=": "probes use the same protocol and name as requests",
-        "ciphers= ciphersuites= client-sigalgs= curves= no-tlsv13 sigalgs= ssl-max-ver=": CIPHERS_ADVICE,
+        "ciphers= ciphersuites= client-sigalgs= curves= no-tlsv13 sigalgs= ssl-max-ver=": (
+            CIPHERS_ADVICE
+        ),
         "healthcheck=": _CONNECT_ONLY_ADVICE,
         "maxqueue= minconn=": "see `max_connections` and `queue_timeout` of the pool",
         "resolvers=": RESOLVER_ADVICE,

@@ -82,9 +82,8 @@ class StickTables:
         line = self._tables.get(table)
         if line is None or word_after(line.words, "type") != "string":
             return None
-        return parse_number(
-            word_after(line.words, "len") or "31"
-        )  # That is the limit without `len`.
+        # Without `len`, HAProxy keeps 31 bytes.
+        return parse_number(word_after(line.words, "len") or "31")
 
     def samples_matched_in(self, table: str) -> Sequence[str]:
         """Return the samples by which any section looks up a server in a table."""

@@ -1,9 +1,9 @@
 """Converts the servers of a `backend` or `listen` section into a pool.
 
-`add_pool` is the entry point. It reads `server`, `cookie`, `set_sticky_rules`, `balance`, health
-checks and server time-outs. Lines and server parameters are marked when they are converted; the
-others may get a note for the user. The pool's `old_proxy` describes HAProxy's cookie or hash, so
-that existing clients keep their backends after the migration.
+`add_pool` is the entry point. It reads `server`, `cookie`, `stick`, `balance`, health checks and
+server time-outs. Lines and server parameters are marked when they are converted; the others may get
+a note for the user. The pool's `old_proxy` describes HAProxy's cookie or hash, so that existing
+clients keep their backends after the migration.
 
 HAProxy's server is meshlb's backend. A server's `params` are the options after its address, by
 name, including those that it inherits from `default-server`.
@@ -429,7 +429,7 @@ class _PoolReader:
     # Stickiness ----------------------------------------------------------------------------
 
     def read_stickiness(self, section_name: str) -> None:
-        """Convert the `cookie`, `set_sticky_rules` and `balance` lines into the pool's sticky rules.
+        """Convert the `cookie`, `stick` and `balance` lines into the pool's sticky rules.
 
         HAProxy follows its cookie first, then the stick table. `balance` chooses only for clients
         that neither of them knows. `section_name` is also the name of the section's own table.
@@ -490,7 +490,7 @@ class _PoolReader:
             self.pool.options.setdefault("old_proxy", {})["key_length"] = length
 
     def _read_stick(self, rules: list[Options], line: Line, table: str) -> None:
-        """Add the sticky rules for a `set_sticky_rules` line that uses `table`.
+        """Add the sticky rules for a `stick` line that uses `table`.
 
         HAProxy has separate lines to store a key (`store-request`, `store-response`) and to look it
         up (`match`), but a rule of meshlb does both.
@@ -546,7 +546,7 @@ class _PoolReader:
             rules.append({"by": "source-ip", "ttl": HASHED_TTL_S})
         elif algorithm == "uri":
             self._read_uri_hash(rules, line)
-        elif algorithm in ("hash", "url_param") or "(" in algorithm:  # Or `hdr(NAME)`, for example.
+        elif algorithm in ("hash", "url_param") or "(" in algorithm:  # `(` is as in `hdr(NAME)`.
             self._read_hash(rules, line)
         elif algorithm not in ("roundrobin", "static-rr", "random"):
             self.notes.add_for_line(line, "meshlb sends new sessions to the backends in turn")

@@ -241,9 +241,8 @@ class ListenerRoutes:
         # First come the frontend's edits of headers, which the routes below inherit.
         for line in self.frontend.lines:
             if line.words[0] in _SWITCHING_RULES or line in self.frontend_rewrites:
-                self.global_state.used_lines.mark(
-                    line
-                )  # These are converted below, with their backends.
+                # These are converted below, with their backends.
+                self.global_state.used_lines.mark(line)
                 continue
             if not self.frontend.pool and path_rewrite_of(line) is not None:
                 advice = "routes match the path that the client sent: see `strip_prefix`"
@@ -277,10 +276,10 @@ class ListenerRoutes:
             self._refuse_dot_segments(self.listener.place)
 
     def _refuse_dot_segments(self, source_line: SourceLine) -> None:
-        """Add a route that refuses the paths with a `..` segment that no earlier route has taken.
+        """Refuse the paths with a `..` segment, unless an earlier route matches them as written.
 
         Routes match the normalised path, so `/admin/../x` would otherwise bypass a rule for
-        `/admin`.
+        `/admin`. meshlb prevents that by itself only for a route with `refuse` or a login.
         """
         self.draft.defaults.update(DOT_SEGMENT_DEFAULT)
         self._add_routes(
@@ -539,9 +538,8 @@ class ListenerRoutes:
         used_lines = self.global_state.used_lines
         switches_mode = any(access.action_of(rule) == "switch-mode" for rule in section.rules)
         parses_http = self.is_http or section.is_http or switches_mode
-        stats = stats_page_of(
-            section.lines, self.draft.notes, used_lines
-        )  # (path, target), or None.
+        # This is the (path, target) of the statistics page, or None.
+        stats = stats_page_of(section.lines, self.draft.notes, used_lines)
         at_stats = all_of([precondition, one_of([Criterion("path", stats[0])])]) if stats else NEVER
 
         for line in sorted(section.lines, key=access.rule_phase_of):

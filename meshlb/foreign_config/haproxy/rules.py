@@ -1,8 +1,8 @@
 """Describes where an HAProxy rule sends a request (`Target`), and how earlier rules modify that.
 
-Some rules let a request continue: after `http-request auth unless { http_auth(staff)
-}`, members of `staff` reach the next rule. A request takes only one route in meshlb, so such a
-login, rate limit or path rewrite is added to the targets of later rules, by a `TargetEdit`.
+Some rules let a request continue: after `http-request auth unless { http_auth(staff) }`, members of
+`staff` reach the next rule. A request takes only one route in meshlb, so such a login, rate limit
+or path rewrite is added to the targets of later rules, by a `TargetEdit`.
 """
 
 from collections.abc import Callable, Sequence
@@ -136,7 +136,7 @@ def login_edit(refusal: Target, criteria: Sequence[Criterion], realm: str) -> Ta
         login = target.login.after_deny_rule(criteria, realm)
         if target.refuses or login == target.login:
             return target
-        if login.users is None:  # Some users are barred, but no login is required yet.
+        if login.users is None:  # Some users are denied, but no login is required yet.
             return replace(target, login=login)
         if not login.users:
             return refusal

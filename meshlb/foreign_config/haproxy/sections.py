@@ -118,9 +118,8 @@ class _Reader:
         values_by_backend = _values_set_by_frontends(all_proxies)
         for section, lines in all_proxies:
             for keyword in ("acl", "mode", "enabled", "disabled"):
-                use_last_line(
-                    global_state.used_lines, lines, keyword
-                )  # These lines need no note of their own.
+                # Mark these lines as used: they need no note of their own.
+                use_last_line(global_state.used_lines, lines, keyword)
             if _is_enabled(lines):
                 enabled_proxies.append((section, lines))
                 if section.kind != "frontend":
@@ -191,7 +190,7 @@ class _Reader:
     def _drop_lines_with_unset_variables(self, section: Section) -> list[Line]:
         """Remove the lines of a section that use unset environment variables; return the others.
 
-        A line that may refuse requests becomes a `UNREADABLE_RULE` line instead. Redirects,
+        A line that may refuse requests becomes an `UNREADABLE_RULE` line instead. Redirects,
         `use_backend`, and rules that change a request or set a variable stay, with a note, because
         later rules depend on them.
         """

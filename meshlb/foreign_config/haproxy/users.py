@@ -119,9 +119,8 @@ class UserLists:
         login_options: Options = {**options, "users_file": file_name}
         removed_headers = options.get("headers", {}).get("remove_request", ())
         if "pool" in options and "authorization" not in map(str.lower, removed_headers):
-            login_options["pass_password"] = (
-                True  # HAProxy passes the password on to the application.
-            )
+            # HAProxy passes the password on to the application.
+            login_options["pass_password"] = True
         if is_valid_option("listener.*.routes.*.realm", realm):
             login_options["realm"] = realm
         return login_options
