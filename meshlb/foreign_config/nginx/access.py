@@ -143,8 +143,8 @@ def may_refuse(directive: Directive, *, definitely: bool = False) -> bool:
 def access_rules_of(scope: Scope, *, definitely: bool = False) -> set[tuple[str, ...]]:
     """Return the access rules of a location, in a form that can be compared with another's.
 
-    Each rule is a tuple with the texts of its directives. So `access_rules_of(a) - restrictions(b)`
-    has the rules of `a` that `b` lacks. With `definitely`, rules that are only a guess are left
+    Each rule is a tuple with the texts of its directives. So subtracting another location's result
+    leaves the rules that the other lacks. With `definitely`, rules that are only a guess are left
     out.
     """
     rules = {

@@ -4,15 +4,14 @@
 listener, such as `$scheme`, are evaluated during the import. A `Condition` is an OR of cases, and a
 case is an AND of criteria (see `routing.criteria`).
 
-A test that routes cannot express becomes an `unknown_condition` criterion, which may or may not
-hold. Each condition is worked out in two forms. The approximate form is the closest that routes can
-test. The strict form is unknown for all requests for which that approximation may be wrong. Access
-rules follow the strict form.
+A test that routes cannot express becomes an `unknown` criterion, which may or may not hold. Each
+condition is worked out in two forms. The approximate form is the closest that routes can test. The
+strict form is unknown for all requests for which that approximation may be wrong. Access rules
+follow the strict form.
 
 `Variables` evaluates a server symbolically: `assign` follows each `set`, and `condition_of`
-converts an `if`. After `set $a 0; if ($request_method = POST) { set $a 1;
-}`, the `Values` of `$a` are `[(method is POST, "1"), (ALWAYS, "0")]`. A later `if ($a)` thus
-becomes "method is POST".
+converts an `if`. After `set $a 0; if ($request_method = POST) { set $a 1; }`, the values of `$a`
+are `[(method is POST, "1"), (ALWAYS, "0")]`. A later `if ($a)` thus becomes "method is POST".
 """
 
 import contextlib
@@ -410,7 +409,10 @@ class Variables:
             raise TooManyCasesError
 
     def _expand(self, text: str, strictly: bool, map_depth: int = 0) -> ConditionalValues:
-        """Expand the variables in `text`, in all combinations; `map_depth` is the depth of maps."""
+        """Expand the variables in `text`, in all combinations.
+
+        `map_depth` is the number of maps through which the evaluation has come to this text.
+        """
         expanded: ConditionalValues = [(ALWAYS, "")]
         for piece in filter(None, re.split(r"(\$\{\w+\}|\$\d|\$\w+)", text)):
             piece_values: ConditionalValues = [(ALWAYS, piece)]
@@ -654,9 +656,8 @@ def _built_in_condition(name: str, operator: str, value: str) -> Condition | Non
             return one_of([Criterion("path", escape_path(value), is_exact=True)])
         return path_regex_condition(pattern, ignores_case=ignores_case)
 
-    if name in CLIENT_ADDRESS_VARIABLES[1:] and operator.startswith(
-        "="
-    ):  # nginx compares texts, not networks.
+    if name in CLIENT_ADDRESS_VARIABLES[1:] and operator.startswith("="):
+        # nginx compares texts, not networks.
         is_address = parse_network(value) and "/" not in value
         return clients_in_networks([value]) if is_address else NEVER
     if name in FIELD_BY_NGINX_VARIABLE:  # The variable is a part of the client's certificate.

@@ -82,8 +82,8 @@ _HTTP_ADVICE: Final = {
     "proxy_cache slice": NO_CACHE_ADVICE,
     "proxy_cookie_domain": "`map_locations` of a route replaces only a `Domain` that names the "
     "backend: have the applications set any other",
-    "proxy_cookie_flags": f"{_COOKIES_UNCHANGED_ADVICE}, so the applications have to set `Secure`, `HttpOnly` and "
-    "`SameSite`",
+    "proxy_cookie_flags": f"{_COOKIES_UNCHANGED_ADVICE}, so the applications have to set `Secure`, "
+    "`HttpOnly` and `SameSite`",
     "proxy_method proxy_set_body": _REQUESTS_UNCHANGED_ADVICE,
     "proxy_redirect": REDIRECT_PREFIX_ADVICE,
     "proxy_store": "meshlb does not store responses",

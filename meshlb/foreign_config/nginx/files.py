@@ -42,7 +42,7 @@ def static_file_options(scope: Scope) -> Options | None:
     index_files = index_names(scope)
     is_exact = location.words[:1] == ("=",)
     if "index.html" not in index_files and not is_exact:
-        return None  # For a folder, meshlb always sends `index.html`.
+        return None  # meshlb knows no index page other than `index.html`.
 
     scope.use_all("alias")  # This only marks the directive as used.
     alias = location.find_last("alias")

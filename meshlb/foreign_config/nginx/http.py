@@ -6,7 +6,7 @@ Each `listen` address becomes one listener, with the routes and certificates of 
 `_HttpReader.read` first groups the servers by address (`ListenSocket`), and then converts each
 group. What cannot be converted becomes a note for the user. If that is an access rule
 (`LostAccessRule`), the import also fails closed: all requests that the rule might have matched are
-refused until the user has reviewed it (see `close_flags`).
+refused until the user has reviewed it (see `closing`).
 """
 
 import os
@@ -312,9 +312,8 @@ class _HttpReader:
     def _add_to_sockets(self, server: ServerBlock, sockets: dict[Address, ListenSocket]) -> None:
         """Add `server` to the socket of each address on which it listens."""
         http2 = server.scope.use_last("http2")
-        has_ssl_on = (
-            server.scope.use_value("ssl") == "on"
-        )  # The deprecated form of `listen ... ssl`.
+        # `ssl on` is the deprecated form of `listen ... ssl`.
+        has_ssl_on = server.scope.use_value("ssl") == "on"
         listens = list(server.scope.use_own("listen")) or [
             Directive(server.block.place, "listen", ("80",))
         ]
@@ -413,7 +412,7 @@ class _HttpReader:
                 seconds = seconds_of(directive.value) or 0
                 if seconds > DEFAULT_IDLE_S:
                     listener.raise_idle_timeouts(min(seconds, IDLE_S_MAX))
-                # A listener's idle time-out lies between the default and `IDLE_S_MAX`.
+                # The import keeps the idle time-out between the default and `IDLE_S_MAX`.
                 if seconds > IDLE_S_MAX or (
                     seconds < DEFAULT_IDLE_S and name != "keepalive_timeout"
                 ):
@@ -473,9 +472,8 @@ class _HttpReader:
                     # This refusal stands in for a lost access rule. The user will remove it, so it
                     # bypasses `add`, which would drop the routes that it shadows.
                     rules.routes += [(case, route) for case in rules.reachable_cases(where)]
-                    self._register_lost_rule(
-                        route.lost_rule
-                    )  # The rule gets its note even without a route.
+                    # The rule gets its note even without a route.
+                    self._register_lost_rule(route.lost_rule)
             if sort_key not in (_BEFORE_REGEXES, _AFTER_ALL_HOSTS):
                 # A request for these hosts must not fall through to another server's routes.
                 rules.add(hosts, RouteDraft(hosts, refusal_option(NOT_FOUND), self.http.place))
@@ -485,7 +483,7 @@ class _HttpReader:
             if route.lost_rule is None:
                 listener.routes.append(Row(route.source_line, options, route.comment))
             else:
-                # The `close_flags` module inserts the refusal at this index later.
+                # The `closing` module inserts the refusal at this index later.
                 requests = Requests(listener, options, len(listener.routes))
                 self._register_lost_rule(route.lost_rule).append(requests)
         listener.options["first_route_wins"] = True
@@ -564,8 +562,9 @@ class _HttpReader:
     def _read_client_verification(self, socket: ListenSocket, tls: Options) -> None:
         """Convert how each server verifies client certificates (mutual TLS).
 
-        The default server's settings apply to the whole listener. A server that differs gets an
-        entry in `hosts` of `tls`.
+        The default server's settings apply to the whole listener. If that server refuses everybody,
+        those of the other servers do, provided that they all agree. A server that differs from the
+        listener gets an entry in `hosts` of `tls`.
         """
         serving = [server for server in socket.servers if not _refuses_everybody(server)]
         server_options = [

@@ -58,7 +58,7 @@ class Locations:
     """The locations of a server, or those inside a location.
 
     `exact` and `prefixes` are indexed by path. `regexes` has the regex locations in the order of
-    the file. A regex that RE2 cannot express has an `unknown_condition` condition.
+    the file. A regex that RE2 cannot express has an `unknown` criterion in its condition.
     """
 
     exact: dict[str, Scope] = field(default_factory=dict)

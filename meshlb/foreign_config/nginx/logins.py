@@ -2,12 +2,12 @@
 
 They become a route's `users_file` and `auth`. If a login cannot be converted,
 `HttpBlock.add_lost_rule` records it as a lost access rule, and all clients are refused at its
-location (see `close_flags`).
+location (see `closing`).
 
 `ServerAccess.access_branches` is the entry point. It combines logins with `allow`, `deny`,
 `satisfy` and `limit_except` into access branches, which are pairs of a condition and route options.
-`deny 10.0.0.1;` next to `auth_basic` gives `[(from 10.0.0.1, refuse with 403), (ALWAYS,
-users_file)]`.
+For example, `deny 10.0.0.1;` next to `auth_basic` gives
+`[(from 10.0.0.1, refuse with 403), (ALWAYS, users_file)]`.
 """
 
 import re
@@ -398,7 +398,7 @@ def _read_subrequest(
 
 
 def _is_diverted(location: Directive, requested_path: str, sent_path: str) -> bool:
-    """Return whether `location` may do anything but pass the path `requested_path` on as `sent_path`.
+    """Return whether `location` may do anything but pass `requested_path` on as `sent_path`.
 
     A `return` with a 2xx status inside an `if` does not count, because leaving it out lets no more
     clients in.

@@ -302,7 +302,7 @@ def _path_of(case: Case) -> str:
 
 
 def _path_after(case: Case, prefix: str) -> str | None:
-    """Return a case's path after the prefix `prefix`; None if it lacks that prefix.
+    """Return the part of a case's path after `prefix`; None if it lacks that prefix.
 
     Stars become placeholders: `/app/*.php` after `/app/` is `{1}.php`.
     """

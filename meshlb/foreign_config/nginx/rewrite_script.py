@@ -180,7 +180,8 @@ def _read_line(
 ) -> bool:
     """Convert one directive of a script; return whether it answers all requests that reach it.
 
-    `test` is the condition of its `if`, if it is in one, and `in_block` that of its location.
+    `test` is the condition of its `if`, if it is in one, and `in_block` that of its location or
+    server.
     """
     block = scope.blocks[0]
     if line.name.startswith("set") and line.value.startswith("$"):
@@ -226,7 +227,8 @@ def _read_line(
         if scope is server.scope:
             server.http.notes.add_route_lost(line, PATH_UNCHANGED_ADVICE)
     if block.name != "if" or (line.name == "break" and certain_cases(test.strict) == test.strict):
-        return False  # `read_script` converts a `break` whose condition routes can test.
+        # The rest concerns only an `if`. `read_script` converts a `break` that routes can test.
+        return False
 
     # The directive is inside an `if`, and is not converted.
     if line.name not in SCRIPT_DIRECTIVES and (lost_rule := as_lost_rule(line)):
@@ -287,14 +289,9 @@ def _read_response(
     # This is the scope without the `if`, if the directive is in one.
     outer_scope = replace(scope, blocks=scope.blocks[1:] if block.name == "if" else scope.blocks)
     media_type = nginx_files.media_type_of(outer_scope)
+    scheme = server.constant_variables["scheme"]
     # Inside an `if`, `$1` is not converted: the `if`'s regex would replace the location's groups.
-    responses = responses_of(
-        line,
-        server.constant_variables["scheme"],
-        names,
-        kind=media_type,
-        path_regex=location_regex(block),
-    )
+    responses = responses_of(line, scheme, names, kind=media_type, path_regex=location_regex(block))
     paths = _paths_matching_rewrite(server, line) if line.name == "rewrite" else ALWAYS
     if line.name == "rewrite" and is_access_rule and _may_have_new_path(server):
         responses = []  # Its routes would test the original path instead of the changed one.
@@ -304,11 +301,8 @@ def _read_response(
     is_certain_rule = is_error_return(line) or depends_on_client(test.strict, definitely=True)
     may_restrict = is_certain_rule or depends_on_client(test.strict)
     if not responses and line.name == "rewrite" and (is_access_rule or redirects_to_https(line)):
-        lost_rule = LostAccessRule(
-            line,
-            _UNSUPPORTED_RESPONSE_ADVICE,
-            is_uncertain=not (is_certain_rule or redirects_to_https(line)),
-        )
+        is_uncertain = not (is_certain_rule or redirects_to_https(line))
+        lost_rule = LostAccessRule(line, _UNSUPPORTED_RESPONSE_ADVICE, is_uncertain)
         server.fail_closed(possible_cases(all_of([test.approximate, paths])), lost_rule)
     elif not responses:
         server.http.notes.add_route_lost(line, _UNSUPPORTED_RESPONSE_ADVICE)
@@ -318,9 +312,8 @@ def _read_response(
     is_success = line.name == "return" and line.value[:1] == "2"
     # nginx skips the script for the methods that `limit_except` restricts. A directive that keeps
     # clients out is applied to all methods nevertheless.
-    limits = (
-        () if is_access_rule and not is_success else outer_scope.blocks[0].find_all("limit_except")
-    )
+    keeps_clients_out = is_access_rule and not is_success
+    limits = () if keeps_clients_out else outer_scope.blocks[0].find_all("limit_except")
     methods = all_of(map(exempt_methods, limits))
     for response_where, options in responses:
         if "answer" in options:
@@ -334,9 +327,8 @@ def _read_response(
         ):
             server.http.notes.add_for_line(line, f"clients get {options['refuse']} instead")
         for case in all_of([where, response_where, methods]):
-            server.add_route(
-                (case,), options | _redirect_always_option(server, options, case, names), scope
-            )
+            redirect_always = _redirect_always_option(server, options, case, names)
+            server.add_route((case,), options | redirect_always, scope)
 
     if set(test.strict) != set(where):  # The routes may not match the same requests as nginx did.
         is_approximated = where == test.approximate
@@ -347,11 +339,8 @@ def _read_response(
             if (case,) not in (all_of([(case,), (routed,)]) for routed in where)
         ]
         if is_access_rule and uncovered:
-            lost_rule = LostAccessRule(
-                block,
-                APPROXIMATE_ADVICE if is_approximated else HOW_TO_REFUSE_ADVICE,
-                is_approximated or not is_certain_rule,
-            )
+            advice = APPROXIMATE_ADVICE if is_approximated else HOW_TO_REFUSE_ADVICE
+            lost_rule = LostAccessRule(block, advice, is_approximated or not is_certain_rule)
             server.fail_closed(possible_cases(all_of([tuple(uncovered), paths])), lost_rule)
             if is_success:
                 # The approximate routes may give a 2xx to clients whom a later rule refused, so
@@ -374,7 +363,8 @@ def _redirect_always_option(
     """
     if "redirect" not in options or server.http.is_snippet:
         return {}
-    # An empty case stands for the whole server, so test the target against the server's hosts.
+    # An empty case stands for the whole server. The routes after it belong to other servers, so
+    # test the target against this server's hosts.
     hosts = one_of(host_criterion(host) for name in names for host in host_patterns(name))
     if may_be_at_target(
         options["redirect"], (case,) if case else hosts, server.constant_variables["scheme"]

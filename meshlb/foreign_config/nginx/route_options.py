@@ -112,7 +112,7 @@ def _note_defaults(server: ServerDraft, scope: Scope, pool: PoolDraft) -> None:
 
 
 def _set_buffering(server: ServerDraft, scope: Scope, options: Options) -> None:
-    """Buffer requests and responses as nginx does, which is by default.
+    """Buffer requests and responses unless a directive turns that off, as nginx does.
 
     An Ingress snippet gets only the options that it sets itself.
     """

@@ -179,8 +179,8 @@ class ServerDraft:
     def refuse_for_lost_rules(self, in_location: Condition, index: int) -> None:
         """Insert a refusing route at `index` for each pending lost access rule.
 
-        The rules are those that `http.losses` has collected for the block that was just converted.
-        `in_location` is the condition for the requests of that block.
+        The rules are those that `http.lost_rules` has collected for the block that was just
+        converted. `in_location` is the condition for the requests of that block.
         """
         self.routes[index:index] = [
             RouteDraft(

@@ -157,7 +157,7 @@ class _StreamReader:
         self.draft.fail_closed(directive, advice, lambda: listeners)
 
     def _read_access_rules(self, scope: Scope, listener: ListenerDraft) -> None:
-        """Convert `raise_to` and `deny` for a listener; if that fails, make it refuse everybody."""
+        """Convert `allow` and `deny` for a listener; if that fails, make it refuse everybody."""
         rules = scope.use_all("allow", "deny")
         options = listener_address_lists(rules)
         listener.options |= options or {}

@@ -33,8 +33,8 @@ DEPTH_MAX: Final = 50
 """The deepest nesting of blocks and includes, or the import fails; real files have about five."""
 
 DEFAULT_CONFIG_FOLDER: Final = "/etc/nginx/"
-"""The folder where nginx is usually installed. When a copy of a configuration is imported, paths
-below this folder are looked up next to that copy.
+"""nginx's usual configuration folder. When a copy of a configuration is imported, paths below this
+folder are looked up next to that copy.
 """
 
 _SITE_FOLDERS: Final = ("conf.d", "http.d", "servers", "stream.d", "vhost", "vhosts", "vhosts.d")
@@ -140,7 +140,7 @@ class Directive:
 class Scope:
     """A block and those around it, for looking up directives as nginx inherits them.
 
-    The methods `use_all`, `use_own`, `find_last` and `use_value` mark the directives that they
+    The methods `use_all`, `use_own`, `use_last` and `use_value` mark the directives that they
     return as used. The caller then has to convert them, or to tell the user in a note that it
     cannot. Code that only needs to know about a directive calls `peek`. In the end, `unused` yields
     what nobody has dealt with.
