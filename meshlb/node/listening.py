@@ -254,7 +254,8 @@ class _InheritedSockets:
         self._cluster_sockets = sockets[len(listener_names) : len(listener_names) + cluster_count]
         dns_count: int = 0 if inherited is None else inherited.payload.get("dns", 0)
         self._dns = sockets[len(listener_names) + cluster_count :][:dns_count]
-        self.redis = (  # The payload calls the Redis port "pubsub".
+        # The payload calls the Redis port "pubsub".
+        self.redis = (
             sockets[-2] if inherited is not None and inherited.payload.get("pubsub") else None
         )
         self.admin = sockets[-1] if sockets else None

@@ -196,8 +196,8 @@ def _service_of(backend: YamlNode) -> tuple[str, str]:
 class _Reader:
     """Reads all Ingress objects of one import into a draft.
 
-    It also implements `Surroundings`, the protocol through which `translate_host` asks for pools
-    and for the files of Secrets.
+    It also implements `TranslationContext`, the protocol through which `translate_host` asks for
+    pools and for the files of Secrets.
     """
 
     is_in_cluster = True
@@ -385,7 +385,7 @@ class _Reader:
         rules = [{"http": {"paths": [redirect]}}] if host else []
         return HostIngress(part.name, {}, {"rules": rules, "tls": []}, {}, {})
 
-    # The `Surroundings` protocol -------------------------------------------------------------
+    # The `TranslationContext` protocol -------------------------------------------------------
 
     def _secret_folder(self, namespace: str, secret: str) -> PurePath:
         """Return the folder for a Secret that is named as `NAME` or `NAMESPACE/NAME`."""
