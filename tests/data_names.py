@@ -55,6 +55,7 @@ NAMED_ENUMS |= {"Rank", "Reason"}
 CODECS = {"Topic", "PayloadCodec", "record_codec", "Inquiry", "Setting"}
 LOG_CALL = re.compile(r"log\.(debug|info|warning|error|exception|critical)$|report_bug|contextvars")
 KEYWORDS_BECOME_KEYS = {"put", "ask", "_ask", "send", "_send", "fetch", "remark"}
+KEYWORDS_BECOME_KEYS |= {"get", "_fetch_members", "send_for_bytes", "add_remark"}  # after 0.8.1
 SENDERS = r"cli/|node/(addresses/address_drain|serving|upgrade)|workers/"
 ORDINARY_KEYWORDS = {None, "timeout_s", "body", "exc_info", "flush"}
 

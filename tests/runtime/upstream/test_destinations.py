@@ -180,7 +180,7 @@ async def test_a_request_that_begins_again_after_a_reload_needs_a_valid_login(tm
         if is_removed:
             assert (await client.message()).status == 407
         else:
-            await (await rig.accept_request(TWO)).send_filter_response(client)
+            await (await rig.accept_request(TWO)).answer(client)
 
 
 async def test_a_connect_written_by_hand_gets_its_tunnel(tmp_path):

@@ -73,7 +73,8 @@ try:
 except OSError:
     import idna
     print(type(idna.__loader__).__name__)
-    assert os.fstat(kept_imports.current_snapshot().descriptor).st_size < 1 << 16, "the room is given back"
+    descriptor = kept_imports.current_snapshot().descriptor
+    assert os.fstat(descriptor).st_size < 1 << 16, "the room is given back"
 """
     assert output_of(program, tmp_path) == "SourceFileLoader\n"
 

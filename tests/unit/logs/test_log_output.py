@@ -145,7 +145,7 @@ TALKS = """
 import sys
 import structlog
 from meshlb.logs import log_output
-log_output.unblock()
+log_output.make_stderr_non_blocking()
 log_output.configure(level="info", form="json")
 for number in range(int(sys.argv[1])):
     structlog.get_logger().info("a line", number=number, text="x" * 200)

@@ -64,7 +64,7 @@ from meshlb.node.upgrade.upgrading import NodeHandoff
 from meshlb.net.fd_passing import FdMessage
 
 async def run():
-    heritage = NodeHandoff.expected()
+    heritage = NodeHandoff.from_environment()
     await heritage._channel.send({message})
     await trio.sleep_forever()
 

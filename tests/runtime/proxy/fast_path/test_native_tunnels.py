@@ -254,7 +254,7 @@ async def test_a_bug_at_the_end_of_a_tunnel_still_frees_its_backend(tmp_path, mo
     async with tcp(tmp_path) as rig:
         pair = await tcp_tunnel(rig)
         native = rig.plane.tunnels.native
-        (tunnel,) = native.where(bool)
+        (tunnel,) = native.matching(bool)
         with capture_logs(), monkeypatch.context() as patch:
             patch.setitem(native.in_rooms, tunnel, None)
             patch.setattr(TcpTunnelPlan, "leave_room", lambda *_: 1 / 0)
@@ -267,7 +267,7 @@ async def test_a_bug_at_the_end_of_a_tunnel_still_frees_its_backend(tmp_path, mo
 async def test_a_tunnel_that_python_fails_to_take_over_is_reset(tmp_path, monkeypatch):
     async with tcp(tmp_path) as rig:
         pair = await tcp_tunnel(rig)
-        (tunnel,) = rig.plane.tunnels.native.where(bool)
+        (tunnel,) = rig.plane.tunnels.native.matching(bool)
         with capture_logs(), monkeypatch.context() as patch:
             patch.setattr(TcpTunnelPlan, "credentials_and_tally", lambda *_: 1 / 0)
             tunnel.to_python()

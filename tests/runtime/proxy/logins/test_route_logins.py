@@ -770,7 +770,7 @@ async def test_a_service_that_breaks_off_has_failed_and_is_not_asked_again(rig, 
     client, service, _ = await asked(rig, get(b"/app"))
     if is_reused:
         await service.say(LETS_IN)
-        await (await rig.accept_request()).send_filter_response(client)
+        await (await rig.accept_request()).answer(client)
         await client.ask(service, get(b"/app"))
     await service.say(said)
     await service.close()

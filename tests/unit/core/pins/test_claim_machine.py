@@ -33,7 +33,7 @@ from tests.fakes.pins import NOW, a_key, a_pin, a_proposal
 
 def test_an_owner_alone_needs_no_message_at_all() -> None:
     stage = Stage(owners=(ME,))
-    done, stored = sorted(
+    stored, done = sorted(
         stage.start(a_proposal(a_key())), key=lambda effect: type(effect).__name__
     )
     assert the_done([done]).outcome is ClaimOutcome.NEW
