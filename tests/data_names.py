@@ -42,9 +42,9 @@ BY_NAME = (
     r"|.*:(AgreedFile|ClaimCounters|ClientIdentity|ShopSession)$"
 )
 NOT_DATA = (
-    r"foreign_config/|kubernetes/gateway/|.*:(Answer|Callbacks|ClientTls|Command|Declaration|Expiry"
-    r"|Finding|FlowState|LimitUsage|Member|ParkedClient|Receipt|RecentChange|ResponseHead"
-    r"|TunnelHistory|_ClosingTimes|_Entry|\w+Options)$"
+    r"foreign_config/|kubernetes/gateway/|.*:(NeighbourAnswer|NativeTlsCallbacks|ClientTls"
+    r"|Command|Declaration|Expiry|Finding|FlowState|LimitUsage|Member|ParkedClient|Receipt"
+    r"|RecentChange|ResponseHead|TunnelHistory|_ClosingTimes|_Entry|\w+Options)$"
 )
 """Records that are built from a sequence or a dict, but never leave their process in that form."""
 

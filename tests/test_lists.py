@@ -54,7 +54,7 @@ def test_each_action_that_settings_can_ask_for_is_tried() -> None:
         if "of" in vars(kind)
     }
     missing = sorted(make.__qualname__ for make in makers - {*_ACTION_FACTORIES})
-    assert not missing, f"add {missing} to `_MAKERS` in meshlb/proxy/actions/choice.py"
+    assert not missing, f"add {missing} to `_ACTION_FACTORIES` in meshlb/proxy/actions/choice.py"
 
 
 def test_each_monitoring_rule_is_applied() -> None:
@@ -99,8 +99,8 @@ def test_each_file_that_a_restarted_worker_reads_again_is_kept_in_memory() -> No
         {*file_options(Settings, NODE_SECTIONS)}.difference(_SNAPSHOT_OPTIONS, *NOT_KEPT.values())
     )
     assert not missing, (
-        f"add {missing} to `OF_TLS` or `_KEPT` in meshlb/config/kept_files.py, or with a reason to"
-        " `NOT_KEPT` in tests/test_lists.py"
+        f"add {missing} to `TLS_FILE_OPTIONS` or `_SNAPSHOT_OPTIONS` in"
+        " meshlb/config/kept_files.py, or with a reason to `NOT_KEPT` in tests/test_lists.py"
     )
 
 

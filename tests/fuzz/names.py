@@ -28,7 +28,7 @@ def check(given: bytes, ours: Answer = answer) -> None:
     """Raises what must not happen."""
     how, message = given[:1], given[1:]
     by_tcp, is_too_much = how == b"\1", how == b"\2"
-    outcome, said = ours(message, ZONES, ADDRESSES.get, by_tcp=by_tcp, is_too_much=is_too_much)
+    outcome, said = ours(message, ZONES, ADDRESSES.get, by_tcp=by_tcp, is_rate_limited=is_too_much)
     if len(message) < 12 or message[2] & 0x80:
         assert said == b"", "it answers what is no question"
         return

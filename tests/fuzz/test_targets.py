@@ -79,6 +79,8 @@ def finds_a_fault(target: ModuleType, fault: object) -> bool:
     for given in inputs(target):
         try:
             target.check(given, fault)
+        except (AttributeError, TypeError, NameError):
+            raise  # The planted bug or the target no longer fits the source.
         except Exception:
             return True
     return False
@@ -99,8 +101,10 @@ def test_the_target_of_the_codec_notices_a_reader_that_is_too_lenient() -> None:
 
 
 def test_the_target_of_the_fast_path_notices_a_request_that_is_not_all_read() -> None:
-    def hasty(head: bytes, cookie: bytes) -> tuple[bytes, bytes, bytes, bytes, int, bool]:
-        return head[: head.index(b"Cookie")], b"app.test", b"0123-abc", b"", 0, False
+    def hasty(
+        head: bytes, cookie: bytes
+    ) -> tuple[bytes, bytes, bytes, bytes, bool, bool, int, bool]:
+        return head[: head.index(b"Cookie")], b"app.test", b"0123-abc", b"", True, False, 0, False
 
     assert finds_a_fault(fast_path, hasty)
 

@@ -169,7 +169,7 @@ def test_every_byte_that_a_value_may_have_is_unpacked() -> None:
 hosts = st.sampled_from([b"", b"a.test", b"b.test", b"*.test", b"**.test"])
 segments = st.sampled_from(["", "a", "b", "ab", "A", "%61", ".", "..", ".a", "a;b"])
 paths = st.lists(segments, max_size=4).map(lambda each: "/" + "/".join(each))
-kinds = st.sampled_from(["", "is_exact", "is_beginning"])
+kinds = st.sampled_from(["", "is_exact", "is_string_prefix"])
 patterns = st.lists(st.sampled_from(["*", "*", "/", "a", "B", "ab"]), min_size=1, max_size=6)
 places = st.tuples(hosts, paths.map(str.encode) | st.just(b""), kinds) | st.tuples(
     hosts, patterns.map(lambda each: f"*{''.join(each)}".encode()), st.just("is_pattern")
@@ -184,7 +184,7 @@ def native():
 @given(st.lists(places, min_size=1, max_size=8), hosts, paths, st.booleans())
 @example([(b"", b"/a", ""), (b"", b"", "")], b"a.test", "/ab", False)
 @example([(b"", b"/a", ""), (b"", b"", "")], b"a.test", "/ab", True)
-@example([(b"", b"/a", "is_beginning"), (b"", b"", "")], b"a.test", "/ab", False)
+@example([(b"", b"/a", "is_string_prefix"), (b"", b"", "")], b"a.test", "/ab", False)
 @example([(b"", b"*b/*a", "is_pattern"), (b"", b"/a", "")], b"a.test", "/aB/ab/A", False)
 def test_a_route_is_found_as_python_would(native, table, host, path, first_wins) -> None:
     routes = RouteTable(

@@ -155,5 +155,5 @@ def test_a_request_reads_the_same_whatever_was_read_before(streams):
 
     shared = RequestParser(drop_cookies=[b"a"])
     for stream in [*streams, *streams]:
-        head = stream[: stream.find_chunk(b"\r\n\r\n") + 4]
+        head = stream[: stream.find(b"\r\n\r\n") + 4]
         assert read(shared, head) == read(RequestParser(drop_cookies=[b"a"]), head)

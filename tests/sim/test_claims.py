@@ -27,7 +27,11 @@ MUTATIONS = {
 
 OWN_MUTATIONS = {
     "keeps-to-itself-what-it-holds": (PreparedPins, "release_all", lambda self: []),
-    "does-not-repeat-what-a-crashed-node-told": (RecentKeys, "release", lambda self, owners: []),
+    "does-not-repeat-what-a-crashed-node-told": (
+        RecentKeys,
+        "pop_departed",
+        lambda self, owners: [],
+    ),
 }
 """Those that only this simulation notices: elsewhere tables are compared, and repaired."""
 

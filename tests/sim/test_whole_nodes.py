@@ -1,5 +1,6 @@
 """Whole nodes under faults keep every invariant, and a broken core is noticed."""
 
+import re
 from functools import cache
 
 import pytest
@@ -52,6 +53,9 @@ CAUGHT_BY: dict[str, int | str] = {
 OTHER_SEEDS = (*SCENES, *range(40))
 """Tried after that one: which seed shows a mutation changes with the core."""
 
+STALE_MUTATION = re.compile(r"^(AttributeError|TypeError|NameError)\b", re.MULTILINE)
+"""In a traceback, the sign that a mutation no longer fits the source: none is meant to raise it."""
+
 
 def plan_of(seed: int | str) -> Plan:
     return SCENES[seed] if isinstance(seed, str) else draw_plan(seed)
@@ -70,6 +74,8 @@ def violation(seed: int | str) -> str:
 def shows(name: str, seed: int | str) -> bool:
     with MUTATIONS[name].applied():
         broken = run(seed)
+    if STALE_MUTATION.search(broken.violation or ""):
+        return False
     return bool(broken.violation) and not violation(seed)
 
 

@@ -108,7 +108,8 @@ def test_importing_a_struct_leaves_a_forked_node_the_choice_of_plain_python() ->
 
 @compiled
 @pytest.mark.parametrize(
-    ("name", "value"), [("simple_bytes", 0.5), ("usual_s", None), ("ended", ()), ("served", None)]
+    ("name", "value"),
+    [("simple_bytes", 0.5), ("simple_s", None), ("finished", ()), ("served", None)],
 )
 def test_a_field_takes_no_other_type_and_cannot_be_deleted(name: str, value: object) -> None:
     with pytest.raises(TypeError):

@@ -10,7 +10,7 @@ _IN_LOOP = r"net/(reactor|direct_poll|deadlines|alarms)\.py:\S+"
 FATAL = {
     # No other frame may follow: a handler that the loop calls is not part of it.
     "reactor": rf"net/reactor\.py:run( {_IN_LOOP})*$|net/alarms\.py:run( {_IN_LOOP})*$",
-    "member loop": r"cluster/member_loop\.py:(run|run_round|run_woken|run_due|flushed)\b",
+    "member loop": r"cluster/member_loop\.py:(run|run_round|run_woken|run_due|on_flushed)\b",
     "commit of a store": r"store/\S+:(_|begin_|end_)?commit\b",
     # A node prints only the cause, whose traceback begins in the wrapper of `@fatal`.
     "FatalError": r"^FatalError|net/containment\.py:call\b",

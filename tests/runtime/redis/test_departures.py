@@ -389,8 +389,9 @@ async def test_a_client_that_never_sends_the_rest_of_a_large_request_is_disconne
 
 def test_all_state_of_a_client_is_either_passed_on_or_known_to_be_rebuilt() -> None:
     """If this fails, add the new attribute to `client_handover`, or explain it here."""
-    passed_on = {"number", "name", "dialect", "keyspace", "_names", "transaction", "login_digest"}
-    passed_on |= {"is_authenticated", "has_waited", "waited_s", "may_have_lost_scripts"}
+    passed_on = {"number", "name", "dialect", "keyspace", "_subscriptions", "transaction"}
+    passed_on |= {"is_authenticated", "login_digest", "may_have_lost_scripts"}
+    passed_on |= {"has_blocked", "blocked_s"}
     of_the_server = {
         "hub",
         "counters",
@@ -399,7 +400,7 @@ def test_all_state_of_a_client_is_either_passed_on_or_known_to_be_rebuilt() -> N
         "wait_until_gone",
         "is_connected",
     }
-    within_a_request = {"may_wait", "is_leaving", "is_draining"}
+    within_a_request = {"may_block", "is_leaving", "is_draining"}
     hub = Hub(lambda topic, *payloads, to=None: None)
     client = ClientState(hub, number=1, password=None, send=lambda encoded: None)
     assert {*vars(client)} == passed_on | of_the_server | within_a_request

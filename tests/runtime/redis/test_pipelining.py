@@ -48,7 +48,7 @@ class SlowValues(ValuesInMemory):
             change = resolving(change, resolve)
             self.asked.append((name, lambda: take(self._do(key, change, since))))
 
-    async def answer_clients(self, *names: bytes) -> None:
+    async def answer(self, *names: bytes) -> None:
         """Answer one question about each of `names`, in this order, once it has been asked."""
         for name in names:
             await until(lambda name=name: name in [asked for asked, _ in self.asked])
@@ -69,10 +69,10 @@ async def test_reads_do_not_wait_for_each_other_and_are_answered_in_their_order(
     values = SlowValues()
     async with serving(values=values) as address, connected(address) as client:
         await send(client, "SET a 1", "SET b 2")
-        await values.answer_clients(b"a", b"b")
+        await values.answer(b"a", b"b")
         await send(client, "GET a", "EXPIRE b 100", "GET c", "STRLEN b")
         await values.are_asked(b"a", b"b", b"c", b"b")
-        await values.answer_clients(b"c", b"b", b"b", b"a")
+        await values.answer(b"c", b"b", b"b", b"a")
         await client.read_until(b"+OK\r\n+OK\r\n$1\r\n1\r\n:1\r\n$-1\r\n:1\r\n")
 
 
@@ -82,7 +82,7 @@ async def test_a_change_waits_for_all_before_it_and_what_follows_waits_for_the_c
         await send(client, "GET state", "SET state new", "DEL lock", "GET state")
         for name in (b"state", b"state", b"lock", b"state"):
             await values.are_asked(name)
-            await values.answer_clients(name)
+            await values.answer(name)
         await client.read_until(b"$-1\r\n+OK\r\n:0\r\n$3\r\nnew\r\n")
 
 
@@ -91,7 +91,7 @@ async def test_changes_of_one_key_are_one_change_with_a_reply_for_each() -> None
     async with serving(values=values) as address, connected(address) as client:
         await send(client, "INCR visits", "HLEN visits", "INCR visits", "GET visits", "GET other")
         await values.are_asked(b"visits")
-        await values.answer_clients(b"visits", b"other")
+        await values.answer(b"visits", b"other")
         wrong_type = b"-WRONGTYPE Operation against a key holding the wrong kind of value\r\n"
         await client.read_until(b":1\r\n" + wrong_type + b":2\r\n$1\r\n2\r\n$-1\r\n")
 
@@ -108,9 +108,9 @@ async def test_what_needs_a_task_comes_in_its_turn() -> None:
     values = SlowValues()
     async with serving(values=values) as address, connected(address) as client:
         await send(client, "HSET h k v", "HGETALL h", "GET a", "PING", "NONSENSE", "GET b", "QUIT")
-        await values.answer_clients(b"h")
+        await values.answer(b"h")
         await values.are_asked(b"a")
-        await values.answer_clients(b"a", b"b")
+        await values.answer(b"a", b"b")
         found = await client.read_to_the_end()
         assert found.startswith(b":1\r\n*2\r\n$1\r\nk\r\n$1\r\nv\r\n$-1\r\n+PONG\r\n-ERR unknown")
         assert found.endswith(b"\r\n$-1\r\n+OK\r\n")
@@ -122,7 +122,7 @@ async def test_earlier_requests_are_answered_after_a_half_close_or_a_malformed_o
         async with serving(values=values) as address, connected(address) as client:
             await client.stream.send_all(request("GET", "a") + request("GET", "b") + rest)
             await client.stream.send_eof()
-            await values.answer_clients(b"b", b"a")
+            await values.answer(b"b", b"a")
             assert (await client.read_to_the_end()).startswith(b"$-1\r\n$-1\r\n" + end)
 
 
@@ -152,7 +152,7 @@ async def test_what_is_refused_at_once_is_told_in_its_turn() -> None:
     values.refuses = {b"no"}
     async with serving(values=values) as address, connected(address) as client:
         await send(client, "GET no", "GET a", "GET no", "GET b")
-        await values.answer_clients(b"b", b"a")
+        await values.answer(b"b", b"a")
         refusal = b"-BUSY try again\r\n"
         await client.read_until(refusal + b"$-1\r\n" + refusal + b"$-1\r\n")
 
@@ -164,9 +164,9 @@ async def test_nothing_is_written_to_a_client_that_is_gone() -> None:
             await send(client, "GET a", "GET b")
             await values.are_asked(b"a", b"b")
         async with connected(address) as other:  # It may have the descriptor of the first one.
-            await values.answer_clients(b"a", b"b")
+            await values.answer(b"a", b"b")
             await send(other, "GET c")
-            await values.answer_clients(b"c")
+            await values.answer(b"c")
             assert await other.read_until(b"$-1\r\n") == b"$-1\r\n"
 
 
@@ -290,7 +290,7 @@ async def test_reads_beyond_the_limit_wait_until_an_earlier_one_is_answered() ->
         await until(lambda: len(values.asked) >= READS_IN_FLIGHT_MAX)
         await trio.testing.wait_all_tasks_blocked()
         assert len(values.asked) == READS_IN_FLIGHT_MAX
-        await values.answer_clients(*(b"%d" % number for number in range(READS_IN_FLIGHT_MAX + 1)))
+        await values.answer(*(b"%d" % number for number in range(READS_IN_FLIGHT_MAX + 1)))
 
 
 async def test_a_client_whose_changes_wait_is_not_read_far_ahead() -> None:

@@ -255,13 +255,17 @@ def minority_takes_itself_for_a_majority(put: Patch) -> None:
 @mutation
 def starts_as_a_cluster_of_its_own(put: Patch) -> None:
     """A node that has met nobody yet founds a cluster of itself (a past fault)."""
-    put(Founding, "expected_size", lambda self, *, known, live: known)
+    put(Founding, "expected_size", lambda self, *, known_count, live_count: known_count)
 
 
 @mutation
 def believes_in_others_when_alone(put: Patch) -> None:
     """What voters have confirmed once counts for ever (a past fault)."""
-    put(Majority, "ends_at", lambda self: math.inf if len(self._until) >= self.needed else 0.0)
+    put(
+        Majority,
+        "ends_at",
+        lambda self: math.inf if len(self._ack_valid_until) >= self.quorum_size else 0.0,
+    )
 
 
 @mutation

@@ -107,14 +107,14 @@ class Disk:
         """What the next flush takes to the disk."""
         return Group(dict(self._puts), self._uncommitted_state)
 
-    def write(self, payload: "Group") -> StoreError | None:
-        """Flush `payload`, or return the error of a full disk."""
+    def write(self, group: "Group") -> StoreError | None:
+        """Flush `group`, or return the error of a full disk."""
         if not self.is_full:
-            self.flushed(payload)
+            self.flushed(group)
             return None
         if self.keeps_failed:
             unwritten = dict(self._puts), self._uncommitted_state
-            self.flushed(payload)
+            self.flushed(group)
             self._puts, self._uncommitted_state = unwritten
         return StoreError("no room")
 

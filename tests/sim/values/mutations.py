@@ -221,7 +221,7 @@ def a_start_ends_all_leases(put: Patch) -> None:
 @mutation
 def a_new_list_ends_all_leases(put: Patch) -> None:
     """Voters let others write what was leased under the list before."""
-    put(GrantedLeases, "on_voters_changed", lambda self, now: self._until.clear())
+    put(GrantedLeases, "on_voters_changed", lambda self, now: self._expires_at.clear())
 
 
 # Voters -----------------------------------------------------------------------------------

@@ -59,19 +59,24 @@ QUICK = {
         "MINORITY_AT_START_S": 0.8,
         "ABANDON_CLUSTER_AFTER_S": 2.0,
     },
-    leases: {"LEASE_S": 0.25, "RENEW_S": 0.1},
+    leases: {"LEASE_S": 0.25, "RENEW_AFTER_S": 0.1},
     proposer: {"CHANGE_TIMEOUT_S": 1.0, "RESEND_S": 0.25},
     restores: {"COUNT_EVERY_S": 0.2, "WAIT_FOR_VOTERS_S": 0.2},
     values_module: {
         "CHANGE_TIMEOUT_S": 1.0,
         "WALL_CLOCK_EVERY_S": 0.2,
         "LAG_CHECK_EVERY_S": 0.05,
-        "STALL_S": 0.3,
+        "SUSPENDED_AFTER_S": 0.3,
         "RESUME_DELAY_S": 0.05,
-        "RETRY_S": 0.1,
+        "DISK_RETRY_S": 0.1,
         "HUNG_S": 0.2,
     },
-    upkeep: {"STEP_S": 0.2, "EXPIRY_STAGGER_MS": 100, "CHECK_EVERY_S": 0.1, "FORGET_AFTER_S": 1.1},
+    upkeep: {
+        "RUN_EVERY_S": 0.2,
+        "EXPIRY_STAGGER_MS": 100,
+        "CHECK_EVERY_S": 0.1,
+        "FORGET_AFTER_S": 1.1,
+    },
 }
 """What takes minutes or hours happens within a trial."""
 

@@ -97,7 +97,7 @@ def test_a_store_of_another_cluster_stops_the_node_even_if_it_is_damaged(folder:
 def test_damaged_stores_do_not_fill_the_disk(folder: Path, monkeypatch) -> None:
     zero(folder / "data.mdb", 0)
     shutil.copy(folder / "data.mdb", folder / "data.mdb.2.unusable")
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(idle_sockets=100))
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=100))
     with pytest.raises(DamagedStoreError, match="more room than is free"):
         check(folder, PAIR)
 

@@ -37,7 +37,7 @@ class Node:
         self.sharing = ClusterLimits(self, self)  # type: ignore[arg-type]  # all that it asks
         self.hear = self.handlers[ADMITTED]
 
-    def lacking(self, feature: Feature) -> list[NodeName]:
+    def members_lacking(self, feature: Feature) -> list[NodeName]:
         return [each.name for each in self.members() if feature not in each.versions.features]
 
     def post(self, topic: object, *said: Payload, to: str | None = None) -> None:

@@ -11,7 +11,7 @@ def test_a_node_is_ready_once_it_serves_and_lacks_nothing() -> None:
     serving = SimpleNamespace(plane=SimpleNamespace(draining=True), accepting=False)
     mesh = SimpleNamespace(name="lb-1", readiness=lambda: (False, "pulls the table"))
     addresses = SimpleNamespace(is_away=True)
-    voting = SimpleNamespace(lacks="waiting to become a voter")
+    voting = SimpleNamespace(why_not_voting="waiting to become a voter")
     why = Readiness(mesh, serving, addresses, voting, None, None).why_not_ready
     assert why() == why_closed(mesh, serving) == "the node is leaving"
     serving.plane.draining = False

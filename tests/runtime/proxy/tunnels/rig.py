@@ -28,10 +28,10 @@ class TunnelRig:
         self.outer: list[trio.SocketStream] = []
         self.tunnels: list[Tunnel] = []
 
-    def note(self, tunnel: Tunnel, seen: int) -> None:
+    def add_event_flags(self, tunnel: Tunnel, seen: int) -> None:
         pass
 
-    def judge(self, tunnel: Tunnel) -> None:
+    def count_outcome(self, tunnel: Tunnel) -> None:
         pass
 
     def count_bytes(self, backend: Backend, up_bytes: int, down_bytes: int) -> None:

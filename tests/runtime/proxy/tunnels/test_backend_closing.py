@@ -61,7 +61,9 @@ async def test_a_crowd_of_tunnels_is_closed_over_several_sweeps(nursery, autojum
             self.closed = True
             closed.append(self)
 
-    closing = BackendClosing(Mock(), Mock(to=lambda _: [Stream() for _ in range(3 * EXAMINED_MAX)]))
+    closing = BackendClosing(
+        Mock(), Mock(to_backend=lambda _: [Stream() for _ in range(3 * EXAMINED_MAX)])
+    )
     closing.close(Mock(), POSITIONS)
     nursery.start_soon(closing.run)
     seen = set()

@@ -45,8 +45,8 @@ class Farm:
                 raw = await self.rig.accept()
                 nursery.start_soon(self.greet, raw)
 
-    async def greet(self, tcp_stream: Wire) -> None:
-        tls = trio.SSLStream(tcp_stream.stream, self.context, server_side=True)
+    async def greet(self, raw: Wire) -> None:
+        tls = trio.SSLStream(raw.stream, self.context, server_side=True)
         try:
             await tls.do_handshake()
             self.resumed.append(bool(tls._ssl_object.session_reused))

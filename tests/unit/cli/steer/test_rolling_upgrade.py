@@ -95,8 +95,8 @@ def test_a_container_that_needs_no_upgrade_does_not_hold_up_the_others() -> None
 def test_a_certificate_without_the_bound_address_does_not_hide_a_failed_upgrade() -> None:
     client = Mock()
     client.send.return_value = {"pid": 2, "admin": "10.0.0.1:9901"}
-    client.for_new_bind_address().ask.side_effect = NodeRefusedError("mismatch", code="tls_failed")
-    client.ask.side_effect = [
+    client.for_new_bind_address().get.side_effect = NodeRefusedError("mismatch", code="tls_failed")
+    client.get.side_effect = [
         {"pid": 1, "upgrade": {"failed_at": at, "reason": "no memory"}} for at in (None, None, "1")
     ]
     with pytest.raises(NodeRefusedError, match="no memory"):

@@ -546,7 +546,7 @@ def test_the_ballot_that_was_promised_in_advance_is_used_for_one_value_only() ->
     assert node.ask(append) == ["Prepare to bc"]
 
 
-@pytest.mark.parametrize("event", ["voters_changed", "fail_all"])
+@pytest.mark.parametrize("event", ["on_voters_changed", "fail_all"])
 def test_the_last_writer_prepares_again_after_new_voters_or_a_restore(event: str) -> None:
     node = last_writer()
     getattr(node.proposer, event)(node.now)

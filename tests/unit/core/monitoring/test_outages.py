@@ -40,11 +40,11 @@ class ClockedDetector:
     def __init__(self) -> None:
         self.detector, self.now = OutageDetector(), 0
 
-    def run(self, seconds: int, *admin_clients: Clients) -> list[int]:
+    def run(self, seconds: int, *clients: Clients) -> list[int]:
         """Return the number of outages after each step of two seconds."""
         found = []
         for _ in range(seconds // 2):
-            counts = [n for each in admin_clients for at in (0, 1) for n in each(self.now + at)]
+            counts = [n for each in clients for at in (0, 1) for n in each(self.now + at)]
             self.now += 2
             self.detector.step(counts, self.now)
             found.append(len(self.detector.outages()))

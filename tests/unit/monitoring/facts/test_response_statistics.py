@@ -42,8 +42,8 @@ class ReportingNode:
         assert all(len(payload) <= PAYLOAD_BYTES_MAX for payload in payloads)
         return payloads
 
-    def answer(self, key_name: str, status: int, *times: float) -> None:
-        counted = self.requests.setdefault(key_name, RequestCounters())
+    def answer(self, name: str, status: int, *times: float) -> None:
+        counted = self.requests.setdefault(name, RequestCounters())
         counted.answered[status // 100] += len(times)
         counted.first_byte.add(times)
 

@@ -46,7 +46,7 @@ class Member:
         self.file = ConfigFile(folder / "node.toml")
         self.settings = self.file.load()
         self.file.mark_applied()
-        self.is_cut_off = self.has_write_failed = False
+        self.is_cut_off = self.is_deaf = False
         self.credentials = SimpleNamespace(admin_token="first")
         self.keys, self.disk = keys, DiskQueue()
         self.changes_to = lambda new: differences(self.settings, new)
@@ -82,7 +82,7 @@ class Member:
         self.cluster.value, answer = change(self.cluster.value)
         return answer
 
-    async def try_out(
+    async def try_pushed_settings(
         self,
         load: Callable[[], Settings],
         should_apply: Callable[[], Awaitable[bool]],
@@ -108,10 +108,10 @@ class Member:
 
     members = proxies
 
-    def lacking(self, feature: Feature) -> list[NodeName]:
+    def members_lacking(self, feature: Feature) -> list[NodeName]:
         return [each.name for each in self.proxies() if feature not in each.versions.features]
 
-    def others(self) -> list[NodeName]:
+    def live_peers(self) -> list[NodeName]:
         return self.cluster.live
 
     @property

@@ -157,8 +157,8 @@ async def test_stolen_credentials_are_not_replaced_while_a_push_could_read_the_n
     call: Any = SimpleNamespace(
         path={"key": "00000000"},
         flag=bool,
-        config=SimpleNamespace(pushing=first.pushing, reloader=reloader),
-        parts=SimpleNamespace(keys=SimpleNamespace(theft=is_pushing)),
+        config=SimpleNamespace(pusher=first.pushing, reloader=reloader),
+        parts=SimpleNamespace(keys=SimpleNamespace(recover_from_theft=is_pushing)),
     )
     assert not await _recover_from_theft.handler(call)
 
@@ -711,14 +711,14 @@ async def test_a_push_that_loses_the_majority_before_its_decision_ends(
     mock_clock, cluster: Cluster
 ) -> None:
     first, second, _ = cluster.members.values()
-    try_out = second.try_out
+    try_out = second.try_pushed_settings
 
     async def cut_off_the_first(*arguments, **options):
         await trio.sleep(1)
         first.is_cut_off = True
         await try_out(*arguments, **options)
 
-    second.try_out = cut_off_the_first
+    second.try_pushed_settings = cut_off_the_first
     with trio.fail_after(2 * COMMIT_S_MAX), pytest.raises(AdminError, match="majority was lost"):
         await first.push()
 
@@ -733,7 +733,7 @@ async def test_a_push_names_a_member_that_never_applies_the_file(
         await may_begin()
         await trio.sleep_forever()
 
-    second.try_out = hang
+    second.try_pushed_settings = hang
     with trio.fail_after(2 * APPLY_S_MAX):
         assert (await first.push()).waiting_for == (second.name,)
 
@@ -783,7 +783,7 @@ async def test_a_member_that_cannot_learn_the_decision_gives_the_file_up(
             second.change = refuse
         decisions.append(await may_begin())
 
-    second.try_out = try_out
+    second.try_pushed_settings = try_out
     async with running_tasks(first.push):
         await trio.sleep(2)
         second.change = refuse

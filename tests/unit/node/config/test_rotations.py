@@ -300,7 +300,7 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_s
 
     refusals = [AdminError(409, "stolen", "the lockdown has begun meanwhile")]
     node.keys = SimpleNamespace(is_locked_down=False, refuse_in_lockdown=Mock(side_effect=refusals))
-    node.lacking = lambda feature: []
+    node.members_lacking = lambda feature: []
     with pytest.raises(AdminError, match="meanwhile"):
         await rotator.rotate("redis-password", finish=False)
 

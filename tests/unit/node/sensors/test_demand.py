@@ -45,7 +45,7 @@ class Node:
             own_reasons=self.reasons.copy,
             failing_elsewhere=lambda _: (),
         )
-        fitness.is_rare = lambda *_: self.is_rare
+        fitness.fails_at_minority = lambda *_: self.is_rare
         self.listeners = counters.proxy.listeners
         self.has_address = True
         arrivals = SimpleNamespace(would_cut_many=lambda: self.has_address)

@@ -90,7 +90,7 @@ def test_a_client_is_cut_off_after_the_grace_period_unless_its_request_is_over(
     farewell = Farewell(reactor, lambda: ends.append("end"), state if has_request else None)
     assert farewell.check_deadline(101) == deadlines[farewell] == 100 + GRACE_S
     assert not ends
-    state.asked_at, state.is_over = asked_at, is_over
+    state.started_at, state.is_over = asked_at, is_over
     assert farewell.check_deadline(101 + GRACE_S) is None
     assert bool(ends) == is_ended
     farewell.abort()

@@ -37,13 +37,13 @@ def failing(request=REQUEST, path=b"/", **conditions) -> str:
 )
 def test_each_pattern_has_to_match_a_whole_value_of_its_name(kind, patterns, holds):
     on_fields = FieldConditions(**{kind: patterns.items()})
-    assert failing(on_fields=on_fields) == ("" if holds else "header, cookie or query")
-    assert failing(ask("/"), on_fields=on_fields)
+    assert failing(field_conditions=on_fields) == ("" if holds else "header, cookie or query")
+    assert failing(ask("/"), field_conditions=on_fields)
 
 
 def test_not_even_a_star_matches_a_missing_certificate():
     on_fields = FieldConditions(certificate=([("subject", "*")], ()))
-    assert failing(on_fields=on_fields) == "certificate or fields"
+    assert failing(field_conditions=on_fields) == "certificate or fields"
 
 
 @pytest.mark.parametrize(
