@@ -7,6 +7,7 @@ changed since.
 """
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from inspect import GEN_CLOSED, getgeneratorstate
 from itertools import zip_longest
 from typing import Final, Self, TypeAlias
 
@@ -164,7 +165,12 @@ class Ranking:
             MissingError: the caller has to run the error's `work` in time slices, and then retry.
         """
         if part_count > PARTS_AT_ONCE_MAX:
-            if self._unfinished_work is None or self._unfinished_work[0] != work_id:
+            if (
+                self._unfinished_work is None
+                or self._unfinished_work[0] != work_id
+                # A task that is cancelled closes the generator, also for those that share it.
+                or getgeneratorstate(self._unfinished_work[1]) == GEN_CLOSED
+            ):
                 self._unfinished_work = work_id, steps
             raise MissingError((), work=self._unfinished_work[1])
         for _ in steps:

@@ -336,6 +336,28 @@ async def test_thousands_of_commands_on_one_key_are_one_change_and_its_parts() -
     assert values.asked == 2 + parts_in(values) > 4
 
 
+@pytest.mark.usefixtures("small_parts")
+async def test_a_sort_that_a_disconnected_client_has_begun_is_begun_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    client, sorts = RedisClient(), []
+    await client.ask("ZADD", "z", *(word for n in range(500) for word in (n, n)))
+
+    async def cancel_first_sort(steps):
+        assert steps not in sorts, "expected a new sort, got the cancelled one for ever"
+        sorts.append(steps)
+        if len(sorts) == 1:
+            connection.cancel()
+        return await run_in_time_slices(steps)
+
+    monkeypatch.setattr(attempts, "run_in_time_slices", cancel_first_sort)
+    monkeypatch.setattr("meshlb.redis.time_slices.TIME_SLICE_S_MAX", -1)  # Each step yields.
+    with trio.CancelScope() as connection:
+        await client.ask("ZRANGE", "z", 0, 1)
+    assert connection.cancelled_caught
+    assert await client.texts("ZRANGE", "z", 0, 1) == ["0", "1"]
+
+
 @pytest.mark.parametrize(
     "command",
     [
