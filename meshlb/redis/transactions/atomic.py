@@ -17,7 +17,7 @@ from typing import Final, TypeAlias, TypeVar, cast
 
 import trio
 
-from meshlb.errors import NoMajorityError, ValuesError
+from meshlb.errors import ValuesError
 from meshlb.redis.keys.changes import (
     CombinedChange,
     CommandError,
@@ -57,6 +57,9 @@ Other transactions on the same keys have to wait for all of them.
 
 READ_BATCH_MAX: Final = 64
 """How many keys are read between two checks of `COMBINED_BYTES_MAX`."""
+
+_REFUSAL_CODES: Final = frozenset({"ERR", "OOM", "TRYAGAIN"})
+"""The codes of a `ValuesError` after which it is certain that nothing was changed."""
 
 SendReplies: TypeAlias = Callable[[Sequence[Reply]], Awaitable[None]]
 """Sends replies to the client, and waits if the client has too much left to read."""
@@ -131,22 +134,25 @@ async def execute_pipelined(
         try:
             await send_replies(await _execute_combined(keyspace, plans))
             return
-        except NoMajorityError as error:
-            # The change may still take effect, so the plans must not run again.
-            await send_replies([error_reply(error)] * len(plans))
-            return
-        except (CommandError, ValuesError):
+        except (CommandError, ValuesError) as error:
+            if _may_take_effect(error):
+                await send_replies([error_reply(error)] * len(plans))
+                return
             # For example, the keys hold too much, or others keep changing them. Execute the plans
             # separately, so that each gets its own reply.
-            pass
     for run in same_key_runs:
         await send_replies(await _execute_on_one_key(keyspace, run))
+
+
+def _may_take_effect(error: CommandError | ValuesError) -> bool:
+    """Return whether a change may take effect despite `error`, so that it must not run again."""
+    return isinstance(error, ValuesError) and error.code not in _REFUSAL_CODES
 
 
 async def _as_transaction(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
     """Run `plans` as one transaction; if that fails, run each as a transaction of its own.
 
-    After a `NoMajorityError` none is run again: all get that error.
+    If the outcome is unknown, none is run again: all get that error.
     """
     named_keys = {(keyspace.number, key) for plan in plans for key in plan.keys}
 
@@ -156,7 +162,7 @@ async def _as_transaction(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> l
     try:
         return await run_transaction(keyspace, work, named_keys)
     except (CommandError, ValuesError) as error:
-        if len(plans) == 1 or isinstance(error, NoMajorityError):
+        if len(plans) == 1 or _may_take_effect(error):
             return [error_reply(error)] * len(plans)
     return [reply for plan in plans for reply in await _as_transaction(keyspace, [plan])]
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 
 from meshlb.core.consensus.value import Ballot, Change, T, Value, VersionedAnswer
-from meshlb.errors import StoreFullError, ValuesError
+from meshlb.errors import NoMajorityError, StoreFullError, ValuesError
 from meshlb.redis.commands.dispatch import COMMANDS
 from meshlb.redis.keys.changes import CommandPlan
 from meshlb.redis.protocol.replies import Reply
@@ -20,7 +20,7 @@ from meshlb.redis.transactions.atomic import (
     execute_without_snapshot,
     run_transaction,
 )
-from meshlb.redis.transactions.multi_key_commit import _pack_intent, _WriteIntent
+from meshlb.redis.transactions.multi_key_commit import DECISION_PREFIX, _pack_intent, _WriteIntent
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
 
@@ -125,6 +125,35 @@ async def test_a_full_store_refuses_only_commands_that_need_room() -> None:
     refused, *others = await replies_to(Full(), "SET a 1", "SET b 2", "DEL c")
     assert str(refused[0]).startswith("OOM")
     assert others == [["OK"], [0]]
+
+
+class Unconfirmed(ValuesInMemory):
+    """Stores the first decision on a commit, but reports `error` instead of confirming it."""
+
+    error: ValuesError | None = None
+
+    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+        answer = super()._do(key, change, since)
+        if key.startswith(DECISION_PREFIX) and (error := self.error):
+            self.error = None
+            raise error
+        return answer
+
+
+@pytest.mark.parametrize("last", ["INCR b", "SUNIONSTORE b none"])
+@pytest.mark.parametrize(
+    "error",
+    [
+        NoMajorityError("too few members answer; the change may still take effect"),
+        ValuesError("MISCONF", "this node is too slow to vote; the change may still take effect"),
+    ],
+)
+async def test_requests_whose_outcome_is_unknown_do_not_run_again(error, last: str) -> None:
+    values = Unconfirmed()
+    values.error = error
+    replies = await replies_to(values, "INCR a", last)
+    assert await RedisClient(values).texts("GET", "a") == ["1"]
+    assert replies == [[f"{error.code} {error}"] * 2]
 
 
 async def test_a_pipeline_on_more_keys_than_are_read_at_once_counts_each_key_once() -> None:
