@@ -295,13 +295,25 @@ class Claimer:
     def _serve_without_agreement(
         self, proposal: Proposal, waiting: list[tuple[int, Proposal]], now: float
     ) -> None:
-        """Give all `waiting` clients a pin that this node makes from `proposal` on its own."""
+        """Give the `waiting` clients a pin that this node makes from `proposal` on its own.
+
+        Clients that want to leave that very pin get one from a proposal of their own.
+        """
         if not waiting:
             return  # This was a claim in the background, which `Fallback` schedules again.
         pin = self._fallback.pin_without_agreement(proposal, self._node.name, now)
         self._fallback.add_move(proposal, pin, now)
-        for token, _ in waiting:
-            self._emit_result(token, pin, now)
+        unserved: list[tuple[int, Proposal]] = []
+        for token, own_proposal in waiting:
+            # A local pin may have a lower epoch than its proposal asks for. It still serves all
+            # clients that leave the same pin, so that they stay together.
+            if own_proposal.rejects(pin) and not _leave_same_pin(own_proposal, proposal):
+                unserved.append((token, own_proposal))
+            else:
+                self._emit_result(token, pin, now)
+        if unserved:
+            first_proposal = unserved[0][1]
+            self._serve_without_agreement(first_proposal, unserved, now)
 
     def _emit_result(
         self, token: int, pin: Pin, now: float, outcome: ClaimOutcome = ClaimOutcome.HIT
@@ -317,6 +329,11 @@ def _is_move(proposal: Proposal) -> bool:
     """Return whether `proposal` replaces an earlier pin or a tombstone."""
     # A tombstone has no backend, so it shows only in the epoch.
     return bool(proposal.moved_from) or proposal.moved_from_epoch > 0
+
+
+def _leave_same_pin(one: Proposal, other: Proposal) -> bool:
+    """Return whether both proposals replace the same pin, or both replace none."""
+    return (one.moved_from, one.moved_from_epoch) == (other.moved_from, other.moved_from_epoch)
 
 
 def _after_tombstone(proposal: Proposal, tombstone: Pin) -> Proposal:

@@ -233,6 +233,25 @@ def test_a_move_that_is_not_agreed_is_a_local_pin_of_this_node(stage: Stage) -> 
     assert (pin.backend, pin.rank) == ("s2", Rank.PROVISIONAL)
 
 
+def test_a_client_that_joins_a_background_claim_still_leaves_its_backend(stage: Stage) -> None:
+    stage.start(PROPOSAL)
+    stage.wait(CLAIM_TIMEOUT_S)
+    assert claims(stage.wait(CONFIRM_EVERY_S))
+    assert stage.start(MOVE, token=2) == []
+    done = the_done(stage.wait(CLAIM_TIMEOUT_S))
+    assert (done.token, done.pin.backend) == (2, "s2")
+
+
+@pytest.mark.parametrize("is_quorate", [True, False])
+def test_clients_that_leave_the_same_pin_get_one_local_pin(stage: Stage, is_quorate: bool) -> None:
+    stage.enter(OWNERS, view_id=2, is_quorate=is_quorate)
+    stage.store[KEY] = a_pin("s1")
+    for token, backend in enumerate(("s2", "s3")):
+        stage.start(a_proposal(KEY, backend, moved_from="s1", moved_from_epoch=1), token=token)
+    effects = stage.wait(CLAIM_TIMEOUT_S)
+    assert [done.pin.backend for done in effects if isinstance(done, ClaimDone)] == ["s2", "s2"]
+
+
 def test_a_primary_that_insists_leaves_the_pin_and_this_node_has_a_local_pin(stage: Stage) -> None:
     stage.enter(OWNERS, view_id=2, is_quorate=False)
     stage.store[KEY] = a_pin("s1")
