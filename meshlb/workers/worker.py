@@ -292,9 +292,9 @@ class Worker:
             # Handle the main process's messages, one batch after another.
             batch = early_messages
             while True:
-                for message in batch:
+                for index, message in enumerate(batch):
                     if isinstance(message, messages.Drain):
-                        await self._drain(message.timeout_s)
+                        await self._drain(message.timeout_s, unhandled=batch[index + 1 :])
                         nursery.cancel_scope.cancel()
                         return
                     if isinstance(message, messages.Linger):
@@ -535,10 +535,11 @@ class Worker:
         for logged in recent.take():
             self._channel.put(messages.LogReport(logged.level, logged.event, logged.fields))
 
-    async def _drain(self, timeout_s: float) -> None:
+    async def _drain(self, timeout_s: float, *, unhandled: list[messages.Message]) -> None:
+        """Drain the clients; `unhandled` are the messages that came behind `Drain` in its batch."""
         async with trio.open_nursery() as nursery:
             # The requests in progress still need the results of their claims.
-            nursery.start_soon(self._handle_messages_during_drain)
+            nursery.start_soon(self._handle_messages_during_drain, unhandled)
             await self._plane.drain(timeout_s=timeout_s)
             nursery.cancel_scope.cancel()
 
@@ -553,11 +554,12 @@ class Worker:
             self._reader = None
         await self._earlier_process.linger()
 
-    async def _handle_messages_during_drain(self) -> None:
+    async def _handle_messages_during_drain(self, batch: list[messages.Message]) -> None:
         while True:
-            for message in await self._channel.receive():
+            for message in batch:
                 if not isinstance(message, messages.Drain):
                     await self._handle_or_report_bug(message)
+            batch = await self._channel.receive()
 
 
 def _socket_of(fd: int) -> socket.socket:

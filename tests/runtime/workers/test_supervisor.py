@@ -22,6 +22,7 @@ from meshlb.workers import messages
 from meshlb.workers import scoreboard as scoreboard_module
 from meshlb.workers import supervisor as supervisor_module
 from meshlb.workers import worker_slot as slot_module
+from meshlb.workers.channel import Channel
 from tests.peers.harness.ports import free_port
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.sticky import BY_HEADER, KEYED
@@ -360,6 +361,28 @@ async def test_a_drain_lets_requests_end_and_leaves_no_worker(tmp_path: Path) ->
         assert pid is not None
         with pytest.raises(ProcessLookupError):
             os.kill(pid, 0)
+
+
+async def test_a_pin_that_is_sent_together_with_the_drain_reaches_its_request(
+    tmp_path: Path, nursery, monkeypatch
+) -> None:
+    put, held = Channel.put, {}
+
+    def put_pin_behind_drain(channel, message, fds=()):
+        if isinstance(message, messages.ClaimResult):
+            held[channel] = message
+            return
+        put(channel, message, fds)
+        if isinstance(message, messages.Drain) and channel in held:
+            put(channel, held[channel])
+
+    async with working(tmp_path, sticky=BY_HEADER, shutdown="60s") as team:
+        await answer(team, nursery)
+        monkeypatch.setattr(Channel, "put", put_pin_behind_drain)
+        client = await team.exchange(KEYED)
+        await eventually(lambda: bool(held))
+        team.parts.leave()
+        assert (await client.message()).status == 200
 
 
 async def test_a_drain_that_takes_too_long_is_cut_short(tmp_path: Path, monkeypatch) -> None:
