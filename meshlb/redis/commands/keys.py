@@ -283,6 +283,10 @@ async def _scan(client: ClientState, keyspace: Keyspace, arguments: Request) -> 
 
     if wanted_type is not None:
         types = await keyspace.change_all([KeyStep(key, _read_type) for key in matching])
+        for reply in types:
+            # ERR concerns one damaged value, which has no type and must not block every scan.
+            if isinstance(reply, ErrorReply) and not reply.startswith("ERR "):
+                return reply
         keys_with_types = zip(matching, types, strict=True)
         matching = [key for key, key_type in keys_with_types if key_type == wanted_type]
     return [b"%d" % next_cursor, matching]

@@ -3,6 +3,8 @@ import random
 import pytest
 import trio
 
+from meshlb.core.consensus.value import Value
+from meshlb.errors import NoMajorityError
 from meshlb.redis.commands import keys
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
@@ -40,6 +42,26 @@ async def test_scan_finds_all_keys_with_a_long_common_prefix() -> None:
         await client.ask("SET", name, "x")
     found, _ = await scan([client], "COUNT", 10)
     assert sorted(found) == sorted(names)
+
+
+async def test_a_scan_by_type_fails_if_the_cluster_cannot_read_the_types(monkeypatch) -> None:
+    def refuse(*_):
+        raise NoMajorityError("too few members answer")
+
+    values = ValuesInMemory()
+    client = RedisClient(values)
+    await client.ask("SET", "a", "x")
+    monkeypatch.setattr(values, "_do", refuse)
+    assert (await client.ask("SCAN", 0, "TYPE", "string")).startswith(b"-NOREPLICAS")
+
+
+async def test_a_scan_by_type_gets_past_a_damaged_value() -> None:
+    values = ValuesInMemory()
+    client = RedisClient(values)
+    await client.ask("SET", "b", "x")
+    await values.change(b"\0a", lambda current: (Value(b"\xc1"), None))
+    assert (await client.ask("TYPE", "a")).startswith(b"-ERR")
+    assert await client.texts("SCAN", 0, "TYPE", "string") == ["0", "b"]
 
 
 async def test_a_key_that_is_renamed_has_one_name_at_any_time() -> None:
