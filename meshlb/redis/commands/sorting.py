@@ -70,7 +70,7 @@ class _SortOptions(NamedTuple):
             case SetMembers():
                 content.load()
                 # A set has no order of its own; as in Redis, a stored result gets a defined one.
-                elements = sorted(content) if self.store_key else [*content]
+                elements = [*content] if self.store_key is None else sorted(content)
             case ListItems():
                 elements = [*content]
             case _:
@@ -133,7 +133,8 @@ def _sort_planner(*, may_store: bool) -> Planner:
             *options.get_patterns,
             ELEMENT_PATTERN if options.by_pattern is None else options.by_pattern,
         ]
-        uses_other_keys = options.store_key or any(b"*" in pattern for pattern in patterns)
+        has_star = any(b"*" in pattern for pattern in patterns)
+        uses_other_keys = has_star or options.store_key is not None
         if uses_other_keys:
             return transaction_plan([options.key], partial(_sort_in_transaction, options))
 

@@ -18,3 +18,10 @@ async def test_sort_store_commits_with_the_rest_of_its_transaction() -> None:
     await client.ask("SORT", "s", "DESC", "LIMIT", 0, 4_000, "STORE", "sorted")
     assert await client.ask("EXEC") == b"*2\r\n:1\r\n:4000\r\n"
     assert await client.texts("LRANGE", "sorted", 0, 1) == ["4998", "4997"]
+
+
+async def test_sort_stores_its_result_under_the_empty_name() -> None:
+    client = RedisClient()
+    await client.ask("SADD", "s", *"hgfedcba")
+    assert await client.ask("SORT", "s", "BY", "nosort", "STORE", "") == b":8\r\n"
+    assert await client.texts("LRANGE", "", 0, -1) == [*"abcdefgh"]
