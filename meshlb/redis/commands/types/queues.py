@@ -186,6 +186,7 @@ def blocking_multi_pop_handler(command: Command, put_back: Mapping[bytes, PutBac
             return await keyspace.execute(command.plan([b"1", key, *options]))
 
         call = Call(command, pop_arguments)
-        return await block_on_call(client, keyspace, call, keys, timeout, undo_pop, pop_from)
+        reply = await block_on_call(client, keyspace, call, keys, timeout, undo_pop, pop_from)
+        return NULL_ARRAY if reply is None else reply  # Unlike BLMOVE, also in a transaction.
 
     return handle

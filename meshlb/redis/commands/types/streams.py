@@ -235,6 +235,11 @@ def _previous_id(id_: EntryId) -> EntryId:
     return EntryId(id_.ms, id_.number - 1) if id_.number else EntryId(id_.ms - 1, ID_HALF_MAX)
 
 
+def _list_nothing(document: Document | None, now_ms: int) -> KeyOutcome:
+    """Reply to `COUNT 0` as Redis does: with a null array, but an empty one for a missing key."""
+    return KeyOutcome(document, [] if _live_stream(document, now_ms) is None else NULL_ARRAY)
+
+
 def _range_planner(*, is_reversed: bool) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
         key, start, end, *options = arguments
@@ -247,7 +252,7 @@ def _range_planner(*, is_reversed: bool) -> Planner:
                 raise CommandError(SYNTAX_ERROR)
             count = integer(options[1])
             if count <= 0:
-                return _stream_read_plan(key, lambda stream: NULL_ARRAY)
+                return read_only_plan(key, _list_nothing)
         return _stream_read_plan(
             key,
             lambda stream: _entries_reply(
