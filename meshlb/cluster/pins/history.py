@@ -113,6 +113,7 @@ class History:
             earlier = self._earlier.setdefault(key, [])
             earlier.append(latest)
             del earlier[: 1 - CHANGES_PER_KEY_MAX]  # The new version counts towards the limit too.
+            self._latest.move_to_end(key)
         self._latest[key] = (backend, epoch, rank, stamp_ms, pin.claimer, sender, now, expires_at)
 
     def archive_expired(self, now: float) -> None:

@@ -100,6 +100,15 @@ def test_keys_are_bounded_and_the_latest_stay() -> None:
     assert len(history.events_of(a_key(7))) == 1, "what was forgotten stays forgotten"
 
 
+def test_an_old_key_that_has_just_moved_is_not_the_next_to_be_forgotten() -> None:
+    history = History()
+    for number in range(KEYS_MAX):
+        history.note(a_key(number), PIN, sender=A, now=0.0)
+    history.note(a_key(0), replace(PIN, epoch=1), sender=A, now=1.0)
+    history.note(a_key(KEYS_MAX), PIN, sender=A, now=2.0)
+    assert [len(history.events_of(a_key(number))) for number in (0, 1)] == [2, 0]
+
+
 def test_of_the_notes_of_a_key_the_latest_stay() -> None:
     history = History()
     for epoch in range(CHANGES_PER_KEY_MAX + 1):
