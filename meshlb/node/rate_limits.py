@@ -121,6 +121,8 @@ class ClusterLimits:
     def update_share(self, now: float) -> None:
         """Determine this partition's share of the limits, and apply it."""
         all_members = self._mesh.members()
+        if all_members[0].state is MemberState.LEFT:
+            return  # This node has left the cluster, and admits no more clients.
         exited = self._mesh.exited_members
         silent = self._mesh.silent_voters
         proxies = [member for member in all_members if not member.is_witness]

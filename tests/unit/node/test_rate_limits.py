@@ -96,6 +96,17 @@ def test_a_nodes_share_of_a_limit_follows_the_states_of_the_members(
     assert node.part == pytest.approx(later)
 
 
+@pytest.mark.parametrize("others", [("left", "left"), ("dead", "dead"), ("alive", "alive")])
+def test_a_node_that_has_left_keeps_its_share(others: tuple[str, ...]) -> None:
+    node = Node(*others)
+    node.sharing.update_share(1.0)
+    part = node.part
+    node.states[0] = "left"
+    for now in (2.0, 3.0):
+        node.sharing.update_share(now)
+    assert node.part == part
+
+
 @pytest.mark.parametrize("is_quorate", [True, False])
 def test_a_witness_gets_no_share_of_a_limit(is_quorate) -> None:
     node = Node("suspect", "alive")
