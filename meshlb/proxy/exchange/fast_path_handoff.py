@@ -85,6 +85,8 @@ class FastPathExchange(NamedTuple):
     """Whether `unsent` has been waiting for the socket to become writable."""
     compressor: BodyEditor | None
     """The compressor for the rest of a response that has begun."""
+    received_at: float
+    """When the latest piece of the request's body arrived; 0 if none came after the head."""
 
 
 def resume(exchange: Exchange, request: RequestHead, handoff: FastPathExchange) -> None:
@@ -96,6 +98,7 @@ def resume(exchange: Exchange, request: RequestHead, handoff: FastPathExchange) 
     state = exchange.state
     state.reset(request, handoff.started_at)
     state.received_bytes = handoff.body_bytes
+    state.received_at = handoff.received_at
     state.is_overdue = handoff.is_overdue
     state.take_over(request, handoff.route, request_id=handoff.request_id, user=handoff.user)
     waits = Waits(pin_s=handoff.pin_s, queue_s=handoff.queue_s, connect_s=handoff.connect_s)

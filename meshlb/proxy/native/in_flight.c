@@ -294,7 +294,7 @@ describe_exchange(const Exchange *exchange, Span unsent)
     return response_state == NULL
                ? NULL
                : PyObject_CallFunction(
-                     FastPathExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#ddy#OdOOOO", exchange->head,
+                     FastPathExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#ddy#OdOOOOd", exchange->head,
                      (Py_ssize_t)exchange->head_bytes, (Py_ssize_t)exchange->body_bytes,
                      boolean(!exchange->request_body_state.is_complete),
                      boolean(exchange->request_body_state.is_chunked),
@@ -308,7 +308,8 @@ describe_exchange(const Exchange *exchange, Span unsent)
                      facts->trace.traceparent, (Py_ssize_t)facts->trace.traceparent_bytes,
                      or_none(exchange->claim), exchange->pin_s,
                      boolean(exchange->awaits_first_event), boolean(exchange->is_overdue),
-                     boolean(is_stalled(exchange)), or_none(exchange->compressor));
+                     boolean(is_stalled(exchange)), or_none(exchange->compressor),
+                     exchange->received_at);
 }
 
 /* If the backend speaks HTTP/2, hands the state of the stream back to the `Http2Upstream` of

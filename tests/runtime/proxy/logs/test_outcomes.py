@@ -224,3 +224,15 @@ async def test_failures_are_sampled_and_a_slow_body_is_not_the_backends_time(rig
     await counted(rig, served=1, status_500=2)
     samples = map(ClientSample.unpack, rig.tally.samples)
     assert [it.took_ms < 2_000 for it in samples if it.outcome == "status_500"] == [True, True]
+
+
+async def test_a_slow_body_is_not_the_backends_time_if_python_takes_over(rig: Rig, unhurried):
+    client, backend = await rig.answered()
+    await client.say(head(b"POST / HTTP/1.1", b"Host: a", b"Content-Length: 2") + b"x")
+    await trio.sleep(2)
+    await client.ask(backend, b"y")
+    await backend.say(head(b"HTTP/1.1 103 Early Hints"))  # C leaves this response to Python.
+    await backend.say(head(b"HTTP/1.1 500 Oops", b"Content-Length: 0"))
+    await counted(rig, served=1, status_500=1)
+    samples = map(ClientSample.unpack, rig.tally.samples)
+    assert [it.took_ms < 2_000 for it in samples if it.outcome == "status_500"] == [True]
