@@ -457,10 +457,12 @@ FastPath_relay(FastPath *self, PyObject *args)
         return NULL;
     Py_INCREF(relay);
     relay->outcome_bits = outcome_bits;
-    int failed = start_relay(self, relay) < 0;
-    for (int side = CLIENT_END; side <= BACKEND_END && !failed; side++)
-        failed = attach_socket(&relay->ends[side], socks[side]) < 0 ||
-                 set_event_handler(self, &relay->native, relay->ends[side].fd) < 0;
+    /* Python has given up both sockets. Take them first, so that an abort closes them. */
+    int failed = attach_socket(&relay->ends[CLIENT_END], socks[CLIENT_END]) < 0 ||
+                 attach_socket(&relay->ends[BACKEND_END], socks[BACKEND_END]) < 0 ||
+                 start_relay(self, relay) < 0 ||
+                 set_event_handler(self, &relay->native, relay->ends[CLIENT_END].fd) < 0 ||
+                 set_event_handler(self, &relay->native, relay->ends[BACKEND_END].fd) < 0;
     failed = failed && report_failure((PyObject *)relay) < 0;
     Py_DECREF(relay);
     return failed ? NULL : Py_NewRef(Py_None);

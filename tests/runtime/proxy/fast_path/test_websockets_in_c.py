@@ -6,6 +6,8 @@ from structlog.testing import capture_logs
 from meshlb.native import is_compiled
 from meshlb.proxy.http1.websocket_in_c import OpenedWebSocket
 from meshlb.proxy.listeners.http_opening import HttpOpening
+from meshlb.tunnel.native_tunnels import TunnelPlan
+from meshlb.upstream.backend import Backend
 from tests.runtime.proxy.fast_path.traffic import (
     BY_KEY,
     BY_PYTHON,
@@ -153,3 +155,17 @@ async def test_a_bug_in_the_start_of_its_tunnel_keeps_no_place_at_the_backend(
             await client.head()
         assert logs
         assert rig.plane.pools["app"].backends["s1"].connections == 0
+
+
+@pytest.mark.plants_bug
+async def test_a_bug_while_c_takes_over_a_tunnel_closes_both_sockets(tmp_path, monkeypatch):
+    async with scripted(tmp_path) as rig:
+        client, backend, _ = await asked(rig, BY_PYTHON)
+        rig.backend().failures = 1  # This makes the C code call `reached`.
+        with capture_logs(), monkeypatch.context() as patch:
+            patch.setattr(Backend, "record_health_signal", lambda *_: None)
+            patch.setattr(TunnelPlan, "reached", lambda *_: 1 / 0)
+            await backend.say(switching())
+            await backend.broken()
+        await client.broken()
+        await rig.settled()
