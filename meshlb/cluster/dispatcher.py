@@ -318,8 +318,13 @@ class Dispatcher:
         self.fitness.tie = self._membership.ties.tie
         self._pins.claims.has_tie = bool(self.fitness.tie.losers)
 
+    @fatal("the member loop")
     def _receive_tie_report(self, sender: NodeName, report: TieReport) -> None:
         self._perform(self._membership.receive_tie_report(sender, report, self._now()))
+
+    @fatal("the member loop")
+    def _seed_met(self, address: Address) -> None:
+        self._membership.on_seed_met(address, self._now())
 
     def _feed_membership(self, event: swim.Event) -> None:
         """Pass an event to the membership, and carry out its effects."""
@@ -501,7 +506,7 @@ class Dispatcher:
         self._join_attempts.mark_tried(address)
         if refusal in (Refusal.SELF, Refusal.LINKED):
             # The address leads to this node itself, or to a member that is connected already.
-            self._membership.on_seed_met(address, self._now())
+            self._seed_met(address)
         elif is_peer_synced is not None or refusal not in REFUSALS_FROM_OWN_VIEW:
             # The peer has refused this node, or the two are incompatible. This node may then be
             # excluded from an existing cluster, which can delay its initial sync.
@@ -531,7 +536,7 @@ class Dispatcher:
             self._feed_membership(swim.StreamReceived(peer, swim_messages))
             # A dialled seed only counts as a member once its PushPull has arrived.
             if link.dialled_address is not None and PushPull in map(type, swim_messages):
-                self._membership.on_seed_met(link.dialled_address, self._now())
+                self._seed_met(link.dialled_address)
 
         if control_messages:
             self._receive_control_messages(link, control_messages)

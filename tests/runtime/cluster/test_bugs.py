@@ -6,8 +6,12 @@ import pytest
 import trio
 
 from meshlb.cluster.transport.link import Link
+from meshlb.core.membership.ties import UNREACHED, TieReport
 from meshlb.logs.bugs import bugs
-from meshlb.wire.messages import Payload
+from meshlb.model import BootId
+from meshlb.net.containment import FatalError
+from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, Payload
+from meshlb.wire.refusal import Refusal
 from meshlb.wire.topics import Topic
 from tests.runtime.cluster.kit import Node, cluster, key_of, proposal, until
 
@@ -41,6 +45,23 @@ async def test_a_broadcast_whose_handler_raises_is_unconfirmed_and_the_link_stay
     assert "b" in receipt.waiting_for
     await expect_agreement(nodes)
     assert [bug.part for bug in bugs.all()] == ["messages between members"]
+
+
+async def test_a_bug_in_the_membership_is_fatal_after_a_tie_report_too(nodes, monkeypatch):
+    a, b, _ = nodes
+    payload = UNREACHED.pack(TieReport(b.mesh.name, (), has_majority=True, pools=1))
+    plant_once(monkeypatch, a.mesh.membership, "receive_tie_report", ValueError)
+    with pytest.raises(FatalError):
+        a.mesh.broadcasts.receive(
+            b.mesh.name, BootId(1), Broadcast(BEST_EFFORT_NUMBER, UNREACHED.name, payload)
+        )
+
+
+async def test_a_bug_in_the_membership_is_fatal_after_meeting_a_seed_too(nodes, monkeypatch):
+    a, b, _ = nodes
+    plant_once(monkeypatch, a.mesh.membership, "on_seed_met")
+    with pytest.raises(FatalError):
+        a.part.dispatcher.on_dial_refused(b.address, Refusal.LINKED, is_peer_synced=None)
 
 
 async def test_the_callback_of_one_claim_does_not_end_the_member_loop(nodes):
