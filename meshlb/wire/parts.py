@@ -67,9 +67,8 @@ class MessageAssembler:
         """
         self._parts.append(part.data)
         self._size_bytes += len(part.data)
-        if self._size_bytes > JOINED_BYTES_MAX:  # Drop what has arrived of an oversized message.
-            self._parts = []
-            self._size_bytes = 0
+        if self._size_bytes > JOINED_BYTES_MAX:
+            self._parts = []  # The size stays, so that the remaining parts are dropped too.
         if not part.is_last:
             return None
 

@@ -35,6 +35,15 @@ def test_parts_without_end_are_not_kept() -> None:
     assert joiner.add(ValuesPart(b"", is_last=True)) is None
 
 
+def test_the_end_of_an_oversized_message_is_not_read_as_another_one() -> None:
+    joiner, message = MessageAssembler(), an_accept(VALUE_PART_BYTES_MAX + 1)
+    for _ in range(JOINED_BYTES_MAX // VALUE_PART_BYTES_MAX + 1):
+        joiner.add(ValuesPart(bytes(VALUE_PART_BYTES_MAX), is_last=False))
+    parts = [part for part in split_if_large(message) if isinstance(part, ValuesPart)]
+    assert [joiner.add(part) for part in parts][-1] is None
+    assert [joiner.add(part) for part in parts][-1] == message
+
+
 def test_parts_that_are_no_message_are_dropped_and_the_next_message_is_read() -> None:
     joiner, message = MessageAssembler(), an_accept(VALUE_PART_BYTES_MAX + 1)
     assert joiner.add(ValuesPart(b"\xc1", is_last=True)) is None
