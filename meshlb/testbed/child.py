@@ -121,6 +121,9 @@ class Child:
 
 def describe_exit(status: int) -> str:
     """Describe the exit `status` of a process, as in "exited with 1"."""
-    return (
-        f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with {status}"
-    )
+    if status >= 0:
+        return f"exited with {status}"
+    try:
+        return f"was killed by {signal.Signals(-status).name}"
+    except ValueError:  # Most real-time signals have no name.
+        return f"was killed by signal {-status}"

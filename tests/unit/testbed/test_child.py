@@ -29,6 +29,11 @@ async def test_a_child_that_is_killed_reports_its_signal_and_can_start_again(chi
     assert not child.is_running
 
 
+def test_a_signal_without_a_name_is_reported_by_its_number() -> None:
+    number = signal.SIGRTMIN + 1
+    assert describe_exit(-number) == f"was killed by signal {number}"
+
+
 async def test_an_end_is_noticed_by_a_python_that_was_built_for_old_systems(
     child: Child, monkeypatch: pytest.MonkeyPatch
 ) -> None:
