@@ -214,9 +214,9 @@ class CookieSealer:
     def _open(self, value: bytes) -> LbCookie | None:
         if len(value) > COOKIE_BYTES_MAX:
             return None
-        value = value.strip(b'"')  # clients that follow RFC 2109 put it in quotes
+        unquoted = value.strip(b'"')  # clients that follow RFC 2109 put it in quotes
         try:
-            padded = value.translate(_FROM_URL_SAFE) + b"=" * (-len(value) % 4)
+            padded = unquoted.translate(_FROM_URL_SAFE) + b"=" * (-len(unquoted) % 4)
             raw = binascii.a2b_base64(padded, strict_mode=True)
         except ValueError:
             return None

@@ -193,6 +193,12 @@ def test_a_cookie_of_another_pool_is_recognized():
     ]  # fmt: skip
 
 
+def test_a_quoted_cookie_of_another_pool_is_recognized():
+    one = sealer()
+    assert one.is_of_another_pool(b'"%b"' % sealer(pool="shop").seal(CONTENT, NONCE))
+    assert not one.is_of_another_pool(b'"%b"' % one.seal(CONTENT, NONCE))
+
+
 def test_no_more_than_so_many_opened_cookies_are_remembered(monkeypatch):
     monkeypatch.setattr(cookie, "CACHED_COOKIES_MAX", 2)
     one = sealer()
