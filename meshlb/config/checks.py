@@ -289,7 +289,7 @@ def _check_routes(document: Document) -> Iterator[str]:
                 path = path.rstrip("/")
             conditions = [repr(route.get(key)) for key in FURTHER_CONDITIONS]
             winning_route = first_by_conditions.setdefault(
-                (host, path, route.get("exact", False), *conditions), route_path
+                (host, path, bool(route.get("exact")), *conditions), route_path
             )
             if winning_route == route_path and listener.get("first_route_wins") is True:
                 # The routes are tried in the order of the file, so an earlier route for a prefix of
@@ -793,7 +793,7 @@ def _transports(document: Document, option_path: OptionPath) -> str:
         return "tu"
     if option_path[0] in ("admin", "redis", "pubsub"):
         return "t"
-    listener = _as_table(_as_list(document.get("listener"))[int(option_path[1])])
+    listener = _as_table(document["listener"][option_path[1]])
     return "u" if listener.get("protocol") == "udp" else "t"
 
 

@@ -360,3 +360,15 @@ def test_first_route_wins_allows_a_refusing_pattern_behind_a_prefix() -> None:
     ordered = ROUTE.replace("[[listener]]\n", "[[listener]]\nfirst_route_wins = true\n")
     more = 'pool = "app"\n[[listener.routes]]\npath = "/a/*.js"\nrefuse = 404\n'
     assert parse(ordered + more, directory=Path()).listeners
+
+
+@pytest.mark.parametrize("name", ["web", "0"])
+def test_listeners_that_are_named_tables_are_a_fault(name: str) -> None:
+    faults = faults_of(MINIMAL.replace("[[listener]]", f"[listener.{name}]"))
+    assert any(fault.startswith("listener") for fault in faults), faults
+
+
+@pytest.mark.parametrize("value", ["[]", "{}"])
+def test_a_collection_for_exact_is_a_fault(value: str) -> None:
+    (fault,) = faults_of(f'{ROUTE}pool = "app"\nexact = {value}\n')
+    assert fault.startswith("listener[0].routes[0].exact")
