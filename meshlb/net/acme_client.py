@@ -16,7 +16,6 @@ import re
 import time
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -38,6 +37,7 @@ from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.errors import AuthorityError
 from meshlb.net.requests_trust import TrustingAdapter
 from meshlb.net.tls.made_certificates import alternative_names
+from meshlb.text.http_dates import unix_time_of
 
 TIMEOUT_S: Final = 30
 """How long the authority may take to send anything."""
@@ -506,7 +506,7 @@ def parse_retry_after(retry_after: str | None, now: float) -> float | None:
     if retry_after.strip().isdecimal():
         return float(retry_after)
     try:
-        return max(0.0, parsedate_to_datetime(retry_after).timestamp() - now)
+        return max(0.0, unix_time_of(retry_after) - now)
     except (ValueError, OverflowError):
         return None
 

@@ -8,7 +8,6 @@ import re
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +19,7 @@ from meshlb.config.loader import read_content
 from meshlb.config.schema.webhook import RECEIVER_URL, RECEIVER_URL_PATTERN, WebhookSettings
 from meshlb.core.monitoring.webhook_outbox import PostFailure
 from meshlb.net.requests_trust import TrustingAdapter
+from meshlb.text.http_dates import unix_time_of
 
 TIMEOUT_S: Final = 5.0
 """How long the receiver may take to accept the connection, and with HTTP to send anything."""
@@ -145,10 +145,8 @@ def _retry_after_s(headers: Mapping[str, str]) -> float:
             0.0, min(float(retry_after), float(headers.get("X-RateLimit-Reset-After", retry_after)))
         )
     with suppress(ValueError, OverflowError):
-        now = (
-            parsedate_to_datetime(headers["Date"]).timestamp() if "Date" in headers else time.time()
-        )
-        return max(0.0, parsedate_to_datetime(retry_after).timestamp() - now)
+        now = unix_time_of(headers["Date"]) if "Date" in headers else time.time()
+        return max(0.0, unix_time_of(retry_after) - now)
     return 0.0
 
 

@@ -14,6 +14,7 @@ from meshlb.monitoring.history_files import HistoryFile
 from meshlb.net.webhook_client import ping, post
 from tests.fakes.certificates import Authority
 from tests.fakes.data_dir import DAMAGES
+from tests.fakes.time_zone import time_zone
 from tests.fakes.webhook_receiver import receiving
 from tests.unit.config.samples import MINIMAL, faults_of
 
@@ -81,6 +82,12 @@ def test_a_receiver_can_ask_for_a_pause(after: str, pause_s: int) -> None:
     fields = ("Retry-After", after), ("Date", "Mon, 01 Jan 2001 00:00:00 GMT")
     with receiving(429, fields=fields) as (url, _):
         assert post(WebhookSettings.model_construct(url=url), {}).pause_s == pause_s
+
+
+def test_a_retry_after_date_without_a_zone_is_in_utc() -> None:
+    fields = ("Retry-After", "Mon Jan  1 00:01:00 2001"), ("Date", "Mon, 01 Jan 2001 00:00:00 GMT")
+    with time_zone("JST-9"), receiving(429, fields=fields) as (url, _):
+        assert post(WebhookSettings.model_construct(url=url), {}).pause_s == 60
 
 
 def test_the_milliseconds_of_discord_are_not_taken_for_seconds() -> None:

@@ -28,6 +28,7 @@ from meshlb.net.acme_client import (
 from meshlb.net.tls.made_certificates import new_key
 from tests.fakes.certificates import Authority
 from tests.fakes.servers import Quiet, in_thread
+from tests.fakes.time_zone import time_zone
 
 Answer = tuple[int, dict[str, str], Any]
 
@@ -369,6 +370,11 @@ def test_an_authority_says_how_long_it_wants_to_be_left_alone(
     field: str | None, seconds: float | None
 ) -> None:
     assert parse_retry_after(field, 1_445_412_470.0) == seconds
+
+
+def test_a_retry_after_date_without_a_zone_is_in_utc() -> None:
+    with time_zone("JST-9"):
+        assert parse_retry_after("Wed Oct 21 07:28:00 2015", 1_445_412_470.0) == 10
 
 
 def test_a_problem_becomes_a_line() -> None:

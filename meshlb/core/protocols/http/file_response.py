@@ -5,12 +5,13 @@ name a file at all. The caller passes in the file's size and modification time.
 """
 
 import re
-from email.utils import formatdate, parsedate_to_datetime
+from email.utils import formatdate
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from meshlb.core.protocols.http.fields import field_value, split_list
 from meshlb.records import dataclass
+from meshlb.text.http_dates import unix_time_of
 
 WELL_KNOWN: Final = b".well-known"
 """The only folder with a leading dot that is public (RFC 8615)."""
@@ -204,7 +205,7 @@ def _parse_date(value: bytes | None) -> float | None:
     if value is None:
         return None
     try:
-        return parsedate_to_datetime(value.decode("ascii")).timestamp()
+        return unix_time_of(value.decode("ascii"))
     except (ValueError, TypeError, OverflowError, IndexError):
         return None
 

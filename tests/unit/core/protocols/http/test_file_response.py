@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.protocols.http.file_response import FileMetadata, media_type, respond, segments_of
+from tests.fakes.time_zone import time_zone
 
 CHANGED = b"Sun, 06 Nov 1994 08:49:37 GMT"
 FACTS = FileMetadata(100, 784_111_777_500_000_000)
@@ -39,6 +40,13 @@ def responded(*fields: bytes, facts: FileMetadata = FACTS) -> tuple[int, int, in
 )
 def test_a_conditional_request_gets_304_only_if_the_file_is_unchanged(fields, status) -> None:
     assert responded(*fields)[0] == status
+
+
+@pytest.mark.parametrize("zone", ["JST-9", "EST5"])
+def test_a_date_without_a_zone_is_in_utc(zone: str) -> None:
+    with time_zone(zone):
+        assert responded(b"If-Modified-Since: Sun Nov  6 08:49:37 1994")[0] == 304
+        assert responded(b"If-Modified-Since: Sun Nov  6 08:49:36 1994")[0] == 200
 
 
 @pytest.mark.parametrize(
