@@ -292,7 +292,7 @@ class CertificateIssuer:
         self._contact_unchecked = {*self.wanted}
         for ident in before.keys() & self.wanted.keys():
             settings_changed = before[ident] != self.wanted[ident]
-            self._early_retries[ident] = settings_changed
+            self._early_retries[ident] = settings_changed or self._early_retries.get(ident, False)
             self._wake(ident)
 
     def known(self) -> list[tuple[tuple[str, ...], Issuance]]:
@@ -312,6 +312,7 @@ class CertificateIssuer:
                 for ident in [*tasks.keys() - self.wanted.keys()]:
                     tasks.pop(ident).cancel()
                     self._deferred_at.pop(ident, None)
+                    self._early_retries.pop(ident, None)
                     self._wakeups.pop(ident, None)
                     self._bug_backoffs.pop(ident, None)
                 for ident in self.wanted.keys() - tasks.keys():
@@ -563,7 +564,8 @@ class CertificateIssuer:
 
     async def _run_due_step(self, wanted: WantedCertificate) -> float:
         """Perform the next step if it is due; return the seconds until the next check."""
-        retry_at_once = self._early_retries.pop(wanted.ident, None)
+        tables = self.tables
+        retry_at_once = self._early_retries.get(wanted.ident)
         checks_contact = wanted.ident in self._contact_unchecked
 
         def reschedule(state: Issuance, at_ms: int) -> Issuance:
@@ -577,7 +579,9 @@ class CertificateIssuer:
         try:
             issuance = await self._update_state(wanted, reschedule)
             assert issuance is not None
-            self._contact_unchecked.discard(wanted.ident)
+            if self.tables is tables:  # Otherwise a reload has asked for both again meanwhile.
+                self._early_retries.pop(wanted.ident, None)
+                self._contact_unchecked.discard(wanted.ident)
             now_ms = self._values.clock_ms()
             step = acme_schedule.next_step(issuance, self._name, now_ms)
             if step.task is IssuanceTask.WAIT:

@@ -18,13 +18,14 @@ from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.config import Settings, parse
 from meshlb.config.certificates.loading import served_names
 from meshlb.core.configuration.acme_schedule import (
+    EXPEDITED_BACKOFF_S,
     ChallengeResponse,
     Issuance,
     IssuedCertificates,
     pack,
 )
 from meshlb.core.consensus.value import Value
-from meshlb.errors import AuthorityError
+from meshlb.errors import AuthorityError, ValuesError
 from meshlb.model import NodeName
 from meshlb.net.acme_client import DomainChallenge, Order, RenewalWindow
 from meshlb.net.tls.made_certificates import self_signed
@@ -414,6 +415,44 @@ async def test_corrected_settings_cut_the_retry_delay_short(
         member.issuing.use(settings(more=", accept_terms = true"))
         await until(lambda: member.has_certificate)
     assert trio.current_time() < 600
+
+
+@pytest.mark.parametrize("reloads", [1, 2])
+async def test_settings_corrected_without_a_majority_cut_the_retry_delay_short_later(
+    clock: MockClock, tmp_path: Path, reloads: int
+) -> None:
+    authority = Played()
+    authority.refusals = [AuthorityError("set `accept_terms = true`", retry_after_s=86_000)]
+    values = Clocked()
+    member = Member("lb-1", tmp_path, values, authority, [])
+    async with running_tasks(member.issuing.run):
+        await until(lambda: member.issuing.known()[0][1].failures == 1)
+        values.change = refusal = Mock(side_effect=ValuesError("CLUSTERDOWN", "no majority"))
+        for _ in range(reloads):
+            member.issuing.use(settings(more=", accept_terms = true"))
+        await until(lambda: refusal.called)
+        del values.change
+        await trio.sleep(EXPEDITED_BACKOFF_S[0] - 2)
+        assert member.has_certificate
+
+
+async def test_a_contact_that_changes_while_the_state_is_read_reaches_the_ca(
+    clock: MockClock, tmp_path: Path
+) -> None:
+    values = Clocked()
+    member = Member("lb-1", tmp_path, values, Played(), [])
+
+    async def reload_and_change(*arguments: Any) -> Any:
+        del values.change
+        member.issuing.use(settings(more=', contact = "ops@shop.test"'))
+        return await values.change(*arguments)
+
+    async with running_tasks(member.issuing.run):
+        await until(lambda: member.has_certificate)
+        await trio.sleep(600)
+        values.change = reload_and_change
+        await trio.sleep(60)
+        assert "ops@shop.test" in member.issuing.known()[0][1].contact
 
 
 async def test_a_changed_contact_is_sent_to_the_ca_once(clock: MockClock, tmp_path: Path) -> None:
