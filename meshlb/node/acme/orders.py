@@ -557,6 +557,8 @@ class CertificateIssuer:
                     await wakeup.wait()
 
         with scope:
+            if ident not in self.wanted:
+                return  # The certificate was removed while this task was waiting to run.
             names = acme_schedule.shares(self.wanted[ident].hosts, self._issuances[ident])[0]
             if not acme_schedule.stand_ins(names, self._issuances.values()):
                 _log.warning("serving a self-signed certificate until one is issued", names=names)

@@ -582,3 +582,14 @@ async def test_an_order_stops_while_its_lease_cannot_be_renewed(
         assert not member.has_certificate
         del member.issuing._renew_lease
         await until(lambda: member.has_certificate)
+
+
+async def test_a_certificate_may_be_removed_before_its_task_has_started(
+    clock: MockClock, tmp_path: Path
+) -> None:
+    (member,) = meet(tmp_path, Played(), size=1)
+    async with running_tasks(member.issuing.run):
+        for number in range(50):  # trio runs the tasks of one batch in a random order.
+            member.issuing.use(settings(names=[f"shop-{number}.test"]))
+            await trio.lowlevel.checkpoint()
+        await served(member, {"shop-49.test"})
