@@ -212,7 +212,8 @@ class BackendResolver:
             watch.addresses[ip] = watch.addresses.get(ip, (since_ms, now))[0], now
 
         hold_s = MISSING_HOLD_S if watch.reappearances >= REAPPEARANCES_MAX else 0.0
-        for ip, (_, last_seen_at) in list(watch.addresses.items()):
+        # If there are too many addresses, those that have been missing for longest go first.
+        for last_seen_at, ip in sorted((at, ip) for ip, (_, at) in watch.addresses.items()):
             if last_seen_at < now - hold_s or len(watch.addresses) > ENDPOINTS_MAX:
                 del watch.addresses[ip]
                 if len(watch.former_ips) < ENDPOINTS_MAX:

@@ -182,3 +182,16 @@ async def test_addresses_that_are_given_by_turns_are_bounded_too(
     FakeResolver(*(f"10.0.{n // 250}.{n % 250}" for n in range(resolving.ENDPOINTS_MAX)))
     await some_looks()
     assert len(scene.places) == resolving.ENDPOINTS_MAX
+
+
+async def test_a_name_with_the_most_addresses_loses_only_the_one_that_was_replaced(
+    scene: NamedBackend, nursery, autojump_clock
+) -> None:
+    names = FakeResolver(*(f"10.0.{n // 250}.{n % 250}" for n in range(resolving.ENDPOINTS_MAX)))
+    await scene.begin(nursery)
+    await some_looks()
+    *staying, replaced = scene.backend.endpoints
+    names.places[names.places.index(replaced.ip)] = A
+    await some_looks()
+    assert [each.ip for each in staying if each not in scene.backend.endpoints] == []
+    assert {*scene.places} == {*names.places}
