@@ -18,7 +18,8 @@ def text_of(path: Path, content: bytes) -> str:
         is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
         return content.decode("utf-16" if is_utf16 else "utf-8-sig")
     except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
+        # The offset refers to `error.object`, which lacks the byte order mark of UTF-8.
+        line = error.object.count(b"\n", 0, error.start) + 1
         raise ValueError(
             f"{path}, line {line}: not valid UTF-8; save the file in that encoding"
         ) from None
