@@ -422,6 +422,7 @@ class Pool:
             old_pool.chooser.balancer.undo_advance_picks()
             old_pool.chooser.balancer.is_notified_of_changes = False
             old_pool.chooser.is_replaced = True
+            old_pool.unknown.abandon()
             self._retire_removed(old_pool.backends.values())
             self._policy.keep_only(self.backends)
 
@@ -438,6 +439,7 @@ class Pool:
         """Send no more requests to the pool's backends; exchanges in progress can finish."""
         for backend in self.backends.values():
             backend.retire()
+        self.unknown.abandon()
 
     # Backends that arrive and leave
 

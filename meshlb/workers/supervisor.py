@@ -705,6 +705,8 @@ class Supervisor:
         for _ in range(2):
             if isinstance(found, UnknownBackend):
                 await found.decided.wait()
+                # A reload may have replaced the pool during the wait.
+                pool = self._running_plane.pools.get(query.pool, pool)
                 found = pool.find(query.backend, query.made_at)
         gone_before = pool.unknown.gone_before(query.backend) if found is None else None
         slot.send(messages.BackendIdentified(query.pool, query.backend, gone_before))

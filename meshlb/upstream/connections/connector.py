@@ -616,7 +616,7 @@ class Connector:
         pin = decision.pin
         assert pin is not None
         with own_time.move_on_after(UNKNOWN_BACKEND_WAIT_S_MAX):
-            while True:
+            while not self._chooser.is_replaced:  # Only the current pool gets the results.
                 await unknown.decided.wait()
                 self._chooser.apply_pin(decision, pin, self._table_now())
                 # A finding that the backend is gone may apply only to pins that are older than this
@@ -632,7 +632,10 @@ class Connector:
         if decision.backend is None:  # The backend is gone, or cannot be used.
             self._chooser.redispatch(decision, ())
         elif isinstance(decision.backend, UnknownBackend):  # It is still unknown.
-            self._chooser.choose_stand_in(decision, {unknown.name})
+            if self._chooser.is_replaced:
+                self._chooser.redispatch(decision, ())  # This leaves the client to the new pool.
+            else:
+                self._chooser.choose_stand_in(decision, {unknown.name})
 
     async def _claim(self, decision: Decision[Backend], failed: Collection[BackendName]) -> None:
         """Claim a pin like `claim_soon`, but in a task; a second proposal avoids `failed`."""

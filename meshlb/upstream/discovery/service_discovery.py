@@ -564,9 +564,6 @@ class Discoverer:
             elif pods is not None:
                 gone_before = queried_at
         pool.unknown.end_search(unknown.name, gone_before=gone_before)
-        # A reload may have replaced the pool in the meantime.
-        if (current_pool := self._pools().get(pool.name, pool)) is not pool:
-            current_pool.unknown.end_search(unknown.name, gone_before=gone_before)
 
     # Polling DNS
 

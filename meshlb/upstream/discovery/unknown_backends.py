@@ -131,6 +131,12 @@ class UnknownBackends:
             if unknown is not None:
                 unknown.decided.set()
 
+    def abandon(self) -> None:
+        """End all searches without a result, because a reload has replaced or removed the pool."""
+        for name, unknown in self._by_name.items():
+            if not unknown.decided.is_set():
+                self.end_search(name, gone_before=None)
+
     def end_search(self, name: BackendName, *, gone_before: float | None) -> None:
         """End the search for a backend, and wake the clients that wait for it.
 

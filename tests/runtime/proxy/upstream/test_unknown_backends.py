@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshlb.core.pins.pin import Proposal
-from meshlb.model import BackendName, KeySource, PoolName, SessionKey
+from meshlb.model import Address, BackendName, KeySource, PoolName, SessionKey
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.connections.connector import UNKNOWN_BACKEND_WAIT_S_MAX
 from tests.fakes.name_server import NameServer
@@ -97,3 +97,31 @@ async def test_a_request_is_served_elsewhere_while_no_node_names_its_backend(tmp
             client, backend = await rig.asked()
         await backend.answer(client)
         assert rig.table.pins[key].backend == "new"
+
+
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
+async def test_a_client_reaches_its_backend_although_a_reload_interrupts_the_search(
+    tmp_path, unhurried, protocol
+):
+    origin, is_asked, is_reloaded = Origin(), trio.Event(), trio.Event()
+
+    async def after_reload(pool: PoolName, name: BackendName) -> Address:
+        is_asked.set()
+        await is_reloaded.wait()
+        return Address(HERE, origin.port)
+
+    rule = 'sticky = [{ by = "source-ip" }]'
+    async with scripted(tmp_path, protocol=protocol, pool=rule) as rig:
+        rig.origins["new"] = origin
+        rig.plane.backend_watch.discoverer.find_at_peers = after_reload
+        key = pin(rig.plane, rig.table, "new")
+        client = await rig.exchange(ASKED)
+        await is_asked.wait()
+        await rig.reload((rule, f'{rule}\nconnect_timeout = "7s"'))
+        is_reloaded.set()
+        with trio.fail_after(2 * UNKNOWN_BACKEND_WAIT_S_MAX):
+            backend = await origin.accept()
+        await backend.message()
+        await backend.answer(client, b"here")
+        assert rig.table.pins[key].backend == "new"
+        await rig.leave()
