@@ -5,6 +5,7 @@ the API calls it an order. Pools that share their sessions (the option `sessions
 and get the same overrides. A lockdown is the time while stolen cluster secrets are being replaced.
 """
 
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from meshlb.admin.call import Call
@@ -18,7 +19,9 @@ from meshlb.admin.confirming import BY_ALL_NODES, ConfirmPolicy, ProbeResults
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.cluster.backends.overrides import WEIGHT
+from meshlb.cluster.transport.broadcasts import Receipt, merge_receipts
 from meshlb.model import WEIGHT_MAX, BackendState
+from meshlb.upstream.pool import Pool
 from meshlb.views import (
     MovedView,
     RemainderView,
@@ -74,8 +77,10 @@ async def _set_state(call: Call) -> BackendOrder:
     call.backend()  # Refuse an unknown backend before waiting for the body.
     state = await _requested_state(call)
     pool, backend = call.backend()  # Look it up again, as a reload may have replaced it meanwhile.
-    for sharing_pool in pool.pools_sharing_backend(backend.name):
-        receipt = await override_states(call.mesh, sharing_pool.name, [backend.name], state)
+    receipt = await _override_in_each(
+        pool.pools_sharing_backend(backend.name),
+        lambda partner: override_states(call.mesh, partner.name, [backend.name], state),
+    )
     return {"pool": pool.name, "backend": backend.name, "state": state, **receipt_view(receipt)}
 
 
@@ -93,11 +98,18 @@ async def _set_all_states(call: Call) -> PoolOrder:
     call.pool()  # Refuse an unknown pool before waiting for the body.
     state = await _requested_state(call)
     pool = call.pool()  # Look it up again, as a reload may have replaced it meanwhile.
-    for sharing_pool in (pool, *pool.partners):
-        receipt = await override_states(
-            call.mesh, sharing_pool.name, list(sharing_pool.backends), state
-        )
+    receipt = await _override_in_each(
+        (pool, *pool.partners),
+        lambda partner: override_states(call.mesh, partner.name, list(partner.backends), state),
+    )
     return {"pool": pool.name, "state": state, **receipt_view(receipt)}
+
+
+async def _override_in_each(
+    pools: Iterable[Pool], override: Callable[[Pool], Awaitable[Receipt]]
+) -> Receipt:
+    """Call `override` for each pool; only members that acknowledge all count as acknowledged."""
+    return merge_receipts([await override(pool) for pool in pools])
 
 
 async def _requested_state(call: Call) -> BackendState:
@@ -144,8 +156,10 @@ async def _override_weight(call: Call, weight: int | None) -> WeightOrder:
     """Override the weight of the backend in the path; None returns to the configured weight."""
     pool, backend = call.backend()
     configured = backend.configured_weight
-    for sharing_pool in pool.pools_sharing_backend(backend.name):
-        receipt = await override_setting(call.mesh, WEIGHT, sharing_pool.name, backend.name, weight)
+    receipt = await _override_in_each(
+        pool.pools_sharing_backend(backend.name),
+        lambda partner: override_setting(call.mesh, WEIGHT, partner.name, backend.name, weight),
+    )
     return {
         "pool": pool.name,
         "backend": backend.name,

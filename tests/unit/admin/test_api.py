@@ -11,6 +11,7 @@ from meshlb.admin.api import build_app
 from meshlb.admin.call import LIMIT_MAX
 from meshlb.admin.routes.configuration import AUTHOR_CHARACTERS_MAX, PUSHED_BYTES_MAX
 from meshlb.admin.routes.pins import KEY_CHARACTERS_MAX
+from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.core.load.rebalancing import RATE_MAX
 from meshlb.errors import AdminError
 from meshlb.model import WEIGHT_MAX, BackendState
@@ -404,3 +405,31 @@ async def test_a_backup_gets_no_files_without_a_cluster_or_once_a_lockdown_has_b
     assert (await post_to(parts, path, late_body())).status_code == 409
     parts.mesh.keys = None
     assert error_code(await post_to(parts, path, b"\x90")) == "no_cluster"
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("state", {"state": "draining"}),
+        ("backends/s1/state", {"state": "draining"}),
+        ("backends/s1/weight", {"weight": 2}),
+    ],
+)
+async def test_a_member_that_misses_the_override_of_one_partner_is_waited_for(
+    node: FakeNode, path: str, body: dict[str, object]
+) -> None:
+    parts = node.parts()
+    app, other = parts.serving.plane.pools.values()
+    app.partners = (other,)
+    app.pools_sharing_backend = lambda backend: [app, other]
+    app.backends["s1"].configured_weight = 1
+    override = AsyncMock(side_effect=[Receipt((), ("lb-2",), ()), Receipt(("lb-2",), (), ())])
+    parts.mesh = Mock(
+        keys=None,
+        members_lacking=lambda feature: (),
+        set_backend_states=override,
+        override_setting=override,
+    )
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(build_app(parts))) as client:
+        answer = (await client.put(f"http://127.0.0.1/v1/pools/app/{path}", json=body)).json()
+    assert (answer["acknowledged"], answer["waiting_for"]) == ([], ["lb-2"])
