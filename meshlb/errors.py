@@ -73,17 +73,25 @@ class KeyCommandError(MeshlbError):
 class AdminError(MeshlbError):
     """A request to the admin API names something unknown, or asks for something impossible.
 
-    Nothing has changed. `status` is the HTTP status, and `code` a machine-readable name of the
-    error. `faults` lists each fault if there can be several.
+    `status` is the HTTP status, and `code` a machine-readable name of the error. `faults` lists
+    each fault if there can be several. `has_changed` says that the request has or may have changed
+    something before it failed, so that it belongs into the audit log.
     """
 
     def __init__(
-        self, status: int, code: str, message: str, *, faults: tuple[str, ...] = ()
+        self,
+        status: int,
+        code: str,
+        message: str,
+        *,
+        faults: tuple[str, ...] = (),
+        has_changed: bool = False,
     ) -> None:
         super().__init__(message)
         self.status = status
         self.code = code
         self.faults = faults
+        self.has_changed = has_changed
 
 
 class NoQuorumError(MeshlbError):

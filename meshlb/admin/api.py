@@ -154,7 +154,12 @@ async def _run_and_audit(route: AdminRoute, call: Call) -> object:
     token = token_of(call.request.scope)
     verified_caller = f"token {token.name} ({caller()})" if token and token.name else caller()
 
-    result = await route.handler(call)
+    try:
+        result = await route.handler(call)
+    except AdminError as error:
+        if error.has_changed:
+            call.parts.audit_log.log_request(call.request, call.parsed_body, verified_caller)
+        raise
 
     # A long command sends many requests as its steps, which would flood the log. Steps that need no
     # earlier, logged request are still logged now and then, so that they leave a trace.

@@ -54,7 +54,7 @@ class AuditLog:
     def log_request(
         self, request: Request, body: Mapping[str, object], verified_caller: str
     ) -> None:
-        """Log a request that has been carried out, and send the entry to the other members."""
+        """Log a request that has been carried out, even in part; tell the other members too."""
         body_fields = (f"{key}={body[key]}" for key in LOGGED_BODY_FIELDS if key in body)
         summary = " ".join((request.method, request.scope["path"], *body_fields))
         claimed_caller = request.query_params.get("by") or request.headers.get(

@@ -1,5 +1,8 @@
 """The errors that several routes of the admin API share, and the look-ups that raise them."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from meshlb.errors import AdminError
 from meshlb.model import BackendName, PoolName
 from meshlb.node.serving import Serving
@@ -10,6 +13,16 @@ from meshlb.upstream.pool import Pool
 def bad_request(message: str) -> AdminError:
     """Return the error for a malformed parameter or body."""
     return AdminError(400, "bad_request", message)
+
+
+@contextmanager
+def after_change() -> Iterator[None]:
+    """Set `has_changed` in each `AdminError` of a block that follows a request's first change."""
+    try:
+        yield
+    except AdminError as error:
+        error.has_changed = True
+        raise
 
 
 def pool_named(serving: Serving, name: str) -> Pool:

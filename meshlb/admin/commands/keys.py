@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from meshlb.admin.refusals import after_change
 from meshlb.cluster.asking import Waiter
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.secrets import MANAGE_SECRETS_FILE_FLAG, ClusterKeys, members_needing_secret
@@ -114,6 +115,7 @@ class KeyCommands:
         # Install the new secret, have each member save it in its `secrets_file`, and use it.
         with _as_admin_errors():
             new_id = keys.install(secret, self._expected_members())
+        with after_change(), _as_admin_errors():
             keys.take_over_files()
             try:
                 await self._await_step_or_stop(
@@ -126,17 +128,17 @@ class KeyCommands:
                     keys.remove(new_id, members=(), force=True)
                 raise
             keys.use(new_id, live=self._members_in(*LIVE_STATES), force=False)
-        await self._await_step_or_stop(lambda report: report.sealing == new_id)
+            await self._await_step_or_stop(lambda report: report.sealing == new_id)
 
-        # Drop all other secrets. The members may have changed during the waits.
-        self._refuse_unless_all_can_rotate(force=force)
-        with _as_admin_errors():  # Some secrets may be configured at other members only.
+            # Drop all other secrets. The members may have changed during the waits.
+            self._refuse_unless_all_can_rotate(force=force)
+            # Some secrets may be configured at other members only.
             for key_id in {*keys.known_key_ids(self._expected_members())} - {*keys.keyring.key_ids}:
                 keys.remove(key_id, members=(), force=True)
-        keys.retire(old_secrets.values())  # Unlike `remove`, this keeps their cookies valid.
-        return await self._collect_acks(
-            new_id, lambda report: old_secrets.keys().isdisjoint(report.held)
-        )
+            keys.retire(old_secrets.values())  # Unlike `remove`, this keeps their cookies valid.
+            return await self._collect_acks(
+                new_id, lambda report: old_secrets.keys().isdisjoint(report.held)
+            )
 
     def _refuse_unless_all_can_rotate(self, *, force: bool) -> None:
         live_features = {

@@ -161,6 +161,7 @@ class PinCommands:
                 "not_saved",
                 f"the key is unpinned, but not on this node's disk ({why_not_saved}); make room"
                 " there, or the pin may return after a crash",
+                has_changed=True,
             )
         return True
 

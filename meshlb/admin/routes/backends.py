@@ -16,7 +16,7 @@ from meshlb.admin.commands.overriding import (
     receipt_view,
 )
 from meshlb.admin.confirming import BY_ALL_NODES, ConfirmPolicy, ProbeResults
-from meshlb.admin.refusals import bad_request
+from meshlb.admin.refusals import after_change, bad_request
 from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.cluster.backends.overrides import WEIGHT
 from meshlb.cluster.transport.broadcasts import Receipt, merge_receipts
@@ -109,7 +109,11 @@ async def _override_in_each(
     pools: Iterable[Pool], override: Callable[[Pool], Awaitable[Receipt]]
 ) -> Receipt:
     """Call `override` for each pool; only members that acknowledge all count as acknowledged."""
-    return merge_receipts([await override(pool) for pool in pools])
+    first_pool, *other_pools = pools
+    receipts = [await override(first_pool)]
+    with after_change():
+        receipts += [await override(pool) for pool in other_pools]
+    return merge_receipts(receipts)
 
 
 async def _requested_state(call: Call) -> BackendState:

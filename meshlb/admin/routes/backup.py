@@ -236,7 +236,7 @@ async def _begin_restore(call: Call) -> RestoredOrders:
     try:
         copied = await mesh.restore_overrides(overrides)
     except OverrideLimitError as error:
-        raise AdminError(409, "too_many", str(error)) from None
+        raise AdminError(409, "too_many", str(error), has_changed=not why_no_pins) from None
     return {
         "orders": {"copied": copied, "kept": len(overrides) - copied},
         "pins_refused": why_no_pins,

@@ -54,7 +54,9 @@ async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
     except ConfigError as error:
         is_partial = isinstance(error, PartlyAppliedError)
         message = "only partly reloaded" if is_partial else "not reloaded, and nothing was changed"
-        raise AdminError(422, "faulty_configuration", message, faults=tuple(error.faults)) from None
+        raise AdminError(
+            422, "faulty_configuration", message, faults=tuple(error.faults), has_changed=is_partial
+        ) from None
     return {"changes": (*map(str, changes), *call.config.reloader.warnings)}
 
 

@@ -11,11 +11,12 @@ from typing import Final, Literal
 
 from meshlb.admin.call import Call
 from meshlb.admin.confirming import BY_ALL_NODES, ConfirmPolicy
-from meshlb.admin.refusals import bad_request
+from meshlb.admin.refusals import after_change, bad_request
 from meshlb.admin.route import EVERYTHING, READ, Parameter, route
 from meshlb.config.values.kinds import SECRET
 from meshlb.errors import AdminError, ConfigError
 from meshlb.model import CLUSTER_SECRET_BYTES, KEY_ID_BYTES, ClusterSecret, KeyId
+from meshlb.node.config.reloading import PartlyAppliedError
 from meshlb.views import (
     KeyStep,
     KeyView,
@@ -111,13 +112,17 @@ async def _recover_from_theft(call: Call) -> TheftView:
         await call.config.reloader.reload()
     except ConfigError as error:
         message = "the node cannot reload; correct this, and run the command again"
-        raise AdminError(422, "faulty_configuration", message, faults=tuple(error.faults)) from None
+        is_partial = isinstance(error, PartlyAppliedError)
+        raise AdminError(
+            422, "faulty_configuration", message, faults=tuple(error.faults), has_changed=is_partial
+        ) from None
 
     if pusher is not None:
         # A configuration push from before the lockdown could still read the new files.
         await pusher.wait_until_idle()
     last_push_number = None if pusher is None else pusher.participant.running_config.number
-    return await call.parts.keys.recover_from_theft(key_id, force=force, push=last_push_number)
+    with after_change():  # The node has reloaded.
+        return await call.parts.keys.recover_from_theft(key_id, force=force, push=last_push_number)
 
 
 def _parse_key_id(text: str) -> KeyId:

@@ -646,12 +646,15 @@ class ConfigPusher:
                 if trio.current_time() < deadline:
                     await trio.sleep(RESEND_EVERY_S)
                     continue
-                raise AdminError(
+                undecided = AdminError(
                     504,
                     "undecided",
                     f"the majority was lost during the push ({error}): once it is back, either all"
                     " nodes apply the file or none does; `meshlb status` shows which",
-                ) from None
+                )
+                # A running release up to 0.3.1 may load this module, and lacks the argument.
+                undecided.has_changed = True
+                raise undecided from None
             if agreed is None:
                 # The proposal was withdrawn before it could be committed.
                 raise _refusal_error(["a member timed out waiting for this push; push again"])

@@ -87,8 +87,9 @@ async def test_a_rotation_stops_at_a_read_only_file_or_an_absent_member(tmp_path
         commands = KeyCommands(a.mesh)
         reload(a, tmp_path, SECRET)
         reload(b, tmp_path, SECRET, mode=0o440)
-        with pytest.raises(AdminError, match="stopped at b: the node cannot write"):
+        with pytest.raises(AdminError, match="stopped at b: the node cannot write") as stopped:
             await commands.rotate(None, force=False)
+        assert stopped.value.has_changed, "the audit log has to show the attempt"
         await until(lambda: a.keys.keyring.secrets == b.keys.keyring.secrets == (SECRET,))
         file = reload(b, tmp_path, SECRET, NEW, mode=0o440)
         await commands.rotate(NEW, force=False)
@@ -96,8 +97,9 @@ async def test_a_rotation_stops_at_a_read_only_file_or_an_absent_member(tmp_path
         assert read_secrets(file) == [SECRET, NEW]
         await b.stop()
         await until(lambda: a.states()["b"].name == "DEAD")
-        with pytest.raises(AdminError, match="stopped at b: a member that is away"):
+        with pytest.raises(AdminError, match="stopped at b: a member that is away") as stopped:
             await commands.rotate(None, force=False)
+        assert not stopped.value.has_changed
 
 
 async def test_a_member_without_the_code_is_left_with_no_secret_of_the_cluster(
