@@ -55,3 +55,10 @@ def test_each_error_code_in_the_source_is_declared() -> None:
     declared = json.dumps([responses, document()["components"]["responses"]])
     assert len(codes) > 30
     assert sorted(it for it in codes if f"`{it}`" not in declared) == [], "add them to `errors=`"
+
+
+def test_each_error_code_of_an_invitation_is_declared_at_its_route() -> None:
+    source = (DOCS.parent / "meshlb/admin/commands/inviting.py").read_text("utf-8")
+    codes = set(re.findall(r'AdminError\(\s*\d+,\s*"(\w+)"', source))
+    declared = json.dumps(document()["paths"]["/v1/invitation"]["get"]["responses"])
+    assert sorted(it for it in codes if f"`{it}`" not in declared) == []

@@ -95,7 +95,7 @@ async def _healed_partitions(call: Call) -> dict[Literal["heals"], Sequence[Heal
         Parameter("until", int, "The token's expiry, in seconds since 1970.", is_required=True),
         Parameter("proof", str, "A proof of the token, for the log."),
     ],
-    errors={409: "no_cluster", 410: "expired", 500: "unreadable"},
+    errors={409: "no_cluster not_in_file", 410: "expired", 500: "unreadable"},
 )
 async def _invitation(call: Call) -> dict[Literal["sealed"], str]:
     """Return the node's files, encrypted for the holder of a token of `meshlb join`."""
