@@ -529,7 +529,7 @@ def refused_certificates(settings: Settings, *, with_guesses: bool = False) -> I
     """
     if any(
         file.content is not register.FileContent.TOKEN
-        for file in register.expiring_files_in(settings)
+        for file in register.all_expiring_files(settings)
     ):
         # Imported only here, because many nodes have no certificates.
         from meshlb.config.certificates import certificate_advice

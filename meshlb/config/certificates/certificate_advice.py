@@ -66,10 +66,20 @@ def warnings(settings: Settings, *, with_guesses: bool) -> Iterator[str]:
 
 
 def _ca_files(settings: Settings) -> list[Path]:
-    """Return the CA files of the listeners, the pools and the cluster, without duplicates."""
-    ca_files = [
-        listener.tls.client_ca for listener in settings.listeners if listener.tls is not None
+    """Return the files of trusted CAs that the configuration names, without duplicates."""
+    listener_tls = [listener.tls for listener in settings.listeners if listener.tls is not None]
+    # A running release up to 0.3.1 may load this module, and its settings lack these options.
+    port_tls = [getattr(port, "tls", None) for port in (settings.admin, settings.redis)]
+    webhook = getattr(settings, "webhook", None)
+
+    client_checks = [
+        *listener_tls,
+        *(host for tls in listener_tls for host in tls.hosts),
+        *port_tls,
     ]
+    ca_files = [check.client_ca for check in client_checks if check is not None]
+    https_clients = [*(tls.acme for tls in listener_tls), webhook, settings.kubernetes]
+    ca_files += [client.ca_file for client in https_clients if client is not None]
     ca_files += [pool.tls.ca for pool in settings.pools.values() if pool.tls is not None]
     if settings.cluster is not None and settings.cluster.tls is not None:
         ca_files.append(settings.cluster.tls.ca)

@@ -10,6 +10,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from meshlb.config import parse
+from meshlb.config.advice import refused_certificates
 from meshlb.config.certificates.certificate_advice import warnings
 from tests.fakes.certificates import BOTH_ROLES, DAY, Authority
 
@@ -67,6 +68,35 @@ def test_an_intermediate_among_other_roots_needs_its_own_root(middle: Authority)
     (middle.directory / "ca.pem").write_bytes(other.ca.read_bytes() + middle.ca.read_bytes())
     (warning,) = warned(middle.directory, "shop.pem", ', client_ca = "ca.pem"')
     assert "certificates from CN=middle are refused" in warning
+
+
+PORT_TLS = 'tls = { cert = "shop.pem", key = "shop.key", client_ca = "ca.pem" }'
+CA_FILE_USERS = {
+    "host": '[listener.tls]\ncert = "shop.pem"\nkey = "shop.key"\n'
+    'hosts = [{ names = ["a.example"], client_ca = "ca.pem" }]',
+    "acme": '[listener.tls]\nacme = { names = ["a.example"], ca_file = "ca.pem" }',
+    "admin": f"[admin]\n{PORT_TLS}",
+    "redis": f'[redis]\nbind = "127.0.0.1:6379"\n{PORT_TLS}',
+    "webhook": '[webhook]\nurl = "https://a.example/"\nca_file = "ca.pem"',
+    "kubernetes": '[kubernetes]\nca_file = "ca.pem"',
+}
+
+
+@pytest.mark.parametrize("user", CA_FILE_USERS)
+def test_every_ca_file_is_checked_for_a_missing_root(middle: Authority, user: str) -> None:
+    other = Authority(middle.directory, "other")
+    other.sign("shop")
+    (middle.directory / "ca.pem").write_bytes(other.ca.read_bytes() + middle.ca.read_bytes())
+    text = f"""
+node.data_dir = "state"
+[[listener]]
+name = "web"
+bind = "127.0.0.1:443"
+routes = [{{ refuse = 404 }}]
+{CA_FILE_USERS[user]}
+"""
+    found = list(refused_certificates(parse(text, directory=middle.directory)))
+    assert ["certificates from CN=middle are refused" in each for each in found] == [True]
 
 
 @pytest.mark.parametrize(
