@@ -31,6 +31,7 @@ from meshlb.config.kept_files import tables_of
 from meshlb.config.loader import read_content
 from meshlb.config.schema import Settings
 from meshlb.files.foreign_paths import open_to_read
+from meshlb.files.mounts import mounts_in
 
 CA_FILE: Final = "ca.pem"
 """The name of the file with the CA certificates for clients, next to the `issuer_file`."""
@@ -90,8 +91,8 @@ def _is_read_only_or_mounted(path: Path) -> bool:
     with suppress(OSError):
         if os.statvfs(path).f_flag & os.ST_RDONLY or not path.stat().st_mode & 0o222:
             return True
-        mounts = Path("/proc/self/mounts").read_bytes().splitlines()
-        return os.fsencode(os.path.realpath(path)) in (line.split(b" ")[1] for line in mounts)
+        mount_points = (mount for mount, _ in mounts_in(Path("/proc/self/mounts")))
+        return Path(os.path.realpath(path)) in mount_points
     return False
 
 

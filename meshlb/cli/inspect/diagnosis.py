@@ -27,6 +27,7 @@ from meshlb.config import Settings, advice
 from meshlb.config.certificates import register
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import trust_warnings
+from meshlb.files.mounts import mounts_in
 from meshlb.model import Address
 from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.machine_limits import measure
@@ -311,10 +312,7 @@ def file_system_type(path: Path, mounts: Path) -> str:
     best_mount = Path()
     best_type = ""
     with contextlib.suppress(OSError):
-        for line in mounts.read_text(errors="replace").splitlines():
-            _, escaped_mount, fs_type, *_ = line.split(" ")
-            # The kernel writes a space in a mount point as an octal escape.
-            mount = Path(escaped_mount.encode().decode("unicode_escape"))
+        for mount, fs_type in mounts_in(mounts):
             # The deepest mount point wins, and among equal ones the last.
             if path.absolute().is_relative_to(mount) and len(mount.parts) >= len(best_mount.parts):
                 best_mount = mount

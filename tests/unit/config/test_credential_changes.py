@@ -3,7 +3,10 @@
 import shutil
 from pathlib import Path
 
+import pytest
+
 from meshlb.config import load
+from meshlb.config.credential_changes import _is_read_only_or_mounted
 from meshlb.config.credential_files import digest_of
 from meshlb.node.config.rotations import Rotation
 from meshlb.node.credentials import NodeSecrets
@@ -51,3 +54,15 @@ def test_a_machine_that_has_had_lost_codes_gets_the_token_of_the_others(tmp_path
     token = in_force(config, "token")
     assert token.content == in_force(twin, "token").content
     assert {each.old for each in token.history if each.is_finished} == earlier
+
+
+@pytest.mark.parametrize("name", ["token", "my token", "schön\\token"])
+def test_a_mounted_credential_is_recognized_whatever_its_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    token = tmp_path.resolve() / name
+    token.write_text("secret")
+    escaped = str(token).replace("\\", "\\134").replace(" ", "\\040")
+    mounts = f"a / ext4 rw 0 0\nb {escaped} ext4 rw 0 0\n".encode()
+    monkeypatch.setattr(Path, "read_bytes", lambda path: mounts)
+    assert _is_read_only_or_mounted(token)

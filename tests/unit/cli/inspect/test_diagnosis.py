@@ -56,6 +56,12 @@ def test_a_data_dir_in_memory_or_on_a_network_file_system_is_reported(tmp_path, 
     assert any(word in each for each in troubles(diagnosis.check_disk(tmp_path / "data", mounts)))
 
 
+def test_a_mount_point_may_have_spaces_and_any_letters(tmp_path):
+    mounts = tmp_path / "mounts"
+    mounts.write_bytes("a / ext4 rw 0 0\nb /schöne\\040Daten tmpfs rw 0 0\n".encode())
+    assert diagnosis.file_system_type(Path("/schöne Daten/meshlb"), mounts) == "tmpfs"
+
+
 def test_a_member_that_cannot_be_reached_is_named(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as there, socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
