@@ -431,11 +431,12 @@ class Interfaces:
         (answer,) = self._request(_RTM_GETLINK, 0, body, answers=1)
         attributes = _parse_attributes(answer, _LINK.size)
         link_info = _parse_attributes(attributes.get(_IFLA_LINKINFO, b""), 0)
-        vlan = _parse_attributes(link_info.get(_IFLA_INFO_DATA, b""), 0).get(
-            _IFLA_VLAN_ID, bytes(2)
-        )
+        kind = link_info.get(_IFLA_INFO_KIND, b"").rstrip(b"\0").decode()
+        # Each kind numbers its own attributes: for a macvlan, that of the VLAN id is the mode.
+        vlan_info = link_info.get(_IFLA_INFO_DATA, b"") if kind == "vlan" else b""
+        vlan = _parse_attributes(vlan_info, 0).get(_IFLA_VLAN_ID, bytes(2))
         return _Link(
-            link_info.get(_IFLA_INFO_KIND, b"").rstrip(b"\0").decode(),
+            kind,
             int.from_bytes(attributes.get(_IFLA_LINK, b""), sys.byteorder),
             int.from_bytes(vlan[:2], sys.byteorder),
         )

@@ -125,6 +125,15 @@ def test_a_bridge_tells_at_which_port_a_machine_is(network: Network, host: Host)
     interfaces.close()
 
 
+def test_the_mode_of_a_macvlan_is_not_taken_for_a_vlan(host: Host) -> None:
+    host.ip("link add link eth0 name top type macvlan mode bridge")
+    interfaces, below = entered_interfaces(host)
+    with host.entered():
+        index = socket.if_nametoindex("top")
+    assert interfaces._link(index) == ("macvlan", below, 0)
+    interfaces.close()
+
+
 @pytest.mark.parametrize("length", [8, 24, 25, 32])
 def test_an_address_leaves_the_routes_of_its_machine_alone(host: Host, length: int) -> None:
     interfaces, index = entered_interfaces(host)
