@@ -230,10 +230,13 @@ class Files:
         self._file_count = 0
         self._character_count = 0
 
-    def read(self, text: str, start: SourceLine, depth: int = 0) -> tuple[Directive, ...]:
+    def read(
+        self, text: str, start: SourceLine, depth: int = 0, *, in_server: bool = False
+    ) -> tuple[Directive, ...]:
         """Return the directives of a text, whose first line is `start`.
 
-        `depth` is the number of blocks and includes around the text.
+        `depth` is the number of blocks and includes around the text, and `in_server` says whether
+        one of these blocks is a `server` or a `location`.
 
         Raises:
             UnreadableError: quotes, braces or semicolons do not match, or the files exceed a limit.
@@ -263,9 +266,11 @@ class Files:
                 origin = origin if words else SourceLine(start.file, line)
                 words.append(_unquote(match))
             elif mark == ";" and words:
-                in_server = any(head[:1] in (("location",), ("server",)) for _, head in open_blocks)
+                opened_server = any(
+                    head[:1] in (("location",), ("server",)) for _, head in open_blocks
+                )
                 stack[-1] += self._expand_directive(
-                    origin, words, depth + len(open_blocks), in_server=in_server
+                    origin, words, depth + len(open_blocks), in_server=in_server or opened_server
                 )
                 words = []
             elif mark == "{":
@@ -308,8 +313,8 @@ class Files:
         """Yield a directive without a block, or for an `include`, the directives of its files.
 
         If a missing file may have had access rules, the `include` itself is yielded, so that the
-        code that converts its block can refuse clients. `in_server` says whether the same file has
-        a `server` or a `location` around the directive.
+        code that converts its block can refuse clients. `in_server` says whether there is a
+        `server` or a `location` around the directive, in any file.
         """
         if words[0] != "include" or len(words) != 2:
             yield Directive(source_line, words[0], tuple(words[1:]))
@@ -352,7 +357,9 @@ class Files:
             self._file_count += 1
             if self._file_count > FILES_MAX:
                 raise UnreadableError(f"{source_line}: more than {FILES_MAX} files are included")
-            yield from self.read(read_text(path), SourceLine(str(path), 1), depth + 1)
+            yield from self.read(
+                read_text(path), SourceLine(str(path), 1), depth + 1, in_server=in_server
+            )
 
     def _included_files(self, pattern: str) -> list[Path]:
         """Return the files of an `include`, sorted by name as nginx reads them."""

@@ -6,7 +6,8 @@ from meshlb.foreign_config.nginx import syntax as nginx_syntax
 from meshlb.foreign_config.nginx.syntax import Directive, Files
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import FILE_BYTES_MAX, SourceLine, UnreadableError
-from tests.unit.migration.importing import imported
+from meshlb.migration.convert import convert_text
+from tests.unit.migration.importing import http_answer, imported, served
 
 START = SourceLine("nginx.conf", 1)
 
@@ -123,3 +124,12 @@ def test_the_limit_on_size_is_for_all_files_together() -> None:
     files.read("a;", START)
     with pytest.raises(UnreadableError, match="all files together"):
         files.read("}".ljust(FILE_BYTES_MAX), START)
+
+
+def test_a_missing_file_closes_its_server_also_if_another_file_includes_it(tmp_path: Path) -> None:
+    (tmp_path / "common.conf").write_text("include sites-available/staff;")
+    text = "server { listen 80; include common.conf; location / { proxy_pass http://10.0.0.1; } }"
+    found = convert_text(
+        text, str(tmp_path / "nginx.conf"), None, directory=tmp_path, secrets=tmp_path
+    )
+    assert http_answer(served(found), "a.test", "/") == "403"
