@@ -6,7 +6,7 @@ from typing import Final
 
 from meshlb.foreign_config.draft import Options, fixed_answer, is_valid_option, refusal_option
 from meshlb.foreign_config.nginx.syntax import Directive
-from meshlb.foreign_config.routing.criteria import ALWAYS, Condition, Criterion, intersect_cases
+from meshlb.foreign_config.routing.criteria import ALWAYS, Condition
 from meshlb.foreign_config.routing.expressions import PathExpression, path_expression
 
 _REDIRECT_STATUSES: Final = {
@@ -52,19 +52,13 @@ def redirects_to_https(directive: Directive) -> bool:
     return any(_SAME_HOST_OVER_HTTPS.match(word) for word in directive.words)
 
 
-def may_be_at_target(target: str, where: Condition, scheme: str) -> bool:
-    """Return whether a request that meets `where` may already be at the redirect's `target`.
+def may_be_at_target(target: str, scheme: str) -> bool:
+    """Return whether a request at a listener for `scheme` may already be at a redirect's `target`.
 
-    `scheme` is that of the listener.
+    The route's host is no help, because a default server gets the requests for any host.
     """
-    # The groups are the target's host and its path. Either may be missing.
-    match = re.fullmatch(rf"(?:{scheme}://([^/:]+)[:\d]*)?(/[^?{{]*)?(?:\?.*|{{query}})?", target)
-    if match is None:
-        return False
-    target_criteria = [Criterion("path", match[2], is_exact=True)] if match[2] else []
-    if match[1] and "{" not in match[1]:
-        target_criteria.append(Criterion("host", match[1].lower()))
-    return any(intersect_cases(case, frozenset(target_criteria)) is not None for case in where)
+    pattern = rf"(?:{scheme}://[^/:]+[:\d]*)?(?:/[^?{{]*)?(?:\?.*|{{query}})?"
+    return re.fullmatch(pattern, target) is not None
 
 
 def responses_of(

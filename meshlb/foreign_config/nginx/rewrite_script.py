@@ -11,7 +11,6 @@ a strict form, which is unknown wherever that approximation may be wrong.
 
 import os
 import re
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -28,8 +27,6 @@ from meshlb.foreign_config.nginx.conditions import (
     IfCondition,
     certain_cases,
     depends_on_client,
-    host_criterion,
-    host_patterns,
     possible_cases,
     unknown_condition,
 )
@@ -50,12 +47,10 @@ from meshlb.foreign_config.notes import NO_COUNTERPART
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
     NEVER,
-    Case,
     Condition,
     all_of,
     any_of,
     negated,
-    one_of,
 )
 from meshlb.foreign_config.routing.expressions import path_expression
 
@@ -327,8 +322,7 @@ def _read_response(
         ):
             server.http.notes.add_for_line(line, f"clients get {options['refuse']} instead")
         for case in all_of([where, response_where, methods]):
-            redirect_always = _redirect_always_option(server, options, case, names)
-            server.add_route((case,), options | redirect_always, scope)
+            server.add_route((case,), options | _redirect_always_option(server, options), scope)
 
     if set(test.strict) != set(where):  # The routes may not match the same requests as nginx did.
         is_approximated = where == test.approximate
@@ -353,22 +347,14 @@ def _read_response(
     return bool(responses) and responses[0][0] == ALWAYS == methods
 
 
-def _redirect_always_option(
-    server: ServerDraft, options: Options, case: Case, names: Sequence[str]
-) -> Options:
-    """Return `redirect_always` if the requests of `case` may already be at the redirect's target.
+def _redirect_always_option(server: ServerDraft, options: Options) -> Options:
+    """Return `redirect_always` if requests may already be at the redirect's target.
 
     Without that option, such a request would skip the redirect, and go on to the next route.
-    `names` are the names of the server.
     """
     if "redirect" not in options or server.http.is_snippet:
         return {}
-    # An empty case stands for the whole server. The routes after it belong to other servers, so
-    # test the target against this server's hosts.
-    hosts = one_of(host_criterion(host) for name in names for host in host_patterns(name))
-    if may_be_at_target(
-        options["redirect"], (case,) if case else hosts, server.constant_variables["scheme"]
-    ):
+    if may_be_at_target(options["redirect"], server.constant_variables["scheme"]):
         return {"redirect_always": True}
     return {}
 
