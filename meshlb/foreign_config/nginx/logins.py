@@ -464,6 +464,7 @@ def passes_login_cookie(scope: Scope, directive: Directive) -> bool:
     assignments = [assignment.words for assignment in scope.use_all("auth_request_set")]
     return (
         directive.name == "add_header"
+        and len(directive.words) >= 2
         and directive.words[0].lower() == "set-cookie"
         and (directive.words[1], "$upstream_http_set_cookie") in assignments
     )
@@ -491,7 +492,7 @@ def _read_sign_in(
     target = page.words[-1]
     if (location := named_locations.get(target)) is not None:
         return_directive = location.blocks[0].find_last("return")
-        target = "" if return_directive is None else return_directive.words[-1]
+        target = "" if return_directive is None else "".join(return_directive.words[-1:])
     elif target.startswith("/") and "$" not in target:
         target += ("&" if "?" in target else "?") + "rd={path}"
     if sign_in := sign_in_of(target):

@@ -125,3 +125,14 @@ def test_a_login_location_that_does_more_than_ask_its_service_gets_a_warning(lin
     site = (LOCATIONS % "auth_request /auth;").rstrip().removesuffix("}")
     found = imported(site + SERVICE.replace("internal", line))
     assert any("CLOSED NOW" in note and "auth.path" in note for note in found.notes.lines())
+
+
+@pytest.mark.parametrize(
+    "line", ["add_header;", "add_header Set-Cookie;", "error_page 401 = @bare;"]
+)
+def test_a_login_is_kept_next_to_a_directive_that_lacks_arguments(line: str) -> None:
+    found = imported(
+        f"server {{ listen 80; location / {{ auth_request /auth; {line}"
+        f" proxy_pass http://10.0.1.1; }} location @bare {{ return; }} {SERVICE}"
+    )
+    assert "/oauth2/auth" in found.text
