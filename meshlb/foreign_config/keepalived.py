@@ -183,7 +183,7 @@ def _read_virtual_server(server: Directive, groups: dict[str, Directive], draft:
         listener.options |= {"protocol": protocol, "pool": pool.name}
     draft.notes.add_for_line(server, _CLIENT_ADDRESS_ADVICE)
 
-    _read_balancing(server, pool)
+    _read_balancing(server, pool, draft)
     for real_server in server.find_all("real_server"):
         _read_real_server(real_server, server, addresses[0].port, pool, draft)
     # A sorry server gets clients only while the real servers are down, so they must not stick.
@@ -237,15 +237,21 @@ def _addresses_of(server: Directive, groups: dict[str, Directive]) -> Iterator[A
             yield from listener_addresses(f"[{words[0]}]:{words[1]}")
 
 
-def _read_balancing(server: Directive, pool: PoolDraft) -> None:
+def _read_balancing(server: Directive, pool: PoolDraft, draft: Draft) -> None:
     """Read the balancing algorithm, and how long each client stays with its server."""
     algorithm = server.find_last("lvs_sched") or server.find_last("lb_algo")
     balance = _BALANCE_BY_SCHEDULER.get(algorithm.value) if algorithm else None
     if balance is not None:
         pool.options["balance"] = balance
     persistence = server.find_last("persistence_timeout")
+    ttl: float = 0
     if persistence is not None:
-        ttl = parse_number(persistence.value) or DEFAULT_PERSISTENCE_S
+        seconds = parse_number(persistence.value)
+        ttl = DEFAULT_PERSISTENCE_S if seconds is None else seconds
+        if seconds is None and persistence.words:
+            advice = f"expected a number of seconds; the `ttl` of the sticky rule is now {ttl:g} s"
+            draft.notes.add_for_line(persistence, advice)
+    if ttl:
         pool.set_sticky_rules([{"by": "source-ip", "ttl": float(ttl)}])
     elif balance == "rendezvous":
         # Rendezvous hashing uses the session key, so a rule has to make the address that key.

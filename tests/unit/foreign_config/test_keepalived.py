@@ -192,3 +192,15 @@ def test_a_udp_server_keeps_a_tcp_check_that_all_its_backends_have(second, proto
     (pool,) = tomllib.loads(read(text).text)["pool"].values()
     assert pool["health"]["protocol"] == protocol
     assert pool["backend"][0].get("health") == own
+
+
+@pytest.mark.parametrize(
+    ("value", "ttls", "has_note"), [("0", [], False), ("", ["6m"], False), ("5x", ["6m"], True)]
+)
+def test_only_a_missing_persistence_timeout_silently_becomes_the_default(
+    value: str, ttls: list[str], has_note: bool
+) -> None:
+    found = read((VIRTUAL_SERVER % ("", "")).replace("timeout 50", f"timeout {value}"))
+    (pool,) = tomllib.loads(found.text)["pool"].values()
+    assert [rule["ttl"] for rule in pool.get("sticky", ())] == ttls
+    assert any("persistence_timeout" in note for note in found.notes.lines()) == has_note
