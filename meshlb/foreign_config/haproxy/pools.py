@@ -147,6 +147,8 @@ class _PoolReader:
     """The (parameter, line, advice) of each note that is due unless the parameter is converted."""
     converted_params: set[str] = field(default_factory=set)
     """The names of the server parameters that have been converted."""
+    first_values: dict[str, object] = field(default_factory=dict)
+    """The first server's value of each parameter for which a pool has only one value."""
 
     def note_unused(self) -> None:
         """Add the notes on server parameters that nothing has converted."""
@@ -324,6 +326,13 @@ class _PoolReader:
         limit_connections(self.notes, self.pool, line.place, params.get("maxconn", ""))
         set_slow_start(self.notes, self.pool, line.place, seconds_of(params.get("slowstart", "0")))
         self._read_transport(line, params)
+        if "check" in params:
+            # The fallbacks are HAProxy's defaults.
+            self._note_if_different(line, "inter", seconds_of(params.get("inter", "2s")))
+            self._note_if_different(line, "rise", params.get("rise", "2"))
+            self._note_if_different(line, "fall", params.get("fall", "3"))
+        elif self.checked_servers:
+            return  # A server without checks has no say in the timing of the others' checks.
         # The pool has one value for each of these, so the last server's wins.
         health = self.pool.options.setdefault("health", {})
         if (seconds := seconds_of(params.get("inter", ""))) is not None:
@@ -331,6 +340,15 @@ class _PoolReader:
         for word in ("rise", "fall"):
             if (count := parse_number(params.get(word, ""))) is not None:
                 health[word] = count
+
+    def _note_if_different(self, line: Line, param: str, value: object) -> None:
+        """Add a note if a server's `value` of a pool-wide parameter is not the first server's."""
+        if self.first_values.setdefault(param, value) != value:
+            advice = (
+                "differs between the servers, but all backends of a pool have the same: check "
+                f"the value in pool.{self.pool.name}"
+            )
+            self.notes.add(line.place, f"{param} of a server", advice)
 
     def _read_transport(self, line: Line, params: dict[str, str]) -> None:
         """Read a server's parameters for HTTP/2 and TLS into the options of the pool."""
@@ -374,9 +392,11 @@ class _PoolReader:
             )
 
         if self._verifies(params):
+            self._note_if_different(line, "ca-file", params.get("ca-file", "@system-ca"))
             self._read_ca_file(line, params, tls)
         else:
             tls.setdefault("verify", False)  # An earlier server that is verified takes precedence.
+        self._note_if_different(line, "crt", params.get("crt"))
         if "crt" in params:
             self._read_client_certificate(line, params["crt"], tls)
 

@@ -1,5 +1,6 @@
 """Stickiness and health checks of HAProxy's servers."""
 
+import re
 import tomllib
 from typing import Any
 
@@ -156,3 +157,27 @@ def test_the_longest_slow_start_of_the_servers_becomes_that_of_the_pool() -> Non
     assert pool("web", "default-server slowstart 30000")["slow_start"] == "30s"
     assert pool("web", "server s2 10.0.0.2:80 slowstart 1m", "slowstart 5s")["slow_start"] == "1m"
     assert "slow_start" not in pool("web", server="slowstart 0")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "noted"),
+    [
+        ("check inter 1s", "check inter 9s", ["inter"]),
+        ("check rise 1", "check rise 5", ["rise"]),
+        ("check fall 1", "check", ["fall"]),
+        ("check inter 2000 rise 2", "check inter 2s", []),
+        ("ssl verify none crt a.pem", "ssl verify none crt b.pem", ["crt"]),
+        ("ssl ca-file a.pem", "ssl ca-file b.pem", ["ca-file"]),
+    ],
+)
+def test_servers_that_differ_in_an_option_of_the_whole_pool_get_a_note(
+    first: str, second: str, noted: list[str]
+) -> None:
+    found = imported(HAPROXY % ("web", f"server s0 10.0.0.2:80 {first}", second))
+    notes = "\n".join(found.notes.lines())
+    assert sorted(re.findall(r"(\S+) of a server: differs", notes)) == noted
+
+
+def test_a_server_without_checks_does_not_set_the_interval_of_the_others() -> None:
+    health = pool("web", "server s0 10.0.0.2:80 check inter 1s", "inter 9s")["health"]
+    assert health["interval"] == "1s"
