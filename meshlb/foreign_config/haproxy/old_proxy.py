@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Final
 
 from meshlb.foreign_config.draft import HASHED_TTL_S, Options, PoolDraft
+from meshlb.foreign_config.haproxy.conditions import acls_of
 from meshlb.foreign_config.haproxy.syntax import Line, last_line
 from meshlb.foreign_config.notes import SUPPORTED_KEYS_ADVICE, Notes
 from meshlb.foreign_config.old_proxy import SESSIONS_MOVE_ADVICE, adopt_old_cookie, set_old_servers
@@ -108,14 +109,15 @@ def _read_jvm_routes(
     pool: PoolDraft, lines: Sequence[Line], rules: list[Options], notes: Notes
 ) -> dict[str, str]:
     """Convert `use-server` rules that test a cookie's suffix; return {server: its `jvmRoute`}."""
-    acls = {
-        line.first_argument: " ".join(line.words[2:]) for line in lines if line.words[0] == "acl"
-    }
+    acls = acls_of(lines)
     jvm_routes: dict[str, str] = {}
     cookie_name = ""
     for line in (candidate for candidate in lines if candidate.words[0] == "use-server"):
         condition = " ".join(line.words[3:]) if line.words[2:3] == ("if",) else ""
-        condition = acls.get(condition, condition).strip("{ }")
+        acl_lines = acls.get(condition, [])
+        if acl_lines:
+            condition = " ".join(acl_lines[-1].words[2:])
+        condition = condition.strip("{ }")
         match = _JVM_ROUTE.fullmatch(condition)
         # For example `use-server web1 if { req.cook_end(JSESSIONID) .node1 }`. `old_proxy` holds
         # one cookie, so HAProxy's own `cookie` wins if `_read_cookie` has recorded it.
@@ -130,6 +132,9 @@ def _read_jvm_routes(
             if is_consistent and adopt_old_cookie(pool, rule, [match["route"]], part="suffix"):
                 jvm_routes[line.first_argument] = match["route"]
                 rules.insert(0, rule)
+                for acl_line in acl_lines[:-1]:
+                    advice = "only the last line of this ACL keeps sessions on their server"
+                    notes.add_not_sticky(acl_line, advice)
                 continue
         # This line is not converted. If it seems to route by session (a cookie, URL parameter or
         # variable) and the pool is not sticky, advise a sticky rule; otherwise advise a route.

@@ -19,3 +19,14 @@ def test_a_converted_jvm_route_has_no_note():
     )
     assert 'part = "suffix"' in found.text
     assert not found.notes
+
+
+def test_a_second_jvm_route_of_a_server_gets_a_note():
+    found = imported(
+        "listen a\n mode http\n bind :80\n server s1 10.0.0.1:80\n"
+        " acl one req.cook(JSESSIONID) -m end .old\n acl one req.cook(JSESSIONID) -m end .s1\n"
+        " use-server s1 if one\n"
+    )
+    assert 'part = "suffix"' in found.text
+    (note,) = found.notes.lines()
+    assert ".old" in note
