@@ -123,8 +123,8 @@ class _Reader:
             if _is_enabled(lines):
                 enabled_proxies.append((section, lines))
                 if section.kind != "frontend":
-                    # A backend that no frontend names may still be reached by a computed name ("").
-                    values = values_by_backend.get(section.name) or values_by_backend.get("", [])
+                    # Any backend may also be reached by a computed name ("").
+                    values = values_by_backend.get(section.name, []) + values_by_backend.get("", [])
                     pool = add_pool(self.draft, section, lines, global_state, values)
                     self.backends[section.name] = ProxySection(
                         section.name, lines, acls_of(lines), pool.name, _can_serve(lines)

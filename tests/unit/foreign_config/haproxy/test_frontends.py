@@ -1,5 +1,6 @@
 """What counts for a whole listener of HAProxy."""
 
+import tomllib
 from typing import Any
 
 import pytest
@@ -76,3 +77,15 @@ def test_a_huge_keep_alive_timeout_does_not_keep_idle_clients_for_days() -> None
     assert read("http", "timeout http-keep-alive 1d")[1]["timeouts"]["idle"] == show_duration(
         IDLE_S_MAX
     )
+
+
+def test_a_sticky_key_is_traced_also_through_a_frontend_that_computes_the_backend() -> None:
+    found = imported(
+        "defaults\n mode http\n"
+        "frontend a\n bind :80\n http-request set-var(txn.k) req.cook(ONE)\n default_backend app\n"
+        "frontend b\n bind :81\n http-request set-var(txn.k) req.cook(TWO)\n"
+        " use_backend %[req.hdr(host)]\n"
+        "backend app\n balance hash var(txn.k)\n server s1 10.0.0.1:80\n"
+    )
+    rules = tomllib.loads(found.text)["pool"]["app"]["sticky"]
+    assert [rule["name"] for rule in rules] == ["ONE", "TWO"]
