@@ -50,7 +50,14 @@ def alb_action_options(annotations: YamlNode, name: str, notes: Notes) -> Option
     """
     action = annotations[ALB_ACTION_PREFIX + name]
     try:
-        options = _convert_action(_with_lower_case_keys(json.loads(action.text)))
+        parsed = _with_lower_case_keys(json.loads(action.text))
+        options = _convert_action(parsed)
+        # Losing only the query is better than losing the redirect, whose requests would go on.
+        if options is None and parsed["redirectconfig"].pop("query", None):
+            options = _convert_action(parsed)
+            if options is not None:
+                advice = "its `query` cannot be converted; clients keep their own query"
+                notes.add(action.place, f"actions.{name}", advice)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         options = None
     if options is None:
@@ -72,16 +79,35 @@ def _convert_action(action: Any) -> Options | None:
         return None if response is None else {"answer": response}
 
     # Any other type of action lacks this key, and the caller handles the `KeyError`.
-    redirect = action["redirectconfig"]
+    return _convert_redirect(action["redirectconfig"])
+
+
+def _convert_redirect(redirect: Any) -> Options | None:
+    """Return the route options for a `redirectConfig`; None if it has no equivalent."""
     protocol = redirect.get("protocol", "HTTPS").lower().replace("#{protocol}", "https")
-    host = redirect.get("host", "#{host}").replace("#{host}", "{host}")
-    url = f"{protocol}://{host}{redirect.get('path', '').replace('/#{path}', '')}"
-    if url == "https://{host}" or not is_valid_option("listener.*.routes.*.redirect", url):
+    url = f"{protocol}://{redirect.get('host', '#{host}')}"
+    path = redirect.get("path") or "/#{path}"
+    query = redirect.get("query", "#{query}")
+    keeps_target = path == "/#{path}" and query == "#{query}"
+    if keeps_target and url == "https://#{host}":
+        return None  # The ALB applies this redirect only at its listener for plain HTTP.
+    port = str(redirect.get("port", "#{port}"))
+    if port not in ("#{port}", "443" if protocol == "https" else "80"):
+        url += f":{port}"
+
+    # A `redirect` without a path keeps the request's path and query.
+    if not keeps_target:
+        parameters = query.split("&")
+        own_query = "&".join(parameter for parameter in parameters if parameter != "#{query}")
+        url += f"{path}?{own_query}" if own_query else path
+        if "#{query}" in parameters:
+            url += "{query}"
+    options: Options = {"path_regex": "^/(.*)"} if "#{path}" in url else {}
+    url = url.replace("#{host}", "{host}").replace("#{path}", "{1}")
+    if "#{" in url or not is_valid_option("listener.*.routes.*.redirect", url):
         return None
-    return {
-        "redirect": url,
-        "redirect_status": 301 if redirect.get("statuscode") == "HTTP_301" else 302,
-    }
+    status = 301 if redirect.get("statuscode") == "HTTP_301" else 302
+    return {**options, "redirect": url, "redirect_status": status}
 
 
 def _with_lower_case_keys(parsed: Any) -> Any:

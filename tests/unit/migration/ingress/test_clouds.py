@@ -1,11 +1,12 @@
 """What the load balancers of clouds make of an Ingress: their paths, and AWS' actions."""
 
+import json
 from typing import Any
 
 import pytest
 
 from tests.unit.foreign_config.samples import INGRESS, annotated
-from tests.unit.migration.importing import imported, listener_of
+from tests.unit.migration.importing import http_answer, imported, listener_of, served
 
 
 @pytest.mark.parametrize(
@@ -21,7 +22,7 @@ from tests.unit.migration.importing import imported, listener_of
         ),
         (
             '{"type":"redirect","redirectConfig":{"path":"/eks/","statusCode":"HTTP_302"}}',
-            {"redirect": "https://{host}/eks/", "redirect_status": 302},
+            {"redirect": "https://{host}/eks/{query}", "redirect_status": 302},
         ),
     ],
 )
@@ -72,3 +73,27 @@ def test_clouds_take_a_path_without_a_type_for_that_very_path(annotation, path, 
     text = TYPED % (annotation, path, kind)
     (route,) = listener_of(imported(text)).get("routes", [{}])
     assert {name: route[name] for name in route if name in ("path", "exact")} == place
+
+
+@pytest.mark.parametrize(
+    ("redirect", "location", "has_note"),
+    [
+        ({"port": "8443", "path": "/v2/#{path}"}, "https://new.example:8443/v2/a/b?c=d", False),
+        (
+            {"port": "443", "path": "/#{path}", "query": "#{query}"},
+            "https://new.example/a/b?c=d",
+            False,
+        ),
+        ({"port": "#{port}", "query": ""}, "https://new.example/a/b", False),
+        ({"path": "/eks/", "query": "k=v"}, "https://new.example/eks/?k=v", False),
+        ({"query": "k=v&#{query}"}, "https://new.example/a/b?k=v&c=d", False),
+        ({"query": "old=#{query}"}, "https://new.example/a/b?c=d", True),
+    ],
+)
+def test_a_redirect_keeps_its_port_path_and_query(
+    redirect: dict[str, str], location: str, has_note: bool
+) -> None:
+    action = json.dumps({"type": "redirect", "redirectConfig": {"host": "new.example", **redirect}})
+    found = annotated("alb.ingress.kubernetes.io/actions.a", action, "a", "name: use-annotation")
+    assert http_answer(served(found), "shop.example", "/a/b?c=d") == location
+    assert bool(found.notes) == has_note
