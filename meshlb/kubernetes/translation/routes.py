@@ -373,6 +373,11 @@ def _redirect_route(match: Options, redirect: Options) -> Options:
         return {**match, **redirect}
     if "path_regex" in match:
         expression = f"(?i)^/((?:{match['path_regex'].removeprefix('(?i)^/')}).*)"
+    elif "*" in match["path"] and not match.get("exact"):
+        # As in a route's `path`, a `*` anywhere but at the end makes the match ignore case.
+        flags = "(?i)" if "*" in match["path"][:-1] else ""
+        pattern = ".*".join(map(re.escape, match["path"].removeprefix("/").split("*")))
+        expression = f"{flags}^/({pattern})$"
     else:
         subpaths = "" if match.get("exact") else "(?:/.*)?"
         expression = f"^/({re.escape(match['path'][1:])}{subpaths})$"

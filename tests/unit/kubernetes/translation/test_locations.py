@@ -81,3 +81,17 @@ def test_a_path_that_is_too_long_is_not_served(says) -> None:
 
 def test_the_plain_beginning_of_a_long_expression_is_short_enough_for_a_route() -> None:
     assert len(literal_prefix("/" + "a" * PATH_CHARACTERS_MAX)) == PATH_CHARACTERS_MAX // 2
+
+
+@pytest.mark.parametrize(
+    ("path", "redirected", "other"),
+    [("/api/*", "/api/a/b", "/API/a"), ("/.*", "/a/b", ""), ("/*/x.y", "/a/X.y", "/a/x.y/z")],
+)
+def test_a_redirect_that_appends_the_path_matches_wildcards(
+    path: str, redirected: str, other: str
+) -> None:
+    annotations = {"permanent-redirect": "https://b.test/x$request_uri"}
+    made = translated(ingress("app", path, annotations), ingress("rest", "/"))
+    assert answers(made, redirected) == [f"https://b.test/x{redirected}"]
+    if other:
+        assert answers(made, other) == ["rest"]
