@@ -121,9 +121,11 @@ def rewrite_options(target: str, match: Options) -> Options:
     `match` has the options that match the path, whose regex groups `$1` to `$9` refer to.
     """
     group_count = path_expression_of(match["path_regex"]).groups if "path_regex" in match else 0
+    # A redirect that appends the request's path captures it as group 1, before the path's own.
+    shift = 1 if "$request_uri" in target else 0
     # nginx's `$1` becomes meshlb's `{1}`, or nothing if there is no such group.
     template = _GROUP_REFERENCE.sub(
-        lambda group: f"{{{group[1]}}}" if int(group[1]) <= group_count else "", target
+        lambda group: f"{{{int(group[1]) + shift}}}" if int(group[1]) <= group_count else "", target
     )
 
     # A brace in the annotation itself would be mistaken for one of meshlb's placeholders.

@@ -19,3 +19,9 @@ def test_an_object_with_too_many_guarded_paths_closes_its_own_namespace() -> Non
 def test_networks_that_the_config_map_blocks_are_refused() -> None:
     config = ControllerConfig.from_data({"block-cidrs": "0.0.0.0/0"})
     assert answers(translated(ingress("app", "/"), config=config), "/") == ["403"]
+
+
+def test_a_redirect_can_have_both_a_group_and_the_whole_path() -> None:
+    annotations = {"rewrite-target": "https://b.test/$1/x$request_uri"}
+    made = translated(ingress("app", "/old/([a-z]+)", annotations))
+    assert answers(made, "/old/a/b?c") == ["https://b.test/a/x/old/a/b?c"]
