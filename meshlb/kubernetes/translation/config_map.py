@@ -119,9 +119,7 @@ def _finding_of(key: str, value: str) -> Finding | None:
     text = value.strip().lower()
     if key in APPLIED_KEYS or not text or (text in _OFF_VALUES and key not in _ON_IN_MESHLB):
         return None
-    if (key in UNENFORCEABLE_KEYS and text != "get") or (
-        key.endswith("-snippet") and may_refuse_clients(value)
-    ):
+    if key in UNENFORCEABLE_KEYS or (key.endswith("-snippet") and may_refuse_clients(value)):
         return Finding(key, "meshlb cannot enforce it; remove it", is_access_rule=True)
     if key in REPLACEMENT_OPTIONS:
         return Finding(key, f"has no effect here; use {REPLACEMENT_OPTIONS[key]}")

@@ -52,3 +52,7 @@ def test_only_an_annotation_or_the_config_map_turns_buffers_on(
     made = translated(ingress("app", "/", says), config=config, allows_snippets=True)
     (route,) = (each for each in made.plain if each.pool)
     assert (route.buffer_requests, route.buffer_responses) == expected
+
+
+def test_a_blocked_user_agent_that_is_named_like_a_method_is_an_access_rule() -> None:
+    assert ControllerConfig.from_data({"block-user-agents": "GET"}).fault
