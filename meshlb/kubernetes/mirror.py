@@ -74,6 +74,9 @@ FRESH_LIST_WAIT_S_MAX: Final = 3.0
 SAVE_EVERY_S: Final = 1.0
 """The shortest time between two saves."""
 
+SAVE_RETRY_S: Final = 10.0
+"""The pause after a failed save; it is longer, because each attempt may encode all objects."""
+
 POLL_EVERY_S: Final = 10.0
 """The polling interval for GatewayClasses while their CRD is missing or forbidden.
 
@@ -257,6 +260,8 @@ class Mirror:
         """The Secrets that may be saved on disk; None until `use_secrets` is called."""
         self._unsaved: set[MirroredCollection] = set()
         self._has_unsaved = trio.Event()
+        self._has_save_failed = False
+        """Whether the latest save has failed; only the first failure in a row is logged."""
         self._nursery: trio.Nursery | None = None
         self._kind_appeared = trio.Event()
         """Set and replaced when an absent kind appears, so that the others are listed again."""
@@ -686,12 +691,17 @@ class Mirror:
             unsaved = self._unsaved
             try:
                 await in_own_thread(self._save, self._take_unsaved())
-            except Exception:
-                # A bug: queue the collections again, unless they were forgotten meanwhile.
-                for collection in unsaved.intersection(self._collections.values()):
-                    self._mark_unsaved(collection)
+            except Exception:  # A bug.
+                self._queue_again(unsaved)
                 raise
-            await trio.sleep(SAVE_EVERY_S)
+            if self._has_save_failed:
+                self._queue_again(unsaved)
+            await trio.sleep(SAVE_RETRY_S if self._has_save_failed else SAVE_EVERY_S)
+
+    def _queue_again(self, collections: set[MirroredCollection]) -> None:
+        """Have these collections saved again, unless they were forgotten meanwhile."""
+        for collection in collections.intersection(self._collections.values()):
+            self._mark_unsaved(collection)
 
     def _mark_unsaved(self, collection: MirroredCollection) -> None:
         if self._folder is not None:
@@ -729,15 +739,19 @@ class Mirror:
         ]
 
     def _save(self, snapshots: Iterable[Snapshot]) -> None:
+        """Save as many of the snapshots as possible, and set `_has_save_failed`."""
+        reasons = []
         for snapshot in snapshots:
             try:
                 snapshot.save()
             except (OSError, StoreError) as error:
-                log.warning(
-                    "cannot save the objects of Kubernetes; a restart needs the API server",
-                    reason=str(error),
-                )
-                return
+                reasons.append(str(error))
+        if reasons and not self._has_save_failed:
+            log.warning(
+                "cannot save the objects of Kubernetes; a restart needs the API server",
+                reason=reasons[0],
+            )
+        self._has_save_failed = bool(reasons)
 
     def _load(self, collection: MirroredCollection) -> None:
         """Fill a collection from its saved copy, if there is a usable one."""

@@ -10,12 +10,13 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from structlog.testing import capture_logs
 
 from meshlb.config.schema import KubernetesSettings
 from meshlb.errors import ConfigError
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.controller import BISECT_STEPS_MAX, IngressController
-from meshlb.kubernetes.kinds import SLICES, Name
+from meshlb.kubernetes.kinds import SERVICES, SLICES, Name
 from meshlb.kubernetes.mirror import Mirror
 from meshlb.net.containment import PAUSE_S_MAX, keep_running
 from tests.fakes.certificates import Authority
@@ -344,3 +345,22 @@ async def test_a_failed_round_after_a_lasting_failure_closes_only_outdated_hosts
         plant(monkeypatch, "ingresses.IngressTranslator._publish_routes").append("")
         await trio.sleep(2 * PAUSE_S_MAX)
         assert cluster.answers(*hosts) == ["new", 503]
+
+
+async def test_a_copy_that_could_not_be_saved_is_saved_without_another_change(
+    autojump_clock, cluster, tmp_path
+):
+    folder = tmp_path / "copy"
+    mirror = Mirror(cluster, folder)
+    mirror.follow([(SERVICES, ""), (SLICES, "")])
+    folder.touch()  # A file is in the folder's place.
+    with capture_logs() as logs:
+        async with running_tasks(mirror.run):
+            await trio.sleep(100)
+            folder.unlink()
+            await trio.sleep(100)
+            assert {file.name for file in folder.iterdir()} == {
+                "services.json",
+                "endpointslices.json",
+            }
+    assert sum("cannot save" in entry["event"] for entry in logs) == 1
