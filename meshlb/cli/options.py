@@ -213,6 +213,8 @@ def _with_admin_options(function: Callable[..., R], *, is_repeatable: bool) -> C
         except NodeUnreachableError as error:
             # The advice is about this machine's node, so omit it if the user has named another one.
             source = click.get_current_context().get_parameter_source("admin")
+            if is_repeatable and len(admin) == 1:
+                admin = admin[0]
             if source is not ParameterSource.DEFAULT and admin != read_variables().get(
                 "MESHLB_ADMIN"
             ):

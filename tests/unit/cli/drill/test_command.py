@@ -7,7 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
+from meshlb.cli.drill.command import drill
 from meshlb.model import BackendState
 from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke, one_line
@@ -257,3 +259,17 @@ def test_the_clients_of_a_room_at_two_backends_are_exit_1(
     result = ask("drill", *FEW, "--url", door.url, "--room-size=2")
     assert result.exit_code == 1
     assert "1 of 2 rooms ended up at several backends (s1 and s2)" in result.stdout
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_only_an_unreachable_local_node_gets_advice(monkeypatch, is_local) -> None:
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        url = f"http://127.0.0.1:{not_listening.getsockname()[1]}"
+        variables = {"MESHLB_ADMIN": url} if is_local else {}
+        monkeypatch.setattr("meshlb.cli.options.read_variables", lambda: variables)
+        monkeypatch.setattr("meshlb.cli.options.advice_for_unreachable_node", lambda: "start it")
+        monkeypatch.setenv("MESHLB_ADMIN", url)
+        result = CliRunner().invoke(drill, ["--pool", "app"])
+    assert "cannot be reached" in result.output
+    assert ("start it" in result.output) == is_local
