@@ -467,7 +467,12 @@ class TemporaryOverride:
 
     async def _current_override(self, node: DrillNode) -> OverrideView | None:
         """Return the backend's current override, which the admin API calls `order`."""
-        return (await self._nodes.backends(node))[self._backend].order
+        backend = (await self._nodes.backends(node)).get(self._backend)
+        if backend is None:  # A reload or discovery has removed it.
+            raise NodeRefusedError(
+                f"the pool {self._nodes.pool!r} no longer has the backend {self._backend!r}"
+            )
+        return backend.order
 
 
 # Where clients reach the nodes -------------------------------------------------------------

@@ -171,6 +171,19 @@ async def test_a_later_override_by_another_operator_is_not_reverted(
     assert nodes.said == ["s1: draining"]
 
 
+async def test_a_backend_that_is_removed_during_the_drill_is_reported(
+    autojump_clock: MockClock,
+) -> None:
+    class ShrinkingNodes(FakeNodes):
+        async def backends(self, node: DrillNode) -> dict[str, Any]:
+            return await super().backends(node) if trio.current_time() < removed_at else {}
+
+    removed_at = trio.current_time() + 1
+    override = TemporaryOverride(cast("DrillNodes", ShrinkingNodes()), "s1", "draining")
+    await override.hold(10)
+    assert "the pool 'app' no longer has the backend 's1'" in override.problem
+
+
 # Where clients reach the nodes -------------------------------------------------------------
 
 
