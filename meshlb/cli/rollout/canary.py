@@ -6,6 +6,7 @@ becomes 0, provided that another pool of the split can take the sessions.
 """
 
 from collections.abc import Sequence
+from typing import Final
 
 from meshlb.cli.client import quote_path_segment
 from meshlb.cli.exit_codes import CommandUsageError
@@ -20,6 +21,9 @@ from meshlb.cli.rollout.report import (
 from meshlb.cli.rollout.watch import ReleaseWatch, TrafficMeter
 from meshlb.monitoring.decoded_views import decode_each
 from meshlb.views import SplitPoolView, SplitView
+
+KEEP_SESSIONS: Final = "keep sessions"
+"""The third item of `RolloutProgress.failure` if the rollback must not move sessions."""
 
 
 def split_of(cluster: RolloutCluster, canary: str) -> tuple[str, dict[str, SplitPoolView]]:
@@ -93,7 +97,6 @@ class CanaryRelease:
         """
         progress = self._progress
         step = self._pool
-        move_sessions = True
         try:
             steps = self.plan()
             serving = self._backends_in_service() if steps else []
@@ -108,8 +111,10 @@ class CanaryRelease:
             self._narrator.record_step(step, error.outcome, str(error))
             progress.failure = [error.outcome, f"{step}: {error}"]
             # Too little traffic is no fault, so the canary may then keep its sessions.
-            move_sessions = not isinstance(error, ScarceTrafficError)
+            if isinstance(error, ScarceTrafficError):
+                progress.failure.append(KEEP_SESSIONS)
 
+        move_sessions = KEEP_SESSIONS not in progress.failure[2:]
         rollback_result = self._roll_back(move=move_sessions) if progress.failure else ""
         progress.plan = ""  # Mark the rollout as ended.
         if progress.failure:

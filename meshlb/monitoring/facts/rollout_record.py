@@ -53,7 +53,7 @@ class RolloutProgress:
     An entry is `["draining"]` while the override is being set, and then `[timestamp]`.
     """
     failure: list[str] = field(default_factory=list)
-    """The outcome and the reason, while a release is rolled back."""
+    """The outcome and the reason, while a release is rolled back; a canary may add a flag."""
     weights: dict[str, int] = field(default_factory=dict)
     """The initial weights of the other pools in the canary's split."""
 

@@ -1,0 +1,58 @@
+"""What the rollback of a canary does with its sessions."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.cli.rollout.canary import CanaryRelease
+from meshlb.cli.rollout.report import BadReleaseError, ScarceTrafficError
+from meshlb.monitoring.decoded_views import decode
+from meshlb.monitoring.facts.rollout_record import RolloutProgress, unpack_progress
+from meshlb.views import BackendView
+
+
+class FakeCluster:
+    """One split of two pools; the first rollback does not reach the node."""
+
+    def __init__(self) -> None:
+        self.weights = {"old": 100, "new": 0}
+        self.moves: list[bool] = []
+
+    def backends(self, pool):
+        return {"s1": decode(BackendView, {"state": "up", "order": None, "weight": 1})}
+
+    def send(self, method, path, body=None):
+        if method == "PUT":
+            if not body["weights"]["new"]:
+                self.moves.append(body["move"])
+                if len(self.moves) == 1:
+                    raise NodeRefusedError("cannot be reached")
+            self.weights = body["weights"]
+        pools = [
+            {"name": name, "weight": weight, "is_available": True}
+            for name, weight in self.weights.items()
+        ]
+        return {"splits": [{"name": "shop", "routes": ["/"], "pools": pools}]}
+
+
+def ignore(*arguments, **keywords):
+    pass
+
+
+@pytest.mark.parametrize(("error", "moves"), [(ScarceTrafficError, False), (BadReleaseError, True)])
+def test_a_resumed_rollback_treats_sessions_as_the_first_attempt_did(monkeypatch, error, moves):
+    def judge(*arguments, **keywords):
+        raise error("inconclusive", "too little traffic")
+
+    monkeypatch.setattr("meshlb.cli.rollout.canary.TrafficMeter", ignore)
+    cluster = FakeCluster()
+    watch = SimpleNamespace(until_healthy=ignore, measure_before_rollout=ignore, judge=judge)
+    narrator = SimpleNamespace(record_step=ignore, record_event=ignore)
+    journal = SimpleNamespace(progress=RolloutProgress(), save=ignore)
+    with pytest.raises(NodeRefusedError):
+        CanaryRelease(cluster, "new", watch, journal, narrator, [5]).run()
+    journal.progress = unpack_progress({"progress": journal.progress.pack()})
+    with pytest.raises(BadReleaseError):
+        CanaryRelease(cluster, "new", watch, journal, narrator, [5]).run()
+    assert cluster.moves == [moves, moves]
