@@ -54,14 +54,16 @@ class ResponseStatistics:
     def since(self, before: "ResponseStatistics | None") -> "ResponseStatistics":
         """Return the counts added after `before`.
 
-        If the counters have shrunk because a worker exited, return the current counts.
+        If any counter has shrunk, as when a reload removes a listener, return the current counts.
         """
-        if before is None or before.requests > self.requests:
+        if before is None:
             return self
+        requests = self.requests - before.requests
+        errors = self.errors - before.errors
         histogram = tuple(map(sub, self.first_byte_histogram, before.first_byte_histogram))
-        return ResponseStatistics(
-            self.requests - before.requests, self.errors - before.errors, histogram
-        )
+        if min(requests, errors, *histogram) < 0:
+            return self
+        return ResponseStatistics(requests, errors, histogram)
 
     def plus(self, other: "ResponseStatistics") -> "ResponseStatistics":
         """Return the sum of these statistics and `other`."""

@@ -147,3 +147,15 @@ def test_a_report_with_a_number_that_json_cannot_carry_is_ignored() -> None:
     node = ReportingNode("there")
     node.hear("there", False, [["app", "s1", 2**53 + 1, 0, *TIMES, 1]])
     assert not node.shown
+
+
+@pytest.mark.parametrize("status", [200, 500])
+def test_statistics_stay_valid_when_a_listener_is_removed(status: int) -> None:
+    node = ReportingNode()
+    node.answer("app/s1", status, 0.001)
+    for now in (0.0, WINDOW_S):
+        node.answers.rotate(now)
+    node.requests.clear()
+    node.answer("app/s1", 200, 5.0, 5.0)
+    recent = node.answers.local()[S1]
+    assert (recent.requests, recent.errors, min(recent.first_byte_histogram)) == (2, 0, 0)
