@@ -58,7 +58,7 @@ Other transactions on the same keys have to wait for all of them.
 READ_BATCH_MAX: Final = 64
 """How many keys are read between two checks of `COMBINED_BYTES_MAX`."""
 
-_REFUSAL_CODES: Final = frozenset({"ERR", "OOM", "TRYAGAIN"})
+_REFUSAL_CODES: Final = frozenset({"BUSY", "ERR", "OOM", "TRYAGAIN"})
 """The codes of a `ValuesError` after which it is certain that nothing was changed."""
 
 SendReplies: TypeAlias = Callable[[Sequence[Reply]], Awaitable[None]]

@@ -156,6 +156,26 @@ async def test_requests_whose_outcome_is_unknown_do_not_run_again(error, last: s
     assert replies == [[f"{error.code} {error}"] * 2]
 
 
+class Overloaded(ValuesInMemory):
+    """Refuses the first change of the key `a`, because too many commands are waiting."""
+
+    has_refused = False
+
+    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+        if key == b"\0a" and not self.has_refused:
+            self.has_refused = True
+            raise ValuesError("BUSY", "too many commands are already waiting; try again")
+        return super()._do(key, change, since)
+
+
+@pytest.mark.parametrize(("last", "reply"), [("INCR b", 1), ("SUNIONSTORE b none", 0)])
+async def test_combined_requests_run_separately_after_busy(last: str, reply: int) -> None:
+    values = Overloaded()
+    batches = await replies_to(values, "INCR a", last)
+    assert values.has_refused
+    assert [each for batch in batches for each in batch] == [1, reply]
+
+
 async def test_a_pipeline_on_more_keys_than_are_read_at_once_counts_each_key_once() -> None:
     values, count = ValuesInMemory(), READ_BATCH_MAX
     await RedisClient(values).ask("SET", "large", bytes(COMBINED_BYTES_MAX // 100))
