@@ -176,6 +176,16 @@ class Dispatch(Generic[P, B]):
     def is_last_attempt(self) -> bool:
         return self._attempt_count >= self._rules.attempts_max
 
+    @property
+    def can_follow_reload(self) -> bool:
+        """Whether a reload has replaced `pool`, and the client's route now has other pools.
+
+        The clients of a removed listener cannot follow, because that listener keeps its old pools.
+        """
+        if self._find_route is None or not self.pool.chooser.is_replaced:
+            return False
+        return self.pool not in self._find_route().pools
+
     # Events that the protocol's code reports
 
     def start_in_pool(self, pool: P, decision: Decision[B]) -> None:

@@ -652,7 +652,7 @@ class UdpFlow:
                 # exists, and then decide again.
                 if isinstance(backend, UnknownBackend):
                     dispatch = self._dispatch_in(self._current_pool)
-                    await dispatch.pool.connector.await_unknown_backend(self._decision, backend)
+                    await dispatch.pool.connector.await_unknown_backend(dispatch, backend)
                     if not self.closed:
                         self._resume(dispatch)
                     return

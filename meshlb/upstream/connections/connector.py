@@ -534,7 +534,7 @@ class Connector:
                 elif isinstance(backend, UnknownBackend):
                     # The pin names a backend that this node has not discovered yet.
                     waits.change_to(Wait.PIN, trio.current_time())
-                    await self.await_unknown_backend(dispatch.decision, backend)
+                    await self.await_unknown_backend(dispatch, backend)
                     dispatch.resume()
                 elif upstream := await self._try_backend(
                     dispatch, requirements, timeout_s, on_failed
@@ -606,13 +606,14 @@ class Connector:
         return upstream if is_wanted else None
 
     async def await_unknown_backend(
-        self, decision: Decision[Backend], unknown: UnknownBackend
+        self, dispatch: Dispatch[Any, Backend], unknown: UnknownBackend
     ) -> None:
-        """Wait until this node knows the backend `unknown`, and direct `decision` to it.
+        """Wait until this node knows the backend `unknown`, and direct `dispatch.decision` to it.
 
         If the backend is gone, the decision gets a proposal to move the pin. If that cannot be
         found out in time, another backend serves the request, and the pin stays.
         """
+        decision = dispatch.decision
         pin = decision.pin
         assert pin is not None
         with own_time.move_on_after(UNKNOWN_BACKEND_WAIT_S_MAX):
@@ -632,7 +633,7 @@ class Connector:
         if decision.backend is None:  # The backend is gone, or cannot be used.
             self._chooser.redispatch(decision, ())
         elif isinstance(decision.backend, UnknownBackend):  # It is still unknown.
-            if self._chooser.is_replaced:
+            if dispatch.can_follow_reload:
                 self._chooser.redispatch(decision, ())  # This leaves the client to the new pool.
             else:
                 self._chooser.choose_stand_in(decision, {unknown.name})

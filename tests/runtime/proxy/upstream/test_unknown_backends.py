@@ -125,3 +125,30 @@ async def test_a_client_reaches_its_backend_although_a_reload_interrupts_the_sea
         await backend.answer(client, b"here")
         assert rig.table.pins[key].backend == "new"
         await rig.leave()
+
+
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
+async def test_a_waiting_client_gets_a_stand_in_if_a_reload_removes_its_listener(
+    tmp_path, unhurried, protocol
+):
+    is_asked = trio.Event()
+
+    async def never(pool: PoolName, name: BackendName) -> None:
+        is_asked.set()
+        await trio.sleep_forever()
+
+    rule = 'sticky = [{ by = "source-ip" }]'
+    async with scripted(tmp_path, protocol=protocol, pool=rule) as rig:
+        rig.plane.backend_watch.discoverer.find_at_peers = never
+        key = pin(rig.plane, rig.table, "new")
+        client = await rig.exchange(ASKED)
+        await is_asked.wait()
+        await rig.reload(
+            ('name = "web"\nbind = "127.0.0.1:0"', 'name = "other"\nbind = "127.0.0.2:0"'),
+            (rule, f'{rule}\nconnect_timeout = "7s"'),
+        )
+        with trio.fail_after(2 * UNKNOWN_BACKEND_WAIT_S_MAX):
+            backend = await rig.origins["s1"].accept()
+        await backend.message()
+        await backend.answer(client)
+        assert rig.table.pins[key].backend == "new"
