@@ -154,19 +154,22 @@ async def _run_and_audit(route: AdminRoute, call: Call) -> object:
     token = token_of(call.request.scope)
     verified_caller = f"token {token.name} ({caller()})" if token and token.name else caller()
 
+    def audit() -> None:
+        # A long command sends many requests as its steps, which would flood the log. Steps that
+        # need no earlier, logged request are still logged now and then, so that they leave a trace.
+        audit_log = call.parts.audit_log
+        if not route.is_repeated_step:
+            audit_log.log_request(call.request, call.parsed_body, verified_caller)
+        elif route.role is EVERYTHING or route.has_no_logged_start:
+            audit_log.log_step(call.request, token.name if token else "", verified_caller)
+
     try:
         result = await route.handler(call)
     except AdminError as error:
         if error.has_changed:
-            call.parts.audit_log.log_request(call.request, call.parsed_body, verified_caller)
+            audit()
         raise
-
-    # A long command sends many requests as its steps, which would flood the log. Steps that need no
-    # earlier, logged request are still logged now and then, so that they leave a trace.
-    if not route.is_repeated_step:
-        call.parts.audit_log.log_request(call.request, call.parsed_body, verified_caller)
-    elif route.role is EVERYTHING or route.has_no_logged_start:
-        call.parts.audit_log.log_step(call.request, token.name if token else "", verified_caller)
+    audit()
     return result
 
 

@@ -35,7 +35,7 @@ from meshlb.admin.commands.backup import (
 )
 from meshlb.admin.commands.invitations import pack_files
 from meshlb.admin.confirming import ConfirmPolicy
-from meshlb.admin.refusals import backend_named, bad_request, pool_named
+from meshlb.admin.refusals import after_change, backend_named, bad_request, pool_named
 from meshlb.admin.route import EVERYTHING, Parameter, route
 from meshlb.cluster.backends.overrides import OverrideLimitError, is_reset
 from meshlb.core.consensus.value import KEY_BYTES_MAX, ValueRange
@@ -279,7 +279,8 @@ async def _load_table(call: Call) -> dict[str, int]:
 async def _write_values(call: Call) -> dict[Literal["outcomes"], Sequence[str]]:
     """Carry out conditional writes of Redis values."""
     writes = await _unpack_body(call, backup.WRITES_CODEC)
-    with _keyspace(call) as keyspace:
+    keyspace = _require_keyspace(call)
+    with after_change(), _as_admin_errors():  # A page that fails may have been written in part.
         from meshlb.redis.keys.saved_values import write_page
 
         return {"outcomes": await write_page(keyspace, writes)}
@@ -304,11 +305,24 @@ def _refuse_unless_up_to_date(call: Call) -> None:
 @contextmanager
 def _keyspace(call: Call) -> Iterator["Keyspace"]:
     """Yield the Redis port's data, and turn the cluster's refusals into errors of the API."""
+    keyspace = _require_keyspace(call)
+    with _as_admin_errors():
+        yield keyspace
+
+
+def _require_keyspace(call: Call) -> "Keyspace":
+    """Return the Redis port's data; raise `AdminError` if this node has none, or is out of date."""
     _refuse_unless_up_to_date(call)
     if (keyspace := call.parts.stores.ports.redis.keyspace) is None:
         raise _no_values_error()
+    return keyspace
+
+
+@contextmanager
+def _as_admin_errors() -> Iterator[None]:
+    """Turn the cluster's refusals to read or change values into errors of the API."""
     try:
-        yield keyspace
+        yield
     except StoreFullError:
         message = "the cluster has no room for more values; raise redis.max_total, and repeat this"
         raise AdminError(409, "store_full", message) from None

@@ -12,9 +12,13 @@ from meshlb.admin.audit_log import AuditLog
 from meshlb.admin.commands.pins import PinCommands
 from meshlb.cluster.backends.overrides import OverrideLimitError
 from meshlb.cluster.transport.broadcasts import Receipt
-from meshlb.errors import AdminError, ConfigError
+from meshlb.core.consensus.value import Ballot, Change, T
+from meshlb.errors import AdminError, ConfigError, NoMajorityError, StoreFullError
 from meshlb.node.config.reloading import PartlyAppliedError
+from meshlb.wire import backup
 from tests.fakes.node import FakeNode
+from tests.fakes.redis_client import RedisClient
+from tests.fakes.values import ValuesInMemory
 
 
 async def test_the_order_for_a_split_is_logged_with_its_weights() -> None:
@@ -75,3 +79,41 @@ async def test_a_refused_state_is_logged_only_if_a_partner_has_got_it(pools_chan
     parts.mesh.set_backend_states = AsyncMock(side_effect=results)
     is_logged = await is_failure_logged(parts, "PUT", "/v1/pools/app/state", {"state": "draining"})
     assert is_logged == bool(pools_changed)
+
+
+class RefusingValues(ValuesInMemory):
+    """Answers each change of the key `b` with `error`."""
+
+    error: Exception
+
+    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+        if key == b"\0b":
+            raise self.error
+        return super()._do(key, change, since)
+
+
+@pytest.mark.parametrize("is_ready", [False, True])
+@pytest.mark.parametrize("error", [StoreFullError(), NoMajorityError("too few members answer")])
+async def test_a_failing_page_of_a_restore_is_logged_once_if_its_writes_have_begun(
+    error: Exception, is_ready: bool
+) -> None:
+    values = RefusingValues()
+    values.error = error
+    parts = FakeNode().parts()
+    parts.audit_log = AuditLog(Mock())
+    parts.stores = Mock()
+    parts.stores.ports.redis.keyspace = RedisClient(values).keyspace
+    parts.mesh.readiness = lambda: (is_ready, "it is starting")
+    parts.mesh.members = lambda: [Mock(is_witness=False)]
+    parts.mesh.is_quorate = True
+    page = backup.WRITES_CODEC.pack(
+        tuple(backup.ValueWrite(backup.SavedValue(key)) for key in (b"\0a", b"\0b"))
+    )
+    transport = httpx.ASGITransport(app=build_app(parts))
+    async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
+        with capture_logs() as logs:
+            for _ in range(3):
+                response = await client.post("/v1/restore/values", content=page)
+                assert response.status_code in (409, 503), response.text
+                assert ("it is starting" in response.text) != is_ready, response.text
+    assert [each["order"] for each in logs] == (["POST /v1/restore/values"] if is_ready else [])
