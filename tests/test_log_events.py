@@ -18,7 +18,7 @@ LIST = ROOT / "tests" / "log_events.txt"
 
 LEVELS = {"debug", "info", "warning", "error", "exception", "critical"}
 
-EVENT_ARGUMENTS = {"report_bug": 1, "refusing": 2}
+EVENT_ARGUMENTS = {"report_bug": 1, "fail_closed": 2}
 """The functions that log an event for their caller, and the position of that optional argument."""
 
 IN_F_STRINGS = {

@@ -20,7 +20,7 @@ async def test_a_crowd_of_idle_tunnels_times_out(tmp_path):
 async def test_a_client_gets_its_objects_once_and_not_after_its_end(tmp_path):
     async with tcp(tmp_path) as rig:
         (client, backend), _ = await tcp_tunnel(rig), await tcp_tunnel(rig)
-        first, second = rig.plane.tunnels.native.where(bool)
+        first, second = rig.plane.tunnels.native.matching(bool)
         client.reset()
         await backend.broken()
         assert first.to_python() is None

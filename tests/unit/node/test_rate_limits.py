@@ -26,8 +26,8 @@ class Node:
         self.limit = self.limits.of(b"a route ", requests_per_s=0.001, burst=8)
         self.posted: list[Payload] = []
         self.states = ["alive", *(others or ("alive", "alive"))]
-        self.count, self.is_quorate = 3, True
-        self.ended, self.silent = set(), set()
+        self.member_count, self.is_quorate = 3, True
+        self.exited_members, self.silent_voters = set(), set()
         self.fitness = SimpleNamespace(given_up=lambda member: NO_DUTY)
         self.best_effort = SimpleNamespace(post=self.post, watch=self.watch)
         self.broadcasts = SimpleNamespace(handle=lambda *pair: self.handlers.update([pair]))
@@ -63,7 +63,7 @@ class Node:
     def receive_admitted(self, payload: bytes, *, is_total: bool = False) -> None:
         self.limits.receive(payload, 1.0, is_total=is_total)
 
-    def known_admitted(self, *, is_exact: bool) -> list[bytes]:
+    def bucket_levels(self, *, is_exact: bool) -> list[bytes]:
         return self.limits.snapshot(1.0, is_exact=is_exact)
 
     def report_admitted(self, tell) -> None:
@@ -88,8 +88,8 @@ def test_a_nodes_share_of_a_limit_follows_the_states_of_the_members(
     others: tuple[str, ...], is_quorate: bool, ended: str, part: float, later: float
 ) -> None:
     node = Node(*others)
-    node.is_quorate, node.ended = is_quorate, set(ended.split())
-    node.count = 3 - others.count("left")
+    node.is_quorate, node.exited_members = is_quorate, set(ended.split())
+    node.member_count = 3 - others.count("left")
     node.sharing.update_share(1.0)
     assert node.part == pytest.approx(part)
     node.sharing.update_share(RESERVE_SHARE_S + 1)
@@ -121,7 +121,7 @@ def test_a_witness_gets_no_share_of_a_limit(is_quorate) -> None:
 )
 def test_the_majority_reserves_no_share_for_a_sick_member(state, is_quorate, part) -> None:
     node = Node("alive", state)
-    node.silent, node.is_quorate = {"n2"}, is_quorate
+    node.silent_voters, node.is_quorate = {"n2"}, is_quorate
     node.fitness.given_up = {"n2": Duty.AWAITED}.get
     node.sharing.update_share(1.0)
     assert node.part == part
@@ -132,7 +132,7 @@ async def test_a_silent_member_is_assumed_to_use_its_share(autojump_clock: MockC
     node.sharing.update_share(trio.current_time())
     node.hear(NodeName("n2"), Payload(msgpack.packb((b"a route ", {b"c": 1}))))
     await trio.sleep(0.6)
-    node.silent = {"n2"}
+    node.silent_voters = {"n2"}
     node.sharing.update_share(trio.current_time())
     assert node.part == pytest.approx(2 / 3)
     assert node.owed_s == pytest.approx(0.2)
@@ -198,7 +198,7 @@ def test_two_members_that_appear_at_the_same_moment_get_the_counts() -> None:
 
 def test_a_silent_member_is_not_relied_on_to_send_the_counts() -> None:
     node = connected("n2")
-    node.silent, node.boots[1] = {"n0"}, 2
+    node.silent_voters, node.boots[1] = {"n0"}, 2
     node.sharing.send_totals_to_new_members(1.0)
     assert node.topics == [("n1", TOTALS)]
 

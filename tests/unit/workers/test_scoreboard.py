@@ -67,8 +67,8 @@ def test_another_process_sees_what_is_written_here(scoreboard: Scoreboard) -> No
     program = (
         "import sys; from meshlb.workers.scoreboard import Scoreboard;"
         "s = Scoreboard(int(sys.argv[1]));"
-        "s.occupancy(2, worker=1, workers=1).own[0] += 9;"
-        "print(s.changes(), s.is_degraded())"
+        "s.occupancy(2, worker=1, workers=1).own_counter[0] += 9;"
+        "print(s.write_count(), s.is_degraded())"
     )
     scoreboard.publish_write(True, Buckets().change_counters, set())
     scoreboard.publish_write(True, Buckets().change_counters, set())

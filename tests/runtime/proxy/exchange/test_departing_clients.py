@@ -242,7 +242,7 @@ async def half_closed(rig: Rig, request: bytes) -> Wire:
     client = await rig.exchange(request)
     await eventually(lambda: bool(rig.table.claims))
     await client.fin()
-    await eventually(lambda: all(downstream._ended for downstream in rig.downstreams))
+    await eventually(lambda: all(downstream._client_done_sending for downstream in rig.downstreams))
     return client
 
 

@@ -621,8 +621,8 @@ async def test_a_connection_remembers_neither_long_heads_nor_too_many(rig: Rig) 
     ):
         fields = [*start, (b":path", path)]
         served.request_of(fields, has_body=False)
-    assert len(served._heads) <= CACHED_HEADS_MAX
-    assert id(fields) not in served._heads
+    assert len(served._request_cache) <= CACHED_HEADS_MAX
+    assert id(fields) not in served._request_cache
 
 
 @pytest.mark.plain

@@ -93,9 +93,9 @@ async def test_an_order_ends_only_event_streams_that_clients_reopen(rig, asked, 
     await client.until(b"data: 1")
     (drained,) = rig.plane.pools["app"].backends.values()
     rig.plane.backend_closing.close(drained, 0)
-    assert drained.in_use == 1
+    assert drained.node_connections == 1
     rig.plane.backend_closing.close(drained, POSITIONS)
-    assert drained.in_use == (not is_ended)
+    assert drained.node_connections == (not is_ended)
     if is_ended:
         await client.until(b"\r\n0\r\n\r\n")
         await backend.gone()

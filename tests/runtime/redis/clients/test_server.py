@@ -503,7 +503,7 @@ async def test_messages_and_replies_to_their_publisher_wake_no_writing_task() ->
         tasks = [trio.lowlevel.current_task()]
         for task in tasks:
             tasks += [child for nursery in task.child_nurseries for child in nursery.child_tasks]
-        waits = {task: task.coro.cr_await for task in tasks if task.name.endswith("._write")}
+        waits = {task: task.coro.cr_await for task in tasks if task.name.endswith("._run_writer")}
         assert await mouth.ask("PUBLISH", "news", "hello") == b":1\r\n"
         await ear.read_until(b"hello")
         assert [task.coro.cr_await is wait for task, wait in waits.items()] == [True, True]

@@ -213,7 +213,7 @@ def test_a_comparison_is_as_good_as_a_pull_and_stalls_like_one(rig: Replicator) 
     assert rig.replication.gaps == frozenset()
 
 
-@pytest.mark.parametrize("way", ["pull", "compare"])
+@pytest.mark.parametrize("way", ["pull", "begin_comparison"])
 def test_a_large_table_waits_longer_and_takes_chunks_last(rig: Replicator, way: str) -> None:
     rig.table.update((a_key(number), pin()) for number in range(FEW_PINS))
     for times, may_compare in [(1, True), (2, True), (4, False), (8, False), (8, False), (1, True)]:

@@ -114,9 +114,9 @@ class Node:
         self.proposer.set_mode(AbstentionMode(**abstentions), is_in_minority=is_alone, now=self.now)
         return self.output()
 
-    def abstain(self, delegates: str = "", *, is_short: bool = False) -> list[Any]:
+    def abstain(self, delegates: str = "", *, lacks_votes: bool = False) -> list[Any]:
         self.member.abstains = "the disk is full"
-        return self.become(is_read_only=True, is_short=is_short, delegates=tuple(delegates))
+        return self.become(is_read_only=True, lacks_votes=lacks_votes, delegates=tuple(delegates))
 
     def wait(self, for_s: float) -> list[Any]:
         """Advance the time in one step, and run the timers that are then due."""

@@ -280,8 +280,8 @@ def test_the_only_voter_changes_a_value_without_any_message() -> None:
 
 def test_a_change_for_one_version_is_made_only_while_the_value_has_it(cluster: Cluster) -> None:
     version = cluster.answer(cluster.begin("b", b"k", look, is_versioned=True)).version
-    assert cluster.answer(cluster.begin("c", b"k", append, since=version)) == ONE
-    again = cluster.answer(cluster.begin("c", b"k", append, since=version))
+    assert cluster.answer(cluster.begin("c", b"k", append, if_version=version)) == ONE
+    again = cluster.answer(cluster.begin("c", b"k", append, if_version=version))
     assert isinstance(again, ChangedError)
     assert cluster.read("a", b"k") == Value(b"1+")
 
@@ -729,7 +729,7 @@ def test_a_list_that_most_founders_have_accepted_outranks_a_later_ballot(
 def test_a_list_needs_a_majority_whatever_holds_for_values() -> None:
     alone, short, apart = Node(), Node(), Node()
     alone.become(is_alone=True)
-    short.become(is_short=True, is_read_only=True)
+    short.become(lacks_votes=True, is_read_only=True)
     apart.guesses.set_time(DISPUTED)
     for node in (alone, short, apart):
         assert node.ask(look, NEXT_LIST_KEY) == ["Look to bc"]
@@ -870,7 +870,7 @@ def test_an_expiry_is_reported_although_its_proposer_is_alone_by_then() -> None:
 
 
 def test_a_failed_change_gets_no_version() -> None:
-    [answer] = Node(OLD, "a").ask(append, since=ballot(9), is_versioned=True)
+    [answer] = Node(OLD, "a").ask(append, if_version=ballot(9), is_versioned=True)
     assert isinstance(answer, ChangedError)
 
 
@@ -934,7 +934,7 @@ def test_the_others_finish_what_a_member_has_proposed_before_it_abstained() -> N
 
 
 def test_a_proposal_that_the_others_cannot_finish_is_settled_at_once() -> None:
-    assert proposing().abstain(is_short=True) == ["MISCONF, unknown"]
+    assert proposing().abstain(lacks_votes=True) == ["MISCONF, unknown"]
     assert proposing().become(is_alone=True) == [ONE, "Records to bc"]
     node = proposing()
     node.member.state.reserved += 1
@@ -958,7 +958,7 @@ def test_a_member_that_abstains_uses_no_new_ballot() -> None:
     node.abstain("b")
     node.outbid("bc")
     assert node.wait(BACKOFF_S_MAX) == ["MISCONF, unknown"]
-    assert node.ask(append, base=ballot(10)) == ["MISCONF, unchanged"]
+    assert node.ask(append, offered=ballot(10)) == ["MISCONF, unchanged"]
 
 
 @pytest.mark.parametrize(
@@ -1017,7 +1017,7 @@ def test_a_delegate_without_a_majority_is_the_last_resort(is_strict: bool, answe
 def test_the_version_that_a_delegate_names_can_be_changed() -> None:
     node = Node()
     node.abstain("b")
-    node.ask(append, since=ballot(10))
+    node.ask(append, if_version=ballot(10))
     assert node.delegated("b", version=ballot(10)) == ["DelegateAsk to b"]
 
 
@@ -1038,7 +1038,7 @@ def test_a_read_without_ballots_needs_all_voters_for_a_value_of_an_old_list(
 ) -> None:
     """E61."""
     node = Node(record, is_strict=True)
-    node.become(is_short=True, is_read_only=True)
+    node.become(lacks_votes=True, is_read_only=True)
     assert node.ask(look) == ["Look to bc"]
     assert (node.agree("b"), node.agree("c")) == (after_b, after_c)
 
@@ -1065,7 +1065,7 @@ def test_a_read_takes_the_newest_record_of_all_if_voters_may_be_alone(voters: st
     node = Node(OLD, voters)
     node.disk.put(b"k", OLD)
     node.disk_hangs = True
-    node.abstain(is_short=True)
+    node.abstain(lacks_votes=True)
     node.ask(look)
     assert node.agree(voters[1:-1]) == []
     assert node.answer(voters[-1], STAMPED) == [TWO]
@@ -1079,7 +1079,7 @@ def test_a_member_that_is_alone_first_takes_over_the_newest_record_that_it_can_r
     node = Node(OLD, "abcde")
     node.proposer.reachable_voters.remove("e")
     node.member.abstainers = {B: True, C: False}
-    node.become(is_alone=True, is_short=True, must_read_first=True)
+    node.become(is_alone=True, lacks_votes=True, must_read_first=True)
     assert node.ask(append) == ["Look to bcde"]
     assert node.agree("bc") == []
     assert node.answer("d", NEW) == [TWO, "Records to bde"]
@@ -1113,7 +1113,7 @@ def test_an_isolated_member_without_a_vote_serves_clients_but_takes_no_offer() -
     node.proposer.reachable_voters = []
     node.become(is_alone=True)
     assert node.ask(look) == [ONE]
-    assert node.ask(append, base=ballot(10)) == ["NOREPLICAS, unchanged"]
+    assert node.ask(append, offered=ballot(10)) == ["NOREPLICAS, unchanged"]
 
 
 @pytest.mark.parametrize(("before_ms", "after_ms"), [(1, 100_000), (200_000, 200_000)])

@@ -149,10 +149,10 @@ def test_progress_is_reported_as_flushed_once_after_its_commit_and_a_flush(disk,
     assert check.on_flushed(check.before_flush()) == []
     disk.commit()
     flush = check.before_flush()
-    assert check.with_progress(state_of(A), B).on_flushed == NO_PROGRESS
+    assert check.with_progress(state_of(A), B).flushed == NO_PROGRESS
     check.count_changes(0.0, has_changed=True)
     assert [check.on_flushed(flush), check.on_flushed(flush)] == [[B], []]
-    assert check.with_progress(state_of(A), B).on_flushed == progress_of(A, 4)
+    assert check.with_progress(state_of(A), B).flushed == progress_of(A, 4)
 
 
 @pytest.mark.parametrize("origin", [ORIGIN, ORIGIN + 1])

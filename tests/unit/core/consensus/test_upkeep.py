@@ -395,8 +395,8 @@ def test_walks_handle_the_keys_for_which_the_notes_have_no_room() -> None:
 @pytest.mark.parametrize(
     ("add_work", "due_at"),
     [
-        (lambda member: member.due_keys.expires(b"k", 501), TICK_S),
-        (lambda member: member.due_keys.expires(b"k", 499), RUN_EVERY_S),
+        (lambda member: member.due_keys.schedule_expiry(b"k", 501), TICK_S),
+        (lambda member: member.due_keys.schedule_expiry(b"k", 499), RUN_EVERY_S),
         (lambda member: member.due_keys.mark_stale(b"k"), RUN_EVERY_S),
         (lambda member: member.due_keys.put(b"k", DELETION), RUN_EVERY_S),
         (lambda member: setattr(member.state, "stray", StrayState.STALE), RUN_EVERY_S),
@@ -466,7 +466,7 @@ def check(alone: Alone, now: float) -> DeletionsKnown | None:
     effects, alone.member.effects = alone.member.effects, []
     if not effects:
         return None
-    return DeletionsKnown(effects[0].message.request, effects[0].message.tombstones)
+    return DeletionsKnown(effects[0].message.request, effects[0].message.deletions)
 
 
 def test_a_deletion_is_forgotten_once_every_voter_has_answered_the_latest_check() -> None:

@@ -53,7 +53,7 @@ class Member:
         self.refusal: list[str] = []
         self.best_effort = self.broadcasts = self
         self.handlers: dict[Topic[Any], Callable[[NodeName, Any], None]] = {}
-        self.handle = lambda topic, handler, on_gone=None, refuse=None: self.handlers.update(
+        self.handle = lambda topic, handler, on_gone=None, on_refused=None: self.handlers.update(
             {topic: handler}
         )
         self.common = PushParticipant(

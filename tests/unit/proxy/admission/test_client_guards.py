@@ -37,7 +37,7 @@ def review(options: dict[str, Any], presented: dict[str, Any], rule: str) -> str
     tunnel: Any = SimpleNamespace(
         credentials=ClientCredentials(b"10.0.0.1", False, False, None)._replace(**presented),
         params=SimpleNamespace(
-            rule=rule, backend=SimpleNamespace(configured_backend=SimpleNamespace(pool="app"))
+            rule_label=rule, backend=SimpleNamespace(configured_backend=SimpleNamespace(pool="app"))
         ),
         cut=lambda: done.append("cut"),
         reroute=lambda: done.append("reroute"),

@@ -47,7 +47,7 @@ def test_not_even_a_star_matches_a_missing_certificate():
 
 
 @pytest.mark.parametrize(
-    ("path", "methods", "field_conditions", "matches"),
+    ("path", "methods", "on_fields", "matches"),
     [
         (b"/", [], NO_FIELD_CONDITIONS, True),
         (b"/", ["GET"], NO_FIELD_CONDITIONS, True),

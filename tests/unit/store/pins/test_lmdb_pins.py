@@ -753,7 +753,7 @@ def test_pins_in_memory_give_way_to_newer_ones_and_end_in_time(store, monkeypatc
     store.quota.records_max = 0
     commit(store, some_pins([1, 2]) | some_pins([3, 4, 5], expires_at=NOW + 1))
     assert_holds(store, some_pins([2]) | some_pins([5], expires_at=NOW + 1))
-    assert store.forgotten == 1, "trial pins are not counted"
+    assert store.dropped_pins == 1, "trial pins are not counted"
     store.update_quota(NOW + GRACE_S_MAX, 0)
     assert_holds(store, some_pins([2]))
     store.update_quota(NOW + GRACE_S_MAX, 0)
