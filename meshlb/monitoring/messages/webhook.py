@@ -91,7 +91,7 @@ PING_EVERY_S: Final = 60.0
 
 
 class DeliveredTest(TypedDict):
-    """The result of a test message that the receiver has accepted from `node`."""
+    """A test message that the receiver has accepted from `node`."""
 
     node: str
     delivered: bool
