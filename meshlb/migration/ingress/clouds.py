@@ -63,6 +63,12 @@ def alb_action_options(annotations: YamlNode, name: str, notes: Notes) -> Option
     if options is None:
         advice = "cannot be converted: write a route with `redirect` or `refuse` in its place"
         notes.add(action.place, f"actions.{name}", ROUTE_LOST + advice)
+    elif "redirect" in options and _is_protocol_unknown(parsed["redirectconfig"]):
+        advice = (
+            "keeps the request's protocol, but a `redirect` has a fixed one; check that its port "
+            "expects https"
+        )
+        notes.add(action.place, f"actions.{name}", advice)
     return options
 
 
@@ -84,14 +90,18 @@ def _convert_action(action: Any) -> Options | None:
 
 def _convert_redirect(redirect: Any) -> Options | None:
     """Return the route options for a `redirectConfig`; None if it has no equivalent."""
-    protocol = redirect.get("protocol", "HTTPS").lower().replace("#{protocol}", "https")
-    url = f"{protocol}://{redirect.get('host', '#{host}')}"
+    port = str(redirect.get("port", "#{port}"))
+    if _inherits_protocol(redirect):
+        protocol = "http" if port == "80" else "https"
+    else:
+        protocol = redirect["protocol"].lower()
+    host = redirect.get("host", "#{host}")
+    url = f"{protocol}://{host}"
     path = redirect.get("path") or "/#{path}"
     query = redirect.get("query", "#{query}")
     keeps_target = path == "/#{path}" and query == "#{query}"
-    if keeps_target and url == "https://#{host}":
-        return None  # The ALB applies this redirect only at its listener for plain HTTP.
-    port = str(redirect.get("port", "#{port}"))
+    if keeps_target and host == "#{host}" and (protocol == "https" or _inherits_protocol(redirect)):
+        return None  # The ALB applies this redirect only at one listener; a route would loop.
     if port not in ("#{port}", "443" if protocol == "https" else "80"):
         url += f":{port}"
 
@@ -108,6 +118,17 @@ def _convert_redirect(redirect: Any) -> Options | None:
         return None
     status = 301 if redirect.get("statuscode") == "HTTP_301" else 302
     return {**options, "redirect": url, "redirect_status": status}
+
+
+def _inherits_protocol(redirect: Any) -> bool:
+    """Return whether a `redirectConfig` keeps the protocol of the request."""
+    return bool(redirect.get("protocol", "#{protocol}").lower() == "#{protocol}")
+
+
+def _is_protocol_unknown(redirect: Any) -> bool:
+    """Return whether a `redirectConfig` inherits its protocol, and has a nonstandard port."""
+    port = str(redirect.get("port", "#{port}"))
+    return _inherits_protocol(redirect) and port not in ("#{port}", "80", "443")
 
 
 def _with_lower_case_keys(parsed: Any) -> Any:

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from meshlb.foreign_config.source import UnreadableError
 from tests.unit.foreign_config.samples import INGRESS, annotated
 from tests.unit.migration.importing import http_answer, imported, listener_of, served
 
@@ -78,7 +79,7 @@ def test_clouds_take_a_path_without_a_type_for_that_very_path(annotation, path, 
 @pytest.mark.parametrize(
     ("redirect", "location", "has_note"),
     [
-        ({"port": "8443", "path": "/v2/#{path}"}, "https://new.example:8443/v2/a/b?c=d", False),
+        ({"port": "8443", "path": "/v2/#{path}"}, "https://new.example:8443/v2/a/b?c=d", True),
         (
             {"port": "443", "path": "/#{path}", "query": "#{query}"},
             "https://new.example/a/b?c=d",
@@ -97,3 +98,30 @@ def test_a_redirect_keeps_its_port_path_and_query(
     found = annotated("alb.ingress.kubernetes.io/actions.a", action, "a", "name: use-annotation")
     assert http_answer(served(found), "shop.example", "/a/b?c=d") == location
     assert bool(found.notes) == has_note
+
+
+@pytest.mark.parametrize(
+    ("redirect", "origin", "has_note"),
+    [
+        ({"port": "80"}, "http://b", False),
+        ({"port": "80", "protocol": "#{protocol}"}, "http://b", False),
+        ({"port": "443"}, "https://b", False),
+        ({"port": "8080"}, "https://b:8080", True),
+        ({"port": "8080", "protocol": "#{protocol}"}, "https://b:8080", True),
+        ({"port": "8080", "protocol": "HTTP"}, "http://b:8080", False),
+        ({"port": "80", "protocol": "HTTPS"}, "https://b:80", False),
+    ],
+)
+def test_the_port_of_a_redirect_decides_an_inherited_protocol(
+    redirect: dict[str, str], origin: str, has_note: bool
+) -> None:
+    action = json.dumps({"type": "redirect", "redirectConfig": {"host": "b", **redirect}})
+    found = annotated("alb.ingress.kubernetes.io/actions.a", action, "a", "name: use-annotation")
+    assert http_answer(served(found), "shop.example", "/a") == f"{origin}/a"
+    assert bool(found.notes) == has_note
+
+
+def test_a_redirect_that_only_names_port_80_does_not_become_a_loop() -> None:
+    action = json.dumps({"type": "redirect", "redirectConfig": {"port": "80"}})
+    with pytest.raises(UnreadableError, match=r"actions\.a: cannot be converted"):
+        annotated("alb.ingress.kubernetes.io/actions.a", action, "a", "name: use-annotation")
