@@ -6,8 +6,11 @@ they convert as used. A line that is left over gets a note for the user, with th
 `keywords` has for it.
 """
 
+import glob
 import os
+import re
 from collections.abc import Sequence
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
@@ -55,6 +58,9 @@ from meshlb.foreign_config.source import SourceLine, UnreadableError
 
 PROXY_KINDS: Final = ("frontend", "backend", "listen")
 """The kinds of section that serve clients; HAProxy calls them proxies."""
+
+_COMPUTED_PART: Final = re.compile(r"%(?:\{[^}]*\})?(?:\[[^%]*\]|\[.*|\w*)")
+"""Matches a part of a backend's name that HAProxy computes, such as `%[path]` or `%HM`."""
 
 
 def read(files: Sequence[tuple[str, SourceLine]], draft: Draft) -> None:
@@ -123,8 +129,7 @@ class _Reader:
             if _is_enabled(lines):
                 enabled_proxies.append((section, lines))
                 if section.kind != "frontend":
-                    # Any backend may also be reached by a computed name ("").
-                    values = values_by_backend.get(section.name, []) + values_by_backend.get("", [])
+                    values = values_by_backend.get(section.name, [])
                     pool = add_pool(self.draft, section, lines, global_state, values)
                     self.backends[section.name] = ProxySection(
                         section.name, lines, acls_of(lines), pool.name, _can_serve(lines)
@@ -147,9 +152,7 @@ class _Reader:
 
         # Only now is it known which lines nothing has converted.
         for section, lines in enabled_proxies:
-            if section.kind == "backend" and values_by_backend.keys().isdisjoint(
-                (section.name, "")
-            ):
+            if section.kind == "backend" and section.name not in values_by_backend:
                 # No frontend leads to this backend, so its rules need no note.
                 global_state.used_lines.mark(*filter(rule_phase_of, lines), at=lines)
             self._note_unused(lines, global_state.used_lines)
@@ -276,22 +279,29 @@ def _values_set_by_frontends(
 ) -> dict[str, list[AssignedValues]]:
     """Return for each backend's name the variables and headers that each of its frontends sets.
 
-    A backend's stickiness may depend on them. The key "" collects the frontends that compute the
-    name of a backend, as in `use_backend %[req.hdr(host)]`.
+    A backend's stickiness may depend on them. A frontend that computes the name, as in
+    `use_backend static_%[req.hdr(host)]`, belongs to every backend whose name fits.
     """
+    backend_names = [section.name for section, _ in proxies if section.kind != "frontend"]
     values_by_backend: dict[str, list[AssignedValues]] = {}
     for section, lines in proxies:
         if section.kind != "backend" and _is_enabled(lines):
             values = values_assigned_by(lines, {})
-            switching_rules = (
-                line for line in lines if line.words[0] in ("use_backend", "default_backend")
-            )
-            for name in {
-                "" if "%" in line.first_argument else line.first_argument
-                for line in switching_rules
-            }:
+            reachable_names: set[str] = set()
+            for line in lines:
+                if line.words[0] in ("use_backend", "default_backend"):
+                    reachable_names.update(_names_that_fit(line.first_argument, backend_names))
+            for name in reachable_names:
                 values_by_backend.setdefault(name, []).append(values)
     return values_by_backend
+
+
+def _names_that_fit(target: str, backend_names: Sequence[str]) -> list[str]:
+    """Return the names that the `target` of a `use_backend` rule may stand for."""
+    if "%" not in target:
+        return [target]
+    pattern = "*".join(glob.escape(literal) for literal in _COMPUTED_PART.split(target))
+    return [name for name in backend_names if fnmatchcase(name, pattern)]
 
 
 def _is_enabled(lines: Sequence[Line]) -> bool:

@@ -89,3 +89,28 @@ def test_a_sticky_key_is_traced_also_through_a_frontend_that_computes_the_backen
     )
     rules = tomllib.loads(found.text)["pool"]["app"]["sticky"]
     assert [rule["name"] for rule in rules] == ["ONE", "TWO"]
+
+
+@pytest.mark.parametrize(
+    ("computed_name", "cookies"),
+    [
+        ("static_%[req.hdr(host)]", ["ONE"]),
+        ("%[req.hdr(host)]_static", ["ONE"]),
+        ("%[req.hdr(host)]_%[path]", ["ONE"]),
+        ("a%[req.hdr(host)]p", ["ONE", "TWO"]),
+        ("%[req.hdr(host),regsub([0-9],x)]p", ["ONE", "TWO"]),
+        ("a%HM", ["ONE", "TWO"]),
+    ],
+)
+def test_a_sticky_key_is_traced_only_through_computed_names_that_fit_the_backend(
+    computed_name: str, cookies: list[str]
+) -> None:
+    found = imported(
+        "defaults\n mode http\n"
+        "frontend a\n bind :80\n http-request set-var(txn.k) req.cook(ONE)\n default_backend app\n"
+        "frontend b\n bind :81\n http-request set-var(txn.k) req.cook(TWO)\n"
+        f" use_backend {computed_name}\n"
+        "backend app\n balance hash var(txn.k)\n server s1 10.0.0.1:80\n"
+    )
+    rules = tomllib.loads(found.text)["pool"]["app"]["sticky"]
+    assert [rule["name"] for rule in rules] == cookies
