@@ -335,6 +335,10 @@ class _PoolReader:
             return  # A server without checks has no say in the timing of the others' checks.
         # The pool has one value for each of these, so the last server's wins.
         health = self.pool.options.setdefault("health", {})
+        if len(self.checked_servers) == 1:
+            # This is the first checked server, so any values are from servers without checks.
+            for option in ("interval", "rise", "fall"):
+                health.pop(option, None)
         if (seconds := seconds_of(params.get("inter", ""))) is not None:
             health["interval"] = seconds
         for word in ("rise", "fall"):

@@ -181,3 +181,9 @@ def test_servers_that_differ_in_an_option_of_the_whole_pool_get_a_note(
 def test_a_server_without_checks_does_not_set_the_interval_of_the_others() -> None:
     health = pool("web", "server s0 10.0.0.2:80 check inter 1s", "inter 9s")["health"]
     assert health["interval"] == "1s"
+
+
+def test_a_first_server_without_checks_does_not_set_the_timing_of_the_others() -> None:
+    with_timing = pool("web", "server s0 10.0.0.2:80 inter 9s rise 9 fall 9", "check")
+    without_timing = pool("web", "server s0 10.0.0.2:80", "check")
+    assert with_timing.get("health") == without_timing.get("health")
