@@ -690,12 +690,13 @@ class Mirror:
             await self._has_unsaved.wait()
             unsaved = self._unsaved
             try:
-                await in_own_thread(self._save, self._take_unsaved())
+                failed_copies = await in_own_thread(self._save, self._take_unsaved())
             except Exception:  # A bug.
                 self._queue_again(unsaved)
                 raise
-            if self._has_save_failed:
-                self._queue_again(unsaved)
+            self._queue_again(
+                {collection for collection in unsaved if collection.saved in failed_copies}
+            )
             await trio.sleep(SAVE_RETRY_S if self._has_save_failed else SAVE_EVERY_S)
 
     def _queue_again(self, collections: set[MirroredCollection]) -> None:
@@ -738,13 +739,15 @@ class Mirror:
             and (collection.kind is not SECRETS or used_secrets is not None)
         ]
 
-    def _save(self, snapshots: Iterable[Snapshot]) -> None:
-        """Save as many of the snapshots as possible, and set `_has_save_failed`."""
+    def _save(self, snapshots: Iterable[Snapshot]) -> list[SavedCopy]:
+        """Save the snapshots, set `_has_save_failed`, and return the copies that failed."""
+        failed_copies = []
         reasons = []
         for snapshot in snapshots:
             try:
                 snapshot.save()
             except (OSError, StoreError) as error:
+                failed_copies.append(snapshot.saved)
                 reasons.append(str(error))
         if reasons and not self._has_save_failed:
             log.warning(
@@ -752,6 +755,7 @@ class Mirror:
                 reason=reasons[0],
             )
         self._has_save_failed = bool(reasons)
+        return failed_copies
 
     def _load(self, collection: MirroredCollection) -> None:
         """Fill a collection from its saved copy, if there is a usable one."""

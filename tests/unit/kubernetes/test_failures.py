@@ -364,3 +364,23 @@ async def test_a_copy_that_could_not_be_saved_is_saved_without_another_change(
                 "endpointslices.json",
             }
     assert sum("cannot save" in entry["event"] for entry in logs) == 1
+
+
+async def test_only_the_copy_that_could_not_be_saved_is_saved_again(
+    autojump_clock, cluster, tmp_path
+):
+    folder = tmp_path / "copy"
+    mirror = Mirror(cluster, folder)
+    mirror.follow([(SERVICES, ""), (SLICES, "")])
+    blocked = folder / "services.json"
+    blocked.mkdir(parents=True)  # A folder is in the file's place.
+    async with running_tasks(mirror.run):
+        await trio.sleep(100)
+        # Remove the other copy, so that saving it again leaves a trace.
+        assert (folder / "endpointslices.json").is_file()
+        for file in folder.glob("endpointslices*"):
+            file.unlink()
+        blocked.rmdir()
+        await trio.sleep(100)
+        assert blocked.is_file()
+        assert list(folder.glob("endpointslices*")) == []
