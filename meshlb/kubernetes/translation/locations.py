@@ -130,6 +130,9 @@ def rewrite_options(target: str, match: Options) -> Options:
 
     # A brace in the annotation itself would be mistaken for one of meshlb's placeholders.
     if "{" not in target and target.startswith(("http://", "https://")):
+        if "{10}" in template:  # The shifted `$9`; a redirect's placeholders end at `{9}`.
+            advice = "expected only $1 to $8 in a URL with $request_uri; use fewer groups"
+            raise RejectedError("rewrite-target", advice, target)
         has_path = "/" in template.partition("://")[2]
         # Pass the request's query on, unless the URL has a query or variables of its own.
         keeps_query = has_path and not {*"$?"} & {*template}

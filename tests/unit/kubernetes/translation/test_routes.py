@@ -1,7 +1,11 @@
 """The routes that close the paths of rejected objects."""
 
+import pytest
+
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.host import PATHS_MAX
+from meshlb.kubernetes.translation.locations import rewrite_options
+from meshlb.kubernetes.translation.objects import RejectedError
 from tests.unit.kubernetes.translation.cluster import (
     OFFICE,
     answers,
@@ -25,3 +29,10 @@ def test_a_redirect_can_have_both_a_group_and_the_whole_path() -> None:
     annotations = {"rewrite-target": "https://b.test/$1/x$request_uri"}
     made = translated(ingress("app", "/old/([a-z]+)", annotations))
     assert answers(made, "/old/a/b?c") == ["https://b.test/a/x/old/a/b?c"]
+
+
+def test_a_redirect_with_the_ninth_group_and_the_whole_path_gets_its_own_advice() -> None:
+    match = {"path_regex": "^/" + "(.)" * 9}
+    assert "{9}" in rewrite_options("https://b.test/$8/x$request_uri", match)["redirect"]
+    with pytest.raises(RejectedError, match=r"expected only \$1 to \$8"):
+        rewrite_options("https://b.test/$9/x$request_uri", match)
