@@ -241,12 +241,7 @@ class Files:
         Raises:
             UnreadableError: quotes, braces or semicolons do not match, or the files exceed a limit.
         """
-        self._character_count += len(text)
-        if self._character_count > FILE_BYTES_MAX:
-            raise UnreadableError(
-                f"{start.file}: all files together are larger than {FILE_BYTES_MAX >> 20} MiB; "
-                "import them in parts"
-            )
+        self._count_towards_limit(text, start)
 
         # The directives so far: those at the top level, then those of each open block.
         stack: list[list[Directive]] = [[]]
@@ -306,6 +301,15 @@ class Files:
         if words:
             raise UnreadableError(f"{origin}: a `;` is missing after `{words[-1]}`")
         return tuple(stack[0])
+
+    def _count_towards_limit(self, text: str, start: SourceLine) -> None:
+        """Add `text` to the size of all files; raise `UnreadableError` if that is too large."""
+        self._character_count += len(text)
+        if self._character_count > FILE_BYTES_MAX:
+            raise UnreadableError(
+                f"{start.file}: all files together are larger than {FILE_BYTES_MAX >> 20} MiB; "
+                "import them in parts"
+            )
 
     def _expand_directive(
         self, source_line: SourceLine, words: list[str], depth: int, *, in_server: bool
