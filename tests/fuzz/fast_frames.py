@@ -15,7 +15,7 @@ from tests.native.building import hook
 
 apply_frame = hook("apply_frame")
 
-UNCOMPARED = ("_decoder", "completed", "streams")
+UNCOMPARED = ("_decoder", "completed_reads", "streams")
 
 
 class Unanswered(RequestStream):

@@ -235,7 +235,7 @@ async def test_requests_that_are_reported_after_the_totals_count_once() -> None:
 def test_counts_are_inherited_unless_an_older_node_may_add_them_again(older, left) -> None:
     node = Node()
     node.older = older
-    node.sharing.inherit(connected("n0").known_admitted(is_exact=True))
+    node.sharing.inherit(connected("n0").bucket_levels(is_exact=True))
     assert requests_left(node) == left
 
 
