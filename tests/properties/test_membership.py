@@ -43,7 +43,7 @@ def test_any_order_and_any_duplication_of_reports_give_the_same_member(reports, 
 
 @given(st.lists(REPORTS_OF_B, max_size=6), st.lists(REPORTS_OF_B, min_size=1, max_size=6))
 def test_views_merge_the_same_whichever_is_merged_first(one, other):
-    parts = [known.update() for known in (merged(one), merged(other)) if known]
+    parts = [known.to_update() for known in (merged(one), merged(other)) if known]
     assert merged(parts) == merged(one + other) == merged(reversed(parts))
 
 
