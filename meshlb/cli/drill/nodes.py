@@ -439,7 +439,7 @@ class TemporaryOverride:
             await self._nodes.register_override(node, self._backend, override_at, is_over=is_over)
 
     async def _revoke(self, own_override: OverrideView | None) -> None:
-        """Undo the override through any node; set `problem` if that is not possible.
+        """Undo the override through any node; set `problem` if that keeps failing.
 
         `own_override` is None if the drill has not been able to read its override back.
         """
@@ -459,12 +459,6 @@ class TemporaryOverride:
                     return
                 except NodeRefusedError as error:
                     last_error = error.format_message()
-                    if error.code == "unknown_backend":  # Neither a retry nor `ready` can succeed.
-                        self.problem = (
-                            f"the drill could not undo the state {self._state}: {last_error};"
-                            " if the backend is added again, check its state with `meshlb status`"
-                        )
-                        return
                     await trio.sleep(REVOKE_RETRY_S)
         self.problem = (
             f"{self._backend} may still be {self._state}, because the drill could not undo that:"
@@ -476,8 +470,7 @@ class TemporaryOverride:
         backend = (await self._nodes.backends(node)).get(self._backend)
         if backend is None:  # A reload or discovery has removed it.
             raise NodeRefusedError(
-                f"the pool {self._nodes.pool!r} no longer has the backend {self._backend!r}",
-                code="unknown_backend",
+                f"the pool {self._nodes.pool!r} no longer has the backend {self._backend!r}"
             )
         return backend.order
 

@@ -182,8 +182,6 @@ async def test_a_backend_that_is_removed_during_the_drill_is_reported(
     override = TemporaryOverride(cast("DrillNodes", ShrinkingNodes()), "s1", "draining")
     await override.hold(10)
     assert "the pool 'app' no longer has the backend 's1'" in override.problem
-    assert "meshlb ready" not in override.problem
-    assert trio.current_time() - removed_at == pytest.approx(9), "expected no retries"
 
 
 # Where clients reach the nodes -------------------------------------------------------------
