@@ -50,7 +50,9 @@ RECORDS_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 1024
 """The space for records in one message; a record that exceeds it is sent on its own, in parts."""
 
 PACKED_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 8 * 1024
-"""The space for packed ballots in one message; the rest is for their lengths, and two keys."""
+"""The space for packed (undecoded) ballots in a message; the rest is for their lengths, and two
+keys.
+"""
 
 RECORDS_PER_SCAN: Final = 32
 SCANS_MAX: Final = KEY_BALLOTS_PER_MESSAGE_MAX // RECORDS_PER_SCAN
@@ -67,7 +69,7 @@ class Acceptor:
         self._due_keys = member.due_keys
         self.granted_leases = GrantedLeases(member)
         self.is_voter = False
-        """Whether this member is on the list of voters with its current store."""
+        """Whether this member is on the list of voters with its current store (its database)."""
         self.changed_keys: list[bytes] = []
         """The keys whose value has changed during the current event; `Agreement` empties this list.
         """
@@ -76,6 +78,7 @@ class Acceptor:
         """Return the record of `key`, or `NO_RECORD`, which omits the promise of the `floor`."""
         if key in VOTER_LIST_KEYS:
             state = self._member.state
+            # These are the Paxos records of the decisions on the next list, and on a founding.
             return state.following if key == NEXT_LIST_KEY else state.founding
         return self._records.get(key) or NO_RECORD
 
@@ -137,7 +140,11 @@ class Acceptor:
         )
 
     def lease_left_s(self, record: Record, proposer: int, now: float) -> float:
-        """Return how long a member other than `proposer` may still read `record` under a lease."""
+        """Return how long a member other than `proposer` may still read `record` under a lease.
+
+        A lease lets the last writer of a value read it without asking the voters, so a new writer
+        has to wait for it. `proposer` is the id by which ballots name a member.
+        """
         if record.accepted.proposer == proposer:
             return 0.0
         return self.granted_leases.left_s(record.accepted, now)
@@ -156,7 +163,8 @@ class Acceptor:
         if key in VOTER_LIST_KEYS:
             is_refused = is_refused or self._has_accepted_another_list(message)
         elif is_refused:
-            # The other voters may still accept the value, so schedule a read repair.
+            # The other voters may still accept the value, so schedule a read, which fetches it if
+            # so.
             self._due_keys.mark_stale(key)
         if is_refused:
             return _build_answer(message.request, Vote.OUTBID, record._replace(promised=promised))
@@ -296,7 +304,8 @@ class Acceptor:
     def remove(self, key: bytes, record: Record) -> None:
         """Remove `record`, and reject all attempts from before the removal.
 
-        Values from a restored disk are set aside, as the operator may have wanted them back.
+        Values from a disk that was restored from a snapshot are set aside, as the operator may have
+        wanted them back. If that fails, the record stays.
         """
         state = self._member.state
         if state.has_restored_records:
@@ -364,7 +373,7 @@ def _build_answer(
     The value is included only if the proposer has said which ballot it has (`known`), and the
     record has another one.
     """
-    _, accepted, value, earlier = record
+    _, accepted, value, earlier = record  # `earlier`: the ballots that the value builds on.
     if known is None or accepted == known:
         value = None
         earlier = ()

@@ -15,7 +15,9 @@ A member can be degraded in three ways. It is in a minority if it reaches too fe
 unfit if it may be slow, so that others avoid waiting for it. And it abstains if it stops voting on
 changes, as when its disk fails; another voter, its delegate, then writes for its clients.
 
-A step is one call of `receive_all`, `handle_timer` or `abstain`, and ends in `_finish_step`.
+A step is one call of `receive_all`, `handle_timer` or `abstain`, and ends in `_finish_step`. The
+caller then commits the stores to disk; only effects marked `before_commit` need not wait for that.
+A stream is the connection to a peer, and a record is what a voter has stored for one key.
 
 Spec: protocol/spec/values.md.
 """
@@ -97,6 +99,7 @@ Reads and writes are not such events: the work that they leave can wait for the 
 
 _VOTE_REQUESTS: Final = (Accept, Look, Prepare)
 _ABSTENTION_MESSAGES: Final = (Abstention, DelegateAsk, DelegateAnswer)
+"""The announcement that a member abstains, and the exchange between it and its delegate."""
 _NEVER_HELD: Final = (VotersState, ValuesPart, *_ABSTENTION_MESSAGES)
 """The messages that are handled even while `RestoreCheck` holds back the others of their sender."""
 _ROUTINE_MESSAGES: Final = frozenset(
@@ -104,6 +107,7 @@ _ROUTINE_MESSAGES: Final = frozenset(
 )
 """The messages that reads and writes cause; they end idleness only if they concern the voters."""
 _NOT_ABSTAINING: Final = Abstention(abstains=False, takes_records=True)
+"""`takes_records` says that this member stores the changes that others make in a minority."""
 
 
 class Agreement:
@@ -144,7 +148,8 @@ class Agreement:
             mode: what happens to changes when too few voters can be reached: "strict" refuses
                 them, "available" applies them provisionally.
             is_flushed_late: whether a power cut may undo commits; see `before_flush`.
-            is_behind: the flag from the last `DiskBehind` before the restart.
+            is_behind: whether this disk may lack acknowledged changes, according to the last
+                `DiskBehind` before the restart.
         """
         self._name = name
         self._is_strict = mode == "strict"
@@ -179,7 +184,7 @@ class Agreement:
         )
         self._delegate = Delegate(member, records, self._proposer, self._clock)
         self._peers_with_abstention_feature: set[NodeName] = set()
-        """The connected members that have the feature ABSTENTION."""
+        """The connected members whose release understands `_ABSTENTION_MESSAGES`."""
         self._last_event_at = 0.0
         """When the last event came, apart from reads, writes and periodic ones."""
         self._assemblers: dict[NodeName, MessageAssembler] = {}
@@ -195,7 +200,7 @@ class Agreement:
         The end of a lease invalidates some of those answers, so it must not overtake them.
         """
         self._last_token = self._list_token = 0
-        """The tokens of the last internal change, and of the last proposal of a list of voters.
+        """The tokens (ids) of the last internal change, and of the last proposed list of voters.
         Internal tokens are negative, unlike those of clients.
         """
 
@@ -333,7 +338,7 @@ class Agreement:
 
     @property
     def voters(self) -> VotersProven:
-        """The members that have a vote, as far as this one knows."""
+        """The known voters; its `proven` are those present with the database on the list."""
         return self._electorate.proven
 
     @property
@@ -345,6 +350,7 @@ class Agreement:
     def voters_list(self) -> VotersList:
         """The list of voters that this member uses, and whether it may grant leases under it."""
         state = self._member.state
+        # These are the Paxos records for the next list, and for the list of a (re)founded cluster.
         is_deciding = (state.following.accepted, state.founding.accepted) != (ZERO, ZERO)
         may_lease = self._acceptor.is_voter and not is_deciding
         names = self._member.quorum.names
@@ -362,7 +368,7 @@ class Agreement:
 
     @property
     def undo_note_count(self) -> int:
-        """The number of records in the store that are undo notes, not values; see `guesses`."""
+        """The number of records that are not values, but serve to undo a wrong clock guess."""
         return self._clock_guesses.undo_note_count
 
     def related_peers(self) -> dict[NodeName, bool]:
@@ -370,7 +376,13 @@ class Agreement:
         return self._electorate.related_peers()
 
     def set_time(self, frame: TimeFrame, time: StoredTime, steps: Iterable[ClockStep]) -> None:
-        """Save the cluster's time with the records; the next event has to be a `WallClock`."""
+        """Save the cluster's time with the records; the next event has to be a `WallClock`.
+
+        Args:
+            frame: how this member's clock relates to the date, and whether it is only a guess.
+            time: the state of the clock that is to survive a restart.
+            steps: the clock's jumps, for which stored expiry times may need a correction.
+        """
         self._member.state.time = time
         self._clock_guesses.set_time(frame, steps)
         self._member.save()
@@ -422,6 +434,7 @@ class Agreement:
         """Handle several events in order, and do the work that they share only once."""
         for event in events:
             # Records that were copied earlier have to be stored before anything that came later.
+            # `Copying` leaves them unstored for a moment, so that it can request more first.
             if self._copying.unstored_records:
                 self._copying.store_received()
             if isinstance(event, PeerMessages):
@@ -582,7 +595,7 @@ class Agreement:
         self._member.save()
 
         # Add the effects that were collected during the step.
-        if self._member.abstains:
+        if self._member.abstains:  # It has held back its state, which usually waits for a commit.
             self._electorate.send_postponed_state(self._peers_with_abstention_feature)
         for (peer, before_commit), requests in self._agreed_requests.items():
             for start in range(0, len(requests), MESSAGES_PER_FRAME_MAX):
@@ -592,6 +605,8 @@ class Agreement:
         if self._acceptor.changed_keys:
             self._member.effects.append(KeysStored(tuple(self._acceptor.changed_keys)))
             self._acceptor.changed_keys.clear()
+        # This member's own votes come back to it as an event, so that they count only after the
+        # commit.
         if self._proposer.own_pending_votes:
             self._member.effects.append(OwnVote(Agreed(tuple(self._proposer.own_pending_votes))))
             self._proposer.own_pending_votes.clear()
@@ -716,7 +731,7 @@ class Agreement:
         acceptor = self._acceptor
         if key in VOTER_LIST_KEYS:
             self._end_idle(now)
-        if message.voters != self._member.state.number:
+        if message.voters != self._member.state.number:  # Both are numbers of lists of voters.
             self._electorate.send_state(sender)
             refusal = RecordAnswer(message.request, Vote.OTHER_VOTERS, ZERO, ZERO, None, ())
             self._member.send(sender, refusal)
@@ -737,6 +752,7 @@ class Agreement:
 
     def _end_lease(self, sender: NodeName, key: ValueKey, accepted: Ballot) -> None:
         """Tell the last writer of `key`, if it has a lease from here, that `sender` will write."""
+        # A ballot names its proposer by the random id of that member's database, its store.
         writer = self._member.quorum.names_by_store.get(accepted.proposer, sender)
         has_lease = self._acceptor.granted_leases.has_granted(accepted.proposer)
         if has_lease and writer not in (sender, self._name):
@@ -756,7 +772,8 @@ class Agreement:
                 if name == sender and self._acceptor.granted_leases.grant(store, now):
                     self._lease_messages.append(Send(sender, Lease(message.request)))
         elif isinstance(message, RecordsPull):
-            # The answer may give the peer records that depend on a guessed clock.
+            # The answer may give the peer records that depend on a guessed clock. If the guess is
+            # wrong, the corrected records then have to outrank these copies.
             self._member.state.has_shared_guess |= bool(self._clock_guesses.undo_note_count)
             self._member.send(
                 sender, self._copying.answer(message), before_commit=bool(self._member.abstains)
@@ -793,7 +810,8 @@ class Agreement:
             if must_read_first:
                 self._update_reachability(now)
         # Unrequested records are the changes of a minority. Once there are voters, they are taken
-        # only from a valid voter: another member may have changed a value whose tombstone is gone.
+        # only from a voter for which tombstones are still kept (a valid one): another member may
+        # have changed a value whose tombstone is gone.
         elif not self._electorate.list_number or (
             self._acceptor.is_voter and sender in self._member.quorum.valid_voters
         ):
@@ -807,7 +825,8 @@ class Agreement:
         if not self._restore_check.check_peer(sender, peer_state):
             # The sender's disk was restored. It will notice that too, and report a new store id.
             return
-        # Writes make voters report their progress all the time, so keep that case cheap.
+        # Writes make voters report their progress (the counters that reveal a restored disk) all
+        # the time, so keep that case cheap.
         if (
             self._electorate.has_only_new_progress(sender, peer_state)
             and not self._restore_check.held_messages
@@ -817,6 +836,7 @@ class Agreement:
 
         self._end_idle(now)
         previous_state = self._electorate.peer_states.get(sender)
+        # The `origin` of a list of voters is the id of its cluster.
         if previous_state is None or previous_state.origin != peer_state.origin:
             self.cluster_change_count += 1
         has_older_list = peer_state.number < self._electorate.list_number
@@ -846,11 +866,14 @@ class Agreement:
         self, noticed_by: NodeName, peer_state: VotersState, now: float
     ) -> None:
         """Continue as after the loss of the disk, because it was restored from a snapshot."""
+        # If this very process has met that voter before, the snapshot has included its memory.
         includes_memory = noticed_by in self._restore_check.checked_voters
         self._member.effects.append(
             DiskRestored(noticed_by, is_own=True, includes_memory=includes_memory)
         )
         self._electorate.on_own_disk_restored(peer_state)
+        # The disk has lost promises, so this member goes on under a new store id, as a new
+        # acceptor.
         self._ballots.store_id = self._member.state.store
         self._proposer.fail_all(now)
         self._may_lack_keys = True
@@ -885,6 +908,7 @@ class Agreement:
             )
 
         self._may_lack_keys |= self._electorate.may_miss_records
+        # `lacks_votes`: without those that abstain, the reachable voters are no majority.
         lacks_votes = self._electorate.is_short_of_votes(now)
         is_in_minority = self._electorate.is_in_minority(now) or (
             lacks_votes and not self._is_strict
@@ -896,7 +920,8 @@ class Agreement:
         if self._misses_writes and not (gets_all_changes or member.is_behind):
             member.is_behind = True
             self._copying.restart()
-        # A peer can copy this member's records, unless it abstains and says that it takes none.
+        # Without a peer that can copy its records, this member need not keep all its tombstones.
+        # Any peer can, unless it abstains and says that it takes none.
         is_isolated = is_in_minority and not any(
             member.abstainers.get(peer, True) for peer in self._electorate.peer_states
         )
@@ -944,6 +969,7 @@ class Agreement:
         if self._electorate.join_other_cluster():
             self._on_voters_changed(now)
         self._electorate.report_proven()
+        # Tombstones are kept for an absent voter only as long as they fit their quota.
         tombstones_fit = self._member.due_keys.tombstones_fit_quota
         self._electorate.track_unresponsive(
             self._upkeep.tombstones.unresponsive, now, tombstones_fit=tombstones_fit
@@ -998,7 +1024,8 @@ class Agreement:
             return
 
         is_in_minority = self._proposer.is_in_minority
-        # A member without a vote has to get rid of its records, which are stray; see `StrayState`.
+        # A member without a vote would not hear of deletions, so its records are stray: it offers
+        # the voters those that they may lack, and then removes all.
         may_be_stray = not self._acceptor.is_voter
         may_clear = (
             may_be_stray
@@ -1018,7 +1045,8 @@ class Agreement:
                 self._upkeep.adopted_count = self._upkeep.refused_count = 0
             self._continue_copying(now)
         elif not self._electorate.has_all_voters or self._proposer.abstention_mode.lacks_votes:
-            # Not all voters can confirm tombstones now.
+            # Not all voters can confirm tombstones now, so remove only those of keys that no peer
+            # got.
             self._upkeep.tombstones.remove_unshared(now)
         elif not self._proposer.needs_tombstones(now):
             self._upkeep.tombstones.check(now)

@@ -68,6 +68,7 @@ def apply_changes(
     Args:
         record: the record that a majority has, or may have.
         store: this member's store id, which is the `proposer` in the ballots of its attempts.
+        wall_ms: the time by which values expire; `now` is monotonic, and is for deadlines.
         doubt_ms: how long the value of `record` is kept after its expiry, because the clock is
             only a guess so far.
     """
@@ -81,16 +82,19 @@ def apply_changes(
         live, expired = None, live
     replaces_expired = expired is not None
     saw_none = False  # Whether a client gets a version that stands for "no value".
+    # The mark says that the key was created in a minority, and passes on to the new record.
     has_minority_mark = began_in_minority(record)
 
     for change in waiting:
         change.writes_seen = -1  # Unknown, unless the change is computed below.
 
-        # An earlier attempt with this change has won, so its answer stands.
+        # `proposals` has the ballot and the answer of each earlier attempt with this change. If one
+        # of them has won, its answer stands.
         if change.proposals and (ballot := _newest_in(change.proposals, ancestry)) is not None:
             change.answer = change.proposals[ballot]
             continue
         # An earlier attempt may have won without leaving a trace, so a retry might apply it twice.
+        # After `verifiable_until`, the tombstone that would show it may be gone.
         is_too_old = now >= change.verifiable_until
         if change.proposals and (is_too_old or _may_be_left_out(change.proposals, record.earlier)):
             change.answer = NoMajorityError(

@@ -75,10 +75,13 @@ class Copying:
         self._last_request = 0
         """The number of the latest request."""
         self._requested_at = self._grace_s = 0.0
+        """`_grace_s` is the longer time-out that the current voter has earned; see
+        `GRACE_PER_RANGE_S`.
+        """
         self._requested_key_count = 0
         self._requested_upto: ValueKey | None = None
         self._peers_with_packed_ballots: set[NodeName] = set()
-        """The connected members that have the feature PACKED_BALLOTS."""
+        """The connected members whose release understands packed ballots."""
         self.awaits_answer = False
         """Whether a request is unanswered. Its answer may hold an older record than this member
         has, so no tombstone may be removed meanwhile.
@@ -136,7 +139,7 @@ class Copying:
             # The time-out doubles only once every remaining voter has been late.
             fewest_timeouts = min((self._timeouts[name] for name in remaining), default=0)
             if self._peer not in remaining or self._peer in self._member.unfit_members:
-                self._grace_s = 0.0  # A voter that is gone or unfit gets no extra time.
+                self._grace_s = 0.0  # No extra time for a voter that is gone or known as slow.
             if now < self._requested_at + max(
                 self._grace_s, ANSWER_TIMEOUT_S * 2 ** min(fewest_timeouts, DOUBLINGS_MAX)
             ):
@@ -224,7 +227,7 @@ class Copying:
             # write under way. But not one with a stamp, which was changed in a minority.
             is_missed = record.accepted.stamp or not self._member.state.is_whole
             if self._acceptor.learn(record) and is_missed and not self.is_caught_up():
-                self._member.is_behind = True
+                self._member.is_behind = True  # Until it has caught up, it may not serve alone.
 
 
 # Ranges that a client is about to list -----------------------------------------------------
@@ -331,6 +334,8 @@ class Listing:
             known = tuple(
                 entry
                 for entry in self._acceptor.ballots_after(answer.upto, KEY_BALLOTS_PER_MESSAGE_MAX)
+                # The request names the ballots that this member has, so that only newer records
+                # come.
                 if pending.upto is None or entry.key <= pending.upto
             )
             list_number = self._member.quorum.list_number

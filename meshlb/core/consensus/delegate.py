@@ -45,7 +45,7 @@ class Delegate:
         """The requests under way, by token: the sender, its request number, and the change."""
 
     def start(self, token: int, sender: NodeName, message: DelegateAsk, now: float) -> None:
-        """Start the read or change that `sender` asks for."""
+        """Start the read or change that `sender` asks for; `token` is its id at this member."""
         is_old = abs(self._clock.wall_ms(now) - message.sent_at_ms) > REQUEST_AGE_MS_MAX
         if is_old or self._member.abstains or len(message.key) > KEY_BYTES_MAX:
             refusal = DelegateAnswer(message.request, DelegateResult.REFUSED, None, None, False, 0)
@@ -86,6 +86,7 @@ class Delegate:
         else:
             result = DelegateResult.REFUSED if done.answer is None else DelegateResult.CHANGED
 
+        # The sender may lack values, so it learns their total size from its delegate.
         size_bytes = self._records.size_bytes
         answer = DelegateAnswer(request, result, version, value, done.is_in_minority, size_bytes)
         # A result without a majority rests on this member's disk, so it has to wait for the commit.

@@ -3,6 +3,9 @@
 They spare `upkeep` a scan of the whole store. The indexes are bounded, so a scan is still needed
 when they may lack a key: after a start, when an index is full, or when expiries that were too
 distant to be indexed come near.
+
+A member is in a minority while it cannot reach most voters. What it changes then gets a timestamp
+(`stamp`), and needs a read repair later: a read, which has the voters agree on the key's value.
 """
 
 import math
@@ -56,6 +59,7 @@ class DueKeys:
         deletion.
         """
         self._indexed_bytes = 0
+        """The disk space of the tombstones in `tombstones`."""
         self.unindexed_bytes = 0
         """The size of the tombstones that a scan has found, but that did not fit into `tombstones`.
         """

@@ -1,9 +1,10 @@
 """Paxos reconfiguration: changes the voters as machines come and go, without losing values.
 
-The voters are the at most seven members whose majority counts for pins, values and whatever needs
-a single holder. Suppose C of the voters A, B and C dies, and D joins. The voters agree on the list
-A, B, and then on A, B, D. This module tracks what peers report about themselves as acceptors,
-chooses the list to propose next, and adopts agreed lists; `proposer` runs the agreement.
+The voters are the at most seven members whose majority counts for pins (which backend a session
+has), replicated values and whatever needs a single holder. Suppose C of the voters A, B and C dies,
+and D joins. The voters agree on the list A, B, and then on A, B, D. This module tracks what peers
+report about themselves as acceptors, chooses the list to propose next, and adopts agreed lists;
+`proposer` runs the agreement.
 
 Lists are numbered. They name each voter with the random id of its store (its database), so a member
 with a wiped disk is not the same voter. The founders are the members expected in a new cluster. An
@@ -30,6 +31,10 @@ that was agreed on under any earlier list, and a minority cannot change the list
 A member's cluster is identified by the `origin` of its list, an id that is chosen at the founding
 and after the loss of most voters, and by its `ancestors`, the origins that this one descends from.
 No member leaves its own cluster for another while that cluster may still have a majority.
+
+A member without a vote misses deletions, so its records are stray: it offers the voters those that
+they may lack, and removes all before it may vote. A member that abstains, as when its disk fails,
+stays on the list but does not vote. A store's progress is the counters that reveal a restored disk.
 
 `Agreement` calls `list_to_propose` periodically, and `_next_list` applies the table above. A list
 is adopted in `on_list_decided` after this member's own proposal, or in `on_peer_state` from a peer.
@@ -187,6 +192,8 @@ class Electorate:
         self._membership = MembersChanged(
             frozenset((name,)), 1, may_found=False, has_majority=False
         )
+        """The latest report from membership: who is live, and whether this member has the majority.
+        """
         self._away_since: dict[NodeName, float] = {}
         """The voters that are not live, with the time at which they were first missed."""
         self._unresponsive_since: dict[NodeName, float] = {}
@@ -202,6 +209,7 @@ class Electorate:
         self._planned_list: Value | None = None
         """The list that this member will propose when its turn comes; see `PROPOSAL_STAGGER_S`."""
         self._planned_at = 0.0
+        """When `_planned_list` was first wanted."""
         self._surplus_since = 0, 0.0
         """(list number, time at which a zone first seemed to have too many votes in that list)."""
         self._no_majority_since: float | None = None
@@ -321,6 +329,7 @@ class Electorate:
     def own_state(self) -> VotersState:
         """Return what this member reports about itself."""
         state = self._member.state
+        # After a rename or a restore, the records of the former store are still complete.
         has_all_old_records = state.stray in (StrayState.RENAMED, StrayState.RESTORED)
         return VotersState(
             state.number,
@@ -389,6 +398,7 @@ class Electorate:
                 # The new voters may run from a backup, so forget the progress of their stores.
                 if Voter(self._name, own.store) not in peer_state.voters:
                     own.history = own.history._replace(heard=())
+            # The stored expiry times refer to the former cluster's clock, and have to be converted.
             own.has_former_clock |= own.time is not None and not is_related
             self._adopt(
                 peer_state.number, peer_state.origin, peer_state.ancestors, peer_state.voters
@@ -478,8 +488,10 @@ class Electorate:
         state.origin = origin
         state.ancestors = ancestors
         state.voters = voters
+        # This member has yet to catch up under the new list.
         state.is_whole = False
-        # The decision on the next list starts afresh.
+        # The Paxos records of both keys for lists are reset: the decision on the next one starts
+        # afresh.
         state.following = NO_RECORD
         state.founding = NO_RECORD
 
@@ -639,6 +651,7 @@ class Electorate:
         """
 
         def choose(accepted: Value | None) -> tuple[Value | None, bytes]:
+            # A founding that has become unnecessary while the attempt ran must propose nothing new.
             is_obsolete = (
                 next_voters.key == FOUNDING_KEY and self._next_list(self._list_checked_at) is None
             )
@@ -843,6 +856,7 @@ class Electorate:
         )
         if any(voter.name not in accounted_for for voter in voters):
             return None
+        # `following` is this member's Paxos record for the decision on the next list.
         if (accepted_list := self._member.state.following.value) is not None:
             return NextVoters(FOUNDING_KEY, accepted_list)
 
@@ -909,6 +923,7 @@ class Electorate:
         names_by_store = {voter.store: voter.name for voter in self._member.state.voters}
         renamed_voters: dict[NodeName, Voter] = {}
         for name, state in sorted(states.items()):
+            # `former` is the store id with which a renamed member has voted before.
             former_name = names_by_store.get(state.former)
             if former_name is None or former_name in renamed_voters:
                 continue

@@ -5,6 +5,9 @@ node, with the same interface as the others in `meshlb.core`: `receive(event, no
 `handle_timer(now)` return effects, and `next_deadline()` returns when `handle_timer` has something
 to do. `now` is the monotonic clock in seconds.
 
+The voters are the members that act as Paxos acceptors, and an attempt is one round of Paxos. A
+member that reaches too few voters is in a minority. A stream is the connection to a peer.
+
 The caller does all I/O, and has to follow these rules:
 
 * Write, flush, then send: whatever was put into `RecordStore` and `StateStore` before an effect
@@ -54,7 +57,7 @@ class ChangeRequested:
     is_versioned: bool = False
     """Whether the answer is to be a `VersionedAnswer`."""
     waits_since_ms: int = 0
-    """When the client began to wait; see `meshlb.core.consensus.value.WAITS_SINCE_MS`."""
+    """When the client began to wait, in wall time; it still sees a value that has expired since."""
     offered: Ballot | None = None
     """The ballot of a record that the voters may lack, if this change offers them that record.
 
@@ -73,7 +76,8 @@ class ChangeRequested:
     """The ballots under which the change was proposed, each with the answer that holds if it wins.
     """
     writes_seen: int = -1
-    """How many writes of the same batch the answer reflects; -1 if that is unknown."""
+    """How many writes of its batch (the key's queued changes) the answer reflects; -1 if unknown.
+    """
 
     def outcome(self, stored: Value | None) -> tuple[Value | None, Any]:
         """Return the new value for `stored`, and the answer; this must not raise an exception."""
@@ -116,9 +120,9 @@ class PeerConnected:
 
     peer: NodeName
     supports_abstention: bool = False
-    """Whether the stream has the feature ABSTENTION."""
+    """Whether the peer understands that a member may stop voting, as when its disk fails."""
     supports_packed_ballots: bool = False
-    """Whether the stream has the feature PACKED_BALLOTS."""
+    """Whether the peer can compare ballots in their undecoded form, which speeds up catching up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +136,7 @@ class PeerLost:
 class FitnessChanged:
     """The members that may be slow, so that nobody should wait for them; this is only a hint.
 
-    They have given up the duty AWAITED (protocol/spec/fitness.md), and may include this member.
+    They may include this member. In protocol/spec/fitness.md they have given up the duty AWAITED.
     """
 
     unfit: frozenset[NodeName]
@@ -143,7 +147,8 @@ class MembersChanged:
     """The members as membership sees them, including this node."""
 
     live: frozenset[NodeName]
-    """The members that are ALIVE or SUSPECT, whether synced or not."""
+    """The members that are ALIVE or SUSPECT, even those that have yet to catch up with the others.
+    """
     founder_count: int
     """How many members a new cluster is to have (protocol/spec/membership.md, "Founding")."""
     may_found: bool
@@ -192,7 +197,10 @@ class DiskFlushed:
     """The end of a flush, if commits do not flush by themselves; see `Agreement.before_flush`."""
 
     progress: Mapping[NodeName, Progress]
-    """The progress of this member's store that is durable now, as each voter is to see it."""
+    """For each voter, the counters of this member's store that are durable now.
+
+    A voter remembers them, and so notices if this disk is later restored to an older state.
+    """
 
 
 @dataclass(frozen=True, slots=True)

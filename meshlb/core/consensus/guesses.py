@@ -101,7 +101,7 @@ class ClockGuesses:
                     self.drop_note(key)
 
     def set_time(self, frame: TimeFrame, steps: Iterable[ClockStep] = ()) -> None:
-        """Adopt the time `frame`, and queue the corrections for the `steps` of the clock."""
+        """Adopt the time `frame`, and queue the corrections for the clock's jumps, `steps`."""
         self.frame = frame
         state = self._member.state
         flags_before = self.is_correcting, self.is_clock_unsettled
@@ -115,11 +115,13 @@ class ClockGuesses:
                 state.has_guessed_wrong |= bool(step.by_ms)
         self.due_at = 0.0 if state.clock_steps else math.inf
 
-        # These flags last only while there is something left to correct.
+        # These flags say that the guess was off, and that a peer may have a record which rests on
+        # it. They last only while there is something left to correct.
         state.has_guessed_wrong &= bool(self.undo_note_count or state.clock_steps)
         state.has_shared_guess &= bool(self.undo_note_count)
 
         self.is_correcting = bool(state.clock_steps) and (state.has_guessed_wrong or frame.is_guess)
+        # A guess is disputed if the clock of another member contradicts it.
         self.is_clock_unsettled = self.is_correcting or frame.is_disputed or state.has_former_clock
         self.has_changed |= (self.is_correcting, self.is_clock_unsettled) != flags_before
 
@@ -221,7 +223,7 @@ class ClockGuesses:
             self.set_time(self.frame)
 
     def _move_expiry(self, key: bytes, by_ms: int) -> None:
-        """Move the expiry of a stray record, and keep its ballot: no other member reads it."""
+        """Move an expiry from the former cluster's clock; the ballot stays, as no peer reads it."""
         record = self._acceptor.record_of(key)
         if record.value and record.value.expires_at_ms:
             self._records.put(key, record._replace(value=with_shifted_expiry(record.value, by_ms)))
@@ -246,6 +248,7 @@ class ClockGuesses:
 
         # The guess was ahead, and the hidden value is alive after all. It comes back, unless
         # another member has written the key since. The value that loses is saved for the operator.
+        # `shown_ms` is what the clock showed after the step.
         if note.hidden is not None and note.old_expiry_ms > step.shown_ms:
             old = Value(note.hidden, note.old_expiry_ms)
             self._set_aside(note.key, value if is_own_write else old)
@@ -285,14 +288,15 @@ class ClockGuesses:
         return None
 
     def _set_aside(self, key: bytes, value: Value | None) -> None:
+        """Save a copy of `value` for the operator."""
         if value is not None:
             self._acceptor.set_aside(key, Record(ZERO, ZERO, value))
 
     def _overwrite(self, key: bytes, record: Record, value: Value | None) -> Ballot:
         """Store `value` in place of `record`, and return its ballot.
 
-        As for a change in a minority, the ballot only gets a greater stamp. That makes it outrank
-        the copies of `record` at other members.
+        As for a change without a majority, the ballot only gets a greater stamp, the timestamp that
+        is compared last. That makes it outrank the copies of `record` at other members.
         """
         accepted = record.accepted._replace(stamp=record.accepted.stamp + 1)
         self._acceptor.learn(KeyRecord(ValueKey(key), accepted, value, record.earlier))

@@ -9,8 +9,8 @@ Suppose A wrote a key, and has leases from a majority: it answers reads from its
 wants to write the key, the promise of at least one voter mentions A's lease. B then waits until A
 has promised too, or until the lease has run out (`LEASE_S`).
 
-`GrantedLeases` is the voter's side, `ReadLeases` the reader's. For the difference from other
-leases, see docs/architecture.md, "Leases".
+`GrantedLeases` is the voter's side, `ReadLeases` the reader's. A stream is the connection to a
+peer.
 
 Spec: protocol/spec/values.md, "Leases".
 """
@@ -73,11 +73,12 @@ class GrantedLeases:
         """Grant the member with the id `store` a lease on its own writes, or return False.
 
         No lease is granted while the voters decide on the next list of voters, because others might
-        already write under that list. Nor is one granted to a voter that is marked as `OUTDATED`.
-        The mark changes its id in the list but not in its ballots, so writers would not wait for
-        its lease.
+        already write under that list. Nor is one granted to a voter that is marked as `OUTDATED`,
+        because it was away until tombstones were no longer kept for it. The mark changes its id in
+        the list but not in its ballots, so writers would not wait for its lease.
         """
         state = self._member.state
+        # `following` and `founding` are the Paxos records in which a next list is decided.
         if store & OUTDATED or state.following.accepted != ZERO or state.founding.accepted != ZERO:
             return False
         self._expires_at[store] = now + LEASE_S
@@ -217,6 +218,7 @@ class ReadLeases:
             # Move the voters that did not answer to the end of the caller's list, so that reads
             # avoid them too. A voter whose disk hangs would still answer reads, but grant no lease.
             self._asks_all_until = now + ASK_ALL_FOR_S
+            # These have said that they may be slow, or have stopped voting.
             sick_members = self._member.unfit_members.union(self._member.abstainers)
             reachable_voters.sort(key=lambda name: (name in sick_members, name in self._silent))
         self._nearest = reachable_voters[: quorum.majority - 1]

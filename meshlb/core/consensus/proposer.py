@@ -18,6 +18,9 @@ are queued together are made as one batch, in order (see `changes`). `start` que
 the answers, and passes a majority to `_on_look_majority`, `_on_promise_majority` or
 `_on_accept_majority`. `_finish_batch` or `_fail_changes` then ends the changes.
 
+A record is what a voter has stored for a key: the promised ballot, the accepted ballot and the
+value. A ballot names its proposer by the random id of that member's database, its store id.
+
 If too few voters can be reached, this member is in a minority. With `mode = "available"` it then
 changes its own records, and marks their ballots with a timestamp (`Ballot.stamp`); otherwise it
 refuses.
@@ -169,6 +172,8 @@ UNKNOWN_BALLOT: Final = Ballot(0, 0, 1)
 
 _accepted_ballot_of: Final = attrgetter("accepted")
 _proposals_of: Final = attrgetter("proposals")
+"""Returns the ballots under which a change was sent in an Accept; any of them may still have won.
+"""
 
 
 class WallClockEstimate:
@@ -217,6 +222,7 @@ class _Attempt:
     request: int = 0
     """The number of the latest request, which its answers repeat."""
     quorum: Quorum = NO_QUORUM
+    """The members that vote on this key, and how many of them are a majority."""
     message: Prepare | Accept | Look | None = None
     """The request that the voters are asked to answer now."""
     recipients: Sequence[NodeName] = ()
@@ -244,6 +250,7 @@ class _Attempt:
     batch_size: int = 0
     """How many of the queued changes the present phase covers, from the first one."""
     look_count: int = 0
+    """How many Looks were sent for this batch; at `LOOKS_MAX` a Prepare comes next."""
     backoff_count: int = 0
     sent_at: float = 0.0
     resend_at: float = 0.0
@@ -300,6 +307,16 @@ class Proposer:
         *,
         is_strict: bool,
     ) -> None:
+        """Start without attempts.
+
+        Args:
+            member: the state that all parts of the consensus share, and their queue of effects.
+            acceptor: this member's own records, and its vote.
+            guesses: tracks whether the cluster's clock is only a guess, as after a restart. While
+                it is
+                unsettled, expiry times here may refer to another clock than those of the peers.
+            is_strict: whether a member in a minority refuses, instead of changing its own records.
+        """
         self._name = member.name
         self._member = member
         self._acceptor = acceptor
@@ -371,9 +388,10 @@ class Proposer:
     def start(self, change: ChangeRequested, now: float) -> None:
         """Queue a change behind the other changes of its key.
 
-        An internal change has a negative token, and its result goes to `completed`.
+        An internal change has a negative token (its id), and its result goes to `completed`.
         """
         key = ValueKey(change.key)
+        # Until `verifiable_until`, voters keep the tombstones that show whether it took effect.
         change.deadline = change.verifiable_until = now + CHANGE_TIMEOUT_S
         attempt = self._attempts.get(key)
         if attempt is None and len(self._attempts) < ATTEMPTS_MAX:
@@ -485,6 +503,7 @@ class Proposer:
         )
 
     def _quorum_of(self, key: ValueKey) -> Quorum:
+        # The first list of voters, or one after most were lost, cannot be decided by the voters.
         return self.founding_quorum if key == FOUNDING_KEY else self._member.quorum
 
     def _is_of_current_list(self, attempt: _Attempt, record: Record) -> bool:
@@ -532,6 +551,7 @@ class Proposer:
         if attempt.replaces_expired:
             attempt.expiry_ballots.add(ballot)
 
+        # `earlier` has the ballots of the attempts that the value builds on.
         _, _, value, earlier = attempt.proposed
         proposed = attempt.proposed = Record(ZERO, ballot, value, earlier)
         if attempt.quorum.names == (self._name,):
@@ -580,7 +600,8 @@ class Proposer:
         attempt.recipients = ()
         wait_s = LOOK_TIMEOUT_S
         if phase is LOOK and attempt.key not in VOTER_LIST_KEYS and not self._cannot_hold_vote:
-            # This member's own answer counts towards the majority, unless its disk may be slow.
+            # This member's own answer counts towards the majority, unless it is unfit (may be
+            # slow, so that nobody should wait for it).
             is_slow = self._name in self._member.unfit_members
             others_needed = attempt.quorum.majority - (has_vote and not is_slow)
             attempt.recipients = self._first_voters_for_look(others_needed, now)
@@ -592,6 +613,8 @@ class Proposer:
 
         for name in attempt.recipients or voters:
             if name != self._name:
+                # A request does not depend on this member's records, so it need not wait for the
+                # disk.
                 self._member.send(name, message, before_commit=True)
         # This member accepts last (see `_vote_locally`), unless it is a majority by itself.
         if has_vote and (phase is not ACCEPT or attempt.quorum.majority == 1):
@@ -646,6 +669,7 @@ class Proposer:
         reported to a client as failed would be found here when a partition heals, and take effect
         after all.
         """
+        # None is a plain yes.
         answer = self._acceptor.vote(message, now)
         # A member that abstains only answers reads, and does not wait for its disk.
         counts_now = self._acceptor.is_written(message.key) or self._member.abstains
@@ -819,6 +843,7 @@ class Proposer:
                 self.timers.set(attempt.key, min(attempt.resend_at, attempt.queue[0].deadline))
             return
         if attempt.key == FOUNDING_KEY:
+            # Under this key, a list that a majority has accepted wins whatever the ballots are.
             newest = _answer_with_majority_list(attempt, promises) or newest
 
         # The last writer may still read its value under a lease. Go on only once that lease has run
@@ -971,6 +996,8 @@ class Proposer:
                 self._run_in_minority(attempt, now)
             return
 
+        # Decide whether `newest` is certainly the latest record. Valid voters are those for which
+        # tombstones are still kept; the records of the others do not count.
         if self._needs_all_answers:
             is_latest = attempt.answers.keys() >= set(quorum.valid_voters)
         elif _is_final(accepted, quorum.list_number):
@@ -1099,6 +1126,7 @@ class Proposer:
         batch = attempt.queue[:count]
         wall_ms = self._clock.wall_ms(now)
         store = self._ballots.store_id
+        # While the clock is only a guess, a value that seems expired is kept this much longer.
         doubt_ms = self._clock_guesses.hidden_for_ms(attempt.key, record.value)
         result = apply_changes(batch, record, now, wall_ms=wall_ms, store=store, doubt_ms=doubt_ms)
         attempt.write_count = result.write_count
@@ -1129,7 +1157,7 @@ class Proposer:
 
     @property
     def awaited_voters(self) -> list[NodeName]:
-        """The absent voters, if this member is behind and cannot catch up without them."""
+        """The absent voters, if this member has missed writes and cannot catch up without them."""
         quorum = self._member.quorum
         if (
             self._is_strict
@@ -1153,7 +1181,7 @@ class Proposer:
 
     def _run_in_minority(self, attempt: _Attempt, now: float) -> None:
         """Change this member's own records provisionally, without a majority, or refuse."""
-        # Offering a record to the voters needs a majority in any case.
+        # An offer, which asks the voters to adopt a record that they may lack, needs a majority.
         refused = [
             change
             for change in attempt.queue
@@ -1175,12 +1203,15 @@ class Proposer:
             self._clock_guesses.on_local_change(
                 new_record.key, old_record, accepted, new_record.value, self._clock.wall_ms(now)
             )
+            # If no peer ever gets this new key, its tombstone can be removed without asking.
             if old_record is NO_RECORD and not superseded:
                 self._member.due_keys.on_created_in_minority(new_record.key)
             self._acceptor.learn(new_record)
 
             # Send the record to the voters in this minority, unless its expiry time may be wrong.
             if not self._clock_guesses.is_clock_unsettled:
+                # If a peer gets a record that rests on a guessed clock, a later correction has to
+                # outrank that copy.
                 self._member.state.has_shared_guess |= bool(
                     self.reachable_voters and self._clock_guesses.undo_note_count
                 )
@@ -1201,7 +1232,8 @@ class Proposer:
         """Return the `Ballot.stamp` for a change of `record` that is made in a minority.
 
         The second result has the ballot of this member's unanswered Accept, if the change
-        supersedes one (see `changes.effective_ballot`), and is empty otherwise.
+        supersedes one, and is empty otherwise. Naming it lets the new record beat that Accept,
+        whose ballot is greater, when the partition heals.
         """
         stamp_min = record.accepted.stamp + 1
         if not attempt.write_count:
@@ -1419,6 +1451,7 @@ def _yes_votes(attempt: _Attempt) -> list[RecordAnswer]:
 
 def _only_repeats(attempt: _Attempt) -> bool:
     """Return whether all queued changes that modify the value have been proposed before."""
+    # `writes_seen` counts the batch's writes up to and including that change.
     return any(
         change.proposals and change.writes_seen == attempt.write_count for change in attempt.queue
     )

@@ -6,8 +6,8 @@ of its store (its database), a few counters that only grow, and the others remem
 is behind what a peer remembers is an earlier copy. Only progress that is on disk is remembered, so
 neither a crash nor a power cut looks like a restore, and no clock is involved.
 
-On each new stream, the peer's messages are held back until its store has passed this check.
-`Electorate` handles a voter that fails it.
+On each new stream (the connection to a peer), the peer's messages are held back until its store has
+passed this check. A voter that fails it gives up its vote, and takes a new store id.
 
 Spec: protocol/spec/values.md, "Restored disks".
 """
@@ -47,7 +47,11 @@ The oldest ones are dropped, as if the stream had opened later, and their sender
 
 
 def is_behind(current: Progress, remembered: Progress) -> bool:
-    """Return whether `current` is an earlier state of the store than `remembered`."""
+    """Return whether `current` is an earlier state of the store than `remembered`.
+
+    `changes` counts changes of records, and begins again with each random `series`. `number` is
+    that of the list of voters, and `floor` the greatest ballot counter of a removed record.
+    """
     if current.store != remembered.store:
         return False
     return (
@@ -73,6 +77,7 @@ class RestoreCheck:
         """The peers for which `DiskRestored` has been emitted on their current stream."""
         self._counted_at = self._wait_for_voters_until = -math.inf
         self._counted_floor = member.state.floor
+        """The floor at the last count; see `count_changes`."""
         self.due_at = math.inf
         """When to call `count_changes`; infinite unless records have changed since it last counted.
         """
@@ -101,6 +106,7 @@ class RestoreCheck:
 
     def _remembered_progress(self, peer: NodeName) -> tuple[Progress, ...]:
         """Return the last known progress of the stores that `peer` has had, the latest last."""
+        # `history.heard` has the progress that peers have reported, with their names.
         peer_progress = self._member.state.history.heard
         return tuple(progress for name, progress in peer_progress if name == peer)[
             -VALUES_PER_FIELD_MAX:
@@ -114,7 +120,8 @@ class RestoreCheck:
             if self._flushed_progress is None
             else self._flushed_progress.get(peer, NO_PROGRESS)
         )
-        # While this member abstains from voting, its messages do not wait for the disk.
+        # While this member abstains from voting, as when its disk fails, its messages do not wait
+        # for the disk. So the peer gets nothing to remember.
         if self._member.abstains:
             flushed = NO_PROGRESS
         return replace(
@@ -192,6 +199,7 @@ class RestoreCheck:
                 progress.store == own_progress.store for progress in peer_state.remembered
             )
         # If this member has founded the cluster again from a backup, its older disk is intended.
+        # The `origin` is the id of the cluster, which is new after such a founding.
         has_refounded = state.origin != peer_state.origin and state.number > peer_state.number
         return not has_refounded and any(
             is_behind(own_progress, progress) for progress in peer_state.remembered

@@ -89,7 +89,7 @@ class StoreHistory(NamedTuple):
     series: int = 0
     """A random id for this run of `changes`; counts of different series cannot be compared."""
     changes: int = 0
-    """A count that grows after records have changed; see `Progress`."""
+    """A count that grows after records have changed, so that peers notice if it goes back."""
     told: tuple[tuple[NodeName, int], ...] = ()
     """For each peer, the value of `changes` that is reported to it."""
     heard: tuple[tuple[NodeName, Progress], ...] = ()
@@ -105,11 +105,11 @@ class VoteState:
     """The state of this member as an acceptor."""
 
     store: int
-    """The id of this member's store, drawn at random when the store was made; see `Voter`."""
+    """The id of this member's store, drawn at random when the store was made."""
     number: int = 0
     """The number of the list of voters that this member has adopted; 0 if it knows none."""
     origin: int = 0
-    """The id of the cluster that this list belongs to; see `VotersState.origin`."""
+    """The id of the cluster that this list belongs to; it is new after most voters were lost."""
     voters: tuple[Voter, ...] = ()
     is_whole: bool = False
     """Whether this member has caught up: it has compared its records with a majority of `voters`.
@@ -138,11 +138,11 @@ class VoteState:
     has_former_clock: bool = False
     """Whether this member has joined another cluster, but does not have its clock yet."""
     has_guessed_wrong: bool = False
-    """Whether the guessed clock was off, and records may still need a correction for that."""
+    """Whether the clock that was guessed after a restart was off; records may need a correction."""
     has_shared_guess: bool = False
     """Whether a peer may have received a record that depends on a guessed time; see `guesses`."""
     clock_steps: tuple[ClockStep, ...] = ()
-    """The steps of the clock for which records have yet to be corrected."""
+    """The jumps of the clock for which stored expiry times have yet to be corrected."""
     corrected_upto: bytes = b""
     """The last key that has been corrected for the first of `clock_steps`."""
 
@@ -335,7 +335,10 @@ class LocalMember:
             self._store.save_state(msgpack.packb(self.state.fields()))
 
     def send(self, peer: NodeName, message: ValuesMessage, before_commit: bool = False) -> None:
-        """Queue `message` for `peer`, in parts if it does not fit a frame; see `Send`."""
+        """Queue `message` for `peer`, in parts if it does not fit a frame.
+
+        With `before_commit`, it may leave before this member's latest changes are on disk.
+        """
         if is_large(message):
             self.effects += [Send(peer, part, before_commit) for part in split_if_large(message)]
         else:

@@ -8,7 +8,8 @@ member:
 * An expired value is deleted by one voter; the others do it if that one does not.
 * A tombstone is kept until every voter has it, and then removed by all. If too many pile up for an
   absent voter, `Electorate` marks that voter as outdated, and nobody waits for it any longer.
-* Changes that were made in a minority are agreed on once a majority can be reached.
+* Changes that were made in a minority, that is without most voters, have a `stamp` in their ballot.
+  They are agreed on once a majority can be reached, by a read of each key (read repair).
 * A member without a vote would not hear of deletions, so its records are stray. They are offered
   to the voters if these may lack them, and then removed.
 
@@ -136,6 +137,9 @@ class Upkeep:
         voters = self._member.quorum.names
 
         # A non-voter that is back with the majority has to hand over what it has changed meanwhile.
+        # `state.stray` says why the records are stray, and is 0 if they are not. STALE: this member
+        # had no vote. FOREIGN: they are of its former cluster. RENAMED: they are from under its
+        # former name.
         if not is_in_minority and self._due_keys.stale_keys and voters and self._name not in voters:
             state.stray = state.stray or StrayState.STALE
         if state.stray and may_clear:
@@ -153,6 +157,7 @@ class Upkeep:
             self._due_keys.has_all_stale_keys = False
             self._last_scanned_key = None
             self._next_scan_at = now
+        # Expiries up to this time have to be indexed, since they cannot wait for the next scan.
         self._due_keys.horizon_ms = self._clock.wall_ms(now + SCAN_MARGIN * self._scan_every_s)
         if self._is_scanning or (self._due_keys.needs_scan and now >= self._next_scan_at):
             self._scan_next_batch(now)
@@ -296,7 +301,8 @@ class Upkeep:
         batch = self._records.scan(None, KEYS_PER_RUN)
         is_foreign = self._member.state.stray is StrayState.FOREIGN
         for key, record in batch:
-            # An undo note is no longer needed, since no voter contradicts the guessed clock.
+            # An undo note records what a change assumed while the clock was a guess. It is no
+            # longer needed, since no voter contradicts the guessed clock.
             if key.startswith(UNDO_NOTE_PREFIX):
                 self._clock_guesses.drop_note(key)
                 continue
@@ -327,6 +333,7 @@ class Upkeep:
         if record is NO_RECORD or change.answer is None:
             return  # It was not an offer, or it has failed and will be repeated.
         # A value that the voters have refused is removed only once the operator has a copy.
+        # The answer is False if the voters have refused the value.
         is_adopted = change.answer is True
         if is_adopted or self._acceptor.set_aside(key, record):
             self._acceptor.remove(key, record)

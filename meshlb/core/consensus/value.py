@@ -37,7 +37,10 @@ T = TypeVar("T")
 
 
 class VotersList(NamedTuple):
-    """The list of voters as one member knows it, for leases such as those on floating addresses."""
+    """The list of voters as one member knows it, for others that grant leases by a majority.
+
+    One example is the right to hold a floating IP address.
+    """
 
     number: int
     """The number of the list, which grows with each change of the voters."""
@@ -75,8 +78,8 @@ class Record(NamedTuple):
     to be stored with the rest of the record. Two kinds of entries are special:
 
     * The zero ballot marks a key that was created in a minority.
-    * A ballot above `accepted` is an unanswered attempt that this record supersedes; see
-      `changes.effective_ballot`.
+    * A ballot above `accepted` is an attempt that got no answers before this record was made in a
+      minority. The record wins against that attempt, although its own ballot is lower.
     """
 
 
@@ -219,7 +222,7 @@ class SharedValues(Protocol):
 
     @property
     def may_divide(self) -> bool:
-        """Whether all members can read a key whose elements are split among several values."""
+        """Whether all members' releases can read a Redis key that is split among several values."""
 
     @property
     def is_final(self) -> bool:
