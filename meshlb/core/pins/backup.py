@@ -20,7 +20,10 @@ announces the pin in the primary's place, that is, puts it into its own table an
 A peer that crashes may have sent the end of its log to only some members. So each member remembers
 the keys that a peer announced just before its last message, however long ago that was. When the
 peer leaves the view, the member announces the pins of these keys before it sends its marker of the
-new view (see `slots.Barrier`).
+new view: the message which tells the others that they now have all its earlier pins.
+
+Of two pins of a key, the one with the higher epoch (version) wins, then the one with the higher
+rank (how firmly it was agreed on), then the one with the earlier stamp (its time of creation).
 
 Spec: protocol/spec/pins.md, "Claims" and "Barrier".
 """
@@ -79,6 +82,13 @@ class Backup:
     """
 
     def __init__(self, node: LocalNode, replica: Replica, unconfirmed: UnconfirmedPins) -> None:
+        """Start without held pins.
+
+        Args:
+            node: this node's view of the members, and its queue of messages and announcements.
+            replica: this node's stick table.
+            unconfirmed: the pins that this node has proposed as primary, with an unknown outcome.
+        """
         self._node = node
         self._replica = replica
         self._unconfirmed = unconfirmed
@@ -101,12 +111,15 @@ class Backup:
     def _check_proposal(
         self, sender: NodeName, key: SessionKey, proposed: Pin, now: float
     ) -> tuple[Verdict, Pin | None]:
-        """Decide whether to hold `proposed`; return the verdict and, for EXISTS, the rival pin."""
+        """Decide whether to hold `proposed`; return the verdict and, for EXISTS, the rival pin.
+
+        DONE means that the pin is to be held, and FENCED that the request is refused.
+        """
         if self._node.slots.primary_and_backup(key) != (sender, self._node.name):
             # In this node's view, the sender is not the primary, or this node is not the backup.
             self._node.counters.fenced += 1
             return Verdict.FENCED, None
-        if not is_storable(proposed):
+        if not is_storable(proposed):  # Its epoch or stamp is too large for the store.
             self._node.counters.refused += 1
             return Verdict.FENCED, None
 
@@ -170,7 +183,10 @@ class Backup:
         self._announce_missed_pins(frozenset(), now)
 
     def _announce_missed_pins(self, owners: frozenset[NodeName], now: float) -> None:
-        """Announce all held pins, and the last pins of each peer that is not in `owners`."""
+        """Announce all held pins, and the last pins of each peer that is not in `owners`.
+
+        The owners are the members that can be a primary or a backup.
+        """
         self._announce(self.held.release_all(), now)
         # `fromkeys` removes duplicates and keeps the order.
         for key in dict.fromkeys(self._recent_keys.pop_departed(owners)):

@@ -12,13 +12,15 @@ in order, exchanges the view markers, and merges the pins that peers send. It pe
 caller has to give when it carries them out.
 
 A message from this node to itself never leaves the machine, so a node sends claims to itself just
-as it does to others. `now` is in seconds of table time, the clock of pins (see `pin`).
+as it does to others. `now` is in seconds of table time: the wall-clock time at which the process
+started, plus the monotonic time since. To announce a pin is to send it to all peers, through this
+node's replication log.
 
-The owners are the members that can be a primary or backup. After a change of the view, each owner
-sends a marker message behind its earlier pins. No new pin is agreed on until all markers are here;
-that wait is the barrier (see `slots`). A sick (degraded) member can resign as an owner, and is then
-excused. If it is one of only two owners, it has to stay, as the `resigned_owner`: see
-`_pin_before_agreement`.
+The owners are the members that can be a primary or backup, each for some ranges of keys (slots).
+The view is the current set of owners. After it changes, each owner sends a marker message behind
+its earlier pins. No new pin is agreed on until all markers are here; that wait is the barrier (see
+`slots`). A sick (degraded) member can resign as an owner, and is then excused. If it is one of only
+two owners, it has to stay, as the `resigned_owner`: see `_pin_before_agreement`.
 
 Spec: protocol/spec/pins.md, "Claims", "Barrier" and "Time and leaving".
 """
@@ -67,8 +69,8 @@ class ClaimMachine:
     """One node's part in the agreement on pins, as a state machine without I/O.
 
     Attributes:
-        replica: this node's stick table. Look-ups, touches, unpins and pins that need no claim use
-            it directly.
+        replica: this node's stick table. Look-ups, extensions of a lifetime, unpins and pins that
+            need no claim use it directly.
         counters: the counters for the metrics.
         stamps: the clock that orders pins.
         has_tie: whether there is a partial partition, in which two groups of live owners cannot
@@ -76,12 +78,17 @@ class ClaimMachine:
     """
 
     def __init__(self, name: NodeName, store: PinStore, *, is_strict: bool = False) -> None:
-        """Create the machine of the node `name`, with the pins that `store` already has."""
+        """Create the machine of the node `name`, with the pins that `store` already has.
+
+        With `is_strict`, the node agrees on no pin while it is without a quorum.
+        """
         self._node = node = LocalNode(name, is_strict)
         self.stamps = node.stamps
         self.counters = node.counters
         self.replica = replica = Replica(store, node)
         self._fallback = fallback = Fallback(node, replica)
+        """Makes pins without agreement, and schedules claims for them until they are agreed on."""
+        # These are this node's proposals that a backup may hold, although no answer has come.
         unconfirmed = UnconfirmedPins(replica)
         self._claimer = Claimer(node, replica, fallback)
         self._primary = Primary(node, replica, fallback, unconfirmed)
@@ -194,6 +201,7 @@ class ClaimMachine:
         # A pin that this node holds for the sick owner goes into the table first.
         self._backup.announce_held_pin(key, now)
         known = self.replica.local_or_stored(key, now)
+        # `moved_from` is set if the session is to leave the backend that it is pinned to.
         if proposal.moved_from or (known is not None and known.expires_at > now):
             return  # The key is not new, so the ordinary claim handles it.
 
@@ -265,14 +273,15 @@ class ClaimMachine:
         elif type(message) is ClaimAnswer:
             if message.pin is not None:
                 self._backup.on_claim_answer(sender, message.pin, now)
-            # The answer belongs either to a query of the primary's role, or to a client's claim.
+            # The answer belongs either to a client's claim, or to a query with which this node, as
+            # primary, has asked whether the sender still holds a pin.
             if not self._primary.queries.on_answer(sender, message):
                 self._claimer.on_answer(message, now)
         elif type(message) is Replicate:
             self._on_replicate(sender, message, now)
         elif type(message) is ReplicateAnswer:
             self._primary.on_backup_answer(sender, message, now)
-        elif type(message) is Delta:
+        elif type(message) is Delta:  # The next entries of the sender's replication log.
             self._backup.on_delta(sender, message.pins, now)
             # Pass the pins on if this node or their sender is on its way out or has resigned, or
             # if a partial partition may keep them from some members.
@@ -280,6 +289,7 @@ class ClaimMachine:
             relay = relay or not self._tie_losers.isdisjoint(self._caught_up)
             self._merge(message.pins, now, relay=relay)
         elif isinstance(message, PullChunk | BucketPins):
+            # These come from a copy of the peer's whole table, or from a comparison of tables.
             self._merge(message.pins, now)
         elif isinstance(message, ViewMarker):
             self._advance_barrier(
@@ -333,7 +343,8 @@ class ClaimMachine:
     def _on_view_changed(self, change: ViewChanged, now: float) -> None:
         node = self._node
         if change.quorate and not node.quorate:
-            self.replica.drop_all_local_pins()  # Pins can be moved by agreement again.
+            # Local pins override the table on this node only. Now pins can move by agreement again.
+            self.replica.drop_all_local_pins()
 
         # Note the former owners that are still connected, in order to relay their last pins.
         self._departed |= self._caught_up & node.slots.owners

@@ -18,6 +18,10 @@ From either state the attempt ends after CLAIM_TIMEOUT_S, with a pin that this n
 agreement (`Fallback`). For a new key that is a provisional pin, which is claimed again in the
 background, without a client, until primary and backup agree on it.
 
+A move repins a session whose backend is unusable, and raises the pin's epoch (version). Its
+proposal rejects the pin that it leaves, and older ones. Without agreement a move gets only a local
+pin, which overrides the table on this node. A tombstone is the record of a key that was unpinned.
+
 Spec: protocol/spec/pins.md, "Claims".
 """
 
@@ -100,7 +104,10 @@ class Claimer:
         self._by_request: dict[int, _Attempt] = {}
         self.timers = KeyTimers[SessionKey]()
         self.no_agreement_expected_until = -math.inf
-        """Until when claims are expected to end without agreement, because a recent one did."""
+        """Until when claims are expected to end without agreement, because a recent one did.
+
+        Meanwhile backends are chosen by hash, so that nodes which decide alone choose alike.
+        """
 
     def __len__(self) -> int:
         return len(self._attempts)
@@ -139,6 +146,8 @@ class Claimer:
 
     def _send_to_primary(self, attempt: _Attempt, now: float) -> None:
         """Send the claim to the key's primary, and set the timer for the next step."""
+        # Keys are assigned to members in ranges (slots), according to this node's view of who is
+        # up.
         primary, backup = self._node.slots.primary_and_backup(attempt.proposal.key)
         attempt.primary = primary
         attempt.next_step = _Step.SEND_TO_PRIMARY
@@ -188,6 +197,7 @@ class Claimer:
             return
 
         pin = pin_from_record(answer.pin, now=now)
+        # The rank says how firmly a pin was agreed on; PROVISIONAL is the lowest.
         if pin.rank > Rank.PROVISIONAL:
             self._replica.merge_received(key, pin, now)
         elif _is_move(attempt.proposal):
@@ -196,9 +206,11 @@ class Claimer:
             # does belong there arrives through the peer's replication log.
             pin = self._replica.pin_locally(key, pin, now)
             if attempt.waiting:
+                # Keep claiming the move, or the session would move again when the local pin ends.
                 self._fallback.add_move(attempt.proposal, pin, now)
 
-        # A claim that was sent twice may be answered EXISTS with the move that it has made itself.
+        # DONE says that the claim has made the pin, EXISTS that it has found it. But a claim that
+        # was sent twice may be answered EXISTS with the move that it has made itself.
         is_own_move = bool(attempt.proposal.moved_from) and pin.claimer == self._node.name
         self._finish(attempt, pin, now, is_created=answer.verdict is Verdict.DONE or is_own_move)
 
@@ -208,6 +220,7 @@ class Claimer:
         if attempt is None:
             return
         pin = self._replica.look_up(key, now)
+        # `self._node.rank` is the rank that an agreement gives at present.
         if pin is None or pin.rank < self._node.rank or attempt.proposal.rejects(pin):
             return  # The table has no pin that is both agreed on and acceptable to the claim.
         # The pin that this claim has made often arrives by replication before the answer does.
@@ -215,6 +228,7 @@ class Claimer:
 
     def on_view_changed(self, now: float) -> None:
         """Ask the new primary of each key whose primary has changed."""
+        # The moves that only a local pin has made so far may get their agreement now.
         self._fallback.expedite_moves(now)
         for attempt in list(self._attempts.values()):
             if self._node.slots.primary_and_backup(attempt.proposal.key)[0] != attempt.primary:
@@ -228,7 +242,10 @@ class Claimer:
                 self.timers.expedite(key, now + self._node.silence_timeout_s(primary))
 
     def on_peer_caught_up(self, peer: NodeName, now: float) -> None:
-        """Send the claims to `peer` again, because those on an earlier stream may be lost."""
+        """Send the claims to `peer` again, because those on an earlier stream may be lost.
+
+        This is called once a new stream has carried all pins of this node's log that `peer` lacked.
+        """
         self._fallback.expedite_moves(now)
         for attempt in list(self._attempts.values()):
             if attempt.primary == peer:

@@ -39,7 +39,7 @@ NAMES_CACHED_MAX = 4_096
 _hash_from_bytes = cast("Callable[[bytes, str], Hash64]", int.from_bytes)
 _BLANK_HASHER = hashlib.blake2b(digest_size=HASH_BYTES, person=b"meshlb-bucket")
 _FIXED_FIELDS = struct.Struct(">16sQBQ")
-"""The hashed fields of a record that have a fixed size: key, epoch, rank and stamp."""
+"""The hashed fields of a fixed size: key, epoch (version), rank (of agreement) and timestamp."""
 _EMPTY_TABLE_CHECKSUMS = (0,) * BUCKETS
 _BUCKET_SHIFT = 8 * SESSION_KEY_BYTES - BUCKET_BITS
 
@@ -100,8 +100,8 @@ class Buckets:
         unsaved_buckets: the buckets whose checksums have changed; the store clears it once it has
             saved them.
         change_counters: one of them grows whenever the pin of a key is replaced by another, so that
-            a cache can tell whether it is stale. The first is for all keys; see
-            `core.affinity.table.StickTable`.
+            a cache can tell whether it is stale. The first is for all keys; each further one is for
+            the keys that begin with the same two bytes.
         changed_counter_indices: the indices of the `change_counters` that have changed; a reader
             may clear it.
         on_moved: called with the key, the old and the new pin, just before a pin is replaced.

@@ -6,7 +6,8 @@ has to give two guarantees:
 
 * It commits the store before any effect of a batch of events leaves the process.
 * The messages of `Send` and the log entries of `AppendToLog` reach a peer in the order in which the
-  machine emitted them. So a `ViewMarker` arrives after every log entry of an earlier `AppendToLog`.
+  machine emitted them. So a `ViewMarker`, which says "you have all my pins from before this change
+  of the members", arrives after every log entry of an earlier `AppendToLog`.
 
 Spec: protocol/spec/pins.md, "Claims".
 """
@@ -38,6 +39,7 @@ class ClaimStarted:
 
     token: int
     proposal: Proposal
+    """The pin to make if the key has none."""
 
 
 @dataclass(frozen=True, slots=True)

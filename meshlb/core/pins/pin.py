@@ -132,8 +132,11 @@ class Proposal:
     This field and the following ones are not sent to peers.
     """
     session_keys: tuple[SessionKey, ...] = ()
-    """The session's key in each pool of a weighted split, if this proposal chooses between those
-    pools. The main process checks them, because it may have a pin that a worker cannot read."""
+    """The session's key in each pool, if this proposal chooses between pools that share traffic by
+    weight (a split).
+
+    The main process checks them, because it may have a pin that a worker process cannot read.
+    """
     by_hash: BackendName = NO_BACKEND
     """The backend, or the pool of a split, that hashing the key gives; empty if `backend` is fixed.
 
@@ -177,7 +180,7 @@ class ClaimOutcome(enum.StrEnum):
 def endpoint_key(key: SessionKey) -> SessionKey:
     """Return the key of a session's second pin, to one address of a backend that has several.
 
-    It starts with the same bytes as `key`, so both pins have the same slot and the same primary.
+    It starts with the same bytes as `key`. These choose the primary, which both pins thus share.
     """
     # Invert the last byte.
     return SessionKey(key[:-1] + bytes((key[-1] ^ 0xFF,)))
@@ -282,8 +285,8 @@ whole table."""
 
 TOMBSTONE_EXTEND_BELOW_S = 600.0
 """The remaining lifetime below which a tombstone is extended while an absent member may still hold
-the pin that it replaced. This is ten times as long as a sweep of a million records takes, so that
-the sweep finds the tombstone in time.
+the pin that it replaced, and would bring it back. This is ten times as long as the periodic sweep
+through a million records takes, so that the sweep finds the tombstone in time.
 """
 
 TOMBSTONE_AGE_S_MAX = 30 * 86_400.0
@@ -436,7 +439,7 @@ def claim_from_proposal(proposal: Proposal, *, request: int, is_hedged: bool) ->
     """Return the message that carries `proposal`.
 
     `request` is the number that the answer will repeat. `is_hedged` marks a claim that is sent to a
-    member other than the key's primary.
+    member other than the key's primary, as when the primary is silent.
     """
     return Claim(
         request,

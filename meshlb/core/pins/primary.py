@@ -5,10 +5,13 @@ key: one asks to pin it to web1, the next to web2. The key's primary proposes we
 backup, and once the backup holds that pin, answers both with web1. This module also answers hedged
 claims: those that reach this node as backup, because the primary is silent.
 
-A claim rejects a pin if it wants to move the session away from that pin's backend. A provisional
-pin was made without agreement. The barrier is the wait for the other slot owners' pins after a
-change of the view; it ends with a marker message from each owner (see `slots`). A claim is decided
-as follows:
+A claim rejects a pin if it wants to move the session away from that pin's backend; a move raises
+the pin's epoch (version). A pin's rank says how firmly it was agreed on: with a quorum, in a
+minority, or not at all (provisional). To announce a pin is to replicate it to all peers.
+
+The owners are the members that can be a primary or backup, and the view is the current set of them.
+After it changes, the barrier is the wait for the other owners' pins; it ends with a marker message
+from each owner (see `slots`). A claim is decided as follows:
 
     a live pin that the claim accepts ───────────────────────────────▶ EXISTS
     no pin, a rejected pin or a provisional one
@@ -20,6 +23,8 @@ as follows:
       │ silence; or at once in a minority with `mode = "strict"`, which agrees on nothing
       ▼
     answered without agreement (`Fallback`), and agreed on later
+
+FENCED means that the receiver sees other members in these roles, NOT_READY that it is overloaded.
 
 A pin enters the primary's table only after the backup's answer, so no request is routed by it
 before. When the view changes, every waiting claim is decided again. The backup of an older view may
@@ -282,6 +287,7 @@ class Primary:
         self, key: SessionKey, waiters: list[WaitingClaim], now: float
     ) -> tuple[Pin | None, list[WaitingClaim]]:
         """Answer each claim that accepts the key's pin; return its record, and the other claims."""
+        # A local pin overrides the table on this node only, after a move without agreement.
         known = self._replica.local_or_stored(key, now)
         unanswered = []
         for waiter in waiters:
@@ -474,7 +480,10 @@ class Primary:
                 self._pending.expedite(pending, now + self._node.silence_timeout_s(peer))
 
     def on_peer_caught_up(self, peer: NodeName, now: float) -> None:
-        """Send the proposals to `peer` again, because those on an earlier stream may be lost."""
+        """Send the proposals to `peer` again, because those on an earlier stream may be lost.
+
+        This is called once a new stream has carried all pins of this node's log that `peer` lacked.
+        """
         for_peer = [
             pending
             for pending in self._pending.by_key.values()
@@ -537,7 +546,8 @@ def pin_to_answer_with(
     if not known.is_live(now):
         return None
 
-    # A pin of a lower rank has to be agreed on first, if that is possible at the moment.
+    # `node.rank` is the rank that an agreement gives in this view. A pin of a lower rank has to be
+    # agreed on first, if that is possible at the moment.
     is_agreed = known.rank >= node.rank
     if is_agreed or is_minority or not node.barrier.is_complete:
         return known

@@ -11,7 +11,8 @@ decides what happens to new keys:
 A trial pin is an ordinary pin with a short lifetime. So it expires at every member, of whichever
 release, and the next use anywhere gives it the full ttl. Trial pins only evict each other.
 
-All times are table time, the clock of pins (see `pin`).
+All times are table time: the wall-clock time at which the process started, plus the monotonic time
+since.
 
 Spec: protocol/spec/pins.md, "Room".
 """
@@ -74,7 +75,8 @@ class PinQuota:
         trial: the trial pins in memory, oldest first.
         waiting: the other pins in memory, which wait for disk space, oldest first.
         counts: the number of pins in memory for each backend.
-        checksums: by bucket (see `digest`), the XOR of the hashes of its pins in memory.
+        checksums: by bucket, the XOR of the hashes of its pins in memory. A bucket is a range of
+            keys; members compare their tables by one checksum for each.
     """
 
     def __init__(self) -> None:
@@ -156,12 +158,19 @@ class PinQuota:
                     yield key, self.trial.get(key) or self.waiting[key]
 
     def next_sweep_batch(self) -> list[tuple[SessionKey, Pin]]:
-        """Return the next few pins in memory for the sweep; after the last one, begin again."""
+        """Return the next few pins in memory for the sweep; after the last one, begin again.
+
+        The sweep drops those that are past their grace period, and writes others to disk if they
+        fit.
+        """
         page = list(islice(self.between(self._sweep_cursor, None), SWEEP_BATCH_PINS))
         self._sweep_cursor = page[-1][0] if len(page) == SWEEP_BATCH_PINS else None
         return page
 
     def is_past_grace(self, key: SessionKey, pin: Pin) -> bool:
-        """Return whether a pin in memory has expired, and its grace period (see `pin`) is over."""
+        """Return whether a pin in memory has expired, and its grace period is over.
+
+        During that period another node may have used the pin, and not have reported that yet.
+        """
         grace_s = touch_interval_s(TRIAL_S + NOW_LAG_S) if key in self.trial else GRACE_S_MAX
         return pin.expires_at + grace_s <= self.now

@@ -6,7 +6,7 @@ agreed pin, gets no answer.
 
 An expired pin or tombstone always loses to an unexpired one, whatever their epochs (versions):
 other members may already have forgotten the expired record and made a new pin. In all other cases
-`pin.merge` alone decides.
+`pin.merge` alone decides: by epoch, then by rank (how firmly the pin was agreed on), then by age.
 
 If the cluster does not agree in time, a node still serves its client:
 
@@ -63,7 +63,11 @@ class PinStore(Protocol):
 
 
 class Replica:
-    """The stick table of one node. `now` is always table time, the clock of pins (see `pin`)."""
+    """The stick table of one node.
+
+    `now` is always table time: the wall-clock time at which the process started, plus the monotonic
+    time since.
+    """
 
     def __init__(self, store: PinStore, node: LocalNode) -> None:
         self._store = store
@@ -105,6 +109,7 @@ class Replica:
             return None
         else:
             winner = merge(stored, incoming)
+            # A conflict is two backends for one key and epoch, each agreed on with a quorum.
             if stored.expires_at > now and is_conflict(stored, incoming):
                 self._node.counters.conflicts += 1
         if winner is stored or _differs_by_jitter(stored, winner):
@@ -128,13 +133,14 @@ class Replica:
         if not is_storable(incoming):
             self._node.counters.refused += 1
             return None
+        # Pins that this node makes from now on get a later timestamp than this one.
         self._node.stamps.observe(incoming.stamp_ms, now)
         return self.merge(key, incoming, now)
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int, now: float) -> tuple[Pin, bool]:
         """Pin a key without a claim, because no other node can be claiming it.
 
-        An example is the key in a cookie that meshlb has issued; see `StickTable.create_unclaimed`.
+        An example is the key in a cookie that meshlb has generated itself.
 
         Returns:
             The pin of the key, which may be a newer one or a tombstone, and whether it is new here
@@ -250,6 +256,7 @@ class Fallback:
         """Return a pin to route by: a known one, or else a new provisional or local one."""
         key = proposal.key
         known = self._replica.local_or_stored(key, now)
+        # A proposal rejects the pin that its session has to move away from, and older ones.
         if known is not None and not proposal.rejects(known):
             if known.is_live(now):
                 return known

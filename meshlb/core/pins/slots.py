@@ -254,8 +254,8 @@ class ClaimCounters:
     """Counters of the claim machine, for the metrics."""
 
     conflicts: int = 0
-    """Keys for which two backends were agreed on in the same epoch; 0 unless there was a double
-    fault."""
+    """Keys for which two backends were agreed on for the same version of the pin; 0 unless there
+    was a double fault."""
     hedged: int = 0
     """Claims that were also sent to the backup because the primary was silent."""
     overflowed: int = 0
@@ -282,6 +282,9 @@ class LocalNode:
     barrier: Barrier = field(default_factory=Barrier)
     slots: SlotMap = field(default_factory=lambda: SlotMap(()))
     view_id: int = 0
+    """A hash of the owners and the excused member, by which peers tell that they have the same
+    view.
+    """
     quorate: bool = False
     """Whether this node is on the side of the majority."""
     may_lose_tie: Callable[[], bool] = lambda: False
@@ -300,12 +303,13 @@ class LocalNode:
     """Members that may be dead."""
     last_request: int = 0
     stamps: StampClock = field(default_factory=StampClock)
+    """The clock for the timestamps of pins; of two otherwise equal pins, the earlier one wins."""
     counters: ClaimCounters = field(default_factory=ClaimCounters)
     effects: list[Effect] = field(default_factory=list)
 
     @property
     def rank(self) -> Rank:
-        """The rank of pins that are agreed on in the current view."""
+        """The rank of pins that are agreed on in the current view; in a merge, QUORATE wins."""
         return Rank.QUORATE if self.quorate else Rank.MINORITY
 
     @property

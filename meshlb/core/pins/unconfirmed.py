@@ -46,7 +46,10 @@ class _ProposedPin:
     forget_at: float
     """When to forget the pin, even if its outcome is still unknown."""
     unanswered: dict[int, PeerBoot] = field(default_factory=dict)
-    """The backups that were asked and have not answered, by request number."""
+    """The backups that were asked and have not answered, by request number.
+
+    A `PeerBoot` is one process of a peer, since a restart loses the pins that it holds.
+    """
     holders: frozenset[PeerBoot] = frozenset()
     """The backups that have agreed to hold the pin, or are assumed to (`UNANSWERED_MAX`)."""
     adopted_from: PeerBoot | None = None
@@ -60,6 +63,7 @@ class UnconfirmedPins:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
+        """The stick table, in which a pin of the key can show the outcome."""
         # An OrderedDict, because finding the first key of a dict that is emptied from the front is
         # not O(1).
         self._pins: OrderedDict[SessionKey, _ProposedPin] = OrderedDict()
@@ -109,6 +113,8 @@ class UnconfirmedPins:
         proposed = self._pins.get(key)
         if proposed is not None:
             if (proposed.pin.epoch, proposed.pin.backend) == (pin.epoch, pin.backend):
+                # The rank says how firmly a pin is agreed on: with a quorum, in a minority, or not
+                # at all.
                 if proposed.pin.rank < pin.rank:
                     proposed.pin = pin
                 return proposed
@@ -194,7 +200,7 @@ class UnconfirmedPins:
 
 
 def _stamped_before(pin: Pin, other: Pin) -> Pin:
-    """Return `pin` with an earlier stamp than `other`; on equal terms, the earlier stamp wins."""
+    """Return `pin` with an earlier timestamp than `other`; on equal terms, the earlier wins."""
     if pin.stamp_ms < other.stamp_ms:
         return pin
     return replace(pin, stamp_ms=max(0, other.stamp_ms - 1))
