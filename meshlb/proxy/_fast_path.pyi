@@ -6,7 +6,7 @@ from typing import Any
 from meshlb.net.reactor import FastPath as _FastPath
 
 class FastPath(_FastPath):
-    """The C event loop of one reactor; `net.reactor.FastPath` describes the members."""
+    """The C event loop of one reactor; `FastPath` in `net/reactor.py` describes the members."""
 
     ends: int
     failed: Any
@@ -39,4 +39,4 @@ def use_openssl(address_of: Callable[[str], int], /) -> None:
     """Look up the functions of OpenSSL that `TlsRecords` needs."""
 
 def tls_callbacks() -> tuple[int, int]:
-    """Return the fields of `openssl.NativeTlsCallbacks`; call `use_openssl` first."""
+    """Return the addresses of C's TLS ticket and ALPN callbacks; call `use_openssl` first."""

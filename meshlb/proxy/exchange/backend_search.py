@@ -5,6 +5,10 @@ in which the nodes agree on its pin (its entry in the stick table). A session id
 not know needs an inquiry, because another node may have pinned it a moment ago.
 
 If the route has a split, which divides its sessions among several pools, the pool is chosen first.
+
+A `Decision` names the chosen backend, or has a `Proposal`: the pin that has to be claimed first. A
+`Dispatch` is the state machine for failover, which says how a request goes on after a wait or a
+failure. In a hot upgrade, a new process takes over the node, and with it the stick table.
 """
 
 from collections.abc import Collection
@@ -39,10 +43,7 @@ from meshlb.upstream.waits import Wait
 
 
 class BackendSearch:
-    """The choice of one request's backend; it ends with `find_connection` or a refusal.
-
-    This is phase 5 in the table of the module `exchange`.
-    """
+    """The choice of one request's backend; it ends with `find_connection` or a refusal."""
 
     __slots__ = ("_client_ip", "_context", "_exchange", "_request", "_state")
 
@@ -65,6 +66,8 @@ class BackendSearch:
         # During a hot upgrade the stick table is paused, and only a task can fetch pins.
         if (
             not context.stick_table.is_paused
+            # `inquiry` returns None if the request has no session id to ask about. `table_now` is
+            # the time on the clock by which pins expire.
             and split.inquiry(self._request, context.table_now) is None
         ):
             choice = pool, proposal = self._pick_pool(split, context.table_now)
@@ -116,6 +119,7 @@ class BackendSearch:
         await self._look_up_unknown_ids(split, split.pools[0])
         if not dispatch.recheck():
             return None
+        # This calls `_pick_pool` with the time. If the table is paused, it also fetches the pins.
         return await self._context.stick_table.call_with_lookups(partial(self._pick_pool, split))
 
     def _use_pool(self, pool: Pool) -> None:
@@ -193,10 +197,7 @@ class BackendSearch:
         return pool.chooser.route(self._request, self._client_ip, now)
 
     async def _choose_backend_during_upgrade(self, pool: Pool) -> None:
-        """Choose a backend during a hot upgrade, when pins come from the node's new process.
-
-        See `PinsDuringUpgrade`.
-        """
+        """Choose a backend during a hot upgrade, when pins are fetched from the new process."""
         if not await self._look_up_unknown_ids(pool.chooser, pool):
             return
         decision = await self._context.stick_table.call_with_lookups(
@@ -230,6 +231,7 @@ class BackendSearch:
         if self._exchange.closed or decision is None:
             return
         dispatch = self._state.dispatch_for(decision)
+        # The dispatch stays in the pool unless the claim has failed or the route has changed.
         if dispatch.has_pool:
             find_connection(self._exchange, decision, self._request)
         else:
@@ -289,6 +291,7 @@ async def _claim_pool(
         context.reactor.update_time()
     pool = split.pool_after_claim(pin, pool, failed_pools)
     # All clients of a shared key must meet in the pool of its pin, so no other pool will do.
+    # A pin names its pool in `pool`, or, if it only chooses a pool, in place of a backend.
     if proposal.is_shared and pool.name != (pool_named_by(pin.backend) or pin.pool):
         raise SharedKeyError("the pool of this shared key cannot be used")
     return pool

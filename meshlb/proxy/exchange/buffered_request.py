@@ -24,7 +24,7 @@ _CHUNKED_BODY_FIELDS: Final = (b"expect", b"trailer", b"transfer-encoding")
 
 
 class RequestOwner(Protocol):
-    """The part of an `Exchange` that its buffered request uses."""
+    """The part of an `Exchange`, which proxies one request, that its buffered request uses."""
 
     def on_body_buffered(self, request: RequestHead) -> None:
         """Find a backend for `request`, whose head now states the length of the buffered body."""
@@ -113,6 +113,7 @@ class BufferedRequest:
             return False
         self._spool.append(piece, is_last=not self._connection.uploading)
         self.finish_if_complete()
+        # A client that has sent its whole body need not be paused.
         return self._spool.has_capacity or not self._is_receiving
 
     def finish_if_complete(self) -> None:
@@ -191,7 +192,7 @@ class BufferedRequest:
         self._owner.on_buffer_failed(DownstreamError(503, reason))
 
     def abort(self) -> None:
-        """Abort the client's connection."""
+        """Abort the client's connection; the spool calls this after an internal error."""
         self._owner.abort()
 
     def close(self) -> None:

@@ -2,7 +2,7 @@
 
 A claim asks the cluster to agree on a session's pin, its entry in the stick table. A request with a
 new session key waits for that, and so does a response that begins a session. If Python takes the
-exchange over in the meantime, it continues to wait for the same claim.
+exchange (the request and its response) over in the meantime, it waits for the same claim.
 """
 
 from collections.abc import Callable
@@ -22,15 +22,7 @@ ResumeInC = Callable[[int, "AwaitedClaim", ClaimResult], None]
 
 
 class AwaitedClaim:
-    """One exchange's wait for a claim; implements `Claimant`.
-
-    Attributes:
-        began_at: when the wait began, on the reactor's clock.
-        response: a function that returns the head and the start of the body of the response that
-            waits. It is None if a request waits.
-        successor: the Python object to notify in place of the C code, once it has taken the
-            exchange over.
-    """
+    """One exchange's wait for a claim. As a `Claimant`, it is told the end by `on_claimed`."""
 
     __slots__ = (
         "_fd",

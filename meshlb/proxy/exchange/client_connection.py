@@ -1,5 +1,7 @@
 """Defines what an exchange needs from its client, whatever protocol the client speaks.
 
+An exchange proxies one request and its response.
+
 `http1` and `http2` implement this interface; another protocol needs one more class.
 """
 
@@ -114,7 +116,10 @@ class ClientConnection(Protocol):
     def become_tunnel(
         self, upstream: Upstream, decision: Decision[Backend], *, is_websocket: bool
     ) -> None:
-        """Hand both connections over to a tunnel."""
+        """Hand both connections over to a tunnel, which relays bytes in both directions.
+
+        `decision` is the choice of the backend, with the key of the client's sticky session if any.
+        """
 
     def reset(self, code: int) -> bool:
         """Reset the request with the backend's HTTP/2 error code.

@@ -3,7 +3,11 @@
 Most requests get an idle or new connection from the pool's `Connector` at once. If the backend is
 at `max_connections`, the request waits in its queue. If connecting needs a handshake or a retry, a
 trio task does it. After a wait or a failure, the request's `Dispatch` (the state machine for
-failover) says whether it can go on in its pool.
+failover) says whether it can go on in its pool (`has_pool`).
+
+A `Decision` names the chosen backend. Its `proposal`, if any, is a pin (a session's entry in the
+stick table) that still has to be claimed, that is, agreed with the cluster. A backend with several
+IP addresses has an endpoint for each, and is the `configured_backend` of those.
 """
 
 from copy import copy
@@ -46,6 +50,7 @@ class ConnectingExchange(RunningExchange, Protocol):
     """The part of an `Exchange` that the searches for a backend and a connection use."""
 
     private_connection: PrivateBackendConnection | None
+    """The idle backend connection on which the client is logged in by NTLM or Negotiate, if any."""
 
     def await_pin(self, request: RequestHead, *, has_inquired: bool = False) -> None: ...
 
@@ -92,15 +97,15 @@ def _take_connection(
         exchange.connection,
         _client_key(exchange, request) if request.minor > 1 else None,  # 2 stands for HTTP/2.
         is_retryable=request.is_repeatable,
-        is_in_pieces=request.body.kind is not NONE,
-        has_waited=state.phase is not IDLE,
+        is_in_pieces=request.body.kind is not NONE,  # Several writes need TCP_NODELAY.
+        has_waited=state.phase is not IDLE,  # An idle connection may then have closed unnoticed.
     )
 
 
 def _client_key(exchange: RunningExchange, request: RequestHead) -> ClientKey:
     """Return the key of an HTTP/2 client, whose requests may share a backend connection.
 
-    It is None for HTTP/1. See the module `reuse`.
+    It is None for HTTP/1.
     """
     if request.minor <= 1:
         return None
@@ -108,10 +113,7 @@ def _client_key(exchange: RunningExchange, request: RequestHead) -> ClientKey:
 
 
 class ConnectionSearch:
-    """One request's search for a connection; it ends with `await_response` or `leave_pool`.
-
-    This is phase 6 in the table of the module `exchange`.
-    """
+    """One request's search for a connection; it ends with `await_response` or `leave_pool`."""
 
     __slots__ = ("_context", "_exchange", "_state")
 
@@ -146,7 +148,7 @@ class ConnectionSearch:
     def resume(
         self, request: RequestHead, upstream: Upstream | None, queue_entry: QueuedRequest | None
     ) -> None:
-        """Take over a wait of the fast path: for `upstream` to connect, or else in the queue."""
+        """Take over a wait of the C fast path: for `upstream` to connect, or else in the queue."""
         if self._exchange.connection.uploading:
             self._exchange.connection.watch_reading(False)
         if upstream is not None:
@@ -158,7 +160,7 @@ class ConnectionSearch:
         self._state.queue_entry = queue_entry
         self._state.enter(AWAITING_CONNECTION)
         self._state.switch_wait(Wait.QUEUE)
-        if queue_entry.result is not None:  # The wait has ended just before the handoff.
+        if queue_entry.result is not None:  # The wait has ended just before Python took over.
             self._on_left_queue(queue_entry)
 
     def _on_left_queue(self, queue_entry: QueuedRequest) -> None:
@@ -336,7 +338,7 @@ class ConnectionSearch:
         decision = state.decision
         request = state.request
         if decision is None or request is None or self._exchange.closed:
-            return  # The client has left, or `release_for_handover` has taken the request away.
+            return  # The client has left, or the request has gone to the node's new process.
 
         dispatch = state.dispatch_for(decision)
         upstream = await state.connector.obtain(
@@ -355,7 +357,7 @@ class ConnectionSearch:
         if state.decision is not decision or self._exchange.closed:
             # The request has gone meanwhile, but another one can use the connection.
             if upstream is not None:
-                release(upstream, UNUSED, reusable=True)
+                release(upstream, UNUSED, reusable=True)  # `UNUSED`: no effect on its health.
         elif upstream is None:
             self._exchange.leave_pool(dispatch, request)
         else:

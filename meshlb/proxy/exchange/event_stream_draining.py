@@ -16,7 +16,10 @@ from meshlb.upstream.backend import Backend
 def end_event_streams(
     clients: Iterable[Abortable], backend: Backend, is_leaving: IsLeaving
 ) -> None:
-    """End those event streams from `backend` that `is_leaving` selects; see `BackendClosing`."""
+    """End those event streams from `backend` that `is_leaving` selects.
+
+    `is_leaving` is called with the key of a stream's sticky session, if any, and with the stream.
+    """
     for client in clients:
         try:
             for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
@@ -39,8 +42,9 @@ def _end_if_leaving(exchange: Exchange, backend: Backend, is_leaving: IsLeaving)
     )
     key = None if decision is None else decision.key
     if decision is not None and backend.admin_state is BackendState.UP:
-        # The backend is not drained, so this is a rebalance. That moves a cookie's session, but
-        # not a session id that the backend has issued. So if the stream has such an id, it decides.
+        # The backend is not drained, so this is a rebalance, which spreads sessions over the
+        # backends anew. That moves a cookie's session, but not a session id that the backend has
+        # issued. So if the stream has such an id among its other keys, that id decides.
         key = next(
             (other_key for rule, other_key in decision.other_keys if not rule.kind.yields_to_ids),
             key,

@@ -51,7 +51,8 @@ divides a route's sessions among several pools. A room is a session whose key ma
 
 The C fast path serves ordinary requests without this module; `fast_path_handoff` takes a request
 over from it midway. A backend with several IP addresses has an endpoint for each;
-`backend.configured_backend` is always the backend that pins refer to.
+`backend.configured_backend` is always the backend that pins refer to. In a hot upgrade, a new
+process of the node takes over from this one.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -122,7 +123,10 @@ class Exchange(ResponseReceiver):
     """The handler of one client's current request, and the receiver of the backend's response.
 
     Attributes:
+        context: what all clients of the listener share, such as its settings, routes and counters.
         accepts_chunked: whether the client speaks HTTP/1.1, and so can read a chunked body.
+        learns_sessions: whether `upstream` has to call `learn_from_head` for the response.
+        wants_plain_body: whether `upstream` has to remove the chunking from the response's body.
         upstream: the backend connection that has the request; None outside phases 7 and 8.
         unreleased_upstream: the backend connection that this exchange still has to release.
         private_connection: the idle backend connection on which the client is logged in (NTLM,
@@ -254,7 +258,7 @@ class Exchange(ResponseReceiver):
             and (session := self._find_cached_session(route, request, client_ip)) is not None
         ):
             context.counters.pins_hit += 1
-            session.meter.known += 1
+            session.meter.known += 1  # The pool's count of requests with a pinned session.
             if route.split is not None:
                 # Continue on the variant of the route that leads to the session's pool.
                 state.route = route.split_routes[session.connector]
@@ -272,7 +276,7 @@ class Exchange(ResponseReceiver):
             search.choose_backend(route.pools[0], has_inquired=has_inquired)
 
     def start_over(self, request: RequestHead) -> None:
-        """Admit and route a request again, after a reload or a move of its room."""
+        """Admit and route a request again, after a reload or a change of its room's backend."""
         self.state.dispatch = None
         RequestAdmission(self, receiver=self).change_route(self.state.find_route(request), request)
 
@@ -281,6 +285,7 @@ class Exchange(ResponseReceiver):
     ) -> KnownSession | None:
         """Return the request's cached session. On a miss, note the key for caching it later."""
         cache = self.context.cache.decisions
+        # The key consists of those parts of the request on which the choice of a backend depends.
         cache_key = cache.facts[route.split or route.pools[0]].key_of(request, client_ip)
         # An upgrade request, and a client with a reserved backend connection, bypass the cache.
         if not cache_key or request.upgrade or self.private_connection:
@@ -391,6 +396,8 @@ class Exchange(ResponseReceiver):
         # A reload replaces the cache; a decision made under the old settings must not enter it.
         if self.decision_cache is context.cache.decisions and decision and state.route.pool:
             context.cache_decision(self._cache_key, state.route.pool, decision, upstream.backend)
+        # If the session is a room, this lets the node end the request when the room changes
+        # backends.
         register_if_in_room(self)
 
         self.body_transform = None
@@ -610,6 +617,8 @@ class Exchange(ResponseReceiver):
 
         # Only a server's last response counts for its health, or one request could take it down.
         # So report none (`UNUSED`) if the retry goes to the same server.
+        # Without a session key, a backend with several IP addresses may get the retry at another
+        # one.
         may_change_address = backend.has_many_endpoints and decision.key is None
         is_same_server = decision.backend is backend and not may_change_address
         self.drop_upstream(UNUSED if is_same_server else BackendOutcome(response.status))
@@ -664,6 +673,8 @@ class Exchange(ResponseReceiver):
         client_accepts_more = self.connection.write_head(response, added_lines, body)
         if len(body) == response.body.length:  # The whole body has come with the head.
             return client_accepts_more
+        # A room's stream stays registered; any other response that has begun may finish where it
+        # is.
         register_if_in_room(self)
         return self.maybe_buffer_response(
             unedited_response, client_accepts_more=client_accepts_more
@@ -690,6 +701,7 @@ class Exchange(ResponseReceiver):
                 self.buffered_response = BufferedResponse(
                     self.context,
                     self.connection,
+                    # Let the backend go on sending, as the buffer takes what the client cannot.
                     state,
                     upstream,
                     client_accepts_more=client_accepts_more,

@@ -68,7 +68,8 @@ class ExpectContinue:
 
         Some servers expect no body unless they have asked for it (RFC 9110 10.1.1). They may take
         it for the next request, which is another client's. A connection on which the client is
-        logged in serves no other client, so it stays open unless a part of the body is still held.
+        logged in (NTLM, Negotiate) serves no other client, so it stays open unless a part of the
+        body is still held.
         """
         is_held = self._body_holder is not None and bool(self._body_holder.held)
         return not self._got_continue and (is_held or not self._upstream.has_connection_auth)

@@ -1,5 +1,7 @@
 """Takes over an exchange that the fast path has begun.
 
+An exchange is one request with its response; the fast path is C code that serves ordinary ones. A
+pin is a session's entry in the stick table, and a claim is the cluster's agreement on a new pin.
 The C code describes how far it has got in a `FastPathExchange`. The client's connection takes its
 own part from that, and calls `resume`, which puts its `Exchange` into the matching phase:
 
@@ -41,7 +43,7 @@ class FastPathExchange(NamedTuple):
     is_chunked: bool
     """Whether the request's body is chunked."""
     remaining_bytes: int
-    """What is still due of the body, or of the current chunk; see `ChunkedReader.resume`."""
+    """What is still due of the body or, if that is chunked, of the current chunk."""
     unsent: bytes
     """The bytes still to be sent to the backend or, once the response has begun, to the client."""
     upstream: Upstream | None
@@ -126,6 +128,7 @@ def resume(exchange: Exchange, request: RequestHead, handoff: FastPathExchange) 
 
     # A backend has the request. Set up the exchange as `Exchange.await_response` does.
     state.enter(AWAITING_RESPONSE)
+    # With this flag, `upstream` lets the exchange inspect the response's head first.
     exchange.learns_sessions = state.connector.learner.is_active or bool(
         state.route.filters.wants_retry
     )
@@ -140,6 +143,7 @@ def resume(exchange: Exchange, request: RequestHead, handoff: FastPathExchange) 
         _resume_response(exchange, handoff, handoff.response, upstream)
     elif handoff.unsent and not upstream.send(handoff.unsent):
         exchange.connection.watch_reading(False)  # Pause the client until the backend catches up.
+    # If many clients share the session, this lets the node end the request when the session moves.
     register_if_in_room(exchange)
 
 
@@ -153,7 +157,7 @@ def _resume_learning(exchange: Exchange, handoff: FastPathExchange, upstream: Up
         assert claim.response is not None
         exchange.state.switch_wait(None).change_to(Wait.PIN, claim.began_at)
         upstream.hold_until_claimed(*claim.response())
-        claim.successor = upstream
+        claim.successor = upstream  # The claim now notifies `upstream` instead of the C code.
     elif handoff.awaits_first_event and handoff.response is not None:
         upstream.scan_while_forwarding(*rest_of_event_stream())
 

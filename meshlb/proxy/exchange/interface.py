@@ -1,4 +1,7 @@
-"""Defines the part of an `Exchange` that all its phases use; each phase extends this protocol."""
+"""Defines the part of an `Exchange` that all its phases use; each phase extends this protocol.
+
+An exchange proxies a client's request. Its phases are what it waits for, such as a connection.
+"""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol
@@ -22,8 +25,10 @@ class RunningExchange(Protocol):
     @property
     def state(self) -> RequestState: ...
 
-    def wait_in_task(self, phase: RequestPhase, work: Callable[[], Awaitable[None]]) -> None: ...
+    def wait_in_task(self, phase: RequestPhase, work: Callable[[], Awaitable[None]]) -> None:
+        """Enter `phase`, and run `work` in a trio task. Pause reading from the client meanwhile."""
 
-    def refuse(self, status: int, *, failed: Backend | None = None) -> None: ...
+    def refuse(self, status: int, *, failed: Backend | None = None) -> None:
+        """Answer with `status` in place of a backend; `failed` is the backend at fault."""
 
     def abort(self) -> None: ...

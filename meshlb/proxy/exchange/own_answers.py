@@ -27,6 +27,7 @@ def send_own_response(
         failed: the backend in whose place this node responds.
     """
     status = own_response.status
+    # These are the header lines that the route's login adds to responses, such as cookies.
     added_fields = state.known_variables.lines_for(own_response.status)
     render = state.route.render(own_response, state.request, state.variables, added_fields)
     # Render it in advance only if the size of its body is to be recorded.

@@ -1,7 +1,9 @@
 """A backend connection that is reserved for one client between its requests.
 
 NTLM and Negotiate authenticate a connection, not a request, so the client's next request should go
-to the same backend. `upstream.connections.reuse` decides whether the connection is still usable.
+to the same backend. `upstream/connections/reuse.py` decides whether it is still usable.
+
+A backend with several IP addresses has an endpoint for each, and is their `configured_backend`.
 """
 
 from collections.abc import Iterable
@@ -18,7 +20,7 @@ class PrivateBackendConnection(NamedTuple):
 
     upstream: Upstream
     decision: Decision[Backend] | None
-    """The decision that has led to the connection."""
+    """The choice of a backend that has led to the connection, with its sticky rule and key."""
 
     @property
     def login_endpoint(self) -> Backend | None:

@@ -8,6 +8,9 @@ A request ends with one of three functions, which count it and write its line in
 
 Call `log_failure` first, if there is an error to log. The C code counts and logs the requests that
 it serves alone in the same way; see `native/backend/responses.c`.
+
+An outcome (`Reason`) is the label under which a request is counted. A pin is the stick table's
+entry that binds a session to its backend.
 """
 
 import time
@@ -56,7 +59,8 @@ def finish(
 
     route = state.route
     if state.status in _SUCCESSES and state.cause is None and state.outcome is None:
-        # The usual case takes one call: with the route's name, `add` also counts it as served.
+        # The usual case takes one call: with the route's name, `add` also counts it as served. It
+        # returns the counts of recent requests, which include the candidates for samples.
         recent_requests = context.recorder.requests.add(
             route.pool, backend or failed, backend_outcome, route.name
         )
@@ -214,6 +218,7 @@ def log_and_trace(state: RequestState, backend: Backend | None) -> None:
         or state.cause is not None
         or context.reactor.now - state.started_at > recorder.logs_slower_than_s
     ):
+        # The line is made now, and is written later.
         line = access_line(state, backend)
         recorder.access_log.note_later(recorder.access_line, line)
 
@@ -288,7 +293,7 @@ def tunnel_line(
     """Return the log line of the tunnel that this request begins; None without a log."""
     if state.context.recorder.access_log is None:
         return None
-    saved_line = state.reusable_log_line
+    saved_line = state.reusable_log_line  # Only a forward proxy keeps the request's line.
     request_line = access_line(state, backend) if saved_line is None else saved_line
     line = line_after(request_line, is_websocket=is_websocket, received_bytes=state.received_bytes)
     if saved_line is not None and state.sent_bytes:

@@ -35,9 +35,11 @@ from meshlb.upstream.pool import Pool
 class AdmittingExchange(RunningExchange, Protocol):
     """The part of an `Exchange` that `RequestAdmission` uses."""
 
-    def await_pin(self, request: RequestHead) -> None: ...
+    def await_pin(self, request: RequestHead) -> None:
+        """Go on to choose a backend, for which the cluster may have to agree on a new session."""
 
-    def adopt_upstream(self, upstream: Upstream, pool: Pool) -> None: ...
+    def adopt_upstream(self, upstream: Upstream, pool: Pool) -> None:
+        """Forward the response of `upstream`, such as a login service that a filter has called."""
 
     def refuse_or_abort(self, status: int, location: bytes = b"") -> None: ...
 
@@ -45,7 +47,7 @@ class AdmittingExchange(RunningExchange, Protocol):
 class RequestAdmission:
     """The checks before a backend is chosen; they end with `await_pin` or a response.
 
-    These are phases 2 to 4 in the table of the module `exchange`.
+    The numbers below are those of the request's phases; phase 1 has found its route.
     """
 
     __slots__ = ("_context", "_exchange", "_receiver", "_state")
@@ -112,6 +114,7 @@ class RequestAdmission:
         state.route = route
         state.decision = None
         state.pinned_to = ""
+        # Undo what those filters have done when they admitted the request.
         for route_filter in missing_filters:
             route_filter.revoke(state)
         self.admit(iter(route.filters.admit), request, previous_filters)

@@ -12,6 +12,7 @@ A failure is described in three forms. For a backend that closes its connection 
 
 A pin is the stick table's entry for a session. A room is a session whose key many clients share,
 such as a chat. When a room moves to another backend, its unanswered requests may be sent again.
+The fast path is C code that serves ordinary requests, and may hand one over to Python midway.
 """
 
 import enum
@@ -265,6 +266,7 @@ class RequestState:
         self.trace = TraceParent.parse(traceparent)
         if session is not None:
             self.decision = session.decision
+            # The session from the fast path's cache says under which counter its request counts.
             had_pin = session.counter is Count.PINS_HIT
             self.pinned_to = session.backend.configured_backend.name if had_pin else ""
 
@@ -344,6 +346,7 @@ class RequestState:
     def find_route(self, request: RequestHead) -> Route:
         """Return the route of `request`, which need not be the current request yet."""
         routes = self.context.routes
+        # The request's host must have the same client CAs as the TLS server name.
         if routes.certificate_checks is not None and routes.is_misdirected(request, self.peer):
             return routes.refusal_route(421)  # Misdirected Request
         route = routes.sole_route or routes.find(request)
@@ -362,6 +365,7 @@ class RequestState:
             route.settings is old_route.settings or route.settings == old_route.settings
         )
         is_unchanged = has_same_settings and all(map(route.leads_to, old_route.pools))
+        # A route's folder of static files counts as a pool too.
         pools = route.pools if route.files is None else (*route.pools, route.files.folder)
         return CurrentRoute(pools, route.split, has_changed=not is_unchanged)
 
@@ -423,6 +427,7 @@ class RequestState:
     def renew_session(self, now: float) -> None:
         """Renew the session's pins, because a long response may outlast their idle lifetime."""
         if self.decision is not None and self.request is not None:
+            # Adding `table_ahead_s` converts the reactor's time to the stick table's.
             self.current_pool().chooser.pins.renew(self.decision, now + self.context.table_ahead_s)
 
     def variables(self) -> RequestVariables:
@@ -457,7 +462,7 @@ class RequestState:
         """Whether the request has been finished."""
         return self.phase is IDLE
 
-    # Further properties for filters; see `FilteredRequest`
+    # Further properties, for the route's filters (its middleware, such as a rate limit)
 
     @property
     def now(self) -> float:

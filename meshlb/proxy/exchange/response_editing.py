@@ -24,7 +24,7 @@ def head_for_client(
         body: the first part of the response's body.
         sender: any object whose `backend` has sent the response; None if that is not known.
     """
-    decision = state.decision
+    decision = state.decision  # The choice of a backend, and of a sticky cookie if one is due.
     added_lines = b""
     # A login service may have set cookies. Most requests have none, and are spared the call.
     cookies = state.known_variables.response_lines

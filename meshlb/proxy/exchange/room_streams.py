@@ -11,6 +11,8 @@ from the others. So such exchanges join the `RoomRegister`, and a move treats th
   of the room, and is then sent to the new backend.
 - An unanswered request that cannot be repeated is treated as a write. It may be saving the room's
   state, so it gets `finish_time` to complete. A quiet gRPC subscription looks the same.
+
+An exchange is one request with its response. A sticky rule with `shared` makes its sessions rooms.
 """
 
 from collections.abc import Collection
@@ -107,6 +109,7 @@ def _register(exchange: RoomExchange) -> None:
     # table gets a short-lived trial pin, and a single request must not make that pin last.
     ttl_s = rule.ttl_s if is_stream or exchange.state.pinned_to else min(rule.ttl_s, TRIAL_S)
     rooms.join(exchange, RoomBackend.at(upstream.backend, key, rule.label, ttl_s))
+    # A request that cannot start over is marked as a write, until its response begins.
     if upstream.response_started:
         rooms.end_write(exchange)
     elif not _may_start_over(exchange, upstream, request):
@@ -178,7 +181,8 @@ def _end_unanswered(exchange: RoomExchange, upstream: Upstream, request: Request
     elif context.reactor.now < state.forwarded_at + LONG_POLL_S_MIN:
         return  # It may be an ordinary GET, whose response is about to come.
     elif context.stick_table.is_paused or state.current_route(request).is_outdated:
-        # A hot upgrade or a reload has left this listener with old settings.
+        # A hot upgrade, in which a new process takes over the node, or a reload has left this
+        # listener with old settings.
         context.nursery.start_soon(
             run_or_abort, exchange, _start_over_with_old_settings, exchange, state.forwarded_at
         )
@@ -234,12 +238,14 @@ async def _start_over_with_old_settings(exchange: RoomExchange, forwarded_at: fl
     if state.forwarded_at != forwarded_at:  # This is another attempt, or the next request.
         return
 
-    # The pin names another backend, and the route still leads to the same pool.
+    # The pin names another backend, and the route still leads to the same pool: otherwise
+    # `end_if_rerouted` would have marked the exchange as `REROUTED`.
     if pin is not None and pin.backend != room_backend.backend and room_backend.rule != REROUTED:
         backends = (pool.backends.get(pin.backend) for pool in state.find_route(request).pools)
         if any(backend is not None and backend.accepts_pinned for backend in backends):
             _start_over(exchange, upstream, request)
             return
+    # It cannot follow the room, so it gets `finish_time` as a write does.
     rooms.begin_write(exchange)
 
 

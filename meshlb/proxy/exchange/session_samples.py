@@ -1,6 +1,8 @@
 """Takes samples of exchanges, from which the node finds out whether the sticky rules work.
 
-A pool's `SessionMeter` says when the next sample is due; `core.affinity.samples` has the content.
+An exchange is one request with its response. A pool's `SessionMeter` says when the next sample is
+due; `core/affinity/samples.py` has the content. `state.pinned_to` is the backend that the session's
+pin (its entry in the stick table) named when the request arrived; it is empty for a new session.
 """
 
 import time
@@ -37,6 +39,7 @@ def add_sample(state: RequestState, status: int, lines: bytes, sampled_at: float
     key_source = None if decision.rule is None else decision.rule.kind.recorded_as
     # Leave out a key that this node has just generated for a new cookie. `minted` usually says so,
     # but not in strict mode, where the cluster has to agree on such a key first.
+    # `lb_cookies` are the sticky cookies of this load balancer that the request has brought.
     is_new_cookie = key_source is KeySource.COOKIE and not (state.pinned_to or request.lb_cookies)
     key = b"" if decision.minted or is_new_cookie else (decision.key or b"")
     sample = sampled_exchange.sample(

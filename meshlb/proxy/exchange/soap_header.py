@@ -11,6 +11,7 @@ from meshlb.proxy.exchange.request_state import RequestState
 
 def soap_scanner_if_needed(state: RequestState, request: RequestHead) -> BodyScanner | None:
     """Return a scanner for the body's SOAP Header if that may have the session key, or None."""
+    # `needs_body` says whether the request's session key may have to be read from its body.
     for pool in state.find_route(request).pools:
         if pool.chooser.sessions.needs_body(request, state.peer, state.context.table_now):
             return soap_scanner(request, pool.chooser.issued_keys.soap_names)

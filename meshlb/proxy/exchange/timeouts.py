@@ -4,6 +4,10 @@ The client's connection has the timer, and calls these functions. They keep no s
 that is answered in time pays nothing for them. The C fast path computes the same deadline as
 `deadline_of`, from its compiled form of the route, and keeps an exchange until then; see
 `native/timeouts.h`.
+
+An exchange is one request with its response, and `upstream` is its backend connection. The
+`backlog` of a connection is the bytes that its peer has not taken yet. A session's pin is its entry
+in the stick table, which expires after `ttl` unless it is renewed.
 """
 
 import math
@@ -128,7 +132,7 @@ def _stream_timeout_s(exchange: TimedExchange) -> float | None:
 
 
 def time_out(exchange: TimedExchange) -> None:
-    """End an exchange that makes no progress; see `TimeoutSettings` for the time-outs."""
+    """End an exchange whose `deadline_of` has passed, and blame the side that is too slow."""
     upstream = exchange.upstream
     connection = exchange.connection
     if exchange.state.phase is AWAITING_BODY:
@@ -150,7 +154,7 @@ def time_out(exchange: TimedExchange) -> None:
         reason = f"the backend sent nothing for `{option}` in the middle of its response"
         error = UpstreamError(504, reason, outcome=Reason.BODY_STALLED)
         reporting.log_failure(exchange.state, error, upstream.backend.name)
-        exchange.drop_upstream(FAILED)
+        exchange.drop_upstream(FAILED)  # This counts against the backend's health.
         connection.abort()
     elif connection.is_body_due() and not (upstream.backlog or upstream.is_full_duplex):
         # The backend has taken all that the client has sent, so the client is the slow one.
@@ -190,6 +194,7 @@ def renew_in_flight(
     """Renew the session of an exchange in the C fast path; return when to do that again."""
     pool = route.pools[0]
     decision = session.decision
+    # Adding `table_ahead_s` converts the reactor's time to the stick table's.
     pool.chooser.pins.renew(decision, now + context.table_ahead_s)
     if decision.minted and decision.pin is None:
         return now  # The key of a new cookie has no pin yet, and gets it from a later call.
@@ -231,6 +236,7 @@ def on_client_left(exchange: TimedExchange) -> None:
     upstream = exchange.upstream
     phase = exchange.state.phase
     waited_s = _client_wait_s(exchange, exchange.context.reactor.now)
+    # In `DECIDING_PHASES`, a request waits for this node, as for a login, a pin or a connection.
     has_no_backend_yet = phase in DECIDING_PHASES or phase is AWAITING_BODY
     if has_no_backend_yet or (upstream is not None and not upstream.response_started):
         # A client that leaves very soon did not want an answer; one that has waited has given up.

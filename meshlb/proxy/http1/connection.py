@@ -21,8 +21,12 @@ takes over the connection, treat it that way.
 
 Once a tunnel or an `Http2Connection` has taken the socket, this object counts as closed.
 
+`backlog` is the bytes that the client's socket has not taken yet, and `undelivered_bytes` counts
+what the client has not acknowledged. A client that authenticates its backend connection by NTLM or
+Negotiate is "logged in" on it. A pin is a session's entry in the cluster's stick table.
+
 In a hot upgrade of the node, a connection moves to the new process between two requests. Until then
-it is parked, which means that it reads no further request. The modules of `proxy.upgrade` call, in
+it is parked, which means that it reads no further request. The modules of `proxy/upgrade` call, in
 this order:
 
     1. The old process pauses             `handover.pause`: `park`, then `return_request_to_buffer`
@@ -181,6 +185,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     ) -> None:
         """Take ownership of `sock`, a new connection from `client`, and begin to read from it."""
         super().__init__(context.reactor, sock)
+        # With TLS, the address may also carry the client's certificate and SNI name.
         self.client = identify_client(sock, client) if context.has_tls else client.encode()
         self.address_pair = address_pair
         self.proxy_header_upstreams = []
@@ -289,7 +294,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         self.check_by(max(check_at, self._reactor.now - TICK_S))
 
     def resume_exchange(self, handoff: FastPathExchange) -> None:
-        """Take over the current request from the fast path."""
+        """Take over the current request from the fast path; `handoff` says how far that has got."""
         self._ensure_exchange()
         # Set this first, so that an error below releases the backend connection.
         self.exchange.unreleased_upstream = handoff.upstream
@@ -440,6 +445,7 @@ class Http1Connection(ReactorStream, ClientConnection):
                 self.close()
             else:
                 self.watch_reading(False)
+        # In `DECIDING_PHASES`, the request waits for this node, and no backend has it yet.
         elif self.uploading and self.exchange.state.phase not in DECIDING_PHASES:
             self._forward_body(chunk)
         else:  # This is a pipelined request, or a body that has no backend yet.
@@ -572,8 +578,8 @@ class Http1Connection(ReactorStream, ClientConnection):
         self.phase = EXCHANGE
         self._waiting_head = b""
         if request.expect_continue and self._buffer:
-            # The client has not waited for 100 Continue. With `Expect`, `UnaskedBody` would hold
-            # its body back.
+            # The client has not waited for 100 Continue. With `Expect`, its body would be held back
+            # until the backend asks for it.
             request = without_expectation(request)
         # Bytes after an upgrade request belong to the upgrade: they are not a request if it is
         # refused.
@@ -677,6 +683,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         """
         if response.status == CONTINUE:
             self._awaits_continue = False
+        # Only a client that speaks HTTP/1.1 has `accepts_chunked`.
         if self.exchange.accepts_chunked and not self.backlog:
             self.send(b"%b%b\r\n" % (response.line, response.lines_to_forward))
 
@@ -1135,7 +1142,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self._next_request()
 
     def attach(self) -> None:
-        """Rejoin the reactor after `detach`, because the handover was not confirmed."""
+        """Rejoin the reactor, which `detach` has left, because the handover was not confirmed."""
         super().attach()
         self.schedule_check(self._reactor.now + self._context.recheck_s)
 

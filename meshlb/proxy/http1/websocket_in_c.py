@@ -90,7 +90,8 @@ class WebSocketPlan(TunnelPlan):
         """Prepare the parameters that all such tunnels share.
 
         Args:
-            ttl_s: the idle lifetime of their sessions' pins; None if they have none.
+            ttl_s: the idle lifetime of their sessions' pins (entries in the stick table); None if
+                they have none.
             rule: the label of the sticky rule that has made those pins.
         """
         pool = route.pool
@@ -99,6 +100,7 @@ class WebSocketPlan(TunnelPlan):
         idle_s = context.tunnel_idle_s(pool)
         labels = labels_of(pool, backend, route.name)
         is_websocket = True
+        # These are the settings that tunnels to this backend share, in the form that C reads.
         params = tunnels.params_of(
             backend.configured_backend, ttl_s, idle_s, is_websocket, context.clients, labels, rule
         )
@@ -135,7 +137,10 @@ class WebSocketPlan(TunnelPlan):
         )
 
     def credentials_and_tally(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
-        """Return the tunnel's credentials, which are made from its origin, and its tally if any."""
+        """Return the tunnel's credentials, which are made from its origin, and its tally if any.
+
+        `history` is the record that the C code has kept of the tunnel.
+        """
         if isinstance(history.origin, ClientCredentials):  # `describe_now` has made them.
             return history.origin, history.tally
         channel, client, secure, head = history.origin
