@@ -52,6 +52,7 @@ ACCEPTS_PER_EVENT_MAX = 16
 ACCEPTS_IN_OVERLOAD_MAX = 64
 """The same limit for an overloaded process, which only has to queue its new clients."""
 ACCEPT_PAUSE_S = 0.1
+"""How long accepting pauses before a full listener is checked again."""
 
 ACCEPT_CREDIT_MAX = 256
 """How many clients the C code may accept before Python checks the limits again."""
@@ -181,6 +182,7 @@ class Acceptor:
         if self.sock is None or self._accepting:
             return
         try:
+            # Accepted sockets inherit these two options.
             no_delay(self.sock)
             keep_alive(self.sock)
             self.sock.listen(BACKLOG_CONNECTIONS)
@@ -329,6 +331,8 @@ class Acceptor:
             try:
                 if self._reactor.now >= self._next_sample_at:
                     self._next_sample_at = self._reactor.now + SAMPLE_EVERY_S
+                    # `silent_s` is the time since the client's last bytes, which stands for its
+                    # wait here.
                     self._is_queue_delayed = silent_s(sock) >= LONG_WAIT_S
                 # A TLS client joins the overload queue later, when its ClientHello has arrived.
                 if is_overloaded and not context.has_tls:
@@ -352,6 +356,7 @@ class Acceptor:
         fast_path = self._reactor.fast_path
         # Only Python samples how long a client has waited in the kernel's queue.
         needs_python = self._paused or self._reactor.now >= self._next_sample_at
+        # `opening_plan` tells C how to begin a new connection; without one, Python has to.
         if needs_python or fast_path is None or clients.opening_plan is None:
             return 0
         clients.accept_credit = count
@@ -362,7 +367,7 @@ class Acceptor:
         return None if self._paused else accepted
 
     def _shed_queued_client(self) -> bool:
-        """Shed a client from the overload queue in favour of one in the kernel's queue.
+        """Shed (disconnect) a client of the overload queue in favour of one in the kernel's queue.
 
         Return whether a client was shed. None is shed if the kernel's queue is empty.
         """

@@ -14,6 +14,10 @@ In `ForwardExchange`, `serve` leads to `_authenticate`, `_authorise` applies the
 `_connect_to_first_hop` picks the hops and connects. If a parent fails, `_try_next_parent` continues
 with the next hop.
 
+An `Exchange` proxies the requests of one client connection; `upstream` is its connection to the
+hop. A pin is an entry in the cluster's stick table, which here keeps a client at one of the hop's
+addresses or backends.
+
 Redirects are passed to the client, which sends a new request.
 """
 
@@ -112,7 +116,8 @@ class ForwardRoutes(RouteTable):
         """Return whether the current rules still allow a request that was admitted earlier.
 
         If that depends on a password that has to be hashed first, return the `PasswordCheck` for
-        it. `target` is the IP address that a tunnel goes to. See also `RouteTable`.
+        it. `target` is the IP address that a tunnel goes to, and `login` is the user's name and
+        password hash from the time of admission.
         """
         destination = _destination(request)
         if destination is None:
@@ -434,6 +439,8 @@ class ForwardExchange(Exchange):
         if upstream is None:
             ConnectionSearch(self).connect_in_task(fresh=True)
             return
+        # This calls `_on_connect_done` later. It stands in for a cancel scope, so that the end of
+        # the exchange cancels the attempt.
         state.enter_waiting(AWAITING_CONNECTION)
         self._cancel_scope = PendingConnection(
             self.context.reactor, upstream, self._on_connect_done, self
@@ -644,7 +651,7 @@ class ForwardExchange(Exchange):
                 parent.note_failure("it does not answer")
         elif self.method == CONNECT and len(self._hops) > 1:
             reporting.count_discarded(self.state, upstream.backend, response.status)
-            self.drop_upstream(UNUSED)
+            self.drop_upstream(UNUSED)  # This does not count against the parent's health.
             self._try_next_parent()
             return True
         return False
@@ -675,7 +682,7 @@ class ForwardConnection(Http1Connection):
         client: str,
         address_pair: AddressPair | None,
     ) -> None:
-        """See `Http1Connection`."""
+        """Take ownership of `sock`, a new connection from `client`, and begin to read from it."""
         super().__init__(context, sock, client, address_pair)
         self.exchange = ForwardExchange(context, self)
         self._has_exchange = True

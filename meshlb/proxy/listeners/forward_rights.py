@@ -107,6 +107,7 @@ def _condition_of(
         hosts=[*map(expression_of, settings.host_regex)],
         paths=[*map(expression_of, settings.path_regex)],
         urls=[*map(expression_of, settings.url_regex)],
+        # An IPv4 network also matches the IPv6 addresses that NAT64 translates to it.
         to=AllowList(with_nat64(destinations)) if destinations else None,
     )
 
@@ -126,7 +127,7 @@ async def check_addresses(
         addresses = await _addresses_of(destination)
     except UpstreamError:
         # A direct connection is safe without this check, because each address is checked before it
-        # is used. It may even succeed, at the address to which the client is pinned.
+        # is used. It may even succeed, at the address that the client's sticky session already has.
         if is_direct:
             return
         raise
@@ -138,6 +139,7 @@ async def _addresses_of(destination: Address) -> list[Ip]:
     """Resolve `destination`. An unknown name gives an empty list: a parent proxy may know it."""
     failure = f"`{destination.host}` cannot be looked up for the networks in `access`"
     try:
+        # This time-out does not count the time in which this process itself is stalled.
         with own_time.fail_after(LOOK_UP_TIMEOUT_S):
             return [ip_address(ip) for _, (ip, _) in await look_up(destination)]
     except trio.TooSlowError as error:

@@ -13,6 +13,9 @@ Before its first step, a client waits in the listener's `OverloadQueue`, which m
 reset its connection. For TLS, `_read` runs or queues a step, and `advance` runs OpenSSL until that
 needs the client again. This repeats until `_on_completed` or `fail`. The C fast path may begin a
 handshake, and hand it over to Python (`FastPathHandshake`).
+
+The reactor is the event loop, and `progress_at` is when a connection was last active. In a drain,
+the listener lets its clients finish what they have begun, and then disconnects them.
 """
 
 import socket
@@ -138,6 +141,7 @@ class Handshake(ReactorStream, Generic[Result]):
     def _record_failure(self, client: str, outcome: Reason, failure: str) -> None:
         """Count `outcome`, and log it; `failure` is one of `FAILURES`."""
         self._context.listener_counters.count(outcome)
+        # Offer the client for the node's samples of failed requests.
         self._context.recorder.requests.sample_refusal(outcome, client)
         self._context.recorder.log_failed_handshake(
             client, outcome, _ENDED_BY.get(failure, EndedBy.NODE)
@@ -148,6 +152,7 @@ class Handshake(ReactorStream, Generic[Result]):
         now = self._reactor.now
         # Extend the deadline by the time for which the client's bytes have waited for this node.
         if now - self.progress_at > TICK_S:  # Time-outs are no more precise than a tick.
+            # `silent_s` is the time since the kernel received the client's last bytes.
             self._deadline += min(now - self.progress_at, silent_s(self.sock))
         self.progress_at = now
         if event & (READ | WRITE):
@@ -259,6 +264,7 @@ class WaitingClient(ReactorStream):
         """
         context = self._context
         settings = self._context.settings
+        # A client that has yet to begin its TLS (`sni`) cannot go on without sending.
         if event & BROKEN or settings.sni or (settings.speaks_http and settings.abort_on_close):
             context.overload_queue.shed(self, SHED_CLIENT_LEFT)
         else:
@@ -420,6 +426,7 @@ class FastPathHandshake(NamedTuple):
     channel: TlsChannel | None
     """The TLS channel; None if OpenSSL has not seen the connection yet."""
     progress_at: float
+    """When the connection was last active."""
     deadline: float
     """When the handshake times out."""
     queue_entry: QueuedClient | None
@@ -488,6 +495,8 @@ class TlsHandshake(Handshake[TlsResult]):
             handoff: the state so far, if the C fast path has begun the handshake.
         """
         super().__init__(context, sock, on_done)
+        # `_awaits_request_in_drain`: the handshake is complete, but a drain has begun, so the
+        # channel is handed on only when the client sends its request.
         self._awaits_request_in_drain = self._is_queued = self._was_in_overload_queue = False
         self._channel: TlsChannel | None = None
         self._client = client
@@ -582,6 +591,7 @@ class TlsHandshake(Handshake[TlsResult]):
         """Run the handshake's next step now if the scheduler has time for it, or else queue it."""
         scheduler = self._reactor.scheduler
         is_new = self._channel is None and not self._peeked_bytes
+        # The scheduler runs steps of handshakes in progress before those of new clients.
         if scheduler.try_now(self.advance, Stage.NEW if is_new else Stage.IN_PROGRESS):
             return
         if not is_new:
@@ -648,6 +658,7 @@ class TlsHandshake(Handshake[TlsResult]):
             if self._channel is None and not self._start_tls():
                 return
             assert self._channel is not None
+            # The result is `READ` or `WRITE`, or 0 once the handshake is complete.
             awaited_event = self._channel.shake_hands()
         except BlockingIOError:
             return

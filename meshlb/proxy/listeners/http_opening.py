@@ -1,9 +1,9 @@
 """Lets the C fast path open HTTP and TLS connections without making Python objects for them.
 
-C keeps such a client in a struct, from `accept` through the handshake and HTTP to its end (decision
-76). `HttpOpening` gives C the listener's settings and the callbacks for a handshake. It also builds
-the `TlsHandshake` or connection object that takes over when a client does something unusual, or
-when Python needs the object, as in a drain.
+C keeps such a client in a struct, from `accept` through the handshake and HTTP to its end.
+`HttpOpening` gives C the listener's settings and the callbacks for a handshake. It also builds the
+`TlsHandshake` or connection object that takes over when a client does something unusual, or when
+Python needs the object, as in a drain.
 
 Throughout, `address` is the client's IP address, and `address_pair` is the source and destination
 in its PROXY header, if it has sent one.
@@ -80,6 +80,8 @@ class HttpOpening:
 
     Attributes:
         native: the listener's clients that exist only as C structs.
+        scheduler: spreads expensive steps, such as those of handshakes, over the event loop.
+        overload_queue: where new clients wait while the process is overloaded.
         idle_s: after this long without a request, C closes a connection with no undelivered bytes.
         recheck_s: how often a connection is checked for the listener's time-outs.
         hand_over_after_s: how long C keeps a client that is in its handshake, or that does not
@@ -139,7 +141,7 @@ class HttpOpening:
     # The handshake
 
     def on_left(self, client: QueuedClient) -> None:
-        """Shed a TLS client that has hung up while it waited in the overload queue."""
+        """Disconnect a TLS client that has hung up while it waited in the overload queue."""
         shed_after_hang_up(self.context, client)
 
     def wrap(self, fd: int) -> TlsChannel:
@@ -198,6 +200,7 @@ class HttpOpening:
         """
         if self.context.gate.has_unchecked:
             return None
+        # This is the sticky rule that has given the client its session, if any.
         rule = decision.rule
         ttl_s, rule_label = (None, "") if rule is None else (rule.ttl_s, rule.label)
         key = (
@@ -231,7 +234,8 @@ class HttpOpening:
     ) -> TlsHandshake:
         """Return a `TlsHandshake` that takes over a client from C.
 
-        For `queue_entry` and `was_in_overload_queue`, see `FastPathHandshake`.
+        `queue_entry` is the client's C struct if that is queued for the scheduler, where it keeps
+        its position. A client that `was_in_overload_queue` is known to begin with a TLS record.
         """
         assert self._tls is not None
         sock = socket_of(channel or fd)

@@ -45,7 +45,14 @@ class StreamListener:
         accept_balancer: AcceptBalancer | None,
         process_share_of: Callable[[int], int],
     ) -> None:
-        """Set the listener up. See `Acceptor`, which owns `sock`, for the last three arguments."""
+        """Set the listener up; its `Acceptor` takes ownership of `sock`.
+
+        Args:
+            accepts_max: clients accepted per event; 0 if only other processes accept here.
+            accept_balancer: decides when to leave new clients to other processes; None if the
+                socket is not shared.
+            process_share_of: returns this process's share of a number of connections.
+        """
         self.name = settings.name
         self.context = context
         self.clients = context.clients
@@ -76,6 +83,7 @@ class StreamListener:
         self.pools = pools
         self.context.apply(settings, pools, address=self.acceptor.address, has_tls=tls is not None)
         access_policy = AccessPolicy(self.context, tls, pools.passthrough_target)
+        # The gate applies the access rules and the limits to each new client.
         self.context.gate.apply(
             access_policy, pools.connection_limit, max_connections=settings.max_connections
         )
@@ -102,6 +110,7 @@ class StreamListener:
         checks may run after this method has returned.
         """
         self._reactor.update_time()
+        # The gate counts the clients that await this check; `_recheck_client` counts down.
         self.context.gate.add_unchecked(len(clients))
         if self._admitted_proxy_protocol == self.settings.proxy_protocol:
             self._reactor.for_each_in_batches(clients, partial(self._recheck_client, None))
@@ -154,7 +163,7 @@ class StreamListener:
         """Stop accepting, and end each connection as soon as it has nothing in progress.
 
         Clients that have already connected, and perhaps sent a request, are accepted first. For
-        `grace_s`, idle keep-alive clients may send one more request; see `ListenerClients.drain`.
+        `grace_s`, idle keep-alive clients may send one more request.
         """
         self._reactor.update_time()
         self.clients.close_after_response()

@@ -24,7 +24,8 @@ class ListenerSet:
 
     Attributes:
         current: the listeners of the settings in force, in their order.
-        unbound: the bind error of each Gateway listener that is missing from `current`, by name.
+        unbound: the bind error of each listener for a Kubernetes Gateway that is missing from
+            `current`, by name.
     """
 
     def __init__(self, reactor: Reactor, counters: ProxyCounters, *, accepts: bool) -> None:
@@ -61,7 +62,10 @@ class ListenerSet:
         return [listener for listener in self.current if isinstance(listener, UdpListener)]
 
     def transparency_faults(self) -> Iterator[tuple[str, str]]:
-        """Yield the name of each UDP pool in which `transparent` cannot work, and the reason."""
+        """Yield the name of each UDP pool in which `transparent` cannot work, and the reason.
+
+        With that option, backends see the client's address as the source of its datagrams.
+        """
         for listener in self.udp_listeners:
             yield from listener.transparent.faults(listener.pools.by_name.values())
 
@@ -112,7 +116,7 @@ class ListenerSet:
         finally:
             # If `set_up` has raised, the remaining listeners go on with their old settings.
             self.current += not_updated.values()
-        with Contained("reloads"):
+        with Contained("reloads"):  # This reports an exception as a bug, and swallows it.
             self._forget_retired()
 
     def _forget_retired(self) -> None:

@@ -48,8 +48,10 @@ def choose_pool_locally(
         return None
     now = context.table_now
     # If no sticky rule applies to the client, any pool will do: draw one by weight.
+    # None stands for the HTTP request, which these clients do not have.
     if target.pools[0].chooser.sessions.find(None, client, now) is None:
         return target.draw(1, failed_pools)[0]
+    # This is the pool of a known session that can stay where it is; otherwise None.
     pool = target.pool_if_pinned(None, client, now)
     return None if pool in failed_pools else pool
 
@@ -65,9 +67,11 @@ async def agree_on_pool(
     None means that no pool can be used now. `dispatch.step` then says what to do next.
     """
     if isinstance(target, Pool):
+        # `recheck` is False if a reload has changed the client's route in the meantime.
         return target if dispatch.recheck() else None
     table = context.stick_table
     failed = dispatch.failed_pools
+    # This calls the function with the table's time, and fetches entries while the table is paused.
     choice = await table.call_with_lookups(
         lambda now: target.choose(None, client, now, failed=failed)
     )

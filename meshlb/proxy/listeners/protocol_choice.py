@@ -5,7 +5,8 @@ reading the SNI name, and then HTTP/1, HTTP/2 or a tunnel. `handshakes` performs
 may happen during any of them.
 
 Throughout, `client` is the client's IP address, as the PROXY header gives it if there is one.
-`address_pair` is the source and destination in that header; None means those of the socket.
+`address_pair` is the source and destination in that header; None means those of the socket. The
+listener's `target` is the pool, or the weighted split of pools, to which its tunnels go.
 """
 
 import socket
@@ -160,6 +161,7 @@ class ProtocolChoice:
 
         tls = self._tls
         fast_path = self._reactor.fast_path
+        # C may not take a client during a drain or an upgrade, or a recheck of the access rules.
         uses_tcp_plan = self._uses_tcp_plan_after_checks and self._context.may_leave_to_c(
             self._reactor.now
         )
@@ -369,6 +371,6 @@ class ProtocolChoice:
             if clients.draining and not clients.allows_first_request:
                 stream.drain()
             elif clients.parking:
-                stream.park()
+                stream.park()  # If it can move to the new process, it reads no further request.
         except Exception:
             abort_after_bug(stream)

@@ -119,6 +119,7 @@ def find_sockets(
     unneeded = available.unneeded(reused.values())
 
     need_new_socket = [listener for listener in ordered if listener.name not in reused]
+    # Only the first process to bind has to share ports with the old sockets.
     old_sockets = [*unneeded, *already_replaced] if is_first else []
     unbound: dict[str, str] = {}
     new_sockets, held_back = _open_all(
@@ -300,7 +301,7 @@ class Latecomers:
                     self._reactor.unregister(self.sock.fileno())
                     return
                 continue
-            with Contained("connections"):
+            with Contained("connections"):  # This reports an exception as a bug, and swallows it.
                 self._on_accepted(sock, peer)
 
     def check_deadline(self, now: float) -> None:

@@ -5,7 +5,8 @@ the C fast path is compiled, it makes the first attempt to connect (see `tcp_pla
 attempts run in a trio task, which follows `Dispatch`, the state machine for retries and failover.
 
 A pin is the stick table's entry for a session. A new session first has to claim its pin, that is,
-have the cluster agree on its backend.
+have the cluster agree on its backend. A `Decision` names the chosen backend, or has the pin to
+claim as its `proposal`.
 """
 
 from contextlib import suppress
@@ -89,6 +90,7 @@ class TcpClient(ReactorStream):
         super().__init__(context.reactor, sock)
         self._address_pair = address_pair
         self._ended_by = EndedBy.CLIENT
+        """Who has ended the connection, for the access log, unless `_failure` is set."""
         self._failure: Reason | None = None
         self._failed_backends: list[Backend] = []
         self._target = target
@@ -109,6 +111,8 @@ class TcpClient(ReactorStream):
         """A choice of backend in `_pool` that has already been made; the task tries it first."""
         self._cancel_scope: trio.CancelScope | None = None
         self._upstream: Upstream | None = None
+        """The backend connection, once it is open; `close` releases it unless a tunnel has begun.
+        """
 
         if failed_attempt is not None:  # Only Python retries.
             self._pool, self._decision, self._started_at, self._spent_in_c_s = failed_attempt
@@ -129,6 +133,7 @@ class TcpClient(ReactorStream):
         if pool is None:  # The cluster has to agree on a pool of the split.
             self._start_task()
             return
+        # None stands for the HTTP request, and `table_now` is the time by which pins expire.
         decision = self._decision = pool.chooser.route(None, self._client, context.table_now)
         self._plan.count_decision(pool, decision)
         needs_claim = decision.proposal is not None
@@ -166,6 +171,7 @@ class TcpClient(ReactorStream):
             self.can_leave_to_c and self._context.may_leave_to_c(self._started_at)
         ):
             return False
+        # `plan` has what C needs for the chosen backend, such as its address and time-outs.
         if (plan := self._plan.plan_for(pool, decision)) is None:
             return False  # No backend is usable without waiting.
         # If the cache was replaced during the claim, the decision may be too old to be cached.
@@ -265,7 +271,7 @@ class TcpClient(ReactorStream):
         else:
             await self._choose_pool_and_backend(dispatch)
         while dispatch.step is not REFUSE:
-            if dispatch.has_pool:
+            if dispatch.has_pool:  # The next attempt is in the current pool.
                 if upstream := await self._connect_in_pool(dispatch):
                     return upstream
             elif (target := self._current_target()) is not None:

@@ -44,7 +44,7 @@ attempt, and Python makes one with the whole time.
 """
 
 SHORT_OF_PORTS_S: Final = 1.0
-"""How long C leaves connecting to Python after local ports have run out; see `local_ports.py`."""
+"""How long C leaves connecting to Python after local ports have run out."""
 
 
 class FailedAttempt(NamedTuple):
@@ -102,6 +102,7 @@ class TcpTunnelPlan(TunnelPlan):
         idle_s = context.settings.timeouts.tunnel_idle_s
         labels = labels_of(pool, backend)
         is_websocket = False
+        # These are the settings that tunnels to this backend share, in the form that C reads.
         params = tunnels.params_of(
             backend.configured_backend,
             ttl_s,
@@ -120,10 +121,14 @@ class TcpTunnelPlan(TunnelPlan):
         # Without an address, C leaves connecting to Python.
         if backend.sockaddr and pool.settings.tls is None and self.connect_s >= ATTEMPT_S_MIN:
             self.address = pack_sockaddr(backend.sockaddr)
-        self.take_back = self._on_connect_failed
+        self.take_back = self._on_connect_failed  # C calls this if it cannot connect.
 
     def credentials_and_tally(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
-        """Return a tunnel's client credentials, and its access-log tally (None without a log)."""
+        """Return a tunnel's client credentials, and its access-log tally (None without a log).
+
+        The credentials are the facts that access rules check, and the tally holds the tunnel's log
+        line until it ends. `history` is the record that C has kept of the tunnel.
+        """
         origin = history.origin
         if isinstance(origin, bytes):  # The client began in C, so it has no TLS or certificate.
             credentials = ClientCredentials(origin, self._expects_proxy_header, False, None)
@@ -238,6 +243,7 @@ class TcpPlan:
             return None
         if backend.endpoints:  # Its address is a host name, so choose one of the IP addresses.
             backend = pool.connector.endpoints.find_now(decision)
+        # `accepts_pinned` is False if the backend does not even take its existing sessions.
         if backend is None or not backend.accepts_pinned:
             return None
         ttl_s, rule_label = (None, "") if rule is None else (rule.ttl_s, rule.label)

@@ -88,6 +88,9 @@ class UdpListener:
             flows that wait for its port to open again.
         handed_over_flows: the flows that the previous process has handed over in an upgrade.
             `listen` continues them.
+        backlogs: the memory budget for the datagrams of flows that wait for a backend.
+        pacer: sends those datagrams in small bursts, once the backend is ready.
+        transparent: sends datagrams with the client's address as their source.
         flow_limit: the lowest of the limits on this listener's flows.
         evictions: how many flows were evicted for each limit since the last `apply`.
         recheck_s: how often a flow is checked for time-outs until it has a backend. After that,
@@ -137,6 +140,7 @@ class UdpListener:
         self._is_compiled = self.reactor.fast_path is not None
         self.clients.are_flows = True
         self._plan = UdpPlan(self, self._flows)
+        """The settings and counters that the C code reads and updates for this listener."""
         self._sock: socket.socket | None = None
         self.set_socket(sock)
         self.apply(settings, pools)
@@ -146,6 +150,7 @@ class UdpListener:
     ) -> None:
         """Use other settings from now on; flows keep their backends. `tls` is ignored."""
         self.pools = pools
+        # Collect the counts of the C code before the settings change.
         self.sum_up()
         self.context.apply(settings, pools, address=self.address, has_tls=False)
         self.timeouts = settings.timeouts
@@ -224,6 +229,7 @@ class UdpListener:
         self.handed_over_flows = []
         for state, sock in handed_over:
             source: Source = tuple(state["source"])
+            # "answering" is the name of `reply_ancillary` in the handed-over state.
             reply_ancillary = [(level, kind, value) for level, kind, value in state["answering"]]
             self._evict_if_full()
             flow = self._add_flow(self._key_of(source, reply_ancillary), source, reply_ancillary)
@@ -433,8 +439,7 @@ class UdpListener:
     def leave_drained(self, backend: Backend, is_leaving: IsLeaving) -> None:
         """End some of the flows to a draining backend.
 
-        `is_leaving` comes from `BackendClosing.close`, and selects them by session key and flow
-        key.
+        `is_leaving` selects them by session key and flow key.
         """
         fast_path = self.reactor.fast_path
         keys_of_selected: dict[UdpFlow | NativeClient, object] = {}
@@ -458,6 +463,7 @@ class UdpListener:
     async def count_flows(self) -> Counter[str]:
         """Count the flows by the IP address that their clients send to."""
         hosts: list[str] = []
+        # The result is not needed: this only visits the keys, and lets other tasks run meanwhile.
         await filter_in_batches(self._flows, lambda key: hosts.append(self._local_host(key)))
         return Counter(hosts)
 

@@ -46,6 +46,7 @@ class BacklogBuffer:
     """The memory budget that the backlogs of one listener share."""
 
     def __init__(self, on_dropped: Callable[[], None]) -> None:
+        """Start empty. `on_dropped` is called for each datagram that is lost to the limit."""
         self.size_bytes = 0
         self._on_dropped = on_dropped
         self._by_magnitude: dict[int, OrderedDict[Backlog, None]] = {}
@@ -119,7 +120,9 @@ class PacedFlow(Protocol):
     """The part of a `UdpFlow` that is needed here."""
 
     def has_backlog_for(self, backend: Backend) -> bool: ...
-    def send_oldest(self) -> int: ...
+    def send_oldest(self) -> int:
+        """Send the oldest buffered datagram; return its size, or 0 if the flow has to move."""
+
     def abort(self) -> None: ...
 
 

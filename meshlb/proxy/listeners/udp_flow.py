@@ -14,7 +14,12 @@ in one of these states:
 
 A pin is the stick table's entry that binds a client to its backend, and a claim asks the cluster to
 agree on one. A flow that has to wait for that, or whose backend fails, follows `Dispatch`, the
-state machine for retries and failover.
+state machine for retries and failover. A `Decision` names the chosen backend, with the session's
+rule, key and pin. A split divides a listener's sessions among several pools. A backend with several
+IP addresses has an endpoint for each, and is the `configured_backend` of those.
+
+When a flow leaves a backend, it records an outcome for that backend's health: `UNREACHED` is a
+failure, and `UNUSED` says nothing.
 
 If the C fast path is compiled, it takes over an open flow after the flow's claim or its next
 datagram; see `udp_plan`.
@@ -162,7 +167,10 @@ def log_flow(
 
 
 def is_rolled_back(pools: ListenerPools, pool: Pool) -> bool:
-    """Return whether an operator has overridden a split so that sessions leave `pool`."""
+    """Return whether an operator has overridden a split so that sessions leave `pool`.
+
+    `pools.target` is the pool or the split to which the listener sends its clients.
+    """
     split = pools.target
     return isinstance(split, Split) and pool in split.pools and split.loses_sessions(pool)
 
@@ -215,7 +223,15 @@ def may_leave_fallback(
 
 
 class FlowListener(Protocol):
-    """The part of a `UdpListener` that its flows use."""
+    """The part of a `UdpListener` that its flows use.
+
+    Attributes:
+        buffer: the buffer into which datagrams are read, one at a time.
+        closed_ports: the backends that refuse datagrams, each with the flows that are held for it.
+        ports: opens the sockets to backends, and avoids local ports that were closed recently.
+        recheck_s: how often a flow without a backend is checked for time-outs.
+        transparent: sends datagrams with the client's address as their source.
+    """
 
     backlogs: BacklogBuffer
     buffer: bytearray
@@ -328,6 +344,7 @@ class UdpFlow:
         """The outcome to record for the backend if the flow is held and the port stays closed."""
         self._pool: Pool | None = None
         self._target = listener.pools.target
+        """The listener's pool or split when the flow last chose a pool; a reload may replace it."""
         # These count the datagrams received from the client, and the replies sent to it.
         self._datagrams_received = self._received_bytes = self._replies_sent = self._sent_bytes = 0
         self._counted_bytes = (0, 0)
@@ -353,7 +370,8 @@ class UdpFlow:
         already made.
         """
         self._count_received(datagram)
-        # Leave a backend that is down, in maintenance, cut off or removed.
+        # Leave a backend that no longer takes even its pinned clients, for example because it is
+        # down, in maintenance or removed.
         if self._backend is not None and not self._backend.accepts_pinned:
             self._leave_backend()
         self._send_or_buffer(datagram)
@@ -550,6 +568,7 @@ class UdpFlow:
 
     def _choose_backend(self, pool: Pool) -> None:
         """Choose a backend in `pool`, count that decision, and act on it."""
+        # None stands for the HTTP request, and `table_now` is the time by which pins expire.
         decision = pool.chooser.route(None, self._client, self._listener.context.table_now)
         if decision.pin is not None:
             self._listener.counters.pins_hit += 1
@@ -671,7 +690,7 @@ class UdpFlow:
 
     def _open(self, backend: Backend, sock: socket.socket) -> None:
         """Take ownership of `sock`, which is connected to `backend`, and start forwarding."""
-        if backend.is_cut_off:  # The backend went down while the flow waited for a pin.
+        if backend.is_cut_off:  # It went down during the wait, and may have no connections.
             self.close()
         if self.closed:
             sock.close()
@@ -1039,6 +1058,7 @@ class UdpFlow:
         state = {
             "source": self.source,
             "answering": self._reply_ancillary,
+            # A `ProbeTarget` identifies a backend, or one of its addresses, across processes.
             "backend": backend and ProbeTarget.of(backend, self._current_pool),
             "age_s": reactor.now - self._began_at,
             "silent_s": reactor.now - self.progress_at,
@@ -1177,7 +1197,7 @@ class UdpFlow:
     def has_to_leave(self, backend: Backend, is_leaving: IsLeaving) -> bool:
         """Return whether the flow is open to the draining `backend`, and is selected to leave it.
 
-        `is_leaving` comes from `BackendClosing.close`, and selects by session key and flow key.
+        `is_leaving` makes that selection, by session key and flow key.
         """
         is_at_backend = self._backend is not None and self._backend.configured_backend is backend
         return is_at_backend and not self._is_held and is_leaving(self._decision.key, self.key)

@@ -8,6 +8,9 @@ Both kinds of flow share one table, in LRU order.
 A plan is an object whose fields the C code reads and updates directly. A flow's `address_pair` is
 its key in the table: the client's address and, if known, the local one, as packed by
 `pack_address_pair`.
+
+A flow is the traffic of one client address and port. A `Decision` names its backend, with the key
+and the pin of its sticky session if it has one.
 """
 
 import os
@@ -150,7 +153,7 @@ class UdpPlan:
 
     Attributes:
         fd: the listening socket; -1 if there is none.
-        raw_fd: the socket of the listener's `TransparentSender`; -1 until a flow needs it.
+        raw_fd: the raw socket that sends from clients' addresses; -1 until a flow needs it.
         flows: the listener's table of flows, whose keys come from `pack_address_pair`.
         move_to_end: the method of `flows` that marks a flow as recently used.
         flows_max: the limit on the flows of this listener.
@@ -162,6 +165,7 @@ class UdpPlan:
         checks_address: whether a new flow has to pass address rules or a rate limit.
         admitted_addresses: a cache of the addresses that the options `from` and `not_from` have let
             in, each with its key for the rate limit `rate`.
+        is_logged: whether flows are written to the access log.
         picks: the balancer's next choices, made in advance; None with a sticky rule or a split.
         spare_sockets: the backend sockets that a new flow may reuse; see
             `native/clients/udp_sockets.h`.
@@ -408,6 +412,7 @@ class UdpPlan:
                 pick = picks.prepared.pop()
                 return pick.decision, pick.backend
 
+        # None stands for the HTTP request, and `table_now` is the time by which pins expire.
         decision = pool.chooser.route(None, client, context.table_now)
         if decision.pin is not None:
             context.counters.pins_hit += 1
@@ -489,10 +494,12 @@ class UdpPlan:
 
         The client's next datagram then begins a new flow, for which a backend is chosen again.
         """
+        # An operator has overridden the split so that sessions leave this pool.
         if is_rolled_back(self._listener.pools, plan.pool):
             return False
         if not plan.is_sticky or is_diverted(decision, plan.backend):
-            # End the flow if its client can return to its pinned backend, or to a preferred one.
+            # The flow is at a fallback: a backend without pins, or not the one that its pin names.
+            # End it if its client can return to its pinned backend, or to a preferred one.
             source, _ = unpack_address_pair(address_pair)
             client = source[0].encode()
             if may_leave_fallback(self._listener, plan.pool, plan.backend, client):

@@ -64,7 +64,8 @@ class FlowOwner(Protocol):
     @property
     def flows(self) -> Sized: ...
 
-    def evict(self, limit: FlowLimit) -> None: ...
+    def evict(self, limit: FlowLimit) -> None:
+        """End the flow whose client has been silent for the longest time, because of `limit`."""
 
 
 class FlowPorts:

@@ -1,8 +1,8 @@
 """Owns the raw socket through which a UDP listener serves its pools with `transparent`.
 
-With that option, a backend sees the client's address as the source of each datagram. A flow of such
-a pool still has its own socket to the backend. It uses that socket if the client's address cannot
-be kept, or once a reload has turned the option off.
+With that option, a backend sees the client's address as the source of each datagram. A flow (the
+traffic of one client address and port) of such a pool still has its own socket to the backend. It
+uses that socket if the client's address cannot be kept, or once a reload has turned the option off.
 """
 
 import ipaddress
@@ -65,6 +65,7 @@ class TransparentSender:
     def _fault_of(self, pool: Pool) -> str:
         """Return why a backend of `pool` cannot be reached transparently, or an empty string."""
         for backend in pool.backends.values():
+            # A backend with several IP addresses has an endpoint for each.
             for endpoint in backend.endpoints or (backend,):
                 sockaddr = known_sockaddr(endpoint.address)
                 # Skip a host name that is not resolved yet, and the path of a Unix socket.
