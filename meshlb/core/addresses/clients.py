@@ -44,6 +44,7 @@ _CLIENTS_PER_PAYLOAD: Final = {
 """How many clients fit into a payload, with 64 bytes left for the address as text and the rest."""
 
 _COMPACT_AFTER_BYTES: Final = 4_096
+"""The least size of unmerged reports at which they are merged; a larger list waits for longer."""
 
 DELTAS_MAX: Final = 1_000
 """The most reports, per member and address, that are stored before they are merged into one."""
@@ -78,6 +79,7 @@ class OwnClients:
     def __init__(self) -> None:
         self.reported: set[bytes] = set()
         self._unseen: set[bytes] = set()
+        """The reported connections that the present scan has not found yet."""
         self._new: set[bytes] = set()
 
     def begin_scan(self) -> None:

@@ -1,9 +1,10 @@
 """Acquires, renews and releases this member's floating addresses (virtual IPs).
 
-A majority of the voters has to lease an address to this member again and again. Each time, the
-member renews the address on its interface, for a limited time after which the kernel removes it
-automatically. So a member that is killed, hangs or is cut off loses its addresses without having to
-run any code, and before the voters lease them to anybody else.
+A majority of the voters (the members that count towards the quorum) has to lease an address to this
+member again and again. Each time, the member renews the address on its interface, for a limited
+time after which the kernel removes it automatically. So a member that is killed, hangs or is cut
+off loses its addresses without having to run any code, and before the voters lease them to anybody
+else.
 
 The caller runs `Holder.step` periodically, sends the `LeaseRequest` that it returns to all members,
 and passes the voters' replies to `on_lease_reply`. A request lists the addresses that the member
@@ -182,7 +183,8 @@ class Holder:
         """Start with the addresses that are `present`.
 
         Args:
-            netns: the id of this member's kernel and network namespace; see `leases`.
+            netns: the id of this member's kernel and network namespace. Addresses are leased to
+                that `place`, so they outlast a restart of the process.
             random_up_to: returns a random number from 0 to its argument, inclusive.
             present: the addresses that an earlier process has left at the interfaces. They are held
                 until they are given up, because no voter may consider them free.
@@ -215,7 +217,9 @@ class Holder:
         self._able_since = self._moved_at = 0.0
         """Since when it has been able to hold any, and when any address last changed its holder."""
         self._unfit: Collection[NodeName] = ()
+        """The sick members, which leave addresses to healthy ones; it may include this member."""
         self._slow: Collection[NodeName] = ()
+        """The members that keep their addresses, but may be too slow to get a lease."""
         self._last_holders: dict[str, NodeName] = {}
         """The holder of each address, or its last holder if it is free; it may be this member."""
         self._free_since: dict[str, float] = {}
@@ -223,6 +227,8 @@ class Holder:
         self._keep_orphan_s: dict[str, float] = {}
         """How many seconds this member keeps each orphaned address that it has taken."""
         self._site = NO_SITE
+        """The conditions for holding local addresses; its `rivals` has an entry for each of these.
+        """
         self._granted_leases_end_at = now + LEASE_S
         """Until when another member may rely on a lease that this member has granted."""
         self._inherited: frozenset[str] = frozenset()
@@ -309,6 +315,7 @@ class Holder:
             now: the time of a clock that does not go back while the machine runs.
             able: the addresses that this member is able to hold.
             alive: the members that are not suspected to be dead.
+            voters: the current list of voters; its number and origin (a cluster id) identify it.
             unfit: the sick members that leave addresses to healthy ones, perhaps this member.
             slow: the members that keep their addresses, but may be too slow to get a lease.
             site: the conditions under which this member may hold local addresses.
@@ -340,6 +347,7 @@ class Holder:
         self._unfit = unfit
         self._slow = slow
         for_healthier = self._leave_to_healthier(members, now)
+        # At first, leave a share to the voters that have not reported yet.
         expected_members = voters.names if now < self._able_since + STARTUP_GRACE_S else ()
         self._choose_free_addresses(members, expected_members, now)
 
@@ -360,6 +368,7 @@ class Holder:
             place=self._netns,
             held=tuple(sorted(self._leased_at)),
             sought=self._sought,
+            # A sick member does not offer to hold what it leaves to healthier ones.
             able=tuple([a for a in self._able if a in requested or a not in for_healthier]),
         )
         return Step(
@@ -667,6 +676,8 @@ class Holder:
             votes.add(voter)
             has_majority = self._has_majority(request, address)
             if has_majority:
+                # A rival that gets a local address from a majority would not yield it, so this
+                # member must not defend it.
                 self._network_vote.on_majority_lease(
                     address, request.sent_at, may_defend=address not in self._site.rivals
                 )

@@ -11,7 +11,7 @@ Leases are kept only in memory, so that a full disk costs nobody an address. A v
 snapshot of them to its next process. A voter without a snapshot, or whose list of voters has
 changed, grants no new lease until all leases that it may not know of have ended.
 
-For the difference from other leases, see docs/architecture.md, "Leases".
+The voters are the members that count towards the quorum.
 
 Spec: protocol/spec/addresses.md, A2 to A4.
 """
@@ -51,7 +51,7 @@ class LeaseSnapshot(NamedTuple):
     leases: dict[str, int]
     """The namespace to which each address is leased."""
     latest: dict[int, int]
-    """The number of the latest request from each of these namespaces."""
+    """The number of the latest request from each of these namespaces, to reject overtaken ones."""
 
 
 _SNAPSHOT: Final = PayloadCodec(LeaseSnapshot)

@@ -3,8 +3,11 @@
 Suppose this node probes for a floating address and gets no reply. The holder may be dead, or this
 node's own cable may be pulled. To tell which, it probes known neighbours at the same time: the
 other voter's machine, the gateway, and machines that it has seen before. Their replies show that
-the holder could have replied too. A cluster with two voters needs this (see `network_vote`). So
-does a site that is cut off (see `sites`), where the site's other members stand for the other voter.
+the holder could have replied too.
+
+A cluster with only two voters (members that count towards the quorum) needs this, because one alone
+is no majority. So do the members on one network, a site, that are cut off from the majority; there
+the site's other members stand for the other voter.
 
 Spec: protocol/spec/addresses.md, A14.
 """

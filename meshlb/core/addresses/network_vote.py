@@ -1,5 +1,6 @@
 """Lets a floating address fail over between only two voters, with the network as tie-breaker.
 
+Normally a member holds an address while a majority of the voters keeps leasing it to that member.
 Suppose A holds the address and loses power. B alone is not a majority, so it probes for the address
 by ARP or IPv6 neighbour discovery. A kernel that has the address answers, whatever has happened to
 the process. So three unanswered probes in a row count as a third voter's lease. Their silence must
@@ -8,8 +9,8 @@ not the one that is cut off (see `neighbourhood`; `record_silence` has the excep
 
 During a partition both members may hold the address, until the first answer after it: then the
 member without the clients releases it. This module decides when to probe, and which member
-releases. The members of a site that is cut off from the majority probe in the same way (see
-`sites`).
+releases. The members on one network (a site) probe in the same way if they are cut off from the
+majority.
 
 Spec: protocol/spec/addresses.md, A11 to A13 and A23.
 """

@@ -1,5 +1,6 @@
 """Decides when a site may keep its floating addresses without a majority of the voters.
 
+Normally a member holds an address only while a majority of the voters leases it to that member.
 Suppose A and B are in one data centre, and its link to all other members fails. Nobody else can
 hold an address of their network, so giving it up would only lock clients out. An address is called
 local if some member that serves clients is not on its network. The members that are on that network
@@ -8,7 +9,8 @@ form its site.
 Equal prefixes do not prove one network, and a network may span the failed link. So A needs a lease
 from each rival, that is, from each other member of the site that might get the address from a
 majority. B stops being a rival once it reports that it is cut off too. From then on A and B are
-like a cluster of two voters, and `network_vote` lets either survive the other.
+like a cluster of two voters: either can take over from the other once its ARP probes for the
+address go unanswered (see `network_vote`).
 
 Spec: protocol/spec/addresses.md, A20 to A23.
 """
@@ -32,6 +34,7 @@ class SiteReport(NamedTuple):
     near: tuple[str, ...]
     """The floating addresses in its networks, even if it is drained or its link is down."""
     is_witness: bool
+    """Whether the member only votes, and serves no clients."""
     is_cut_off: bool
     """Whether it reaches no majority of the voters."""
 
@@ -92,7 +95,7 @@ class Sites:
         Args:
             own: this member's own report.
             others: all other members and voters, live or not.
-            unsupporting: the members whose release lacks the feature SITES.
+            unsupporting: the members whose release lacks the feature SITES, that is, these rules.
         """
         if own.is_cut_off:
             self._settled_at = math.inf

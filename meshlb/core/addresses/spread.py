@@ -18,7 +18,7 @@ HeldByMember = Mapping[NodeName, Collection[str]]
 
 
 def prefer_fit_members(able: AbleByMember, unfit: Collection[NodeName]) -> AbleByMember:
-    """Return `able`, with `unfit` members left only the addresses that no fit one can hold."""
+    """Return `able`, with `unfit` (sick) members left only what no fit one can hold."""
     covered = {address for name in able if name not in unfit for address in able[name]}
     return {name: {*own} - covered if name in unfit else own for name, own in able.items()}
 

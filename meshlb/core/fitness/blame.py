@@ -8,6 +8,9 @@ A delay does not count against a path if the event loop at either end runs late 
 explain it. The result is the failing checks that count against each member, on which `judge` acts.
 It must not depend on time: the same reports give the same result on every node.
 
+A reading is the result of one check, which its author has made of itself or of the path to another
+member. Its subject is what was checked, such as a pool, and its amount says how bad the fault is.
+
 Spec: protocol/spec/fitness.md, "Blame".
 """
 
@@ -51,7 +54,10 @@ class Blame:
     """
 
     def __init__(self, reports: Mapping[NodeName, Report], witnesses: Collection[NodeName]) -> None:
-        """Evaluate the `reports` of all live members, including this node."""
+        """Evaluate the `reports` of all live members, including this node.
+
+        `witnesses` are the members that only vote, and serve no clients.
+        """
         self._reports = reports
         self._witnesses = witnesses
         self._self_reported: defaultdict[NodeName, set[Check]] = defaultdict(set)
@@ -69,6 +75,7 @@ class Blame:
             if not reading.is_failing
         }
         for author, reading in self._failing_readings():
+            # A check that needs proof counts only if some member passes it for the same subject.
             if (
                 RULES[reading.check].needs_proof
                 and (reading.check, reading.subject) not in passed_somewhere
@@ -133,6 +140,7 @@ class Blame:
 
         # The remaining paths have no end in common, so counting cannot tell which end is at fault.
         counts = _count_ends(bad_paths)
+        # While a path fails, each member that sends reports includes its `load`.
         has_third_member = sum(report.load is not None for report in self._reports.values()) > 2
         for ends, readings in paths.items():
             suspects = [end for end in ends if self._self_reported[end] & _POOR_NETWORK_CHECKS]
@@ -179,6 +187,7 @@ class Blame:
         """Return whether all `readings` are delays that the event loop's lag at `end` explains."""
         explained_ms = LAGS_PER_ROUND_TRIP * (self._reports[end].load or Load()).lag_ms
         is_starved = Check.CPU in self._self_reported[end]
+        # `LINE_NARROW` means that only the TCP stream is delayed, and datagrams are prompt.
         delay_checks = (Check.LINE_SLOW, Check.LINE_NARROW)
         return all(
             reading.check in delay_checks and (is_starved or reading.amount < explained_ms)

@@ -25,7 +25,7 @@ class Duty(enum.IntFlag):
     """Work that a sick node leaves to healthier ones. The values are those on the wire."""
 
     SLOTS = 1
-    """Being the primary or the backup of session keys."""
+    """Being one of the two members (primary and backup) that agree on a session key's backend."""
     AWAITED = 2
     """Being a node whose answer other nodes wait for while they hold up a client."""
     ADDRESS = 4
@@ -144,9 +144,10 @@ class CheckRule:
 
 _SLOW: Final = CheckRule(MEMBER_DUTIES | Duty.REDIS, may_be_load=True)
 _CUT_OFF: Final = CheckRule(MEMBER_DUTIES | Duty.REDIS | Duty.DNS)
-"""The rule for a node that is cut off from its peers, and so learns no new pins.
+"""The rule for a node that is cut off from its peers, and so learns no new stick-table entries.
 
-It does not cost `ADDRESS`, because leases decide whether such a node keeps its addresses.
+It does not cost `ADDRESS`, because a node holds an address by a lease that its peers have to renew,
+and that decides whether such a node keeps it.
 """
 _CANNOT_SERVE: Final = CheckRule(CLIENT_TRAFFIC_DUTIES, needs_proof=True, needs_demand=True)
 """The rule for a node that has lost its way to clients or backends."""

@@ -143,5 +143,6 @@ class EchoHistory:
             return True
         if self._bursts >= BURSTS_MAX:
             return False
+        # A path that has never worked, or that stays completely silent, gets only single pings.
         is_dead = self.state is PathState.SILENT and self._rounds[-1].fastest_s == math.inf
         return self.has_worked and not is_dead and self.state is not PathState.GOOD

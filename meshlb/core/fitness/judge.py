@@ -96,7 +96,7 @@ class Judge:
         given_up: the duties that this node has given up.
         reasons: the failing checks for which it has given them up.
         diagnoses: the failing checks of all live members that have lasted long enough to be shown.
-        blame: the latest failing checks, however recent.
+        blame: the latest failing checks, however recent, and the member that each counts against.
     """
 
     def __init__(self, me: NodeName) -> None:
@@ -110,6 +110,8 @@ class Judge:
         """When each recent fault counts as over, unless its check fails again."""
         self._reviewed_at = math.inf
         self._is_idle = True
+        """Whether no report had a reading (the result of a check) or a reason at the last review.
+        """
         self.given_up = NO_DUTY
         self.reasons: tuple[Diagnosis, ...] = ()
         self.diagnoses: list[Diagnosis] = []
@@ -230,6 +232,8 @@ class Judge:
             for reading in self._reports[holder].readings
             if not reading.is_failing
         }
+        # For a check that needs proof, it is not enough that `holder` reports no failure: it has to
+        # report a pass for the same subject, such as the same pool.
         return [
             diagnosis
             for diagnosis in self._failing_checks(self._me, duty)
@@ -239,6 +243,7 @@ class Judge:
 
     def _is_unfit(self, holder: NodeName, duty: Duty) -> bool:
         """Return whether `holder` has failed a check that costs `duty` for some seconds."""
+        # A check that `may_be_load` can fail merely because of the clients' traffic.
         # Ignore the holder's load if this node is still sick, or gave the duty up for load itself.
         ignores_load = bool(self._failing_checks(self._me, duty)) or any(
             RULES[diagnosis.check].may_be_load for diagnosis in self._states[duty].reasons
@@ -392,7 +397,8 @@ def _fault_identity(failing_check: Diagnosis) -> tuple[Check, str]:
 
 def _give_up_after_s(failing_check: Diagnosis, duty: Duty) -> float:
     """Return how long `failing_check` must have lasted before `duty` is given up."""
-    # If the clients' link is down, the addresses have gone anyway, so waiting would save nothing.
+    # The duties that lead clients to this node (floating addresses and DNS) wait the longest. But
+    # if the clients' link is down, the addresses have gone anyway, so waiting would save nothing.
     if duty in CLIENT_TRAFFIC_DUTIES and failing_check.check is not Check.CLIENT_LINK:
         return OUTAGE_WAIT_S
     return (

@@ -206,6 +206,7 @@ class PeerPathSensor:
     def set_peers(self, peers: Mapping[NodeName, Member]) -> None:
         """Watch these live members, and forget the pings to processes that are gone."""
         for name, known in self._peers.items():
+            # The boot id changes when the member's process restarts.
             if name not in peers or peers[name].boot_id != known.boot_id:
                 self.tests.pop(name, None)
                 self._was_late.pop(name, None)
@@ -286,6 +287,7 @@ class PeerPathSensor:
 
     def _slow_threshold_s(self, peer: NodeName) -> float:
         """Return the round-trip time from which the path to `peer` counts as slow."""
+        # A distant member is allowed twice its shortest known round trip on top.
         is_far = self._is_far(self._peers[peer]) and peer in self.baselines
         return self._slow_s + (2 * self.baselines[peer].round_trip_s if is_far else 0.0)
 
@@ -316,6 +318,7 @@ class PeerPathSensor:
 
         # So does a missing TCP stream.
         for member in self._peers.values():
+            # `member.since` is when this node learned of the member's present state.
             if not has_stream(member.name) and now >= member.since + CONNECT_GRACE_S:
                 self._keep_testing(member.name, now)
 

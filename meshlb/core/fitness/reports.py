@@ -110,8 +110,11 @@ class WireReport(NamedTuple):
     """A report on the wire, where checks and duties may be those of a later release."""
 
     author: NodeName
+    """The member that made the report; another one may have passed it on."""
     boot_id: BootId
+    """The id of the author's process, which changes with each restart."""
     serial: int
+    """A number that grows with each change of the report."""
     offered: int
     given_up: int
     readings: tuple[tuple[NodeName, str, str, bool, int, str], ...]
@@ -158,3 +161,4 @@ def _known_duties(bits: int) -> Duty:
 
 
 FITNESS: Final = Topic("fitness", WireReport, in_lockdown=True)
+"""The topic of these reports. It stays in use during a lockdown, when a secret may be stolen."""

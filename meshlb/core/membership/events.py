@@ -118,8 +118,8 @@ class ViewChanged:
     excused: NodeName | None = None
     """The member that is not an owner because it is sick and has resigned from its slots.
 
-    There is at most one, so that a key's primary and backup before and after the change have a
-    member in common.
+    There is at most one, so that a key's primary and backup (the two owners that agree on its pin)
+    before and after the change have a member in common.
     """
     resigned_owner: NodeName | None = None
     """The owner that has resigned, if there are only two owners.
@@ -129,7 +129,8 @@ class ViewChanged:
     other_side: frozenset[NodeName] = frozenset()
     """The members on the other side of a partial partition, which own no slots in this view.
 
-    The members that stand aside are one side, and all others are the other side; see `ties`.
+    In such a partition, the members that lose a tie-break stand aside: they leave the majority.
+    They are one side, and all others are the other side.
     """
 
     @classmethod
@@ -189,8 +190,8 @@ def _is_majority_without(
 ) -> bool:
     """Return whether the synced members and the witnesses are a majority even without `name`.
 
-    If they are not, excusing `name` could make both sides of a partition quorate. Until there are
-    voters, all members that have not left count.
+    Witnesses are members that only vote. If these are no majority, excusing `name` could make both
+    sides of a partition quorate. Until there are voters, all members that have not left count.
     """
     electorate = voters or [m.name for m in members if m.state is not MemberState.LEFT]
     present = {m.name for m in members if m.is_live and (m.synced or m.is_witness)} - {name}

@@ -21,8 +21,8 @@ meanwhile gets a second chance, with a new probe, before it is declared dead. It
 chance, because it may be able to send but not to receive.
 
 Local health is from Lifeguard too. This node's own slowness must not be blamed on others, so its
-health score multiplies the times of all probes. Missing Nacks indicate that this node is the one
-that is cut off.
+health score multiplies the times of all probes. A member that pings for this node (a helper) sends
+a Nack if the target is silent, so missing Nacks indicate that this node is the one that is cut off.
 
 Spec: protocol/spec/membership.md, "Probe" and "Suspicion and local health".
 """
@@ -203,6 +203,7 @@ class MemberProber:
     ) -> None:
         self._outbox = outbox
         self._view = outbox.view
+        """This node's list of members, with the state that it believes each to be in."""
         self._health = health
         self._timings = timings
         self._rng = rng
@@ -440,7 +441,7 @@ class Suspicions:
         return True
 
     def restart(self, suspect: NodeName, accuser: NodeName, now: float) -> None:
-        """Start a new suspicion of `suspect`, in place of any of an older incarnation or boot."""
+        """Start a new suspicion, in place of any from before `suspect` refuted or restarted."""
         self._by_suspect[suspect] = _Suspicion(now, {accuser: None})
 
     def clear(self, suspect: NodeName) -> None:

@@ -6,6 +6,8 @@ which this node has not met a member counts as an unreachable member. Some seeds
 are second addresses of members, or belong to machines without a node. If the port of a seed stays
 closed, the seed is considered vacant, and is disregarded.
 
+The voters are the members that count towards the quorum. Once they are chosen, seeds do not count.
+
 Spec: protocol/spec/membership.md, "Founding".
 """
 

@@ -125,6 +125,7 @@ class Outbox:
 
     def __init__(self, view: View) -> None:
         self.view = view
+        """This node's list of members, with the state that it believes each to be in."""
         self._gossip_queue = BroadcastQueue()
         self._ping_seqs = itertools.count(1)
         self._effects: list[Effect] = []
@@ -256,7 +257,10 @@ class DialSchedule:
         }
 
     def expedite(self, address: Address) -> None:
-        """Keep retrying `address` quickly, because the member there will soon let this node in."""
+        """Keep retrying `address` quickly, because the member there will soon let this node in.
+
+        That member refuses this node only until it considers this node's previous process dead.
+        """
         if (attempt := self._attempts.get(address)) is not None:
             attempt.wait_s = min(
                 attempt.wait_s, EXPEDITED_WAIT_FACTOR * self._timings.contact_first_s

@@ -128,7 +128,11 @@ class Majority:
         return {name for name, until in self._ack_valid_until.items() if until > cutoff}
 
     def disregard_earlier_acks(self) -> None:
-        """Make `confirming_voters` ignore the Acks for all pings that have been sent so far."""
+        """Make `confirming_voters` ignore the Acks for all pings that have been sent so far.
+
+        This is for a node that leaves or rejoins the majority after a partial partition: only Acks
+        for the pings that follow its announcement may make it quorate again.
+        """
         self._outdated_until = max(self._ping_sent_at.values(), default=-math.inf) + self._lease_s
 
     def silent_voters(self, now: float) -> set[NodeName]:
@@ -204,6 +208,8 @@ class Majority:
     def ping_voters(self, now: float) -> None:
         """Ping all other proven voters on their streams, to renew the lease."""
         self.awaited_voters = other_voters = sorted(self._proven_voters - {self._me})
+        # The time is rounded to a multiple of the interval, so that periodic work shares one
+        # wake-up.
         self.next_ping_at = (
             next_tick(now, self._lease_s / RENEWALS_PER_LEASE) if other_voters else math.inf
         )

@@ -61,10 +61,10 @@ class Member:
     """A counter that is odd while the member has resigned from its slots.
 
     It starts at 0 in each boot, and rises by one when the member gives up its slots or takes them
-    back. It rises by two when the member stands aside or returns.
+    back. It rises by two when `stands_aside` changes.
     """
     stands_aside: bool = False
-    """Whether the member leaves the majority to others after a partial partition; see `ties`."""
+    """Whether the member has lost the tie-break of a partial partition, and left the majority."""
 
     @classmethod
     def from_update(cls, update: MemberUpdate, now: float) -> "Member":
@@ -93,7 +93,7 @@ class Member:
 
     @property
     def is_witness(self) -> bool:
-        """Whether the member does nothing but vote: it keeps no pins, and accepts no clients."""
+        """Whether the member only votes: it keeps no stick table, and accepts no clients."""
         return int(self.versions.features) & _WITNESS_BIT != 0
 
     @property

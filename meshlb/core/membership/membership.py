@@ -16,10 +16,11 @@ is declared dead unless it refutes in time. `ViewChanged` then gives B's session
 * `TieBreaker` handles a tie: a partial partition in which both sides still have a majority. With
   `mode = "strict"`, the nodes of the losing side stand aside, that is, they leave the majority.
 
-A member is synced once it has the whole stick table. The session keys are divided, in ranges called
-slots, among the synced, live members: the owners. A sick member resigns to give up its slots. A
-boot is one run of a node's process. A report is a `MemberUpdate`; `_apply` merges it into the view,
-and `_update_ownership` then emits any `ViewChanged`.
+A member is synced once it has the whole stick table, whose entries are called pins. The session
+keys are divided, in ranges called slots, among the synced, live members: the owners. A sick
+(degraded) member resigns to give up its slots. A boot is one run of a node's process, a stream the
+TCP connection to a peer, and the view this node's list of members. A report is a `MemberUpdate`;
+`_apply` merges it into the view, and `_update_ownership` then emits any `ViewChanged`.
 
 Spec: protocol/spec/membership.md.
 """
@@ -93,7 +94,9 @@ class Membership:
         size: how many members bootstrap the cluster; 0 if no operator has set it.
         size_before: how many members the cluster had when this node was last in the majority,
             under 0.1.0 without voters.
-        previous_since: the `Member.since` of each member that the previous process knew.
+        previous_since: for each member that the previous process knew, since when it has been in
+            its state.
+        versions: the protocol versions and features that this node supports.
         is_strict: whether `mode = "strict"`, in which only the majority agrees on new pins.
     """
 
@@ -143,6 +146,7 @@ class Membership:
         self._relay = PingRelay(self._outbox, timings)
         self._prober = MemberProber(self._outbox, self._health, timings, rng, now)
         self.ties = TieBreaker(self._outbox, timings, is_strict=is_strict)
+        # In a tie, a member that reaches both sides is the one to ask for an indirect probe.
         self._prober.find_relay = lambda target: self.ties.relays.get(target)
         self._dial_schedule = DialSchedule(seeds, timings, rng)
         self._push_pull_at = now + self._push_pull_wait_s()
@@ -173,7 +177,7 @@ class Membership:
 
     @property
     def proven_voters(self) -> frozenset[NodeName]:
-        """The voters that still have the data that they vote with; see `Majority.set_voters`."""
+        """The voters that have shown that they still have the data that they vote with."""
         return self._majority.proven_voters
 
     @property
@@ -355,7 +359,8 @@ class Membership:
             return []
         stands_aside = self.ties.review(silent_peers, now, has_majority=self.has_majority)
         if stands_aside != self.me.stands_aside:
-            # An odd term means "resigned", so adding 2 starts a new term without changing that.
+            # The term counts this node's changes of role, and is odd while it has resigned. So
+            # adding 2 starts a new term without changing that.
             me = replace(self.me, stands_aside=stands_aside, term=(self.me.term + 2) % TERM_MODULUS)
             # Only Acks for new pings may make this node quorate again. If the other side rejoins at
             # the same time, a common voter then reports that ahead of its Ack.
@@ -414,7 +419,10 @@ class Membership:
     def set_voters(
         self, voters: Collection[NodeName], proven: Collection[NodeName], now: float
     ) -> list[Effect]:
-        """Set the members that have a vote from now on; `Majority.set_voters` explains `proven`."""
+        """Set the members that have a vote from now on.
+
+        `proven` are those that have shown that they still have their data. Only their Acks count.
+        """
         is_founder = not self._majority.voters and self.ownership.quorate
         self._majority.set_voters(voters, proven, now, is_founder=is_founder)
         self._prober.resume_normal_probing(now)
@@ -456,6 +464,8 @@ class Membership:
                 case MemberUpdate():
                     self._on_report(message, path, now)
                 case Ping() if message.target == self._name:
+                    # A sender that this node does not know yet gets this node's report with the
+                    # Ack.
                     introduction = () if known_sender else (self.me.to_update(),)
                     self._outbox.answer(path, Ack(message.seq), *introduction)
                 case PingRequest() if known_sender:
@@ -475,10 +485,12 @@ class Membership:
                 case PushPull(members, wants_reply, is_quorate):
                     for update in members:
                         self._on_report(update, path, now)
+                    # A peer that is already in a majority knows the members, so unmet seeds stop
+                    # counting.
                     if is_quorate and not self._founding.has_quorate_peer:
                         self._founding.has_quorate_peer = True
                         self._update_ownership(now)
-                    if wants_reply and path.source is None:
+                    if wants_reply and path.source is None:  # Views travel only on streams.
                         self._send_view(path.peer, wants_reply=False)
                 case _:
                     """A message that is not about membership, or is for another member."""

@@ -2,9 +2,10 @@
 
 Suppose the link between two sites fails, and both still reach the witness (a member that only
 votes). The witness relays their probes and votes for both, so nobody is declared dead, and both
-sites have a majority. But most session keys have a primary or a backup that is out of reach. Such a
-partial partition is called a tie. Members then report which others they cannot reach, and the
-witness relays the reports. From these, all members compute the same winners and losers.
+sites have a majority. But two members, its primary and its backup, have to agree on a session key's
+backend, and for most keys one of them is out of reach. Such a partial partition is called a tie.
+Members then report which others they cannot reach, and the witness relays the reports. From these,
+all members compute the same winners and losers.
 
 In the default mode both sides go on serving, and choose the backends of new keys by hash. With
 `mode = "strict"` neither side could agree on pins (stick-table entries), so the losers stand aside:
@@ -54,6 +55,7 @@ class TieReport(NamedTuple):
 
 
 UNREACHED: Final = Topic("unreached", TieReport, in_lockdown=True)
+"""The topic of these reports. It stays in use during a lockdown, when a secret may be stolen."""
 
 
 class Tie(NamedTuple):
@@ -130,7 +132,7 @@ class TieBreaker:
             self._outbox.send_on_stream(peer, *updates, message)
 
     def is_on_losing_side(self) -> bool:
-        """Return whether this node, which has just become synced, has started on the losing side.
+        """Return whether this node, having just got the whole stick table, is on the losing side.
 
         It has if it is connected to a member that stands aside, but not to one of the others.
         """
@@ -164,8 +166,9 @@ class TieBreaker:
         self.relays = {name: relay for name, relay in self.relays.items() if name in self._reports}
 
         is_all_well = not (unreached or self._reports or me.stands_aside)
-        # Standing aside needs the feature TIES at all members. Reporting only needs SITES, since
-        # members with that feature forward reports whatever their mode.
+        # Features are flags that each member announces. Standing aside needs TIES at all members.
+        # Reporting only needs SITES, since members with that feature forward reports whatever their
+        # mode.
         required_feature = Feature.TIES if self._is_strict else Feature.SITES
         if is_all_well or any(
             required_feature not in member.versions.features for member in (me, *live)
@@ -262,6 +265,7 @@ class TieBreaker:
         if now < self._link_restored_at + self._connect_time_s:
             return False  # The link may be back, and its streams return one by one.
         for name in self.tie.winners - self._outbox.streams.keys():
+            # A winner that still stands aside itself gets the full time to open a stream.
             wait_s = self._connect_time_s if synced_members[name].stands_aside else SETTLE_S
             if now >= max(
                 self._absences[name].since + self._connect_time_s, self._losing_since + wait_s
