@@ -2,7 +2,6 @@
 
 With backtracking, one crafted URL could stall a node on an expression such as `(a+)+$`. An
 expression is searched for in bytes, as nginx does, so a text need not be UTF-8.
-docs/adr/0063-regular-expressions-are-matched-by-re2.md has the reasons.
 
 The module also reads an expression's tokens, to estimate the worst cost of a search, and to find a
 literal prefix that rules out most texts without a search.
@@ -222,7 +221,7 @@ class Expression:
         return path[: len(self.beginning)].lower() == self.beginning
 
     def search_path(self, path: bytes) -> Sequence[Span]:
-        """Search a path in the form that routes compare (`compared_path`), with escapes decoded.
+        """Search a normalised path, as routes compare it, with its percent escapes decoded.
 
         Only `%2F` stays encoded, because it does not separate segments. The spans refer to `path`
         itself.

@@ -5,7 +5,8 @@ jumps an hour ahead. That member must not delete the value for everybody. So mem
 and neither moves in this case:
 
 * Values expire by the cluster clock ("the clock" below). It is set once by a majority of the
-  voters, and then runs by monotonic time for as long as any member does.
+  voters (the members that count towards the quorum), and then runs by monotonic time for as long
+  as any member does.
 * The date is what clients mean by a point in time, as in EXPIREAT. It follows the wall clocks of a
   majority. The offset is the clock minus the date, usually 0.
 
@@ -146,6 +147,7 @@ class ClusterClock:
         self._own_name = me
         self._saved = saved
         self._started_at = now
+        # This is the saved time, plus the downtime that the wall clock shows.
         guess_ms = resumed_ms(wall_ms, last_ms=saved.last_ms, offset_ms=saved.offset_ms)
         self._ahead_ms = guess_ms - now * 1000
         """How far the clock is ahead of monotonic time."""
@@ -172,7 +174,7 @@ class ClusterClock:
         self.frame = TimeFrame(
             offset_ms=_snap_offset(guess_ms - wall_ms, (0, saved.offset_ms)),
             doubt_ms=doubt_ms,
-            is_guess=True,
+            is_guess=True,  # Until a peer reports a clock that is set, or the voters set one.
         )
 
     def date_ms(self, now: float) -> int:
@@ -301,6 +303,7 @@ class ClusterClock:
             return
 
         # The clock is still a guess, so it follows a jump of this member's wall clock.
+        # `DRIFT_MS` is the most by which two clocks may differ and still agree.
         if not is_sole_voter and abs(own.clock_ms(now) - self._clock_ms(now)) > DRIFT_MS:
             self._step(own.clock_ms(now) - now * 1000, StepCause.NEW_GUESS, now)
         self._correct_date([own], 1, now)  # With a quorum of 1, the date is our wall clock's.
@@ -450,6 +453,7 @@ class ClusterClock:
         step_ms = step_ms if abs(step_ms) > DATE_TOLERANCE_MS else 0
         frame = self.frame
         doubt_ms = frame.doubt_ms + step_ms
+        # `stepped_ms` is the sum of all jumps since this process started.
         self.frame = frame._replace(stepped_ms=frame.stepped_ms + step_ms, doubt_ms=doubt_ms)
         if cause is not None:
             self._steps.append(ClockStep(cause, step_ms, self._clock_ms(now), doubt_ms))

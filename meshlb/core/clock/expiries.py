@@ -26,7 +26,9 @@ class SavedClock(NamedTuple):
     """The last certain reading of the cluster's clock; all zero if the member never had one."""
 
     generation: int = 0
-    """A number that grows each time a majority sets the clock; normally the higher one wins."""
+    """A number that grows each time a majority sets the clock; of two members' clocks, the one with
+    the higher number normally wins.
+    """
     last_ms: int = 0
     """A time that the clock has reached."""
     date_ms: int = 0

@@ -8,7 +8,10 @@ clock has a random zero, so different processes do not all wake at once.
 from typing import Final
 
 TICK_S: Final = 0.5
-"""The shortest period of an idle process. A member renews its quorum lease this often."""
+"""The shortest period of an idle process.
+
+A member pings its peers this often, to confirm that it is still in the majority.
+"""
 
 _ROUNDING_S: Final = 1e-5
 """The tolerance for rounding errors: a time this close before a tick counts as that tick."""

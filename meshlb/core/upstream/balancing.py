@@ -111,8 +111,8 @@ class Policy(Protocol):
     follows_load: ClassVar[bool]
     """Whether a choice depends on the candidates' `load`, so that it cannot be made in advance.
 
-    For a session key that many clients share, `SessionBalancer` then replaces the choice by the
-    backend with the least load in the whole cluster.
+    For a session key that many clients share, the node then replaces the choice by the backend with
+    the least load in the whole cluster.
     """
 
     hashes_key: ClassVar[bool]
@@ -136,7 +136,8 @@ class Policy(Protocol):
     def put_back(self, chosen: Candidate) -> None:
         """Undo the latest pick that is not yet undone, because `chosen` was not used after all.
 
-        That pick must have been made without a key.
+        That happens to picks that were made in advance, in a batch. The pick must have been made
+        without a key.
         """
 
 
