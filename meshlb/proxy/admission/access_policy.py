@@ -2,7 +2,7 @@
 
 Suppose alice has a WebSocket open, and a reload removes her from the `users_file`. Her password was
 checked only at the handshake, so she could stay for days. Hence the rule: **a connection stays only
-as long as its client would be admitted now.** For expiring certificates, see `recheck_at_expiry`.
+as long as its client would be admitted now.** That also holds once its certificate expires.
 
 An `AccessPolicy` has a listener's current access rules: addresses, client certificates and logins.
 `ClientCredentials` record what a client presented: its address, its certificates, and the head
@@ -112,7 +112,7 @@ class ClientCredentials(NamedTuple):
     the destination. Without one, it is the SNI name of a TLS passthrough, if any.
     """
     login: LoginProof = ()
-    """The proof of the client's login, see `RouteLogin.proof_of`; empty if no login was needed."""
+    """What allows a recheck of the login, such as (name, password hash); empty without a login."""
 
     def pack(self) -> list[Any]:
         """Serialize the credentials for another process; `unpack` is the inverse."""
@@ -146,7 +146,7 @@ def credentials_of(
         context: the listener's context.
         client: the address for which the connection is served.
         channel: the client's connection; None if the client has no connection of its own.
-        secure: see `ClientCredentials`.
+        secure: whether the client speaks TLS, with this node or with the proxy in front of it.
         state: the state of the current request; None if there is none.
     """
     proof = None if channel is None else tls_proof_of(channel)
@@ -357,6 +357,7 @@ class AccessPolicy:
             request = self._parser.parse(credentials.head)
         except DownstreamError:
             return None  # The listener has become a forward proxy, or is no longer one.
+        # With TLS, the address also carries the client's certificate and SNI name, for the routes.
         peer = (
             credentials.client
             if credentials.tls is None

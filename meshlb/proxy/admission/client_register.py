@@ -219,7 +219,7 @@ class ListenerClients:
             await trio.lowlevel.checkpoint()
         await self._emptied.wait()
 
-    # Tunnels; see `TunnelListener`
+    # Tunnels, which report to their listener through these methods
 
     def tunnel_began(self) -> None:
         """Note that a tunnel of this listener has begun, or has come from another process."""
@@ -243,7 +243,10 @@ class ListenerClients:
         self._counters.tunnel_bytes[f"downstream/{name}"] += down_bytes
 
     def count_use(self, backend: Backend, figure: str, count: int) -> None:
-        """Add to a backend's `active_s`, `websockets` or `dropped`, which rollouts watch."""
+        """Add to one `figure` of a backend, which rollouts watch.
+
+        The figures are `active_s`, `websockets` and `dropped`.
+        """
         if count and backend.pool != FORWARD_POOL and not backend.is_retired:
             self._counters.tunnel_use[f"{figure}/{backend.pool}/{backend.name}"] += count
 
@@ -376,8 +379,7 @@ class ClientRegister:
     ) -> tuple[list[Client | NativeClient], list[Tunnel | NativeClient]]:
         """Return the clients and the tunnels of a listener, and of removed listeners of that name.
 
-        Those that the C code owns may be returned as `NativeClient` handles; see
-        `Tunnels.matching_unconverted`.
+        Those that the C code owns may be returned as `NativeClient` handles.
         """
         clients: list[Client | NativeClient] = []
         for listener in self._clients_by_listener():
@@ -386,6 +388,7 @@ class ClientRegister:
                     # A drain creates Python objects for all clients in C anyway.
                     clients += listener
                 else:
+                    # `busy_clients` runs first, and leaves only the idle connections in `native`.
                     clients += [*listener.busy_clients(), *listener.native]
         return clients, self.tunnels.matching_unconverted(
             lambda params: params.listener.name == name

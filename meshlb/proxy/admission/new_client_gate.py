@@ -68,7 +68,10 @@ class NewClientGate:
         self.rules_rechecked_at = math.inf if self._unchecked_clients else self._reactor.now
 
     def use_successor_policy(self, access_policy: AccessPolicy) -> None:
-        """Use the access rules of the listener that has replaced this one, for late tunnels."""
+        """Use the access rules of the listener that has replaced this one.
+
+        They apply to the remaining clients that become tunnels, such as WebSockets, from now on.
+        """
         self.access_policy = access_policy
         # Leaving one client unchecked keeps `rules_rechecked_at` infinite, so each new tunnel is
         # checked.

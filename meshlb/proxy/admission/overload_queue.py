@@ -121,6 +121,7 @@ class OverloadQueue:
 
     def _schedule_next(self) -> None:
         """Ask the scheduler to serve just one more client, so that listeners alternate."""
+        # `Stage.NEW` is the lowest priority, so work for clients that have come further goes first.
         self._scheduler.enqueue(self._serve_next, Stage.NEW)
         self._is_scheduled = True
 

@@ -39,7 +39,7 @@ Ts = TypeVarTuple("Ts")
 
 
 class SpoolOwner(Protocol):
-    """The code that fills and reads a spool."""
+    """The code that fills and reads a spool, for one exchange (a request with its response)."""
 
     def on_spool_ready(self) -> None:
         """Continue, because a read or write of the file has finished.
@@ -79,9 +79,12 @@ class Spool:
         self._owner = owner
         self._file_bytes_max = file_bytes_max
         self._file: IO[bytes] | None = None
+        # The size of the file, the position of `read`, and the bytes that are counted against the
+        # node's limits on memory and on disk space.
         self._file_bytes = self._read_offset = self._memory_bytes = self._disk_bytes = 0
         self._tail = bytearray()
         self._read_ahead_bytes = memoryview(b"")
+        # The first two flags are the work that the file's task has to do.
         self._must_write = self._must_read = self._is_closed = False
         self._has_work: trio.Event | None = None
         """The event that wakes the task which owns the file; None until that task has started."""

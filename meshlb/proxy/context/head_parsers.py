@@ -79,6 +79,7 @@ class HeadParsers:
         load_balancer_cookies = (
             pool_needs.cookie_name.encode() for pool_needs in needs if pool_needs.cookie_name
         )
+        # `app_cookies` are the applications' own cookies that sticky rules read.
         self.session_cookies = frozenset(load_balancer_cookies).union(
             *(pool_needs.app_cookies for pool_needs in needs)
         )

@@ -2,6 +2,9 @@
 
 Connections refer to this context and not to the listener, which avoids an import cycle. A reload
 changes the context in place, so a client's next request uses the new settings.
+
+An exchange is one request with its response. A tunnel relays the bytes of a TCP connection or a
+WebSocket; its `tally` holds its line for the access log until it ends.
 """
 
 from collections.abc import Callable, Mapping
@@ -71,6 +74,8 @@ class ListenerContext:
         forwarding: finds a request's real client in the headers of `trusted_proxies`.
         cache: the cached routing decisions, which further requests may reuse.
         recorder: counts and logs finished requests.
+        counters, listener_counters: the metrics of the whole process, and of this listener.
+        buffers: the node's limits on the memory and disk space for buffered bodies.
         certificate_expiries: rechecks the connected clients when a client certificate expires.
         nursery: runs the tasks of clients that have to wait for a routing decision.
         stick_table: the stick table, which is paused during an upgrade.
@@ -170,6 +175,7 @@ class ListenerContext:
         has_tls: bool,
     ) -> None:
         """Use other settings from now on; exchanges in progress keep the old ones."""
+        # A pool's `summary` says what it needs from the listener, such as cookies and time-outs.
         needs = {pool.summary for pool in pools.by_name.values()}
         # The cached decisions can survive a reload that changes only Kubernetes sites.
         cache_stays_valid = self.cache.stays_valid_with(pools)
@@ -222,7 +228,12 @@ class ListenerContext:
     ) -> KnownSession | None:
         """Cache `decision`, so that further requests of the session can reuse it.
 
-        For the arguments and the result, see `Decisions.cache_session`.
+        Return the cache's entry; None if the decision cannot be cached.
+
+        Args:
+            key: the cache key, made of what the pool's sticky rules read from the client.
+            backend: the backend that gets the request; for a host name, the address behind it.
+            with_id: `key` includes a session id that a backend has issued.
         """
         return self.cache.decisions.cache_session(
             key,
@@ -302,6 +313,7 @@ class ListenerContext:
             tally=None
             if log_line is None
             else TunnelTally(log_line, self.recorder.connection_log.write),
+            # Without `needs_object`, the C code may take the tunnel, and no Python object is made.
             needs_object=carrier is not None or not self.may_leave_to_c(started_at),
         )
         if tunnel is None:  # The C fast path owns the tunnel.
@@ -330,6 +342,8 @@ class ListenerContext:
         That process may have had other access rules, so the client is checked again.
 
         Args:
+            key: the key of the tunnel's sticky session, if any.
+            downstream, upstream: its ends towards the client and towards the backend.
             credentials: what the client has presented. Releases up to 0.2.0.dev0 did not record it,
                 so it may be None.
             packed_tally: the tunnel's record for the access log, if that process had one.
@@ -346,7 +360,7 @@ class ListenerContext:
             tally = self._tally_for_open_tunnel(params, key, credentials)
 
         tunnel = self.clients.tunnels.adopt(params, key, downstream, upstream, credentials, tally)
-        if leads_to(tunnel, params.backend.cut_off_ips):  # A failover has cut this backend off.
+        if leads_to(tunnel, params.backend.cut_off_ips):  # A failover forbids connections to it.
             tunnel.abort()
             return
         self.gate.access_policy.review_tunnel(tunnel)

@@ -6,7 +6,7 @@ claim that the cluster agrees on. So pools use this wrapper, which normally just
 table.
 
 While the wrapper is paused, it queues each claim and look-up as a `PinQuery`. The new process
-answers these (see `meshlb.workers.upgrade.control_channel`). If the upgrade fails, this process
+answers these (see `workers/upgrade/control_channel.py`). If the upgrade fails, this process
 answers them after it has rejoined the cluster. An unanswered query is submitted again, which is
 safe: a second claim of a key finds the pin of the first.
 
@@ -55,7 +55,11 @@ class PinQuery(NamedTuple):
     verb: PinVerb
     key: SessionKey
     proposal: Proposal | None = None
+    """The pin that this node proposes for the key; None for a look-up."""
     epoch: int | None = None
+    """For `CREATE`, the pin's version in the cookie that a client has brought back; None for a
+    newly generated key.
+    """
 
 
 class _UnknownKeyError(Exception):
@@ -97,10 +101,12 @@ class PinsDuringUpgrade:
 
     @property
     def is_strict(self) -> bool:
+        """Whether a session starts only once the cluster has agreed on its pin."""
         return self._was_strict if self._table is None else self._table.is_strict
 
     @property
     def change_counters(self) -> memoryview:
+        """The counters by which cached routing decisions are invalidated when a pin changes."""
         return _UNCACHEABLE if self._table is None else self._table.change_counters
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
@@ -122,12 +128,14 @@ class PinsDuringUpgrade:
     def claim_soon(
         self, proposal: Proposal, on_done: Callable[[Pin | NoQuorumError], None]
     ) -> None:
+        """Have the cluster agree on a pin for the proposal's key, and pass it to `on_done`."""
         self.submit(PinQuery(PinVerb.CLAIM, proposal.key, proposal), on_done)
 
     async def claim(self, proposal: Proposal) -> Pin:
         return await answer_of(partial(self.claim_soon, proposal))
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
+        """Pin a key that no other node can be claiming, such as that of a new cookie."""
         if self._table is not None:
             return self._table.create_unclaimed(proposal, epoch=epoch)
         self.submit(PinQuery(PinVerb.CREATE, proposal.key, proposal, epoch), lambda answer: None)
@@ -143,10 +151,12 @@ class PinsDuringUpgrade:
         )
 
     def touch(self, key: SessionKey, pin: Pin, ttl_s: float) -> None:
+        """Postpone the expiry of `pin`, which was just used. While paused, this does nothing."""
         if self._table is not None:
             self._table.touch(key, pin, ttl_s)
 
     def touch_unseen(self, key: SessionKey, ttl_s: float) -> None:
+        """Like `touch`, for a session whose pin `look_up` has not found, but which may have one."""
         if self._table is not None:
             self._table.touch_unseen(key, ttl_s)
 

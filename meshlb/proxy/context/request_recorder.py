@@ -52,11 +52,12 @@ class RequestRecorder:
     """The counts, the access log and the tracer of one listener's requests.
 
     Attributes:
+        requests: the counts of finished requests, by pool and backend.
         access_log: the listener's access log; None if it has none.
         access_line: the function that formats the lines of that log.
         connection_log: writes to the same log when connections, UDP flows and tunnels end.
         logs_from_status, logs_slower_than_s: a request is logged if its status is at least the
-            former, or if it takes longer than the latter; see `LogFilterSettings`.
+            former, or if it takes longer than the latter (option `access_log_only`).
         tracer: None if the listener does not trace.
         started_in_python: how many requests Python has begun since `sum_up`.
         tunnels_unknown_to_c: how many of those became tunnels of a kind that the C code does not
@@ -183,7 +184,10 @@ class RequestRecorder:
         return tally.sent_counter
 
     def sum_up(self, decisions: Decisions) -> None:
-        """Bring the counters up to date, also with what the C code has counted in `decisions`."""
+        """Bring the counters up to date, also with what the C code has counted in `decisions`.
+
+        That is the listener's cache of routing decisions.
+        """
         self._count_fast_path_use(decisions)
         self._count_own_responses(decisions)
         self.requests.flush_all()
@@ -229,6 +233,7 @@ class RequestRecorder:
         ):
             return
         counts = decisions.take_counts()
+        # These count the requests of known sessions and of new ones; a pin is a stick-table entry.
         self._counters.pins_hit += counts[Count.PINS_HIT]
         self._counters.pins_new += counts[Count.PINS_NEW]
 

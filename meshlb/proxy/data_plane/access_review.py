@@ -19,6 +19,7 @@ class AccessReview:
 
     Attributes:
         on_certificate_expiry: called when the certificate of a connected client may have expired.
+            After an upgrade, it has the node's earlier processes recheck their clients too.
     """
 
     def __init__(

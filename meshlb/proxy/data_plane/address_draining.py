@@ -10,6 +10,9 @@ The caller goes through these steps:
    new tunnels that are not idle, get time to finish.
 5. `cut_addresses`: the remaining connections are closed towards both client and backend. Once the
    address has gone, no reset could reach a client, and a backend would keep its connection.
+
+A tunnel relays the bytes of a TCP connection or a WebSocket. Its `downstream` is the end towards
+the client, and its `upstream` the end towards the backend.
 """
 
 from collections import Counter
@@ -87,6 +90,7 @@ async def drain_addresses(
         async with trio.open_nursery() as nursery:
             tunnels = await plane.clients.tunnels_at(local_ips)
             websockets = [tunnel for tunnel in tunnels if tunnel.params.is_websocket]
+            # `run_once` reports a bug in this task under the name "draining".
             nursery.start_soon(
                 run_once, "draining", close_websockets, plane.tunnels, timeout_s, websockets
             )
@@ -140,7 +144,8 @@ async def cut_addresses(
             if not undelivered:
                 break
             await trio.sleep(POLL_S)
-    # Tunnels come first, or one in an HTTP/2 stream would pass on an orderly close.
+    # Tunnels come first, or one in an HTTP/2 stream would pass on an orderly close. With
+    # `cut_client_first`, the backend still gets all that has arrived from the client.
     await clients.for_each_in_batches(await clients.tunnels_at(local_ips), Tunnel.cut_client_first)
     await clients.for_each_in_batches(await clients.connections_at(local_ips), _cut_connection)
     # Some connections may have become tunnels meanwhile.

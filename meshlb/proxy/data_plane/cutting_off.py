@@ -1,7 +1,8 @@
 """Resets all tunnels, requests and UDP flows that this process has open to one backend.
 
-`upstream.failover` asks for this, for example if a backend with `close_when_down` fails. All are
-reset in one step, because after an orderly close the kernel would still deliver queued data.
+`upstream/failover.py` asks for this, for example if a backend with `close_when_down` fails. All are
+reset in one step, because after an orderly close the kernel would still deliver queued data. The
+backend is then cut off: no new connections to it are allowed either.
 """
 
 from collections.abc import Callable
@@ -68,7 +69,8 @@ class CutOffs:
     """Resets the connections of one data plane to backends that must no longer be used.
 
     Attributes:
-        on_cut_off: called when the connections to a server have to be reset.
+        on_cut_off: called when the connections to a server have to be reset. After an upgrade, it
+            tells the node's earlier processes to reset theirs.
     """
 
     def __init__(
@@ -94,6 +96,7 @@ class CutOffs:
         server = CutOffServer.of(backend)
         was_in_use = backend.node_connections  # Read this before the resets change it.
         self.on_cut_off(server)
+        # The probe targets are the backend's IP addresses if it has a host name, or else itself.
         failed_by_requests = any(
             target.is_at_failure_threshold and not target.healthy
             for target in probe_targets([backend])
@@ -106,7 +109,8 @@ class CutOffs:
             self.reset_connections(server)
 
         if was_in_use and self._decides_failovers:
-            # A healthy backend that is cut off is a backup which is no longer needed.
+            # A healthy backend that is cut off is a backup which is no longer needed. One that
+            # `is_falling` has failed, but is not marked down until its connections are closed.
             is_backup = backend.healthy and backend.is_cut_off and not backend.is_falling
             log.info(
                 "closing the connections to a backend",

@@ -91,6 +91,7 @@ class ListenerResources:
             is_new = listener.name in sites_change.listeners
             contexts = change.tls if is_new else self.tls
             tls = by_listener[listener.name] = contexts[listener.name]
+            # A listener's `scope` selects the sites that it serves.
             tls.use_sites(
                 change.settings.sites.in_scope(listener.scope),
                 sites_change.hosts_in(listener.scope),

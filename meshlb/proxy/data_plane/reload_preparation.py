@@ -166,6 +166,8 @@ SINGLE_PROCESS: Final = ProcessRole()
 class DataPlaneFactory(PoolContext):
     """Creates the parts of one data plane.
 
+    `PoolContext` adds what all pools share, such as the reactor, the counters and the secrets.
+
     Attributes:
         on_failure: called with a backend that could not be connected to.
         identify_backend: called with a backend that a stick-table entry names and this node does
@@ -173,6 +175,8 @@ class DataPlaneFactory(PoolContext):
         limit_sharing: returns how many processes share the backends' limits, and their fraction of
             these.
         issued_certificates: the certificates that the cluster has obtained automatically, by ACME.
+        table: the stick table, in a wrapper that queues calls while an upgrade has closed it.
+        flow_ports: the local ports of UDP flows, which all listeners share.
     """
 
     table: PinsDuringUpgrade
@@ -237,6 +241,7 @@ class DataPlaneFactory(PoolContext):
         layer4_pools = {
             name for each in settings.listeners if each.protocol != "http" for name in each.pools
         }
+        # `non_simple` has the sites with special options, of which TLS passthrough is one.
         layer4_pools |= {
             site.passthrough for site in settings.sites.non_simple.values() if site.passthrough
         }
@@ -324,7 +329,7 @@ class DataPlaneFactory(PoolContext):
         pools = {pool.name: pool for pool in self._build_or_reuse_pools(settings, {}, None, {})}
         link_pools(settings, pools)
         for pool in pools.values():
-            pool.replace(None)
+            pool.replace(None)  # Activate it; there is no old pool to replace.
         return pools
 
     def make_server_tls(
@@ -347,6 +352,8 @@ class DataPlaneFactory(PoolContext):
                 issued=self.issued_certificates,
                 previous=before.get(listener.name),
                 c_callbacks=tls_callbacks(),
+                # A listener with `ingress` serves the Kubernetes sites (hosts) that its `scope`
+                # selects.
                 sites=sites.in_scope(listener.scope) if listener.ingress else None,
             )
             for listener in listeners
@@ -442,6 +449,7 @@ def _link_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
         issued_keys.split_pools = [each.chooser.issued_keys for each in pool.versions] or ()
         issued_keys.splits = splits_by_pool.get(name, ())
         pool.chooser.is_in_split = name in splits_by_pool
+        # Whether clients also reach the pool by other means than one split.
         pool.chooser.has_other_routes = name in directly_used or len(issued_keys.splits) > 1
 
 

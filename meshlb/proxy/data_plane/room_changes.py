@@ -53,7 +53,7 @@ def close_room_gates(
 
 def _close_gate_if_changed(old_pool: Pool, pool: Pool, now: float) -> None:
     gate = pool.chooser.room_gate
-    gate.inherit(old_pool.chooser.room_gate, now)
+    gate.inherit(old_pool.chooser.room_gate, now)  # Waits that have begun go on in the new pool.
     removed_rules = {rule.label for rule in old_pool.rules} - {rule.label for rule in pool.rules}
     if removed_rules:  # The rooms of such a sticky rule get other session keys.
         gate.close(now)
@@ -82,6 +82,7 @@ def _changed_routing_rules(
         old_site = old_settings.sites.hosts.get(host)
         site = new_settings.sites.hosts.get(host)
         if old_site is not None and site is not None and old_site is not site:
+            # These are a site's routes for clients without TLS, and for those with it.
             yield (*old_site.plain, *old_site.secure), (*site.plain, *site.secure)
 
 

@@ -22,8 +22,9 @@ class RoomConnections:
     """The tunnels and event streams of a data plane that belong to rooms.
 
     Attributes:
-        census: finds the tunnels whose backend differs from the one in the stick table, and
-            registers the tunnels of a sticky rule that has become `shared`.
+        census: scans the tunnels periodically, or at once after `expedite`. It finds those whose
+            backend differs from the one in the stick table, and registers the tunnels of a sticky
+            rule that has become `shared`.
     """
 
     def __init__(
@@ -45,16 +46,19 @@ class RoomConnections:
         self._reactor.for_each_in_batches(self._clients.busy_clients(), register_existing_streams)
 
     def close_rooms(self, room_backends: Iterable[RoomBackend]) -> None:
-        """End the tunnels and streams of these rooms and backends, so that clients reconnect."""
+        """End the tunnels and streams of these rooms and backends, so that clients reconnect.
+
+        A `RoomBackend` is a room together with a backend at which it has connections.
+        """
         rooms = self._clients.tunnels.rooms
 
         def close_connection(connection: Any) -> None:
-            if isinstance(connection, Exchange):
+            if isinstance(connection, Exchange):  # An HTTP request with its response.
                 # Check again, since the exchange may have been reused for the client's next
                 # request.
                 if rooms.backend_of.get(connection) in to_close:
                     end_after_room_move(connection)
-            elif (tunnel := as_python_tunnel(connection)) is not None:
+            elif (tunnel := as_python_tunnel(connection)) is not None:  # Take it from the C code.
                 self._backend_closing.close_quickly(tunnel)
 
         to_close = set(room_backends)

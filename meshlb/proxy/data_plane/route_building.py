@@ -1,7 +1,8 @@
 """Builds the routes of listeners, together with the pools to which they lead.
 
 `for_listener` uses the settings in force. `for_change` uses those of a reload that is being
-prepared, and runs in a thread.
+prepared, and runs in a thread. A reload is partial if only Kubernetes sites (host names with their
+routes) have changed; its `sites_change` then lists them.
 """
 
 import threading
@@ -44,7 +45,13 @@ class RouteBuilder:
         splits: SplitRegistry,
         settings: Callable[[], Settings],
     ) -> None:
-        """Store the dependencies; `settings` returns those in force."""
+        """Store the dependencies.
+
+        Args:
+            limits: the rate limits in force.
+            splits: the state of the routes that divide sessions between pools by weight.
+            settings: returns the settings in force.
+        """
         self._factory = factory
         self._resources = resources
         self._listeners = listeners
@@ -68,6 +75,7 @@ class RouteBuilder:
             listener,
             pools,
             forward_proxy_routes=self._resources.forward_routes.get(listener.name),
+            # These are the responses to ACME challenges, which the routes serve.
             challenges=self._factory.issued_certificates.answers,
             make_internal_pool=self._make_internal_pool,
             limits=limits or self._limits,
@@ -119,6 +127,7 @@ class RouteBuilder:
             if sites_change is None or listener.name in sites_change.listeners:
                 to_update = None  # All of its routes are built again.
             else:
+                # Only the routes of the changed sites are updated in the existing ones.
                 to_update = before[listener.name], sites_change
             by_listener[listener.name] = ListenerPools(
                 listener,

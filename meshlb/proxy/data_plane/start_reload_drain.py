@@ -12,6 +12,9 @@ A room is a session whose key several clients share, such as a document. If a ch
 their requests wait for a moment at the pool's `RoomGate`, so that no room is at two backends while
 the nodes apply the change.
 
+A pin is the stick table's entry that binds a session to its backend. A node claims a new pin by
+sending the cluster a `Proposal`. An exchange is one HTTP request with its response.
+
 The plane ends with `drain` when the node leaves. A hot upgrade calls `pause_table`, and then
 `stand_down` if the new process takes over, or `use_table` if it fails.
 """
@@ -104,14 +107,14 @@ class DataPlane:
         cut_offs: resets the connections to a backend after a failover.
         room_connections: finds and closes the connections of rooms.
         stats: the counters for the metrics.
-        surplus_closing: closes tunnels for a rebalance.
+        surplus_closing: closes tunnels for a rebalance, so that their clients reconnect elsewhere.
         backend_closing: closes the tunnels to a drained backend.
         backend_watch: resolves the names of backends, and follows their health.
         rate_limits: the rate limits of routes and listeners, which count clients' requests.
         splits: the state of the routes that divide new sessions between pools by weight: the
             overrides of their weights, and the counts of their picks.
         round_robin_offset: the index of this node's first process among all processes of the
-            cluster; see `core.upstream.balancing.RoundRobin`.
+            cluster. With the process's own number, it says where its round robin begins.
     """
 
     def __init__(
@@ -136,6 +139,7 @@ class DataPlane:
                 encrypts; all of them decrypt.
             key_secret: the secret with which session keys are hashed.
             sockets: bound sockets by the names of their listeners; the plane owns them from now on.
+            role: the part of the node's work that this process does, such as accepting or probing.
             known_backends: after an upgrade, the state of the backends in the previous process,
                 from `BackendWatch.pack`.
 
@@ -149,6 +153,7 @@ class DataPlane:
         self._counters = ProxyCounters()
         self.rate_limits = Limits()
         self.round_robin_offset = 0
+        # This wrapper passes calls on to `table`, or queues them while an upgrade has closed it.
         self.stick_table = PinsDuringUpgrade(table, table_now)
         tunnels = Tunnels(reactor, self._counters, self.stick_table, self.stick_table.now)
         self.clients = ClientRegister(reactor, tunnels, self._clients_by_listener)
@@ -225,6 +230,7 @@ class DataPlane:
         )
         self.tunnels.rooms.find_pool = lambda name: self.pools.get(name)
         self._idle_reaper = IdleReaper(self._reactor, self._backends)
+        """Closes the backend connections that have been idle for too long."""
         accepts = bool(self._role.accepts_max)
         self.listeners = ListenerSet(self._reactor, self._counters, accepts=accepts)
         self._nursery: trio.Nursery | None = None
@@ -297,6 +303,8 @@ class DataPlane:
             self._idle_reaper.start()
             async with trio.open_nursery() as self._nursery:
                 self._route_builder.nursery = self._nursery
+                # The plan collects the rate limits of the routes, which take effect together at
+                # `apply`.
                 limit_plan = self.rate_limits.plan(conflicting_limit_ids(self._settings.listeners))
                 for settings in self._settings.listeners:
                     sock = self._inherited_sockets.pop(settings.name, None)
@@ -312,6 +320,8 @@ class DataPlane:
                 # after one, `Contained` skips the rest of its block, and `call_until_done` retries.
                 self._nursery.start_soon(keep_running, "rebalancing", self.surplus_closing.run)
                 self._nursery.start_soon(keep_running, "draining", self.backend_closing.run)
+                # The census looks for tunnels that are at another backend than their room's pin
+                # names.
                 self._nursery.start_soon(keep_running, "rooms", self.room_connections.census.run)
                 resolved_pools: Collection[PoolName] = ()
                 with Contained("upgrades"):
@@ -326,6 +336,8 @@ class DataPlane:
                     call_until_done(self._nursery, "health checks", self.backend_watch.follow_pools)
 
                 await may_listen.wait()
+                # This ends the wait for first probes that an upgrade has left, and begins slow
+                # start.
                 call_until_done(self._nursery, "health checks", self.backend_watch.end_upgrade)
                 call_until_done(self._nursery, "failover", self._watch_failover)
                 for listener in self.listeners.current:
@@ -480,6 +492,7 @@ class DataPlane:
         changed_pools = select_changed_pools(self.pools, change.changed_pool_names)
         try:
             for pool in changed_pools:
+                # Put the pool in use, and retire those backends of the old pool that are gone.
                 pool.replace(old_pools.get(pool.name))
             for pool in select_changed_pools(old_pools, change.changed_pool_names):
                 if pool.name not in self.pools:
@@ -555,8 +568,8 @@ class DataPlane:
 
     def _end_streams_and_flows(self, backend: Backend, is_leaving: IsLeaving) -> None:
         """End the event streams and UDP flows to `backend` that `is_leaving` selects."""
-        # In a worker from before an upgrade, `node_connections` is out of date, and `connections`
-        # is not.
+        # `connections` is the count of this process, and `node_connections` that of the whole node.
+        # The latter is out of date in a worker from before an upgrade.
         if backend.connections or backend.node_connections:
             end_event_streams(self.clients.busy_connections(), backend, is_leaving)
             for listener in self.listeners:
@@ -620,7 +633,7 @@ class DataPlane:
             identify(pool, unknown)
 
     def set_cookie_clock(self, ahead_s: float) -> None:
-        """Timestamp cookies by a clock that is `ahead_s` ahead of the stick table's clock."""
+        """Timestamp cookies by the cluster's clock, `ahead_s` ahead of the stick table's."""
         if ahead_s != self._factory.cookie_clock.ahead_s:
             self._factory.cookie_clock.ahead_s = ahead_s
             for pool in self.pools.values():
@@ -647,7 +660,7 @@ class DataPlane:
     def merge_names(self, *, merges: bool) -> None:
         """Choose whether equal names under different sticky rules are the same room.
 
-        For example, `/ws?pad=a` and `/p/a/txt` may share one pin; see `core.affinity.room_names`.
+        For example, `/ws?pad=a` and `/p/a/txt` may share one pin.
         """
         self._factory.merges_room_names = merges
         for pool in self.pools.values():
@@ -710,6 +723,7 @@ class DataPlane:
     def count_move(self, proposal: Proposal) -> None:
         """Count a session that the cluster has moved to another backend, as this node proposed."""
         pool = self.pools.get(proposal.pool)
+        # A move between two IP addresses (endpoints) of one backend is not counted.
         if pool is not None and not is_endpoint(proposal.moved_from):
             pool.connector.meter.count_move(pool.backends.get(proposal.moved_from))
 
@@ -721,7 +735,7 @@ class DataPlane:
     def use_table(self, table: StickTable, table_now: Callable[[], float]) -> None:
         """Use another stick table from now on, also for the claims of pins that are waiting."""
         self.stick_table.use(table, table_now)
-        self.tunnels.rooms.start_over()
+        self.tunnels.rooms.start_over()  # Report all connections of rooms again.
         self._on_table_changed()
 
     def pause_table(self) -> None:
@@ -730,7 +744,7 @@ class DataPlane:
         Meanwhile the new process answers claims and look-ups of pins; see `PinsDuringUpgrade`.
         """
         self.stick_table.pause()
-        self.tunnels.rooms.start_over()
+        self.tunnels.rooms.start_over()  # Report all connections of rooms, to the new process.
         self._on_table_changed()
 
     def _on_table_changed(self) -> None:

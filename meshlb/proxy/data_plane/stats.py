@@ -41,6 +41,7 @@ class PlaneStats:
     def counters(self) -> ProxyCounters:
         """The counters for the metrics, brought up to date."""
         pools = self._pools()
+        # Each `sum_up` adds what the C code has counted in the meantime.
         self._tunnels.native.sum_up()
         for listener in self._listeners:
             listener.clients.sum_up()

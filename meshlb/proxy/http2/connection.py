@@ -12,6 +12,9 @@ limited by a `FloodAllowance`.
 
 Writing: a stream with output joins `_writers`. After each batch of reactor events, `_write`
 collects their frames, up to `WRITE_BATCH_BYTES_MAX`, and sends them in one write.
+
+An exchange routes and forwards one request. `backlog` is the bytes that the socket has not taken
+yet, and `undelivered_bytes` counts all that the client has not acknowledged.
 """
 
 import math
@@ -211,6 +214,7 @@ class Http2Connection(ReactorStream):
         self.cancel_check()
         fast_path_deadline = math.inf
         if self.session.lent_streams:
+            # Let C enforce the time-outs of its requests; it returns when to check them again.
             fast_path_deadline = self._reactor.check_fast_path(self.fd, now)
         self._note_download_progress()
         if now >= self._idle_deadline and not self.closed and self.undelivered_bytes:
@@ -293,7 +297,10 @@ class Http2Connection(ReactorStream):
         unacknowledged_bytes: int,
         progress_at: float,
     ) -> None:
-        """Take over a request from the fast path, with the attributes of its `StreamState`."""
+        """Take over a request from the fast path, with the flow-control state of its stream.
+
+        `handoff` says how far the request and its response have got.
+        """
         stream = self._new_stream()
         stream.progress_at = progress_at
         stream.stream_id = stream_id

@@ -10,8 +10,8 @@ them as errors and fails the current request. So a connection ends once no reque
 - If the client is still busy with new requests then, the node announces the GOAWAY as section 6.8
   describes: it sends one that refuses nothing yet, and a PING to learn that it has been received.
 
-In an upgrade the node announces the GOAWAY at the first new request, and after `WAIT_S` in any
-case. Streams that are open by then may go on without a limit.
+In an upgrade to a new process, the node announces the GOAWAY at the first new request, and after
+`WAIT_S` in any case. Streams that are open by then may go on without a limit.
 """
 
 import math
@@ -36,6 +36,7 @@ class ClosingConnection(Protocol):
 
     session: Http2Session
     progress_at: float
+    """When the connection was last active."""
 
     def has_request_since(self, at: float) -> bool:
         """Return whether a request that arrived after `at` is in progress."""

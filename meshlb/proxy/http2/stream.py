@@ -1,7 +1,7 @@
 """Serves one request of a client's HTTP/2 connection.
 
-A request is translated into an HTTP/1.1 head (see `core.protocols.http2.translation`), which the
-stream's `Exchange` then routes and forwards like any other.
+A request is translated into an HTTP/1.1 head (see `core/protocols/http2/translation.py`), which
+the stream's `Exchange` then routes and forwards like any other.
 
 No body is buffered completely. A client's bytes count against its flow-control window until the
 backend has taken them. While a backend's bytes wait for the client's window, reading from the
@@ -193,6 +193,7 @@ class Http2Stream(RequestStream, ClientConnection):
         if not ended:
             self._reset_body_state()
 
+        # `parking` means that a hot upgrade is moving clients to a new process of the node.
         is_late = context.clients.draining or context.clients.parking
         if is_late and not connection.note_late_request(self.stream_id):
             self._reset(ErrorCode.REFUSED_STREAM)  # The client may send it again elsewhere.
@@ -304,7 +305,8 @@ class Http2Stream(RequestStream, ClientConnection):
             try:
                 self._trailers = trailer_lines(fields)
             except MalformedMessageError:
-                # A reset for an invalid frame counts as a cancellation; see `flood_limits`.
+                # A reset for an invalid frame counts towards the limit on the client's
+                # cancellations.
                 self._connection.session.resets += 1
                 on_client_left(self.exchange)
                 self._reset(ErrorCode.PROTOCOL_ERROR)
@@ -328,7 +330,8 @@ class Http2Stream(RequestStream, ClientConnection):
         if fault:
             self._connection.log_violation(fault)
         elif not self.closed and self.exchange.is_response_in_progress():
-            # The response has begun, so this cancellation does not count; see `flood_limits`.
+            # The response has begun, so this does not count towards the limit on cancellations: it
+            # is how a gRPC client ends a stream.
             session = self._connection.session
             session.resets = max(0, session.resets - 1)
         if not self.closed:
@@ -565,8 +568,8 @@ class Http2Stream(RequestStream, ClientConnection):
     ) -> bytes:
         """Tell the client that its WebSocket is open, by a 200 in place of the 101 (RFC 8441 5).
 
-        `early` has the bytes that the backend sent after its 101. They are queued here, so the
-        result, the bytes that remain to be sent, is empty.
+        `early` has the bytes that the backend sent after its 101. The result, the bytes that the
+        client has already sent in the new protocol, is always empty.
         """
         fields = [(b":status", b"200"), *field_list(response.lines_to_forward + added)]
         self._head_block = encode(
@@ -628,7 +631,10 @@ class Http2Stream(RequestStream, ClientConnection):
             self.write(len(self.backlog))
 
     def linger(self) -> None:
-        """Reset the stream, because the client does not have the whole response."""
+        """Reset the stream, because the client does not have the whole response.
+
+        In HTTP/1, this method closes the connection once the client has received everything.
+        """
         self.abort()
 
     def abort(self) -> None:

@@ -1,7 +1,8 @@
 """Connects a WebSocket in an HTTP/2 stream (RFC 8441) to an ordinary tunnel.
 
-A tunnel needs a socket of its own, so a loopback connection links it to the stream. The fast path
-copies ordinary messages between the two.
+A tunnel relays bytes between a client's socket and a backend's. It needs a socket of its own, so a
+loopback connection links it to the stream. The C fast path copies ordinary messages between the
+two.
 """
 
 from typing import Protocol

@@ -2,7 +2,7 @@
 
 The backend thus sees the same source port, and replies in flight still arrive. Unlike connections,
 flows move before the new process begins to serve, or it would open a second flow for a client's
-next datagram.
+next datagram. A flow is the traffic of one client address and port.
 """
 
 from collections.abc import Iterable, Iterator

@@ -78,7 +78,7 @@ def pause(plane: DataPlane) -> None:
             listener.clients.begin_upgrade()
     plane.pause_table()
     for any_listener in plane.listeners:
-        any_listener.park()
+        any_listener.park()  # Connections that can move read no further request.
     for client in plane.clients.connections:
         if isinstance(client, Http1Connection):
             client.return_request_to_buffer()
@@ -188,6 +188,7 @@ class HandoverBatch:
         credentials = (
             tunnel.credentials if isinstance(tunnel.credentials, ClientCredentials) else None
         )
+        # These are the ends towards the client and towards the backend.
         both_ends = tunnel.downstream.handover_state(), tunnel.upstream.handover_state()
         self.states.append(
             {
@@ -195,13 +196,14 @@ class HandoverBatch:
                 "pool": pool,
                 "backend": params.backend.name,
                 "address": _packed_address(params.backend.address),
-                "key": tunnel.key,
+                "key": tunnel.key,  # The key of its sticky session, if any.
                 "rule": params.rule_label,
-                "ttl_s": params.ttl_s,
+                "ttl_s": params.ttl_s,  # The idle lifetime of that session.
                 "renew_every_s": params.renew_every_s,
                 "idle_s": params.idle_s,
                 "is_websocket": params.is_websocket,
                 "admission": None if credentials is None else credentials.pack(),
+                # This is the tunnel's record for the access log.
                 "tally": None if tunnel.tally is None else tunnel.tally.pack(),
                 "tunnel": [
                     [
@@ -307,6 +309,7 @@ def _adopt_tunnel(
     slot = downstream_state.slot or upstream_state.slot
     lacks_sockmap = slot and slot.sockmap not in plane.tunnels.sockmaps
     if lacks_sockmap:
+        # The kernel relay is the sockmap through which such a release has relayed the tunnel.
         log.warning("tunnel reset: it arrived without the kernel relay that it was in")
     if listener is None or lacks_sockmap:
         for sock in (downstream, upstream):  # A FIN would make the stream look complete.

@@ -3,7 +3,7 @@
 A WebSocket over TLS, for example, may stay here for days. This module collects what the new process
 must know about such connections: how many there are, which backends and stick-table entries (pins)
 they use, and what their clients presented, so that it can check them against its access rules
-(`AccessPolicy`).
+(`AccessPolicy`). An exchange is one HTTP request with its response.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -95,7 +95,10 @@ class Fingerprints:
 
 
 def _fingerprint_of(settings: ListenerSettings) -> bytes:
-    """Return a digest of a listener's settings; empty for a forward proxy or a `users_file`."""
+    """Return a digest of a listener's settings; empty for a forward proxy or a `users_file`.
+
+    An empty digest never matches, so NTLM clients of such a listener do not keep their connections.
+    """
     if settings.protocol == "forward" or any(route.users_file for route in settings.routes):
         return b""
     # Defaults are left out, because another release has other options. TLS is left out, because the
@@ -183,12 +186,13 @@ class StayingConnections:
         self._plane.stand_down()
         self._stood_down_at = trio.current_time()
         for listener in self._plane.stream_listeners:
+            # Each connection now closes after its next response, unless it has an NTLM-style login.
             listener.clients.begin_upgrade()
             access_policy = self._access_policies.setdefault(
                 listener.name, DelegatedPolicy(listener)
             )
             listener.context.gate.access_policy = access_policy
-            listener.clients.unpark()
+            listener.clients.unpark()  # Those that were waiting to move read requests again.
 
     def drain_connections(self) -> None:
         """End each connection after its request, unless it has an NTLM-style login at a backend.
@@ -210,6 +214,8 @@ class StayingConnections:
                     client.dismiss()
             # A new HTTP/2 client that is not silent is left alone, to send its first request.
             elif isinstance(client, Http2Connection) and (client.has_sent_request or is_silent):
+                # Requests that were in flight at the handover are still served; later ones are
+                # refused.
                 client.accepts_requests = now < self._stood_down_at + REQUEST_IN_FLIGHT_S
                 client.dismiss()
 
@@ -254,6 +260,7 @@ class StayingConnections:
         for exchange in filter(None, self._exchanges()):
             # An idle NTLM client has its session in the backend connection that is kept for it.
             private_connection = exchange.private_connection
+            # The decision has the session's sticky rule and key.
             decision = exchange.state.decision or (
                 None if private_connection is None else private_connection.decision
             )
