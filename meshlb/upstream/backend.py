@@ -17,9 +17,10 @@ no      | UP/DRAINING |                | DOWN        | no             | no      
 any     | MAINTENANCE |                | MAINTENANCE | no             | no          | no
 
 Two conditions override the table. For a backend that `is_retired`, all four predicates are false.
-For one that `is_cut_off`, `accepts_pinned` and `accepts_new` are false, but `is_ready` and
-`is_in_service` are unaffected. `is_worth_waiting_for` is `accepts_pinned`, except that it also
-holds before the first probe of a backend that is not retired. `is_full` depends only on the load.
+For one that `is_cut_off` (a failover allows no connection to it), `accepts_pinned` and
+`accepts_new` are false, but `is_ready` and `is_in_service` are unaffected. `is_worth_waiting_for`
+is `accepts_pinned`, except that it also holds before the first probe of a backend that is not
+retired. `is_full` depends only on the load.
 
 Each use of the backend by a request, tunnel or UDP flow begins with `enter` and
 ends with `leave`, which keeps connection counts and passive health checks in one place. The one
@@ -56,6 +57,7 @@ NOT_PROBED: Final = "not probed yet"
 """The value of `Backend.reason` before the first health check."""
 
 ASKS_FOR_DRAIN: Final = "its health check asks for a drain"
+"""The result of a probe that the backend has answered with the configured `drain_status`."""
 
 STARTUP_GRACE_S: Final = 120.0
 """How long a backend that is new, or back in service, may take to come up without an alarm."""
@@ -135,13 +137,13 @@ class Backend:
         is_falling: whether it has failed, but is not marked down yet, because the node's processes
             are still closing their connections to it.
         cut_off_ips: the IP addresses to which all connections have to be closed, or
-            `ALL_ADDRESSES`; see `failover`.
+            `ALL_ADDRESSES`. The pool's options `close_when_down` and `close_backups` cause this.
 
     Attributes of its share of new sessions:
         weight: the weight in force: `weight_override` if there is one, else `configured_weight`.
         configured_weight: the weight from the configuration, or from discovery.
         weight_override: the weight that an operator has set for the whole cluster, or None.
-        warmth: the fraction of its full share of new sessions that it gets; see `slow_start`.
+        warmth: the fraction of its full share of new sessions that it gets; below 1 in slow start.
 
     Attributes of its addresses:
         has_host_name: whether the address is a host name, so that connections belong to
@@ -156,7 +158,8 @@ class Backend:
             endpoints; None before the first such request.
 
     Attributes of its load:
-        connections: how many exchanges and tunnels of this process use the backend now.
+        connections: how many exchanges (requests with their responses) and tunnels of this process
+            use the backend now.
         peer_connections: how many exchanges and tunnels of other nodes use it, as far as is known.
         peer_queued_requests: how many requests wait for it at other nodes, as far as is known.
         occupancy: the count shared by several processes of a node; None if there is one process.

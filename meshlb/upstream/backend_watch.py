@@ -157,12 +157,16 @@ class BackendWatch:
         return restore_backends(self._pools().values(), self.prober, self._inherited)
 
     def end_upgrade(self) -> None:
-        """Stop waiting for first probes, and begin slow start, as clients are accepted now."""
+        """Stop waiting for first probes, and begin slow start, as clients are accepted now.
+
+        This also ends an ordinary start, in which nothing was inherited.
+        """
         inherited = self._inherited
         self._inherited = None
         if inherited is not None:
             self.prober.stop_waiting()
         if self._resolves_names:
+            # Only the process that resolves names and probes also runs the slow start.
             self.slow_start.begin(None if inherited is None else inherited.get("serving"))
 
     @property

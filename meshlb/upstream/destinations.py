@@ -73,7 +73,7 @@ class HostHop:
     Attributes:
         pool: a pool whose only backend is the host.
         parent: the parent proxy; None if the host is the destination.
-        addresses: chooses among the addresses of the host.
+        addresses: chooses among the addresses of the host, and keeps each client at one of them.
         used_at: when the latest request came, on trio's clock.
     """
 
@@ -114,6 +114,7 @@ class HostHop:
 
         self._is_allowed = is_allowed
         self.addresses = AddressChooser(self._backend, context, is_allowed, claim_limit)
+        # The connector gets a backend's address from its `endpoints`, so let `addresses` choose.
         self.pool.connector.endpoints = self.addresses
 
     def decide(self, client: bytes, user: str, destination: Address) -> Decision[Backend]:
@@ -161,6 +162,7 @@ class HostHop:
         host = self._backend.address.host
         self.addresses.record_dns_query()
         try:
+            # A time-out of `own_time` does not count the time in which this process is stalled.
             with own_time.fail_after(LOOK_UP_TIMEOUT_S):
                 resolved = await look_up(self._backend.address)
         except trio.TooSlowError as error:

@@ -70,6 +70,7 @@ class _Failover:
 
     def on_backend_state(self, backend: Backend) -> None:
         """Handle a probe of `backend`, or a change of its state."""
+        # `precedence[0]` is the backend's tier.
         tier = backend.precedence[0] if backend.is_in_service else math.inf
         if backend is self._active_backend and tier > self._active_tier:
             self._choose_active_tier()  # It has left its tier, so a backup may have to take over.
@@ -123,5 +124,6 @@ class _Failover:
 
     def _must_close_as_down(self, backend: Backend) -> bool:
         """Return whether `backend` has failed, and the pool has `close_when_down` set."""
+        # `is_falling`: it has failed, but is marked down only once its connections are closed.
         is_down = backend.is_falling or not (backend.healthy or backend.reason == NOT_PROBED)
         return is_down and self._pool.settings.close_when_down

@@ -90,6 +90,9 @@ class Pool:
             The dict is changed in place.
         discovered: the settings of the backends that service discovery has found.
         unknown: backends that pins refer to, and that only other nodes may have discovered so far.
+        rules: the sticky rules, which say where a request has its session key.
+        chooser: decides which backend gets a request, by its pin or by the balancing policy.
+        connector: finds or opens a connection to the chosen backend.
         tls: the TLS settings for backends; None if connections to them are in plain text.
         cookie_name: the name of the load-balancer cookie; None if no rule sets one.
         limit_sharing: returns the processes that share `max_connections`: all of the cluster, or
@@ -127,7 +130,8 @@ class Pool:
         Args:
             name: the name of the pool, which is part of every session key.
             settings: from the configuration; raises `ConfigError` if its certificates are unusable.
-            on_failure: called with a backend, or an endpoint of one, that cannot be reached.
+            context: the parts that all pools share, such as the stick table and the secrets.
+            on_failure: called with a backend, or one of its addresses, that cannot be reached.
             make_backend: creates the backends that `before` does not have.
             identify: called to find out whether a backend in `unknown` exists or is gone.
             meets_tls: whether clients may use TLS, to a listener or to a proxy in front. This
@@ -144,6 +148,7 @@ class Pool:
         self._listener_flags = meets_tls, takes_connections
         """The arguments `meets_tls` and `takes_connections` with which the pool was built."""
         self._probe_tls: UpstreamTls | None = None
+        """The TLS settings for health checks by `https`; `probe_tls` creates them on first use."""
         self._make_backend = make_backend
         self._on_failure = on_failure
         self.limit_sharing: Callable[[], LimitSharing] = LimitSharing
@@ -173,7 +178,8 @@ class Pool:
             None if cookie_rule is None or cookie_rule.cookie.is_in_header else cookie_rule.name
         )
         self._cookie_secrets = context.cookie_secrets
-        # The encrypted load-balancer cookie is bound to the name of a pool.
+        # The encrypted load-balancer cookie is bound to the name of a pool. A remote pool (one that
+        # somebody other than the operator has asked for, as by an Ingress) may choose that name.
         cookie_pool_name = (
             settings.seals_as if isinstance(settings, RemotePoolSettings) else self._session_owner
         )
@@ -184,6 +190,8 @@ class Pool:
             context, has_tls_clients=meets_tls, has_l4_listener=takes_connections
         )
         save_times_s = [rule.save_time_s for rule in settings.sticky if rule.shared]
+        # After a room has moved, the gate holds its requests until the old server has had time to
+        # save it.
         self.chooser.room_gate = RoomGate(max([0.0, *save_times_s]))
         self.connector: Connector = self._make_connector(context, before)
         self.summary = self._make_summary(settings)
@@ -396,6 +404,7 @@ class Pool:
 
     def replace(self, old_pool: "Pool | None") -> None:
         """Put this pool in use instead of `old_pool`, and retire the backends that are gone."""
+        # For a while, sample exchanges more often, to diagnose faulty sticky rules.
         self.connector.meter.sample_more()
         if old_pool is self:
             return  # The reload has kept this pool; see `can_be_kept`.
@@ -419,9 +428,12 @@ class Pool:
         self._attach_backends()
 
         if old_pool is not None:
+            # The C fast path picks backends in advance. Undo its unused picks, so that the policy
+            # keeps its order.
             old_pool.chooser.balancer.undo_advance_picks()
             old_pool.chooser.balancer.is_notified_of_changes = False
             old_pool.chooser.is_replaced = True
+            # This ends the old pool's searches for unknown backends, and wakes their clients.
             old_pool.unknown.abandon()
             self._retire_removed(old_pool.backends.values())
             self._policy.keep_only(self.backends)

@@ -4,8 +4,8 @@ With `max_connections = 10`, a backend has ten connection slots, and an eleventh
 one of them.
 
 Waiting needs no task: a request joins the queue, and is called back when its wait has ended. That
-happens after the reactor has handled a batch of events, so the exchange that freed the slot has
-released its connection by then.
+happens after the reactor (the event loop) has handled a batch of events, so the exchange that freed
+the slot has released its connection by then.
 
 A request that begins a session, or has none, may be redispatched to any backend of the pool. It
 waits at one of them, and leaves that queue as soon as another backend has a free slot and no queue
@@ -52,7 +52,7 @@ ADMITTED_MAX: Final = 64
 """The most requests that leave a queue after one batch of events; others follow after the next."""
 
 IS_FULL: Final = "is_full"
-"""The attribute of a `Capacity` that the fast path reads."""
+"""The attribute of a `Capacity` that the C fast path reads."""
 
 QUOTA_VALID_S: Final = 0.1
 """How long a process may rely on `process_quota` without checking the other processes again."""
@@ -73,7 +73,14 @@ SHARED_QUEUE_POLL_S: Final = 0.02
 
 
 class LimitedBackend(Protocol):
-    """The backend whose connections are limited."""
+    """The backend whose connections are limited.
+
+    Attributes:
+        connections: how many requests and tunnels of this process use it.
+        accepts_new: whether it takes new sessions, and requests without a session.
+        accepts_pinned: whether it takes the requests of the sessions that it already has.
+        precedence: its `backup` number (0: not a backup), and whether it is in another zone.
+    """
 
     name: BackendName
     connections: int
@@ -368,7 +375,7 @@ class Capacity:
         """End the wait of one request if that is possible; return whether to try another one."""
         backend = self.backend
         if self.waiting:
-            if not backend.accepts_pinned:  # It is down, in maintenance, cut off or retired.
+            if not backend.accepts_pinned:  # For example, it is down, or has been removed.
                 next(iter(self.waiting)).end(REDISPATCH)
                 return False  # That request calls `wake_next` when it continues.
             if has_free_slot := self._may_admit():

@@ -64,8 +64,10 @@ class SessionLearner:
         table_now: Callable[[], float],
         reactor: Reactor,
     ) -> None:
-        """Use these parts; the learner owns none of them."""
+        """Use these parts, none of which the learner owns; `table_now` is the table's clock."""
         self._issued_keys = chooser.issued_keys
+        # The keys of configured sticky rules count, and so do the ids of protocols such as
+        # Socket.IO.
         self.is_active = self._issued_keys.has_configured_keys or self._issued_keys.has_protocol_ids
         self.reads_locations = self._issued_keys.reads_locations
         self._pool = pool
@@ -167,6 +169,7 @@ class SessionLearner:
         Args:
             lines: the header lines of the response, which may have a session key.
             backend: the sender of the response.
+            claimant: the party that waits for the claims.
             new_ids: the keys in its body or its `Location`; see `IssuedKeys.propose_pins`.
 
         Returns:
@@ -225,7 +228,7 @@ class SessionLearner:
     # Requests
 
     async def inquire(self, inquiry: Proposal) -> UpstreamError | None:
-        """Fetch the pin of a session id, if the cluster has one; see `BackendChooser.inquiry`.
+        """Fetch the pin of a session id, if the cluster has one, by claiming `inquiry`.
 
         Return an error if the id is one that backends issue, the cluster has no quorum, and strict
         mode forbids guessing the backend. Otherwise return None.

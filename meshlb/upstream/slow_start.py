@@ -53,6 +53,8 @@ class SlowStart:
         if packed is None:
             # The node is starting, so it has not seen these backends start.
             for backend_id, backend in self._backends():
+                # `Observation` takes when the backend began to serve, and since when no probe has
+                # failed.
                 self._serving[backend_id] = backend.address, Observation(None, now)
         else:
             inherited = {(pool, name): entry for pool, name, *entry in packed}

@@ -17,7 +17,10 @@ from meshlb.upstream.pool import Pool
 
 
 def pack_backends(pools: Iterable[Pool], prober: Prober) -> dict[str, Any]:
-    """Return the discovered backends, the addresses of host names, and the results of probes."""
+    """Return the discovered backends, the addresses of host names, and the results of probes.
+
+    In each pool's map, `found` has the discovered backends, and `named` those with a host name.
+    """
     return {
         "pools": {pool.name: _pack_pool(pool) for pool in pools},
         "probes": [[*target, state._asdict()] for target, state in prober.states().items()],

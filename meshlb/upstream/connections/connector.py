@@ -136,7 +136,7 @@ class ProxyHeaderClient(Protocol):
 
 @dataclass(slots=True, kw_only=True)
 class PoolContext:
-    """The parts that all pools of a data plane share.
+    """The parts that all pools of a process share.
 
     Attributes:
         table, table_now: the stick table, and its clock in seconds.
@@ -144,7 +144,9 @@ class PoolContext:
         key_secret: the key for the hash of session keys; the same on all nodes.
         merges_room_names: whether all nodes give a room (a session that many clients share) the
             same key under all `shared` sticky rules; see `room_names`.
-        find_offset: see `core.upstream.balancing.RoundRobin`.
+        cookie_clock: the cluster's clock, by which load-balancer cookies are dated.
+        find_offset: returns the index of this process among all that balance load in the cluster.
+            Round robin starts that many picks into its round.
         samples: the exchanges that are sampled to diagnose faulty sticky rules.
         speed_up_tls: called with each TLS connection after its handshake, so that the C code can
             take over the encryption; see `TlsChannel.records`.
@@ -264,7 +266,8 @@ class Connector:
     def claim_soon(self, decision: Decision[Backend], claimant: Claimant) -> None:
         """Claim the pin of `decision` without a task, then call `claimant.on_claimed`.
 
-        By then, `decision` is in one of three states:
+        The claim puts `decision.proposal`, a suggested pin, to the cluster, where another node's
+        may win. By the time of the call, `decision` is in one of three states:
 
         - It has a backend.
         - It has a second proposal to claim, because this node cannot use the agreed backend.
@@ -373,7 +376,8 @@ class Connector:
             backend: a backend that has a free slot under `max_connections`.
             key: identifies the client, for sharing HTTP/2 connections.
             is_retryable: whether the request can safely be sent again.
-            has_waited: see `take_idle`.
+            has_waited: whether time has passed since the reactor handled its events, so that the
+                backend may have closed an idle connection unnoticed.
             is_in_pieces: whether the request may take several writes, and so needs TCP_NODELAY.
         """
         now = self._reactor.now
@@ -416,6 +420,7 @@ class Connector:
         """Begin a new connection for a request with an upgrade; None if `obtain` is needed."""
         upstream = self._open(backend, is_in_pieces=False)
         if upstream is not None:
+            # This sets TCP_NODELAY and TCP keepalive.
             upstream.prepare()
             if (version := backend.configured_backend.proxy_protocol) is not None:
                 self._send_proxy_header(upstream, version, client)
@@ -502,6 +507,7 @@ class Connector:
         """Carry out the steps of `dispatch` in this pool, until the client has a connection.
 
         Args:
+            dispatch: holds the routing decision, and the backends that have failed so far.
             fresh: whether to open a new connection even if there is an idle one.
             client: the client whose HTTP/2 connections the request may share.
             is_upgrade: whether the request asks for another protocol, so that it has to use
@@ -616,12 +622,13 @@ class Connector:
         decision = dispatch.decision
         pin = decision.pin
         assert pin is not None
+        # A time-out of `own_time` does not count the time in which this process is stalled.
         with own_time.move_on_after(UNKNOWN_BACKEND_WAIT_S_MAX):
             while not self._chooser.is_replaced:  # Only the current pool gets the results.
                 await unknown.decided.wait()
                 self._chooser.apply_pin(decision, pin, self._table_now())
                 # A finding that the backend is gone may apply only to pins that are older than this
-                # one. Then `apply_pin` has started another inquiry, so wait again.
+                # one. Then `apply_pin` has started another search, so wait again.
                 if (
                     not isinstance(decision.backend, UnknownBackend)
                     or decision.backend.decided.is_set()
@@ -636,6 +643,7 @@ class Connector:
             if dispatch.can_follow_reload:
                 self._chooser.redispatch(decision, ())  # This leaves the client to the new pool.
             else:
+                # Choose a temporary backend; the pin stays as it is.
                 self._chooser.choose_stand_in(decision, {unknown.name})
 
     async def _claim(self, decision: Decision[Backend], failed: Collection[BackendName]) -> None:
@@ -740,6 +748,7 @@ class Connector:
             give_up_at = RESTART_S_MAX + (
                 min(outage.since, first_tried_at) if has_alternative else first_tried_at
             )
+            # Report the failure, which brings the backend's next health check forward.
             backend.configured_backend.on_failure(backend)
 
         backend.record_health_signal(HealthSignal.UNREACHED)
@@ -766,7 +775,7 @@ class Connector:
 
         Raises:
             _ElsewhereError: the request has to go to another backend, for example because failover
-                has cut this one off.
+                has cut this one off, that is, forbids all connections to it.
             UpstreamError: the queue has refused the request, or the connect has failed.
         """
         capacity = backend.configured_backend.capacity

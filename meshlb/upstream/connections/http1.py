@@ -4,6 +4,9 @@ An `Upstream` serves one exchange (a request and its response) at a time. It pas
 head and body to a `ResponseReceiver`, which also decides what a failure means. The latest head is
 cached, so that an identical one is neither parsed nor searched for a session again.
 
+The fast path is the C code that handles ordinary traffic; Python can take an exchange over from it
+midway. `backlog` holds the bytes for the backend that the socket has not accepted yet.
+
 The states of an `Upstream`:
 
     idle    `client` is None; the connection waits for a request, see `reuse`
@@ -70,7 +73,7 @@ Their total is not limited: some servers send 102 every few seconds for as long 
 CUT_OFF_MESSAGE = (
     "the node has closed the connection, because of `close_when_down` or `close_backups`"
 )
-"""The error message for an exchange whose backend is cut off; see `upstream.failover`."""
+"""The error message for an exchange at a backend to which a failover allows no connection."""
 
 
 class FastPathResponse(NamedTuple):
@@ -83,7 +86,7 @@ class FastPathResponse(NamedTuple):
     """How much of the body was sent to the client."""
     is_chunked: bool
     left_bytes: int
-    """The bytes still due of the body, or of the current chunk; see `ChunkedReader.resume`."""
+    """The bytes still due of the body, or of the current chunk and its CRLF; 0 between chunks."""
     idle_s: float
     """How long the backend keeps the connection idle, by its `Keep-Alive`; see `ResponseHead`."""
     keep_alive: bool
@@ -288,6 +291,7 @@ class Upstream(ReactorStream):
         self._streaming_scan: tuple[ResponseHead, BodyScanner] | None = None
         """The head and scanner of a response that is searched while it is forwarded."""
         self._body_kind = NONE
+        """The framing of the body: `LENGTH`, `CHUNKED`, `CLOSE`, or `NONE` without a body."""
         self._left_bytes = 0
         self._reusable = False
         self._interim_count = 0
@@ -409,7 +413,8 @@ class Upstream(ReactorStream):
         if event & READ or (event & BROKEN and self._interest & READ):
             self.read(READ_BYTES)
         elif event & BROKEN:
-            # Reading is paused, and epoll would report the broken socket again and again.
+            # Reading is paused, and epoll would report the broken socket again and again. So
+            # receive no events until reading resumes.
             self.mute()
 
     def on_drained(self) -> None:

@@ -1,7 +1,7 @@
 """HTTP/2 to backends: connections that the exchanges of a client share, each with a stream.
 
 An exchange has an `Upstream`, as with HTTP/1.1. Its socket is a `StreamChannel`, which translates
-between HTTP/1.1 text and frames, so retries, time-outs and session learning need no second version.
+between HTTP/1.1 text and frames, so retries, time-outs and sticky sessions need no second version.
 Each `Http2Upstream` is a stream slot: it carries one stream at a time, and counts towards the
 connection's limit of concurrent streams. `reuse` decides which client may use a connection.
 
@@ -133,9 +133,13 @@ class FastPathStream(NamedTuple):
 
     stream_id: int
     send_window: int
+    """How many bytes the backend would accept on the stream."""
     receive_window: int
+    """How many bytes the backend may still send on the stream."""
     window_bytes: int
+    """The full size of the receive window."""
     unacknowledged_bytes: int
+    """The bytes that were consumed, but not yet returned to the backend by a WINDOW_UPDATE."""
     has_sent_end: bool
     is_chunked: bool
     left_bytes: int
@@ -296,7 +300,10 @@ class Http2Upstream(Upstream):
         return True
 
     def cut_off(self) -> None:
-        """Reset the whole connection, which may still hold bytes of this exchange."""
+        """Reset the whole connection, as a failover allows the backend no further byte.
+
+        Resetting the stream is not enough: the connection may still hold bytes of this exchange.
+        """
         self.shared.cut_off()
 
     def on_connection_lost(self, reason: str) -> None:
@@ -721,6 +728,7 @@ class SharedConnection(ReactorStream):
         outcome: the reason under which requests that fail with `fault` are counted.
         was_closed_by_backend: whether the backend has ended the connection, and not this node.
         stalled: the stream slots that wait to send more of their requests.
+        backlog: the bytes for the backend that the socket has not accepted yet.
     """
 
     __slots__ = (
@@ -941,7 +949,7 @@ class SharedConnection(ReactorStream):
 
     def _take_over_from_c(self) -> None:
         """Take all exchanges back from the C fast path, because their state is needed here."""
-        if self.session.lent_streams:
+        if self.session.lent_streams:  # The number of open streams that C has.
             self._reactor.leave_fast_path(self.fd)
 
     def serve_soon(self, upstream: Http2Upstream) -> None:

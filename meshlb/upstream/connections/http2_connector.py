@@ -124,6 +124,7 @@ class Http2Connector:
             self._reactor, sock, backend, self._parser, self._head_encoder
         )
         try:
+            # A time-out of `own_time` does not count the time in which this process is stalled.
             with own_time.move_on_after(timeout_s):
                 await connection.ready.wait()
         except BaseException:

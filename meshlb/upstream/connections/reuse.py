@@ -99,6 +99,8 @@ def release(upstream: Upstream, outcome: BackendOutcome, *, reusable: bool) -> N
     backend = upstream.backend
     if (
         not upstream.end_exchange(outcome, reusable=reusable)
+        # `accepts_pinned` is false if the backend takes no requests at all, even of its existing
+        # sessions.
         or not backend.accepts_pinned
         or len(backend.idle) >= IDLE_CONNECTIONS_MAX
     ):
@@ -165,7 +167,7 @@ def take_idle(
     while backend.idle:
         upstream = backend.idle.pop()
         assert isinstance(upstream, Upstream)
-        idle_s = now - upstream.progress_at
+        idle_s = now - upstream.progress_at  # That is the time of its last byte.
         # Rules 7 to 9 above: is the connection past its time-out, or already closed?
         if idle_s >= upstream.idle_s_max or (
             (has_waited or not is_retryable) and not upstream.is_still_usable()
