@@ -6,7 +6,8 @@ those sums to the metrics. Only when Python has to act on a tunnel does `adopt` 
 
 A tunnel's event flags record which sides have sent bytes or closed. They decide whether it counts
 as served or failed; see `outcome_flags`. If many clients share its session key, the tunnel belongs
-to a room; see `room_register`.
+to a room. The `RoomRegister` lists such tunnels, so that they can be closed when the room moves to
+another backend.
 """
 
 import socket
@@ -119,13 +120,17 @@ class TunnelPlan:
         tunnels: the open tunnels of the group.
         backend: the backend, or the address of its host name, that they lead to.
         is_shared: whether they belong to rooms, so that all of them are in the `RoomRegister`.
+        up_bytes, down_bytes, connects: the bytes from clients and from the backend, and the
+            connections that C has opened, since the last `sum_up`.
         active_s: the number of seconds in which the backend has sent bytes.
         dropped: how many WebSockets the backend has closed on its own. Rollouts compare this and
             `active_s` between backends; see `comparison.Tally`.
         event_flag_counts: for each combination of event flags (see `outcome_flags`), the number of
             tunnels with those flags whose outcome has not been counted yet.
-        address, connect_s, short_of_ports_until, take_back: set if the C code also connects to the
-            backend; see `proxy.listeners.tcp_plan`.
+        address, connect_s: the backend's packed socket address, and the time-out, if the C code
+            also connects to the backend.
+        short_of_ports_until: after local ports have run out, Python connects until this time.
+        take_back: called by the C code if it cannot connect.
     """
 
     owner: "OwnedTunnels"
@@ -229,6 +234,7 @@ class TunnelPlan:
     def reached(self) -> None:
         """Record a successful connection to a backend that had been failing."""
         self.backend.record_health_signal(HealthSignal.GOOD)
+        # Let the requests go on that wait for the backend to accept connections again.
         self.backend.outage.end()
 
     def renew(self, key: SessionKey) -> None:
@@ -305,6 +311,7 @@ class TunnelPlan:
             # A tunnel that was registered before the error cleans up by itself when it ends.
             if len(registry) == tunnels_before:
                 self.reset_unclaimed(*socks)
+                # End the use of the backend that was counted for this tunnel.
                 self.backend.leave()
             raise
 

@@ -28,7 +28,10 @@ CLIENT_SENT_CLOSE: Final = 256
 BACKEND_SENT_CLOSE: Final = 512
 """Of these two bits, only that of the side whose Close frame comes first is set."""
 DROP_DECIDED: Final = 1_024
-"""It is settled whether the backend has dropped this WebSocket; a later end does not count."""
+"""It is settled whether the backend has dropped this WebSocket; a later end does not count.
+
+The backend drops a WebSocket if it initiates its end.
+"""
 CLOSING: Final = CLIENT_SENT_CLOSE | BACKEND_SENT_CLOSE | DROP_DECIDED
 """The bits that say how a WebSocket has begun to close."""
 CARRIES_TLS: Final = 2_048

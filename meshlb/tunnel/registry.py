@@ -108,7 +108,8 @@ class Tunnels:
         rooms: the tunnels and streams (SSE, gRPC) that are closed when their session moves to
             another backend; see `room_register`.
         native: the tunnels that exist only in the C code.
-        params_of, plan_of: cached constructors of `TunnelParams` and `TunnelPlan`.
+        params_of, plan_of: cached constructors of `TunnelParams` and `TunnelPlan`, which is the
+            form of the parameters that the C code reads.
         shared: returns the given credentials, or equal ones of another tunnel, which saves memory.
         carriers: for each tunnel in an HTTP/2 stream, its client's connection.
     """
@@ -260,9 +261,10 @@ class Tunnels:
 
         Args:
             listener: the listener, which is notified when the tunnel ends.
-            labels: the labels under which the outcome is counted; see `TunnelParams`.
+            labels: the `pool/backend/route` under which the outcome is counted; empty: it is not.
             event_flags: which sides have sent bytes before the start; see `outcome_flags`.
             credentials: what the listener needs to check the client's access again later.
+            tally: collects the data for the tunnel's line in the access log; None: it gets none.
             needs_object: whether the caller needs a `Tunnel`, which rules out the C code.
 
         Returns:
@@ -334,6 +336,7 @@ class Tunnels:
         return tunnel
 
     def _end_of(self, state: TunnelState) -> TunnelEnd:
+        # Only a socket from the kernel relay of a release up to 0.5.0 has a slot in a sockmap.
         if state.slot is None:
             return TunnelEnd.adopted(self._reactor, state)
         return SockmapEnd.inherited(self._reactor, state, self.sockmaps[state.slot.sockmap])
@@ -429,10 +432,13 @@ class Tunnels:
 
     def renew_pins(self, session_key: SessionKey, ttl_s: float) -> None:
         """Keep the pins of a session alive, which may have its connection in another process."""
+        # A session has a second pin if its backend has several addresses.
         for key in (session_key, endpoint_key(session_key)):
             pin = self._table.look_up(key, self._table_now())
             if pin is not None:
                 self._table.touch(key, pin, ttl_s)
+                # A forward proxy's pin to an IP address has further pins, with the pieces of that
+                # address.
                 renew_address(self._table, key, pin, self._table_now())
             elif key is session_key:
                 # The pin may exist anyway, since a worker cannot read all pins.

@@ -42,7 +42,7 @@ class RoomBackend(NamedTuple):
     key: SessionKey
     pool: PoolName
     rule: str
-    """The sticky rule's `KeyRule.label`; empty for a tunnel opened by a release up to 0.5.1."""
+    """The text that identifies the sticky rule; empty for a tunnel of a release up to 0.5.1."""
     ttl_s: float
     """The idle lifetime of the room's pin."""
     backend: BackendName
@@ -110,6 +110,7 @@ class RoomRegister:
         """
         if (pool := self.find_pool(pool_name)) is None or not pool.has_rooms:
             return label == REROUTED
+        # `id_rules` are the rules for the session ids that backends issue.
         rules = (*pool.rules, *pool.chooser.sessions.id_rules)
         return all(rule.is_shared for rule in rules if rule.label == label)
 

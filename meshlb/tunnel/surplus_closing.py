@@ -160,6 +160,7 @@ class SurplusClosing:
 
     def _try_close(self, tunnel: Tunnel) -> bool:
         """Begin to close `tunnel` if it is silent; return whether it was."""
+        # This is None unless the tunnel runs in a stream of an HTTP/2 connection.
         http2_connection = self._tunnels.carriers.get(tunnel)
         try_close = (
             self._websocket_closing.send_close_if_quiet

@@ -136,6 +136,9 @@ class TunnelEnd(ReactorStream):
         is_lost: the connection has broken, and nothing is left to read.
         moved_bytes: bytes read from this end that the tunnel has not added to the counters yet.
         fin_forwarded: the peer's FIN has been forwarded to this socket.
+        progress_at: when the last byte was read or written, in monotonic seconds.
+        muted: the reactor reports no events for the socket, not even errors, until it is read
+            again.
     """
 
     __slots__ = (
@@ -482,7 +485,7 @@ class TunnelParams:
     If this is empty, the tunnel's outcome is not counted.
     """
     rule_label: str = ""
-    """The `KeyRule.label` of the session's sticky rule; empty if it has none or is unknown."""
+    """The text that identifies the session's sticky rule; empty if it has none or is unknown."""
 
 
 class TunnelListener(Hashable, Protocol):
@@ -508,7 +511,11 @@ class TunnelListener(Hashable, Protocol):
         ...
 
     def count_use(self, backend: "Backend", figure: str, count: int) -> None:
-        """Add to a statistic that rollouts compare; see `ListenerCounters.tunnel_use`."""
+        """Add to a statistic that rollouts compare between backends.
+
+        `figure` is `websockets`, `dropped` (WebSockets whose end the backend has initiated) or
+        `active_s` (seconds in which it was sending).
+        """
         ...
 
     def tunnel_ended(self) -> None:
@@ -553,7 +560,7 @@ class TunnelRegistry(Protocol):
         ...
 
     def reroute(self, tunnel: "Tunnel") -> None:
-        """See `Tunnel.reroute`."""
+        """Have `tunnel` closed, because a reload has given its route another pool."""
         ...
 
     def release(self, tunnel: "Tunnel") -> None:
@@ -570,7 +577,7 @@ class Tunnel:
     Attributes:
         credentials: what access rules know about the client; only the listener uses it.
         began_at: when it began, or came from another process, on the reactor's clock.
-        carries_tls: the backend has opened with a TLS handshake; None: that is not known yet.
+        carries_tls: the backend's first bytes were a TLS handshake; None: that is not known yet.
         client_sent_last: the latest bytes that `count_bytes` has seen came from the client.
         close_flags: how a WebSocket has begun to end, in the bits of `outcome_flags.CLOSING`.
         key: the session key whose pin the tunnel keeps alive; None: there is no pin.
@@ -803,6 +810,7 @@ class Tunnel:
             event_flags = self.close_flags | (CLIENT_SENT_LAST if client_sent_last else 0)
             if is_dropped_by_backend(event_flags, by_backend=end is self._upstream):
                 self.params.listener.count_use(self.params.backend, "dropped", 1)
+            # This flag keeps the other side's close from being counted as well.
             self.close_flags |= DROP_DECIDED
         if end is self._downstream:
             self._registry.add_event_flags(self, CLIENT_ENDED)
@@ -815,6 +823,7 @@ class Tunnel:
 
     def note_ended_by(self, ended_by: EndedBy) -> None:
         """Note that this node begins to end the tunnel in an orderly way."""
+        # A drop is the end of a WebSocket that the backend has initiated.
         # The backend's close that follows does not count as a drop.
         self.close_flags |= DROP_DECIDED
         if self.tally is not None:
@@ -843,6 +852,8 @@ class Tunnel:
         sock = self.upstream.sock
         try:
             # The order matters: if the clock ticks between the calls, equal times still give False.
+            # `silent_s` is the time since the socket last received data, `stalled_s` since it last
+            # sent any.
             return silent_s(sock) > stalled_s(sock)
         except OSError:  # A Unix socket has no TCP_INFO.
             return False

@@ -9,6 +9,9 @@ A tunnel does not parse the frames. So a backend that has sent nothing for a whi
 bytes have all been forwarded, is assumed to be between two frames. A backend that never pauses
 is interrupted where `websocket_frames` finds the end of a message. If either guess is wrong, the
 client sees a frame that breaks off.
+
+A tunnel's `downstream` is its end towards the client, and `upstream` that towards the backend. The
+`tap` of an end is a filter that gets each read there, and returns the bytes to forward.
 """
 
 import math
@@ -50,6 +53,7 @@ async def close_websockets(
     """
     closing = WebSocketClosing(CloseCode.GOING_AWAY, spread_s=within_s * SPREAD_FRACTION)
     if only is None:
+        # Tunnels that exist only in the C code need Python objects before they can get a frame.
         await tunnels.native.convert_all_to_python()
     while True:
         closing.send_due_frames(list(tunnels) if only is None else only)

@@ -300,7 +300,8 @@ class AddressChooser(EndpointChooser):
             return None
         endpoint = self._usable_endpoint(pinned_address(key, pin, self._look_up_pin))
         now = self._table_now()
-        # Postpone the expiry of the pin and of its pieces, unless that was done recently.
+        # Postpone the expiry of the pin and of its pieces, unless that was done recently: while
+        # more than `quiet_s` of its lifetime remains, there is no need.
         if endpoint is not None and pin.expires_at < now + DESTINATION_RULE.quiet_s:
             self._table.touch(key, pin, DESTINATION_RULE.ttl_s)
             renew_address(self._table, key, pin, now)
@@ -348,6 +349,7 @@ class AddressChooser(EndpointChooser):
             try:
                 agreed_pins.update(await self._claim_all(proposals))
             except NoQuorumError:
+                # The cluster cannot agree on a pin now, so the client is served without one.
                 break
             if not _missing_proposals(key, endpoint.ip, look_up):
                 break  # The cluster has agreed on this address.
@@ -391,6 +393,7 @@ class AddressChooser(EndpointChooser):
             table changes at any moment, and a claim must not move a pin that has arrived since.
         """
         cached_look_up = cache(look_up)
+        # A time-out of `own_time` does not count the time in which this process is stalled.
         with own_time.move_on_after(PIECES_WAIT_S_MAX):
             while (pin := cached_look_up(key)) is not None:
                 # Even without the pieces, the pin's short code may match a known address.
@@ -459,6 +462,7 @@ class AddressChooser(EndpointChooser):
 
 
 def _endpoint_key_of(decision: Decision[Backend]) -> SessionKey:
+    """Return the key of the client's pin to an address, which is derived from its session key."""
     assert decision.key is not None
     return endpoint_key(decision.key)
 
@@ -481,6 +485,7 @@ def _proposal(
     key: SessionKey, pool: PoolName, name: BackendName, ttl_s: float, old_pin: Pin | None
 ) -> Proposal:
     """Return a proposal to pin `key` to the backend `name`, in place of `old_pin`, if any."""
+    # The epoch counts how often the key was pinned again; of two pins, the higher epoch wins.
     moved_from, epoch = (NO_BACKEND, 0) if old_pin is None else (old_pin.backend, old_pin.epoch)
     return Proposal(
         key, pool, name, DESTINATION_RULE.kind.recorded_as, ttl_s, None, moved_from, epoch

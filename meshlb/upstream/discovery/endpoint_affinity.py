@@ -89,6 +89,7 @@ class EndpointChooser:
         """
         self._find_offset = find_offset
         self._first_seen = FirstSeen()
+        """Dates a pin by when this node first saw it, if its timestamp lies in the future."""
         self._room_gate = gate or RoomGate()
         self._pool = pool
         self._table = table
@@ -121,7 +122,8 @@ class EndpointChooser:
             if rule.is_shared and self._room_gate.needs_confirmation(endpoint_key(key), pin, now):
                 return None  # The room may have just moved, and have to wait for its old server.
             endpoint = _pinned_endpoint(backend, pin, candidates)
-            # Postpone the pin's expiry, unless that was done recently.
+            # Postpone the pin's expiry, unless that was done recently: while more than `quiet_s` of
+            # its lifetime remains, there is no need.
             if endpoint is not None and pin.expires_at < now + rule.quiet_s:
                 self._table.touch(endpoint_key(key), pin, rule.ttl_s)
             return endpoint
@@ -214,6 +216,8 @@ class EndpointChooser:
             # Even without agreement, the other nodes choose the same one by hashing.
             return _unpinned_substitute(decision, chosen)
         if decision.is_shared:
+            # Record that the cluster has confirmed this pin, which `find_now` checks before it uses
+            # one.
             self._room_gate.confirm(endpoint_key(key), agreed_pin)
         return _pinned_endpoint(backend, agreed_pin, candidates, failed) or _unpinned_substitute(
             decision, chosen
@@ -239,7 +243,7 @@ class EndpointChooser:
             rule.ttl_s,
             rule.max_age_s,
             NO_BACKEND if pin is None else pin.backend,
-            0 if pin is None else pin.epoch,
+            0 if pin is None else pin.epoch,  # How often the key was pinned again.
             # If the pin to the backend is a short-lived trial pin, the client may have made the key
             # up. The disk quota for such keys then applies to the new pin as well.
             is_unproven=bool(
@@ -309,8 +313,9 @@ def _choose_by_hash(
 def endpoint_proposals(proposals: Iterable[Proposal], backend: Backend) -> list[Proposal]:
     """Return proposals that pin sessions to the endpoint that has issued their session ids.
 
-    `proposals` are the pins to the backend; those that only name a pool are skipped. The result is
-    empty unless `backend` is an endpoint of a host name with several addresses.
+    `proposals` are the suggested pins to the backend. Those that only record which pool of a
+    weighted split has the session are skipped. The result is empty unless `backend` is an endpoint
+    of a host name with several addresses.
     """
     if not isinstance(backend, Endpoint) or not backend.configured_backend.has_many_endpoints:
         return []

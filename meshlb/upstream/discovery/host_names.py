@@ -111,6 +111,8 @@ class BackendResolver:
                         backend.reason = f"the name {backend.address.host} is being looked up"
                         backend.set_healthy(False)
                         watch = _NameWatch(pool.name, pool.settings.allows_loopback)
+                        # `run_once` reports an exception as a bug in "discovery", and does not
+                        # raise it.
                         nursery.start_soon(
                             run_once, "discovery", self._look_up_with_timeout, backend, watch
                         )
@@ -168,6 +170,7 @@ class BackendResolver:
 
     async def _look_up_with_timeout(self, backend: Backend, watch: _NameWatch) -> bool:
         """Look the name up once; return False if there was no answer within `DNS_TIMEOUT_S`."""
+        # A time-out of `own_time` does not count the time in which this process is stalled.
         with own_time.move_on_after(DNS_TIMEOUT_S):
             await self._look_up(backend, watch)
             return True

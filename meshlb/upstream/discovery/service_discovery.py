@@ -24,6 +24,9 @@ other processes.
 
 A start or a reload calls `look_up_new` to fill new pools, and then `follow`. Each DNS name gets a
 task, `_keep_polling`; changes of pods arrive through `update_pods`.
+
+A bug does not stop discovery: `Contained` and `run_once` report an exception and suppress it, and
+`keep_running` also calls the failed function again.
 """
 
 import math
@@ -90,7 +93,7 @@ DISCOVERED_MAX: Final = 1_024
 """The most backends discovered for one pool. All nodes ignore the same surplus ones."""
 
 PREPARED_PODS_MAX: Final = 500
-"""Roughly how many pods are added to new pools before a partial reload is committed.
+"""Roughly how many pods are added to new pools before a reload of only some pools is committed.
 
 The commit blocks all clients, so the remaining pools are filled just afterwards, one at a time.
 """
@@ -539,6 +542,7 @@ class Discoverer:
         discovery.leaving = draining_names.intersection(used_names)
 
         # A retired backend whose pod is not draining has come back, and starts with a fresh state.
+        # A backend is retired, and gets no more requests, once it was leaving and has gone down.
         retired_names = {backend.name for backend in pool.backends.values() if backend.is_retired}
         returned_names = retired_names - draining_names
         new_backends = pool.set_discovered(
@@ -556,6 +560,7 @@ class Discoverer:
         """Ask the API server whether a pin's unknown pod exists, and wake the waiting clients."""
         queried_at = self._table_now()
         gone_before = None
+        # A time-out of `own_time` does not count the time in which this process is stalled.
         with own_time.move_on_after(IDENTIFY_S_MAX):
             pods = await self._pod_source.fetch(source)
             if pods is not None and any(pod.backend_name == unknown.name for pod in pods):
@@ -849,7 +854,11 @@ class Discoverer:
 def _permitted_backends(
     pool: Pool, found: dict[BackendName, BackendSettings]
 ) -> dict[BackendName, BackendSettings]:
-    """Return the backends in `found` whose addresses `pool` may use."""
+    """Return the backends in `found` whose addresses `pool` may use.
+
+    A pool that somebody other than the operator has asked for, as by an Ingress, may use no
+    loopback address.
+    """
     if pool.settings.allows_loopback:
         return found
     return {

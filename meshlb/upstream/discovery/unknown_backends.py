@@ -114,6 +114,7 @@ class UnknownBackends:
         ):
             unknown = UnknownBackend(name, made_at)
             keep_newest(self._by_name, name, unknown, UNKNOWN_MAX)
+            # `Contained` reports an exception as a bug in "discovery", and suppresses it.
             with Contained("discovery") as search:
                 self._identify(unknown)
             if search.has_failed:

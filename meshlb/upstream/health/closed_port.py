@@ -12,6 +12,9 @@ the meantime.
 A machine rate-limits its refusals, so its other closed ports may use them all up. If that lasts for
 `INCONCLUSIVE_S_MAX`, the flows of a backend that has never replied move elsewhere, as nobody would
 resend their datagrams. The flows of other backends stay.
+
+A flow is the UDP traffic of one client address and port. A port `is_one_way` if no flow has ever
+had a reply from it, and `stays_closed` once it has been closed for longer than a restart takes.
 """
 
 import contextlib
@@ -56,7 +59,7 @@ async def wait_until_reopened(backend: Backend, waiting: Sized, divert: Callable
             while True:
                 await _wait_for_next_probe(backend, waiting)
                 if not await _is_refused(backend, sock):
-                    return backend.accepts_pinned
+                    return backend.accepts_pinned  # False if it serves no sessions any more.
                 if own_time.current_time() >= restart_deadline:
                     port.stays_closed = True
                     divert()
@@ -101,6 +104,7 @@ async def _is_refused(backend: Backend, sock: socket.socket) -> bool:
     while silences < silences_needed and backend.accepts_pinned:
         sent_at = trio.current_time()
         if not port.stays_closed:
+            # This makes the machine's ports that stay closed postpone their own probes.
             port.note_probe()
         try:
             with contextlib.suppress(BlockingIOError):

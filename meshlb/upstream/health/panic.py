@@ -36,6 +36,7 @@ def kept_by_panic(pool: Pool) -> list[Backend]:
     if not threshold:
         return []
 
+    # A leaving backend is a discovered one that DNS no longer lists, or a pod that is draining.
     present = (
         backend for backend in pool.backends.values() if backend.presence is not DnsPresence.LEAVING
     )

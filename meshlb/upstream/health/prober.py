@@ -5,6 +5,8 @@
 A probe connects as requests do and reads the response with the same parser, so it finds what a new
 client would find. These are the rules:
 
+- It takes `fall` failed probes in a row to mark a backend down, and `rise` passed ones to mark it
+  up again.
 - The first probe alone decides: a backend that is dead at the start is down at once. A hot upgrade
   is not a start: the next process continues with the counts and the timers of this one.
 - When a request fails to connect, the next probe is brought forward. Such early probes alone do not
@@ -203,6 +205,7 @@ class _Watch:
 
     pool: Pool
     health: Health
+    """Counts the results towards `rise` and `fall`."""
     probe_now: trio.Event = field(default_factory=trio.Event)
     """An event that is set to bring the next probe forward."""
     cancel_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
@@ -218,6 +221,7 @@ class _Watch:
     passed_at: float = -math.inf
     """When the latest passed probe began."""
     mysql_detector: mysql.Detector = field(default_factory=mysql.Detector)
+    """Remembers whether the target is a MySQL server, whose handshake a probe has to complete."""
     fault: str = ""
     """The error message of the latest probe; empty if it has passed or has timed out."""
     brief_failures: tuple[tuple[float, str], ...] = ()
@@ -270,6 +274,7 @@ class Prober:
     def __init__(self, pools: Iterable[Pool]) -> None:
         self._watches: dict[Backend, _Watch] = {}
         self._by_pool: dict[PoolName, set[Backend]] = {}
+        """The watched targets of each pool."""
         self.wait_for_other_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         """A function that waits until the node's other processes have applied all messages."""
         self._panic_cache: dict[PoolName, tuple[float, set[Backend]]] = {}
@@ -580,6 +585,8 @@ class Prober:
         try:
             check_port = _health_settings_of(backend, watch.pool).port
             probes_traffic_port = check_port in (None, backend.address.port)
+            # The probe gets the records of replies and refusals of the probed port, and of the port
+            # to which clients' datagrams go.
             udp_probe = SilentProbe(
                 backend.udp_port if probes_traffic_port else UdpPort(), backend.udp_port
             )
@@ -718,8 +725,10 @@ class Prober:
             for endpoint in target.configured_backend.endpoints
             if endpoint.healthy and not endpoint.is_falling
         ]
-        # If its last serving address fails, the whole backend is cut off.
+        # If its last serving address fails, the connections to the whole backend are closed.
         falling = target.configured_backend if serving == [target] else target
+        # While it is "falling", it gets no new sessions, and all processes close their connections
+        # to it.
         falling.set_falling(True)
         try:
             await self.wait_for_other_processes()
@@ -817,6 +826,7 @@ def _at_port(port: int, address: Address) -> Address:
 
 async def _wait_out_cooldown(watch: _Watch) -> None:
     """Wait until a backend's cooldown is over, or its pool has no other backend to serve."""
+    # A backend that is not sticky only serves an error page, and does not count.
     while watch.is_in_cooldown and any(
         other.is_ready and other.is_sticky for other in watch.pool.backends.values()
     ):

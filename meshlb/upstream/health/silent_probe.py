@@ -134,10 +134,12 @@ class SilentProbe:
     def _seems_closed(self, sent_at: float) -> bool:
         """Return whether the port is probably closed, and another datagram got the refusal."""
         port = self._probed_port
+        # The port is one-way if no client's flow has ever had a reply from it.
         if self._traffic_port.is_one_way:
             # Nobody resends the datagrams that are lost while probes are inconclusive, so a very
             # recent refusal by any port of the machine is enough.
             return port.may_be_rate_limited(sent_at + port.icmp_rate_limit_s / 2)
+        # `stays_closed`: the port has been closed for longer than a restart takes.
         return port.stays_closed and port.refused_at > sent_at
 
     def close(self) -> None:
