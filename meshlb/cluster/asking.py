@@ -146,6 +146,7 @@ def unreachable_nodes(mesh: Mesh) -> dict[NodeName, str]:
     known = {member.name for member in mesh.members()}
     unseen = dict.fromkeys(mesh.membership.voters - known, "it has not been seen since the start")
     reasons = {MemberState.SUSPECT: NO_ANSWER_REASON, MemberState.DEAD: "it is dead"}
+    # `proxies` are the members that serve clients.
     return unseen | {m.name: reasons[m.state] for m in mesh.proxies() if m.state in reasons}
 
 
@@ -211,6 +212,7 @@ class Inquiry(Generic[Q, A]):
         """Answer the queries of other members, each in a task of its own, until cancelled."""
 
         async def answer(sender: NodeName, query_id: int, query: Q) -> None:
+            # `Contained` reports an exception as a bug, and suppresses it.
             with Contained("messages between members"):
                 packed_answer = self._answer_codec.pack(await self._own_answer(query))
                 self._mesh.best_effort.post(

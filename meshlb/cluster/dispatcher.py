@@ -10,6 +10,10 @@ Frames arrive at `deliver`, datagrams at `receive_datagram`, and periodic work s
 All effects of the membership go through `_perform`. A bug under `fatal` stops the node; under
 `Contained` it is only reported. Their argument names the component that has failed.
 
+The view is this node's list of members and their states. A link, or stream, is the TCP connection
+to a peer. A seed is an address at which to look for members. A node is in sync once it has the
+whole stick table. A witness is a member that only votes.
+
 Spec: protocol/spec/membership.md, protocol/spec/replication.md.
 """
 
@@ -179,7 +183,9 @@ class Dispatcher:
             started_at=self._created_at,
             on_synced=self._on_synced,
         )
+        """Pulls a peer's stick table until this node is in sync."""
         self._synced_peers = SyncedPeers(pins)
+        """Tracks which peers may lack pins of this node, so that the tables are compared first."""
         self._links: Links | None = None
         self._timers: MembershipTimers | None = None
         self._member_changes = MemberChanges(
@@ -193,7 +199,9 @@ class Dispatcher:
         self.value_peers = ValuePeers(membership)
         self._liveness_throttle = LivenessThrottle()
         self._reachability = Reachability(me.address)
+        """Warns of peers with which TCP works, but no datagrams pass."""
         self._rekeying = LinkRekeying(me.name, keys)
+        """Replaces links after the cluster's secrets have changed."""
         self.exited_members = ExitedMembers()
         self.clusters: Callable[[], tuple[int, ...]] = lambda: ()
         """A getter for the ids of this cluster and its predecessors; empty if it may join any."""
@@ -224,6 +232,8 @@ class Dispatcher:
         self._timers = MembershipTimers(self._membership, loop, self._perform)
         self._pins.on_pulled = self._check_sync
         self.fitness.watch(self._resign_if_sick)
+        # In strict mode, agree on no pin while unreachable members may win a majority without this
+        # node: they would not learn of the pin.
         self._pins.claims.watch_ties(lambda: self._membership.may_lose_tie(self._now()))
         self.broadcasts.handle(UNREACHED, self._receive_tie_report)
         self._keys.begin(self._on_keys_changed, lambda: self.send_to_all(self._keys.state))
@@ -297,7 +307,11 @@ class Dispatcher:
     # Membership --------------------------------------------------------------------------
 
     def _resign_if_sick(self) -> None:
-        """Resign as a primary and backup of session keys while this node is too sick for that."""
+        """Resign as a primary and backup of session keys while this node is too sick for that.
+
+        The primary and the backup of a key are the two members that agree on its pin. A member that
+        is sick, that is, alive but degraded, leaves that duty to others.
+        """
         self.set_resigned(has_resigned=Duty.SLOTS in self.fitness.given_up(self._me.name))
 
     @fatal("the member loop")
@@ -435,6 +449,7 @@ class Dispatcher:
         self._member_changes.reset_dial_count(link.name)
         self._join_attempts.mark_tried(link.dialled_address, link.peer.address)
         self._table_sync.forget_refusals(link.dialled_address, link.peer.address)
+        # Accept datagrams from this process of the peer, once it has answered a challenge.
         self._port.introduce(link.name, link.peer.boot_id)
         if link.name in self._membership.ownership.other_side:  # This heals a partition.
             self._synced_peers.on_peer_dead(link.name)
@@ -514,6 +529,8 @@ class Dispatcher:
                 address, refusal, is_peer_synced=is_peer_synced, now=self._now()
             )
             if refusal is Refusal.NAME_TAKEN:
+                # Dial it again soon: that member may still list an earlier start of this node as
+                # alive.
                 self._membership.on_name_taken(address)
         self._check_sync()
 
@@ -582,13 +599,17 @@ class Dispatcher:
         self._keys.mark_hash_key_in_use()
         self._pins.table_fetcher.on_synced()
         if not self._is_witness:  # A witness has no pins on which others could rely.
-            self._resign_if_sick()  # The previous process may have given up the slots.
+            self._resign_if_sick()  # The previous process may have resigned.
             self._perform(self._membership.set_synced(now))
 
     # Secrets -----------------------------------------------------------------------------
 
     def _advance_lockdown(self) -> None:
-        """Advance a lockdown: drop the stolen secrets, and then wait for their links to close."""
+        """Advance a lockdown, the state of this node while stolen secrets are being replaced.
+
+        The node drops those secrets, and then waits for the links that they have authenticated to
+        close.
+        """
         if self._table_sync.is_complete:  # Until then, this node may not know of all members.
             self._keys.end_theft(needed_by=members_needing_secret(self._membership))
         self._keys.review_lockdown({link.name: link.key_id for link in self.links.all()})

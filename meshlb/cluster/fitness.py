@@ -122,9 +122,11 @@ class Fitness:
         self._transport = transport
         self._name = name = membership.me.name
         self._live = {name: membership.me}
+        """The live members by name, including this node."""
         self._judge = Judge(name)
         self._load_meter = LoadMeter()
         self._peer_paths = PeerPathSensor(name, membership.timings, self._is_distant)
+        """Tests the network paths to the peers with pings."""
         self._exchange = ReportExchange(membership.me, transport)
         self._sensors: list[Sensor] = [self._peer_paths.readings, self._cpu_readings]
         self._offers: dict[Duty, Callable[[], bool]] = {MEMBER_DUTIES: lambda: membership.me.synced}
@@ -162,7 +164,11 @@ class Fitness:
         return self._given_up.get(member, NO_DUTY)
 
     def is_serving(self, member: NodeName) -> bool:
-        """Return whether a member is ready for clients, and fails no check that sends them away."""
+        """Return whether a member is ready for clients, and fails no check that sends them away.
+
+        `Duty.DNS` is being listed in DNS answers, and `Duty.ADDRESS` is holding floating addresses.
+        The `costs` of a diagnosis are the duties that a healthier node takes over.
+        """
         report = self._exchange.reports.get(member, NO_REPORT)
         if Duty.DNS not in report.offered or report.given_up & CLIENT_TRAFFIC_DUTIES:
             return False
@@ -189,9 +195,11 @@ class Fitness:
             for diagnosis in self._judge.diagnoses
             # A diagnosis with two members blames the path between them.
             if len(diagnosis.members) == 1
+            # `SLOTS` is the duty of agreeing on the backends of session keys.
             if Duty.SLOTS in diagnosis.costs
             or diagnosis.check is Check.DESCRIPTORS
             or (
+                # Such a check moves clients away only if they are affected.
                 RULES[diagnosis.check].needs_demand
                 and self.fails_at_minority(diagnosis.check, diagnosis.subject)
             )
@@ -245,6 +253,7 @@ class Fitness:
         # A report only has a load while some member fails a check of a path, or one that load can
         # cause. Then, or while paths are being tested, TCP may not deliver the report.
         if own_report.load is not None or self._peer_paths.is_busy:
+            # Stop testing the paths to members whose fault is known without this node's readings.
             self._peer_paths.leave_to_others(judge.blame.diagnosed_without(self._name))
             self._exchange.send_around_bad_paths(self._live, self._peer_paths.tests, now)
         if judge.given_up != self.given_up(self._name):
@@ -257,6 +266,7 @@ class Fitness:
         duty, unless this node stands aside too.
         """
         tied_members = self.tie.winners | self.tie.losers
+        # `LINE_CUT`: nothing passes in at least one direction. `NO_STREAM`: only datagrams pass.
         link_down_checks = (Check.LINE_CUT, Check.NO_STREAM)
         for name in tied_members & reports.keys():
             report = reports[name]
@@ -355,7 +365,7 @@ class Fitness:
                     _log.info("node took duties back", member=name, duties=_duty_names(regained))
         call_each("fitness checks", self._watchers)
 
-    # For the dispatcher ------------------------------------------------------------------
+    # Events and timers, which `cluster/dispatcher.py` passes on --------------------------
 
     def tick(self) -> None:
         """Send the test pings, and call `review`, when due; call this at least twice a second."""
@@ -583,7 +593,7 @@ class ReportExchange:
     def send_around_bad_paths(
         self, live: Collection[NodeName], under_test: Collection[NodeName], now: float
     ) -> None:
-        """Repeat this node's report by UDP where TCP may fail, and relay reports of cut-off peers.
+        """Repeat this node's report by UDP where TCP may fail, and relay reports around cut paths.
 
         `under_test` are the peers whose paths this node is testing.
         """

@@ -15,6 +15,9 @@ The cluster replicates three kinds of data:
 * Values are the items of the key-value store, such as the data of Redis clients.
 * Overrides are the results of operators' commands, such as the drain of a backend.
 
+The view is this node's list of members and their states. Voters are the members that count towards
+the majority. Seeds are the addresses at which a node looks for members.
+
 Spec: protocol/spec/pins.md, W2.
 """
 
@@ -155,6 +158,7 @@ class Mesh:
         self.name = name
         self._on_override = on_override
         self._slots = SlotMap(())
+        """Maps ranges of session keys to the members in charge of them; a cache for `holders`."""
         self.clock = TableClock()
         self.counters = MeshCounters()
         self.disk = DiskQueue()
@@ -311,7 +315,10 @@ class Mesh:
         on_view()
 
     def holders(self, key: SessionKey) -> tuple[NodeName | None, NodeName | None]:
-        """Return the primary and the backup of `key`; None for a role that no member can fill."""
+        """Return the primary and the backup of `key`; None for a role that no member can fill.
+
+        They are the two members that agree on the key's pin.
+        """
         owners = self.membership.ownership.owners
         if self._slots.owners != frozenset(owners):  # Computing the slots is expensive.
             self._slots = SlotMap(owners)
@@ -350,12 +357,18 @@ class Mesh:
         else:
             dispatcher = self._member.dispatcher
             values.on_voters = dispatcher.on_voters_changed
+            # The ids of this cluster and its predecessors, by which a peer of a separate cluster is
+            # refused.
             dispatcher.clusters = lambda: values.consensus.clusters
             dispatcher.value_peers.begin(values.receive)
             dispatcher.on_voters_changed(values.consensus.voters)
 
     def use_zones(self, zone_of: Callable[[NodeName], str | None]) -> None:
-        """Spread the voters over zones from now on; see `ValuePeers.zone_of`."""
+        """Spread the voters over zones from now on.
+
+        `zone_of` returns a member's zone: empty if it has none, and None if it has not reported
+        one.
+        """
         self.fitness.zone_of = zone_of
         if self._member is not None:
             value_peers = self._member.dispatcher.value_peers
@@ -382,7 +395,10 @@ class Mesh:
     async def override_setting(
         self, setting: Setting[T], scope: str, name: str, value: T | None
     ) -> Receipt:
-        """Override a setting, cluster-wide; see `Overrides.make_setting`."""
+        """Override a setting, cluster-wide; a `value` of None resets it.
+
+        `scope` and `name` say what it applies to, such as the pool and the backend of a weight.
+        """
         override = self.overrides.make_setting(setting, scope, name, value, wall_ms=wall_ms())
         return await self._apply_and_replicate([override])
 
@@ -568,6 +584,7 @@ class ClusterMember:
             keys=self.keys,
         )
         self._retirements = Retirements(self.membership, self.dispatcher.broadcasts, mesh.forget)
+        """Forgets the voters that have left for good, and have asked for that."""
         self.links = Links(
             Credentials(me, keyring, label),
             reactor=reactor,

@@ -53,6 +53,7 @@ def why_incomplete(me: NodeName, copies: Collection[PeerCopy], *, needs_votes: b
     if not copies:
         return "no other node answers, or all refuse this one"
 
+    # Take the newest list of voters: `number` is its serial number, and `origin` the cluster's id.
     latest = max(
         (copy.voters_state for copy in copies), key=lambda state: (state.number, state.origin)
     )

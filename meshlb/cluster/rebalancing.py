@@ -140,6 +140,7 @@ class KindProgress(NamedTuple):
     progress: RebalanceProgress
 
 
+# `in_lockdown`: these messages pass even while stolen secrets are being replaced.
 SURVEY: Final = Topic("rebalance-survey", LoadQuery, in_lockdown=True)
 REPORT: Final = Topic("rebalance-report", LoadReport, in_lockdown=True)
 PROGRESS: Final = Topic("rebalance-progress", RebalanceProgress, in_lockdown=True)
@@ -224,6 +225,7 @@ class Rebalancer:
         self._progress: RebalanceProgress | None = None
         self._progress_received_at = -math.inf
         self._waiter = Waiter()
+        """Lets tasks wait for answers and for progress from other nodes."""
         self._nursery: trio.Nursery | None = None
         self._leader_scope: trio.CancelScope | None = None
         """The cancel scope of the rebalance that this node leads; None if it leads none."""
@@ -234,6 +236,7 @@ class Rebalancer:
         self._latest_counts: dict[NodeName, KindCounts] = {}
         """Each node's counts of all kinds of connections, from this node's latest survey."""
         self._schedule = RebalanceSchedule()
+        """Decides when an automatic rebalance is due."""
         self._automatic_leader: tuple[NodeName | None, float] = None, -math.inf
         """The last node with a lower name and `auto = true` that has sent a survey, and when."""
         mesh.broadcasts.handle(SURVEY, self._answer_survey)
@@ -401,6 +404,7 @@ class Rebalancer:
             if not reason and kind in counts_by_node[name]
         }
         not_ready |= dict.fromkeys(silent, "it does not answer")
+        # A member that is not `synced` has yet to receive the whole stick table.
         not_ready |= {
             m.name: "it is joining" for m in live if not (m.name in can_rebalance or m.synced)
         }

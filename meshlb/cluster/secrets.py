@@ -23,12 +23,12 @@ a note that all others are stolen. The node then `is_locked_down` for three stag
    links as in stage 1.
 3. It waits for its peers to close such links too.
 
-Meanwhile each `Topic` and `Inquiry` is refused unless it declares `in_lockdown`, and each admin
-route unless it is `allowed_in_lockdown`. Code that writes or sends files or credentials checks
-again, as a lockdown may begin while it waits.
+Meanwhile each kind of broadcast (`Topic`) and of query to all members (`Inquiry`) is refused unless
+it declares `in_lockdown`, and each admin route unless it is `allowed_in_lockdown`. Code that writes
+or sends files or credentials checks again, as a lockdown may begin while it waits.
 
-The note stays in the `secrets_file` until the last pushed configuration is withdrawn: a node with
-an empty disk has no other way to know that this configuration may be the thief's.
+The note stays in the `secrets_file` until the last configuration that was pushed to all nodes is
+withdrawn: a node with an empty disk has no other way to know that it may be the thief's.
 
 Spec: protocol/spec/sealing.md, "Keyring" and "After a theft".
 """
@@ -243,7 +243,8 @@ class ClusterKeys:
         self.keyring = keyring
         self._is_saved = False
 
-        # A hash key that is in use changes when a backup is restored, or when clusters merge. That
+        # A hash key that is in use changes when a backup is restored, or when clusters merge.
+        # `hash_key_born_ms` is when a cluster first used the key, and the oldest key wins. So that
         # of a backup is dated 1 ms before the one that it replaces.
         is_restored = state.hash_key_born_ms == before.hash_key_born_ms - 1
         if before.hash_key != state.hash_key and before.hash_key_born_ms and not is_restored:
@@ -312,7 +313,10 @@ class ClusterKeys:
         return tuple(map(key_id_of, listed))
 
     def _for_peers(self, state: KeyringState, in_file: tuple[KeyId, ...]) -> KeyringState:
-        """Return `state` as it is sent: without overrides while a thief may be listening."""
+        """Return `state` as it is sent: without overrides while a thief may be listening.
+
+        `in_file` has the ids of the configured secrets.
+        """
         state = replace(state, in_file=in_file)
         return _without_overrides(state) if self._has_stolen_links else state
 

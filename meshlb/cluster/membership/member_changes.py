@@ -90,12 +90,14 @@ class MemberChanges:
 
         if member.state is MemberState.DEAD:
             keep_newest(self._dead, member.name, member.boot_id, MEMBERS_MAX)
+            # Either side may miss pins from now on, so the tables are compared when it returns.
             self._synced_peers.on_peer_dead(member.name)
         elif member.is_live and self._dead.pop(member.name, None) == member.boot_id:
             # The same process is back, so it was cut off, and has not restarted.
             self._pins.on_member_returned(member.name)
         self._update_suspects(member)
         if member.is_live:
+            # Accept datagrams from this process of the member, once it has answered a challenge.
             self._port.introduce(member.name, member.boot_id)
         else:
             self.reset_dial_count(member.name)
@@ -177,6 +179,7 @@ def why_minority(membership: Membership) -> str:
     """Return why this node is in a minority, and what an operator can do; empty with a majority."""
     if membership.ownership.quorate:
         return ""
+    # A node is in sync once it has the whole stick table. A witness only votes, and needs none.
     if not (membership.me.synced or membership.me.is_witness):
         return "this node is not in sync yet"
     # It has lost a tie: two groups reach a third member but not each other, and one has to yield.
@@ -197,6 +200,8 @@ def why_minority(membership: Membership) -> str:
                 f"missing: {_abbreviated_list(missing)} (run `meshlb forget NAME` for each that"
                 " will not come back)"
             )
+            # A voter is proven if it is present with the store that the list of voters names for
+            # it.
             if unproven := sorted((voters & live) - membership.proven_voters):
                 clauses.append(
                     f"present but not voting: {_abbreviated_list(unproven)} (a voter that was away"

@@ -15,6 +15,7 @@ from meshlb.model import MemberState, NodeName
 from meshlb.wire.topics import Topic
 
 RETIRING: Final = Topic("retiring", bytes, in_lockdown=True)
+"""The request to be forgotten; it passes even while stolen secrets are being replaced."""
 
 
 class Retirements:

@@ -18,7 +18,8 @@ from meshlb.net import alarms
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
 
-# Each kind of tag is a topic, and the pattern that a valid text matches.
+# Each kind of tag is a topic, and the pattern that a valid text matches. `in_lockdown` lets it pass
+# even while stolen secrets are being replaced.
 PROGRAM: Final = Topic("program", Payload, in_lockdown=True), re.compile(rb"[0-9A-Za-z.+-]{1,64}")
 ZONE: Final = Topic("zone", Payload, in_lockdown=True), re.compile(rb"[A-Za-z0-9._-]{0,63}")
 

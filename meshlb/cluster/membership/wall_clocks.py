@@ -19,6 +19,7 @@ from meshlb.model import NodeName
 from meshlb.wire.topics import Topic
 
 WALL_CLOCK: Final = Topic("wall-clock", float, in_lockdown=True)
+"""A member's wall-clock time; it passes even while stolen secrets are being replaced."""
 
 ANNOUNCE_EVERY_S: Final = 10.0
 

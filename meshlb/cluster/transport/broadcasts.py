@@ -157,7 +157,10 @@ class Broadcasts:
         self._on_gone: list[OnPeer] = []
         self._in_flight: dict[int, _InFlight] = {}
         self._handled: OrderedDict[tuple[NodeName, BootId, int], None] = OrderedDict()
-        """The sender, its boot id and the number of each recently handled broadcast."""
+        """The sender, its boot id and the number of each recently handled broadcast.
+
+        The boot id identifies one start of the sender, whose numbers begin again after a restart.
+        """
         self._link_tokens: dict[NodeName, object] = {}
         """A token for each peer's current link, by which a deferred ack notices a reconnect."""
         self._last_number = 0

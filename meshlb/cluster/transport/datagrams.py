@@ -61,7 +61,10 @@ _ARRAY_HEADER_BYTES_MAX: Final = 3
 """The largest MessagePack array header that can precede the messages of a datagram."""
 
 OnDatagram = Callable[[NodeName, BootId, Address, tuple[Message, ...]], None]
-"""A callback for a datagram: its sender, the sender's boot id, its source address, its messages."""
+"""A callback for a datagram: its sender, the sender's boot id, its source address, its messages.
+
+A boot id identifies one start of a member's process.
+"""
 
 
 class DatagramPort:
@@ -320,7 +323,9 @@ class Reachability:
         """Note `messages` that came over the stream; `address` is what `peer` advertises."""
         for message in messages:
             if isinstance(message, (Ping, Ack)) and message.seq >= FIRST_LEASE_SEQ:
-                continue  # Lease renewals and path tests use TCP even if datagrams pass.
+                # These pings renew this node's hold on the majority, or test a network path. They
+                # use TCP even if datagrams pass.
+                continue
             if isinstance(message, Ping):
                 # One warning is enough, whichever peer it is about.
                 has_warned = self._tcp_pings.has_reached_threshold

@@ -14,7 +14,7 @@ ends.
   `REMOVED_SECRET_GRACE_S_MAX` is closed.
 * `RefusalLog` logs why nodes refuse each other, in few lines. A refused node logs one error for
   each address and reason until something changes there; a refusing node counts each refusal, and
-  logs each reason at most once a minute. docs/troubleshooting.md says what to do about each reason.
+  logs each reason at most once a minute.
 
 Spec: protocol/spec/handshake.md; protocol/spec/sealing.md, K5 and K6.
 """
@@ -80,7 +80,7 @@ One more cancels the oldest: a normal handshake takes milliseconds, so the oldes
 """
 
 DIALS_MAX: Final = 64
-"""The most dials in progress; a further one is dropped, and the dispatcher asks for it again."""
+"""The most dials in progress; a further one is dropped, and is asked for again later."""
 
 LINKS_MAX: Final = 1_024
 """The most established links, which is more than a cluster may have members.
@@ -212,6 +212,7 @@ class Links:
         self._handshaker = Handshaker(tls)
         self._by_name: dict[NodeName, Link] = {}
         self._half_open = Strangers(HALF_OPEN_MAX)
+        """The unfinished handshakes of accepted connections; see `HALF_OPEN_MAX`."""
         self._dialling: set[Address] = set()
         self._short_lived_links: dict[Address, int] = {}
         """How many links in a row to each address have ended within `SHORT_LIVED_S`."""
@@ -370,6 +371,7 @@ class Links:
         if (
             current is not None
             and current.is_open
+            # The same boot id means the same process: the peer has not restarted.
             and current.peer.boot_id == peer.boot_id
             and current not in self._renewing.values()
         ):
@@ -643,6 +645,8 @@ class LinkRekeying:
 
         The node with the lower name dials, once both sides encrypt with the same secret.
         """
+        # This is the peer's latest report on its keyring; `sealing` is the secret with which it
+        # encrypts.
         report = self._keys.report_of(link.name)
         uses_same_secret = report is not None and report.sealing == self._keys.keyring.key_ids[0]
         return uses_same_secret and self._me < link.name
