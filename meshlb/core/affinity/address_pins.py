@@ -10,8 +10,8 @@ know this scheme they are ordinary pins, so those store and replicate them too.
 
 The key of each piece is a hash of the key and the backend name of the previous pin. So even if
 several nodes pin the client at the same time, a complete chain spells an address that one of them
-has proposed, and never a mixture. All keys of a chain have the same slot, so the same nodes decide
-on them.
+has proposed, and never a mixture. All keys of a chain are in the same slot (range of keys), so the
+same nodes decide on them.
 """
 
 import hashlib
@@ -35,7 +35,8 @@ ADDRESSES_POOL: Final = PoolName("@addresses")
 """The pool of the pins that describe addresses, which operators never see."""
 
 PIECE_TTL_S: Final = 7_200.0
-"""The ttl of the pin that holds a piece. It has to outlast the client's pin and its grace period.
+"""The ttl of the pin that holds a piece. It has to outlast the client's pin and its grace period,
+in which that pin has expired but can still be renewed.
 """
 
 CODES_PER_FAMILY: Final = 1 << 14

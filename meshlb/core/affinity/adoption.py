@@ -52,9 +52,11 @@ class OldProxySessions(Generic[B]):
         random_bytes: Callable[[int], bytes],
         usable_backend: Callable[[Pin], B | None],
     ) -> None:
-        """Set up the search; `BackendChooser` describes most arguments.
+        """Set up the search in `pool`.
 
         Args:
+            old_hash: reproduces the old proxy's hash; None if it did not balance by one.
+            hasher: turns a value that a sticky rule has found into a session key.
             usable_backend: returns the backend of a pin, or None if that backend cannot be used.
         """
         self.cookie = cookie
@@ -76,7 +78,8 @@ class OldProxySessions(Generic[B]):
     ) -> B | None:
         """Return the backend at which the old proxy has `session`, or None if none is known.
 
-        `rule` is the sticky rule under which the session is about to be pinned.
+        `rule` is the sticky rule under which the session is about to be pinned. `client` is the
+        client's IP address, as text.
         """
         backend = None
         if self.cookie is not None:
@@ -113,7 +116,8 @@ class OldProxySessions(Generic[B]):
             return None
         prefixes = [session.value[:prefix_length]]
         if rule.is_shared and rule.regex is None and request is not None:
-            # The old proxy may have truncated the key without decoding it first.
+            # A shared rule, whose key many clients use, decodes percent-escapes. The old proxy may
+            # have truncated the key without decoding it first.
             prefixes.append(
                 rule.form.normalize((rule.kind.find(rule, request) or b"")[:prefix_length])
             )
@@ -140,8 +144,8 @@ class OldProxySessions(Generic[B]):
         # because they renew their pins too rarely for that.
         is_unproven = request is not None and not request.upgrade
         proposal = propose_pin(self._pool, rule, key, backend.name, is_unproven=is_unproven)
-        # With this `by_hash`, the node chooses another backend only if an operator has unpinned the
-        # key. So a client cannot undo `meshlb unpin` with the old proxy's cookie.
+        # `ANY_IF_UNPINNED` lets the node choose another backend only if an operator has unpinned
+        # the key. So a client cannot undo `meshlb unpin` with the old proxy's cookie.
         return Decision(None, rule, key, proposal=replace(proposal, by_hash=ANY_IF_UNPINNED))
 
     def follow_move(
@@ -166,6 +170,7 @@ class OldProxySessions(Generic[B]):
             moved_from=pin.backend,
             epoch=pin.epoch,
         )
+        # The backend is fixed, unless an operator has unpinned the key.
         move = replace(move, by_hash=ANY_IF_UNPINNED)
         return Decision(None, rule, cookie.key, proposal=move, client_cookie=cookie)
 

@@ -45,8 +45,8 @@ class Balancer(Generic[B]):
         hash_by: the part of a request's target that the policy hashes if no sticky rule finds a
             key; None if the pool has no such option.
         partners: the balancers of the pools that share sessions with this one (`sessions_of`).
-        undo_picks: set by the fast path while it holds picks that it has made in advance. It is a
-            callback that returns the unused ones with `put_back`.
+        undo_picks: set while the fast path (the C code for ordinary traffic) holds picks that were
+            made in advance. It is a callback that returns the unused ones with `put_back`.
         is_notified_of_changes: whether the pool calls `backends_changed` each time a backend's
             share of new sessions changes. If not, the cached candidates cannot be trusted, and each
             pick examines all backends.
@@ -198,7 +198,8 @@ class Balancer(Generic[B]):
     def _hash_shared_key(self, proposal: Proposal) -> BackendName:
         """Choose the backend for a key that many clients share, by rendezvous hashing.
 
-        Zones, queues and slow starts are ignored, because they may differ from node to node.
+        Zones, queues and slow starts (the reduced share of a backend that has just come up) are
+        ignored, because they may differ from node to node.
         """
         # The lowest backup level wins, and within it the highest score.
         scores = [

@@ -56,7 +56,8 @@ class CachePolicy(Generic[B]):
             The decision is valid up to `until`, while the keys' change counters add up to
             `change_count`. From `check_logins_from` on, a response that sets cookies or redirects
             has to be checked for a login, which needs a fresh cookie; see
-            `CookieWriter.refresh_for_login`.
+            `CookieWriter.refresh_for_login`. A key's change counter changes when its pin is
+            replaced.
         """
         key = decision.key
         pin = decision.pin
@@ -94,6 +95,8 @@ class CachePolicy(Generic[B]):
             until = min(until, sent_cookie.refreshed_at + rule.reseal_s)
             if rule.max_age_s is not None:
                 until = min(until, sent_cookie.made_at + rule.max_age_s)
+            # Without SameSite, Chromium sends only a recently set cookie with the form by which
+            # another site returns from a login.
             if rule.cookie.same_site is None:
                 check_logins_from = sent_cookie.refreshed_at + COOKIE_FRESH_S
 
@@ -107,7 +110,7 @@ class CachePolicy(Generic[B]):
     def _other_key_valid_until(
         self, decision: Decision[B], rule: KeyRule, key: SessionKey, now: float
     ) -> float:
-        """Return until when `key` needs no touch and cannot alter routing; `now` if it may do so.
+        """Return until when `key` needs no renewal and cannot alter routing; `now` if it may.
 
         `key` is one of `other_keys`: of a request's cookie and session id, the one that has not
         routed it.
@@ -120,6 +123,7 @@ class CachePolicy(Generic[B]):
         # `SessionFinder._outranks`. An id that has lost because its backend is unusable would win
         # again when that backend comes back.
         cookie_decides = pin.backend == backend.name and not backend.has_many_endpoints
+        # Only cookies yield to the session ids that backends issue.
         key_is_id = not rule.kind.yields_to_ids
         stays_outranked = key_is_id == cookie_decides
         return pin.expires_at - rule.quiet_s if stays_outranked else now

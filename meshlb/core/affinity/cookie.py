@@ -136,6 +136,7 @@ class CookieSealer:
         Args:
             secrets: at least one secret of 16 to 64 bytes. The first one seals cookies, and all of
                 them open cookies. Those after the first may also come from `replaced_secret`.
+            pool: the pool to which the cookies are bound.
             name: the name of the cookie.
             clock: shared by all sealers of a process; call `clear_caches` when it has changed.
             related: the other pools whose cookies are opened too, each with its cookie's name.
@@ -318,6 +319,7 @@ def _template_line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
         attributes = b"; SameSite=" + rule.cookie.same_site.capitalize().encode()
     if rule.cookie.domain is not None:
         attributes += b"; Domain=" + rule.cookie.domain.encode()
+    # `outlives_pin`: the cookie restores its pin however long the session has been idle.
     if rule.cookie.persistent and rule.cookie.outlives_pin and rule.max_age_s is not None:
         attributes += b"; Max-Age=%d" % rule.max_age_s
     elif rule.cookie.persistent:

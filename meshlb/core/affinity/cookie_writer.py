@@ -139,6 +139,7 @@ class CookieWriter(Generic[B]):
         sealer = self._sealer
         if decision.cookie is None or decision.rule is None or sealer is None:
             return b""
+        # A client without any load-balancer cookie has none that ours could overwrite.
         if decision.rule is self._keyless_rule and not (with_other_pools or request.lb_cookies):
             return self.first_visit_lines(decision, secure)
         return self._old_cookie_line(decision) + set_cookie_lines(
@@ -158,6 +159,7 @@ class CookieWriter(Generic[B]):
         return lines if self._old_cookie is None else self._old_cookie_line(decision) + lines
 
     def _old_cookie_line(self, decision: Decision[B]) -> bytes:
+        """Return the Set-Cookie line for the old proxy's cookie; empty if this node sets none."""
         if self._old_cookie is None or decision.backend is None:
             return b""
         pin = decision.pin  # Prefer the pinned backend, as the chosen one may be only a stand-in.

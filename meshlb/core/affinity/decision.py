@@ -113,9 +113,10 @@ def propose_pin(
     """Return a proposal to pin `key` to `backend`, with the lifetimes of `rule`.
 
     Args:
-        moved_from, epoch: the backend and the epoch of the pin that is to be replaced, if any.
-        is_unproven: whether the client may have made the key up.
-        may_use_any_backend: whether another backend would do as well; see `Proposal.by_hash`.
+        moved_from, epoch: the backend and the version number of the pin to be replaced, if any.
+        is_unproven: whether the client may have made the key up; the pins of such keys are limited.
+        may_use_any_backend: whether another backend would do as well. A node that may have to
+            decide alone then chooses by the key's hash, so that isolated nodes choose alike.
     """
     return Proposal(
         key,
@@ -140,5 +141,6 @@ def pinned_at(pin: Pin, sent_cookie: LbCookie | None) -> float:
     made_at = pin.stamp_ms / MS_PER_S
     if sent_cookie is None or sent_cookie.backend != pin.backend or sent_cookie.epoch != pin.epoch:
         return made_at
-    # Cookies have whole seconds, and a pin that a worker has just restored has no stamp yet.
+    # Cookies have whole seconds, and a pin that a worker process has just restored has no date yet:
+    # its `stamp_ms` is 0.
     return min(made_at, sent_cookie.refreshed_at + 1) if made_at else sent_cookie.refreshed_at

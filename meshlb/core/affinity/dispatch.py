@@ -83,6 +83,7 @@ HTTP_REQUEST: Final = DispatchRules()
 TCP_CONNECTION: Final = DispatchRules(reloads_max=RELOADS_MAX, keeps_queue_position=True)
 UDP_FLOW: Final = DispatchRules(attempts_max=math.inf)
 LOGIN_CHECK: Final = DispatchRules(accepts_stand_in=True)
+"""The rules for meshlb's own request to a login service."""
 
 
 class DispatchBackend(Routable, Protocol):
@@ -127,7 +128,8 @@ class Dispatch(Generic[P, B]):
 
     Attributes:
         step: what the protocol's code has to do next.
-        pool, decision: where the client is going; they are valid while `has_pool` is true.
+        pool, decision: where the client is going; they are valid while `has_pool` is true. A
+            decision has a `backend` to connect to, or a `proposal` for a pin to be agreed on first.
         error: why the client has left its pool, or is refused.
         failed: the backends of `pool` that the client could not reach, with their errors.
         failed_pools: the pools of a split that could not serve the client.
@@ -251,6 +253,7 @@ class Dispatch(Generic[P, B]):
         elif self.has_pool and self._has_other_pool():
             self._choose_again(CHOOSE, (*self.failed_pools, self.pool))
         elif self._needs_stand_in():
+            # This counter also keeps `_needs_stand_in` from allowing a second try.
             self._reload_count += 1
             self.pool.chooser.choose_stand_in(self.decision, ())
             self.start_in_pool(self.pool, self.decision)

@@ -65,7 +65,8 @@ class IssuedKeys(Generic[B]):
         key_fields: the lower-case names of the header fields in which a response may issue a key.
         key_cookies: the lower-case names of the cookies in which a response may issue a key.
         soap_names: the names of the SOAP Header elements that rules ask for.
-        learning_rules: the rules with the option `learn`.
+        learning_rules: the rules with the option `learn`, which accept only ids that a backend has
+            issued.
         location_rules: the shared rules that may find a new room in a response's `Location`.
         creation_rules: the other rules that may find a new id there, if the status is 201 or 202.
         reads_locations: whether there are `location_rules` or `creation_rules`.
@@ -103,6 +104,7 @@ class IssuedKeys(Generic[B]):
     ) -> None:
         """Look for the keys of `rules`, of which `routing_rules` can route an HTTP request."""
         self._sessions = sessions
+        # The first are configured rules; the second are for the ids of protocols such as Socket.IO.
         self._application_rules = tuple(rules_for_application_keys(rules))
         self._protocol_rules = tuple(rules_for_issued_ids(rules))
         self.learning_rules = sessions.learning_rules

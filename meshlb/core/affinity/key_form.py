@@ -118,7 +118,8 @@ class KeyForm:
 class NameForm(NamedTuple):
     """The form in which the name of a room (a key that many clients share) is hashed.
 
-    `by` and `name` are the source and the name of a rule; see `room_names`.
+    `by` and `name` are the source and the name of a rule. If several rules of a pool find rooms,
+    all hash in the form of the first, so that a room has one key.
     """
 
     by: KeySource

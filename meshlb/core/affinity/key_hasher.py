@@ -46,12 +46,14 @@ class KeyHasher:
     def hash_for_split(self, split: str, rule: KeyRule, value: bytes) -> SessionKey:
         """Return the key of the pin that says in which pool of `split` the session `value` is.
 
-        All pools of the split compute the same key; see `version_pins`.
+        A split divides a route's new sessions between several pools, all of which compute the same
+        key. A pin is an entry of the stick table.
         """
         return self.hash(rule, value, PoolName(f"+{split}"))
 
     def earlier_keys(self, rule: KeyRule, name: bytes) -> Iterator[SessionKey]:
         """Yield the keys under which the room `name` may have been pinned with other settings."""
+        # `related_pools` are the pools that share sessions, each with the name of its rule.
         pools = [pool for pool, _ in rule.related_pools] if self._owner_pool else [self._pool]
         for parts in self.room_names.spellings(name):
             for pool in pools:

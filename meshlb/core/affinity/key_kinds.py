@@ -42,19 +42,24 @@ class KeyOptions(Protocol):
     """The attributes of a `KeyRule` that the functions of its kind read; see that class."""
 
     @property
-    def name(self) -> str: ...
+    def name(self) -> str:
+        """The name of the cookie, header, parameter or SOAP Header element."""
 
     @property
-    def token(self) -> bytes: ...
+    def token(self) -> bytes:
+        """`name` as the bytes to look for, in lower case for a header."""
 
     @property
-    def pattern(self) -> re.Pattern[bytes]: ...
+    def pattern(self) -> re.Pattern[bytes]:
+        """The compiled `KeyKind.target_regex` for this name."""
 
     @property
-    def prefixes(self) -> tuple[int, int] | None: ...
+    def prefixes(self) -> tuple[int, int] | None:
+        """How many leading bits of an IPv4 and of an IPv6 address are the key; None for all."""
 
     @property
-    def is_by_host(self) -> bool: ...
+    def is_by_host(self) -> bool:
+        """Whether the key is the request's host, which an absolute-form target may give."""
 
 
 _FindIssued = Callable[[KeyOptions, Iterable[SetCookie], Mapping[str, bytes]], list[bytes]]
@@ -113,7 +118,7 @@ class KeyKind:
 
     # Traits
     is_personal: bool = False
-    """Whether each user has a key of their own, which therefore cannot name a shared room."""
+    """Whether each user has a key of their own, so that many clients cannot share one."""
     identifies_resource: bool = False
     """Whether a key says what is requested, and not who requests it. Every request then has a key.
     """

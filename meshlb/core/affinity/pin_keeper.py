@@ -98,6 +98,8 @@ class PinKeeper(Generic[B]):
         """
         for key in (session_key, endpoint_key(session_key)):
             pin = self._table.look_up(key, now)
+            # `quiet_s` is the remaining lifetime above which a pin needs no renewal.
             if pin is not None and pin.expires_at < now + rule.quiet_s:
                 self._table.touch(key, pin, rule.ttl_s)
+                # The pin of a forward proxy's client has further pins, which spell an IP address.
                 renew_address(self._table, key, pin, now)

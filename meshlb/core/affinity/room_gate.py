@@ -51,11 +51,14 @@ class RoomGate:
     __slots__ = ("_confirmed", "_departures", "wait_s")
 
     def __init__(self, save_s: float = 0.0) -> None:
+        """Start without waits; `save_s` is the pool's `save_time`, or 0 if it has no rooms."""
         self.wait_s = save_s and CLOSING_S + save_s
         self._departures: dict[BackendName, Departure] = {}
         """The waits from `close`, by backend; that for `NO_BACKEND` applies to the whole pool."""
         self._confirmed: dict[SessionKey, tuple[int, int]] = {}
-        """By key, the epoch and the stamp of the moved pin whose wait is over."""
+        """By key, the epoch (version number) and the creation time of the moved pin whose wait is
+        over.
+        """
 
     def close(
         self, now: float, name: BackendName = NO_BACKEND, old_address: Address | None = None

@@ -136,6 +136,8 @@ class RuleCheck:
     def add(self, sample: SessionSample) -> None:
         """Add the evidence in `sample`. This does not update `fault`; `update_fault` does."""
         self.sampled_at = now = sample.at
+        # `relayed_for` is the hash of the X-Forwarded-For or Forwarded of an untrusted proxy.
+        # `stray_cookie` names the old proxy's cookie, if its value leads to no backend.
         if sample.relayed_for:
             self._observe(sample, sample.relayed_for, RuleFault(RuleFlaw.SHARED_ADDRESS))
         elif sample.stray_cookie:
@@ -160,6 +162,8 @@ class RuleCheck:
     def _track_cookies(self, sample: SessionSample) -> None:
         """Check the cookies of the request, and remember those that the response sets."""
         now = sample.at
+        # `sent` has the hashes of the request's cookie values, and `given` has the response's
+        # cookies that may hold a session.
         for value_hash in sample.sent:
             if value_hash in self._suspect_cookies:
                 # The cookie has come back after all, so its attributes work for some clients.
@@ -307,6 +311,7 @@ class RuleCheck:
         """Return whether the session of `cookie` seems to need its backend; many work with any."""
         # Laravel and Rails set a new value in each response, although the session goes on.
         rotated_at = self._rotated_at.get(cookie.name, -math.inf)
+        # `is_sealed` means that the value is too long for a plain id, and so probably encrypted.
         keeps_changing = cookie.is_sealed or sample.at < rotated_at + NO_EVIDENCE_S
         is_replaced = _is_replaced(cookie, sample) and not keeps_changing
         # The name does not suggest a session, so stronger evidence is needed.

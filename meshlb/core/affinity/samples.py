@@ -44,17 +44,23 @@ class RuleFlaw(enum.StrEnum):
     """The reasons why the sticky rules of a pool do not work."""
 
     WRONG_NAME = "wrong_name"
+    """The application sets another session cookie than the `app-cookie` rules name."""
     KEY_MISSING = "key_missing"
     KEY_CHANGES = "key_changes"
     EXPIRES_EARLY = "expires_early"
+    """A stick-table entry has expired while the application's session went on."""
     SHARED_ADDRESS = "shared_address"
+    """An untrusted proxy hides many clients behind its address."""
     NOT_RETURNED = "not_returned"
     CROSS_SITE = "cross_site"
     NEEDS_TLS = "needs_tls"
+    """A `Secure` cookie is set over plain HTTP."""
     NEEDS_SECURE = "needs_secure"
+    """A cookie has `SameSite=None` without `Secure`."""
     WRONG_DOMAIN = "wrong_domain"
     WRONG_PATH = "wrong_path"
     UNKNOWN_SERVER = "unknown_server"
+    """The cookie of the proxy that meshlb replaces names no backend."""
 
 
 class SessionCookie(NamedTuple):

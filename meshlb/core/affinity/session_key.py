@@ -130,6 +130,7 @@ class KeyRule:
     A rule that uses the field verbatim does not, so that its existing pins stay valid.
     """
     kind: KeyKind = field(init=False, repr=False, compare=False)
+    """How keys are found and treated, which is the same for all rules with this `by`."""
     pattern: re.Pattern[bytes] = field(init=False, repr=False, compare=False)
     """The compiled `KeyKind.target_regex` for this name."""
 

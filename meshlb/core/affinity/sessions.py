@@ -57,7 +57,7 @@ class FoundSession:
     """The text that was hashed to get `key`; for a load-balancer cookie, the key in it."""
     key: SessionKey
     change_count: int
-    """The key's change counter (`change_count_of`), read before `pin` was looked up."""
+    """A number that changes when the key's pin is replaced, read before `pin` was looked up."""
     pin: Pin | None
     """The live pin of the key, if it has one."""
     rule_index: int = 0
@@ -112,8 +112,11 @@ class SessionFinder:
             hash_value: returns the session key of a value; see `KeyHasher.hash`.
             earlier_keys: yields the keys that a room's name may have had under other settings.
             usable_backend: returns the backend of a pin, or None if that backend cannot be used.
-            has_moved_here: returns whether another pool of a split has passed a session to this
+            has_moved_here: returns whether another pool of the route has passed a session to this
                 one.
+            sealer: decrypts the load-balancer cookie.
+            has_non_http_clients: whether TCP or UDP clients use the pool too. Then a `source-ip`
+                rule after a `cookie` rule applies only to them.
         """
         self._rules = tuple(rules)
         self._table = table
@@ -250,7 +253,8 @@ class SessionFinder:
         cluster renews it on request.
         """
         rule = session.rule
-        # Looking up at an earlier time finds the pins in their grace period too.
+        # Looking up at an earlier time finds the pins in their grace period too, whose length is
+        # `ttl_s - quiet_s`. `ends_at` is when `max_age` ends a pin for good.
         pin = session.pin or self._table.look_up(session.key, now - (rule.ttl_s - rule.quiet_s))
         if pin is None and rule.is_shared:
             _, pin = self.pin_under_other_name(rule, session.value, now) or (None, None)
@@ -426,8 +430,9 @@ class SessionFinder:
     def _outranks(self, issued: FoundSession, by_cookie: FoundSession) -> bool:
         """Return whether the request has to follow its `issued` id instead of its cookie.
 
-        It need not if both lead to the same address. If the id's backend cannot be used, that
-        session is lost anyway, and the request follows its cookie.
+        It need not if both lead to the same address, which is uncertain if the backend has several
+        (`has_many_endpoints`). If the id's backend cannot be used, that session is lost anyway, and
+        the request follows its cookie.
         """
         assert issued.pin is not None
         if (backend := self._usable_backend(issued.pin)) is None:

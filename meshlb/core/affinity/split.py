@@ -19,7 +19,8 @@ Like the chooser, a split never waits. `choose` returns a pool, and perhaps a pr
 pin. The caller claims that proposal (has the cluster agree on it), and passes the resulting pin to
 `pool_after_claim`.
 
-A room is a session that many clients share. For session ids that backends issue, see `sessions`.
+A room is a session that many clients share. A session id that a backend has issued, such as a
+Socket.IO `sid`, may outrank the client's cookies, because only that backend knows it.
 
 Decision: docs/adr/0061-a-session-belongs-to-the-pool-that-has-its-pin.md.
 """
@@ -223,7 +224,7 @@ class Split(Generic[V]):
         self._process_state.count_draws(self.name, -count)
 
     def undo_advance_picks(self) -> None:
-        """Undo the unused draws that the fast path made in advance; see `Balancer.undo_picks`."""
+        """Undo the unused draws that were made in advance for the C fast path."""
         for pool in self.pools:
             pool.chooser.balancer.undo_advance_picks()
 
@@ -413,6 +414,7 @@ class Split(Generic[V]):
             for pool_session, its_pool in sessions
             if self._can_begin(its_pool, failed)
         )
+        # A node that may have to decide alone uses `by_hash`, so that isolated nodes choose alike.
         by_hash = NO_BACKEND if favoured else self._choose_by_hash(key, failed)
         return pool, first_version_pin(
             key, pool.name, session.rule, in_place_of=pin, session_keys=keys, by_hash=by_hash
@@ -440,6 +442,7 @@ class Split(Generic[V]):
         rule = session.found.rule
         key = session.found.key
         name = version_name(target.name)
+        # A cookie is valid for the ttl plus `reseal_s`, the interval at which it is renewed.
         ttl_s = rule.ttl_s + rule.reseal_s
         return target, Proposal(
             key,

@@ -68,8 +68,8 @@ class StickTable(Protocol):
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         """Return the pin of `key`; None if it has none, was unpinned, or has expired by `now`.
 
-        `now` is in table time. This is on the hot path of every request, so it never waits and
-        never talks to a peer.
+        `now` is in table time: the wall clock at the process's start, plus the monotonic time
+        since. This is on the hot path of every request, so it never waits or talks to a peer.
         """
 
     def claim_soon(
@@ -82,7 +82,7 @@ class StickTable(Protocol):
         pin of rank `PROVISIONAL`.
 
         To move a key away from an unusable backend, name that backend in `moved_from` and its pin's
-        epoch in `moved_from_epoch`.
+        epoch (how often the key has been pinned again) in `moved_from_epoch`.
 
         Args:
             on_done: called once, perhaps before this method returns; must not raise. It gets an

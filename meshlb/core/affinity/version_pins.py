@@ -42,12 +42,13 @@ def first_version_pin(
     session_keys: tuple[SessionKey, ...] = (),
     by_hash: BackendName = NO_BACKEND,
 ) -> Proposal:
-    """Return the proposal that a new session begins in `pool`.
+    """Return the proposal, for the cluster to agree on, that a new session begins in `pool`.
 
     Args:
         key: the session's key in the split, which is the same for all of its pools.
         in_place_of: an existing version pin that is to be replaced, if any.
-        session_keys: the session's own keys in the split's pools; see `Proposal`.
+        session_keys: the session's own keys in the split's pools. The main process checks them,
+            because it may have a pin that a worker process cannot read.
         by_hash: the choice to use instead if this node may have to decide alone.
     """
     moved_from, epoch = (in_place_of.backend, in_place_of.epoch) if in_place_of else (NO_BACKEND, 0)
