@@ -37,6 +37,7 @@ class MemberAddresses(NamedTuple):
 
 
 CLIENT_ADDRESSES_TOPIC: Final = Topic("client-addresses", MemberAddresses, in_lockdown=True)
+"""The members' reports; they pass even while stolen secrets are being replaced."""
 
 
 class ClientAddresses:

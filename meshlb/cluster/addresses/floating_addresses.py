@@ -80,6 +80,7 @@ class LeaseReply(NamedTuple):
     """The addresses that the voter leases to the sender of the request."""
 
 
+# `in_lockdown`: these messages pass even while stolen secrets are being replaced.
 LEASE_REQUEST_TOPIC: Final = Topic("addresses", LeaseRequest, in_lockdown=True)
 LEASE_REPLY_TOPIC: Final = Topic("addresses-leased", LeaseReply, in_lockdown=True)
 ACQUIRED_TOPIC: Final = Topic("addresses-taken", dict[str, tuple[float, str]], in_lockdown=True)
@@ -269,6 +270,7 @@ class FloatingAddresses:
         self._sites = sites
         self._neighbours = neighbours
         self._warnings = TakeoverWarnings()
+        """Explains why the probes of the network do not let this member take an address."""
         self._probes = NeighbourProbes(
             interfaces, neighbours, [str(address.ip) for address in addresses]
         )
@@ -317,6 +319,7 @@ class FloatingAddresses:
         self._has_stopped_renewing = False
         """Whether this process has stopped renewing, and leaves the addresses to the next one."""
         self._is_away = False
+        """Whether this member leaves its addresses to others; see `stay_away`."""
         self._release_reasons: dict[str, str] = {}
         """Why this member last released each address, if that was its own decision."""
         self._in_use = set[str]()
@@ -431,6 +434,7 @@ class FloatingAddresses:
         responsive = {self._mesh.name, *(member.name for member in alive)} - silent
         voters = self._voters()
         votes = len(responsive & {*voters.names})
+        # `may_lease`: this member has a vote, and no next list of voters is being decided on.
         reaches_majority = voters.may_lease and votes >= majority_of(len(voters.names))
         return (
             bool(silent)
@@ -507,6 +511,7 @@ class FloatingAddresses:
 
     def receive_request(self, sender: NodeName, request: LeaseRequest) -> None:
         """Handle a member's request, which reports its addresses and asks for leases."""
+        # These are the addresses that the sender holds, wants to take, and could hold.
         if max(map(len, (request.held, request.sought, request.able))) > REQUEST_ADDRESSES_MAX:
             raise ValueError("the lease request lists too many addresses")
         now = self._now()
@@ -514,7 +519,8 @@ class FloatingAddresses:
         if has_released_address:
             self._step_now.set()
 
-        # Besides the voters, a member with site-local addresses grants leases too.
+        # Besides the voters, a member with site-local addresses grants leases too. `rivals` has an
+        # entry for each such address.
         voters = self._voters()
         is_at_site = self._sites.site.rivals and sender in self._sites.sites.reports
         if self._mesh.name in voters.names or is_at_site:
@@ -982,8 +988,10 @@ class FloatingAddresses:
         alive = [
             member.name for member in self._mesh.members() if member.state is MemberState.ALIVE
         ]
+        # An unfit member is alive but degraded, and has given up the duty of holding addresses.
         unfit = {name for name in alive if Duty.ADDRESS in self._mesh.fitness.given_up(name)}
         self._sites.review(voters.names, now, is_joining=bool(self._inherited))
+        # These are slow, are out of descriptors, or fail a check that most members pass.
         slow = self._mesh.fitness.strained_members()
         site = self._sites.site
         step = self._holder.step(

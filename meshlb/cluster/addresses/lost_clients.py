@@ -34,6 +34,7 @@ from meshlb.net.sockets.tcp_connections import connections_to
 from meshlb.wire.topics import Topic
 
 CLIENTS_TOPIC: Final = Topic("address-clients", ClientReport, in_lockdown=True)
+"""The lists of clients; they pass even while stolen secrets are being replaced."""
 
 CONNECTIONS_POLL_S: Final = 1.0
 """How often this member lists connections, as long as that is cheap."""
@@ -95,7 +96,9 @@ class LostClients:
         self._ports = ports
         self._open_tickler = tickler
         self._own_clients = OwnClients()
+        """This machine's clients, and their changes from one listing to the next."""
         self._peer_clients = PeerClients(addresses.addresses)
+        """The clients that other members have reported for their addresses."""
         self._informed_peers: dict[str, set[NodeName]] = {}
         """Maps each address held here to the members that have its client list and need only
         changes."""

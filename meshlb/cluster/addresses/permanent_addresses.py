@@ -34,6 +34,7 @@ from meshlb.store.files import NO_CLUSTER, ClusterFile
 from meshlb.wire.topics import PayloadCodec, Topic
 
 PERMANENT_TOPIC: Final = Topic("addresses-permanent", tuple[str, ...], in_lockdown=True)
+"""The members' reports; they pass even while stolen secrets are being replaced."""
 
 PERMANENT_FILE: Final = "addresses-permanent"
 
@@ -114,6 +115,7 @@ class PermanentAddresses:
         present = permanent_among(self._floating, own_addresses)
         # A permanent address whose link is down stays permanent. Otherwise a stale address on
         # another dead link would look like its replacement.
+        # A leased address is one that a member has added as a floating address.
         unplugged = {
             str(own.address.ip) for own in own_addresses if not (own.is_connected or own.is_leased)
         }

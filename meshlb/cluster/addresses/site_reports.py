@@ -26,6 +26,7 @@ from meshlb.wire.topics import PayloadCodec, Topic
 from meshlb.wire.versions import Feature
 
 SITE_TOPIC: Final = Topic("address-site", SiteReport, in_lockdown=True)
+"""The members' reports; they pass even while stolen secrets are being replaced."""
 
 SITES_FILE: Final = "address-sites"
 
@@ -107,6 +108,7 @@ class SiteReports:
             return self.site
 
         # The report is sent on each change, and again and again while this member is cut off.
+        # A voter is proven if it is present with the store that the list of voters names for it.
         reachable_voters = mesh.membership.proven_voters.intersection(voters).difference(
             mesh.silent_voters
         )
@@ -127,6 +129,8 @@ class SiteReports:
             own_report, now, others=others, live=mesh.live_peers(), unsupporting=without_feature
         )
 
+        # `near` has the floating addresses in this machine's networks. `rivals` maps each local
+        # address to the site's other members that might get it from a majority.
         if own_report.near and not is_joining:
             # Save the reports only if they are complete. The next process may never hear of a
             # member that lacks the feature or has not reported, and would overlook it.

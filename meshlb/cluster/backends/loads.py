@@ -36,6 +36,7 @@ class BackendLoad(NamedTuple):
 
 Loads = tuple[BackendLoad, ...]
 
+# `in_lockdown`: these messages pass even while stolen secrets are being replaced.
 CONNECTIONS: Final = Topic("connections", Loads, in_lockdown=True)
 WAITING: Final = Topic("waiting", Loads, in_lockdown=True)
 TUNNELS: Final = Topic("tunnels", Loads, in_lockdown=True)

@@ -37,6 +37,7 @@ class LookupReply(NamedTuple):
     """When the configuration of that node was applied, by the wall clock."""
 
 
+# `in_lockdown`: these messages pass even while stolen secrets are being replaced.
 QUERY_TOPIC: Final = Topic("backend-sought", LookupQuery, in_lockdown=True)
 REPLY_TOPIC: Final = Topic("backend-found", LookupReply, in_lockdown=True)
 
@@ -89,7 +90,8 @@ class BackendLookup:
         def may_skip(silent: Collection[NodeName]) -> bool:
             """Return whether to stop waiting for the `silent` members.
 
-            A sick member is waited for only if the session would otherwise lose its backend.
+            A sick (alive but degraded) member, which has given up the duty `AWAITED`, is waited for
+            only if the session would otherwise lose its backend.
             """
             is_found = any(
                 answer.since_ms > self._config_applied_at_ms() for answer in answers.values()

@@ -41,6 +41,7 @@ class ServingReport(NamedTuple):
 
 
 SERVING_TOPIC: Final = Topic("backends-serving", ServingReport, in_lockdown=True)
+"""The members' observations; they pass even while stolen secrets are being replaced."""
 
 
 class SharedObservations:

@@ -28,6 +28,7 @@ from meshlb.wire.messages import Message, Override, Payload
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
+# `in_lockdown`: these messages pass even while stolen secrets are being replaced.
 NEW_OVERRIDE_TOPIC: Final = Topic("backend-state", Payload, in_lockdown=True)
 """The topic of a new override from an operator, whether of a state or of a setting."""
 IN_USE_TOPIC: Final = Topic("overrides-in-use", Payload, in_lockdown=True)
@@ -169,8 +170,8 @@ class OverrideGossip:
         full_members.update(
             name for name, table in self._legacy_tables.items() if table.may_lack(override)
         )
-        # A member that could not store a reset has no override that it would undo, so that is no
-        # error.
+        # A reset only undoes earlier overrides. A member that could not store it has none to undo,
+        # so that is no error.
         return receipt, set() if is_reset(override) else full_members
 
 

@@ -33,6 +33,7 @@ class ResultsReport(NamedTuple):
     backends: dict[str, Tally]
 
 
+# `in_lockdown`: these messages pass even while stolen secrets are being replaced.
 QUERY_TOPIC: Final = Topic("results-survey", ResultsQuery, in_lockdown=True)
 REPORT_TOPIC: Final = Topic("results-report", ResultsReport, in_lockdown=True)
 

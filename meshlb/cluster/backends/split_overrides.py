@@ -15,7 +15,10 @@ SPLIT: Final = Setting("split", SplitOverride)
 
 
 def split_override_of(override: SettingOverride) -> SplitOverride | None:
-    """Return the weights in `override`; None if it is a reset, or does not fit its split."""
+    """Return the weights in `override`; None if it is a reset, or does not fit its split.
+
+    A reset is an override that only undoes earlier ones.
+    """
     value = SPLIT.value_of(override)
     try:
         # A split is named after its pools, so this checks that the weights are for those pools.

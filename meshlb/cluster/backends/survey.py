@@ -68,6 +68,7 @@ class TunnelOrder(NamedTuple):
     upto: int
 
 
+# `in_lockdown`: these messages pass even while stolen secrets are being replaced.
 QUERY_TOPIC: Final = Topic("backend-survey", BackendQuery, in_lockdown=True)
 REPORT_TOPIC: Final = Topic("backend-report", BackendReport, in_lockdown=True)
 CLOSE_TOPIC: Final = Topic("backend-close", TunnelOrder, in_lockdown=True)

@@ -13,9 +13,10 @@ comparison, and `ComparisonServer` at its peer:
     client ──▶ server  BucketKeys: key and hash of each live record of a bucket that still differs
     client ◀── server  BucketPins: pins that the client lacks, and keys that the server lacks
 
-The usual merge decides which of two pins wins. Pins that the server lacks go into the client's
-replication log, and so reach every member. Each step is bounded: a round of the member's loop reads
-about `RECORDS_PER_ROUND` records, and nothing is read for a peer whose send buffer is full.
+A record is a pin (stick-table entry), or the tombstone of a deleted one. The usual merge decides
+which of two pins wins. Pins that the server lacks go into the client's replication log, and so
+reach every member. Each step is bounded: a round of the member's loop reads about
+`RECORDS_PER_ROUND` records, and nothing is read for a peer whose send buffer is full.
 
 All methods are called within a round of the member's loop. All times are table time, the clock by
 which pins expire (see `meshlb.core.pins.pin`).
@@ -118,6 +119,7 @@ class OwnComparison:
 
     peer: NodeName
     request: int
+    """The id of the comparison, which all its messages carry."""
     peer_log_end: tuple[BootId, int] | None
     """The end of the peer's own log when the comparison began, as (boot id, sequence number).
 
@@ -417,6 +419,7 @@ class RepairSchedule:
 
         # While this node is receiving a table, it does not know its checksum.
         table_checksum = None if self._replication.is_receiving else self._buckets.total
+        # Send any acknowledgement of the peer's log that has waited for a digest.
         self._replication.acknowledge(peer)
 
         # Count the identical digests in a row, but only to a peer whose table is equal, and for
@@ -855,5 +858,9 @@ def _next_key(key: SessionKey) -> SessionKey:
 
 
 def _identity(pin: Pin | PinRecord) -> tuple[object, ...]:
-    """Return the fields by which a comparison tells two pins of one key apart."""
+    """Return the fields by which a comparison tells two pins of one key apart.
+
+    `epoch` counts how often the key was pinned again, and `rank` says who has agreed on the pin.
+    `claimer` is the node that asked for it, at the time `stamp_ms`.
+    """
     return (pin.epoch, pin.rank, pin.stamp_ms, pin.claimer, pin.backend)

@@ -48,7 +48,9 @@ class PinEvent:
     """A change of a pin."""
 
     at: float
-    """When this node saw the change, in table time, which operators see as wall-clock time."""
+    """When this node saw the change, in table time (the clock by which pins expire), which
+    operators see as wall-clock time.
+    """
     what: str
     """One line for operators, such as `moved from s1 to s2 by lb-3, epoch 1: s1 is in maintenance`.
     Only the node that caused the move knows the reason."""
@@ -60,6 +62,9 @@ _PinVersion = tuple[BackendName, int, int, int, NodeName, NodeName, float, float
 The parts are: 0 backend, 1 epoch, 2 rank, 3 stamp, 4 the node that made the pin, 5 the node that
 sent it, 6 when it was received, 7 when it expires. The first four identify the version. It is a
 plain tuple of plain values, because the garbage collector need not track those.
+
+The epoch counts how often the key was pinned again. The rank says who has agreed on the pin: nodes
+of the majority (`QUORATE`), of a minority, or a single node. The stamp is when it was asked for.
 """
 
 

@@ -87,7 +87,9 @@ class SyncSituation:
     age_s: float
     """The time since the start of the node, without periods in which its process was suspended."""
     untried_seeds: int
-    """The number of seed addresses not tried yet, plus the names that have not resolved yet."""
+    """The number of seeds (addresses at which to look for members) not tried yet, plus the names
+    that have not resolved yet.
+    """
     has_seed_accepted: bool
     """Whether one of the untried addresses has accepted a connection."""
     wait_for_contact_s: float = 0.0
@@ -144,7 +146,9 @@ def next_sync_step(situation: SyncSituation) -> SyncDecision:
 
     live = [member for member in situation.others if member.is_live]
     connected = [member for member in live if member.name in situation.connected_peers]
-    # Members that are suspect, or that have withdrawn from owning slots, are not waited for.
+    # Members that are suspect, or that have withdrawn from owning slots, are not waited for. One
+    # resigns if it is sick (alive but degraded), and stands aside if its side has lost in a partial
+    # partition.
     unconnected = [
         member
         for member in live

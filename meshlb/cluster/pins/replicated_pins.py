@@ -1,8 +1,9 @@
 """Runs the stick table's protocols in the member's loop: claims, replication and repair.
 
 A pin is a stick-table entry, and a claim asks the cluster to agree on the pin of a session key.
-`ReplicatedPins` passes each message about pins to the part that handles it, and calls back when a
-claim has ended.
+The claim carries a proposal, the pin that this node suggests, to the key's primary, the member that
+decides. `ReplicatedPins` passes each message about pins to the part that handles it, and calls back
+when a claim has ended.
 
 `claim_soon`, `on_event` and `on_frame` feed the `ClaimMachine`, which is the protocol without I/O,
 and collect its effects: messages to send, stored pins and ended claims. The effects are carried out
@@ -209,6 +210,8 @@ class ReplicatedPins(Machine[Effect]):
 
     def _adjust_proposal(self, proposal: Proposal, now: float) -> Proposal:
         """Return `proposal`, adapted to tombstones, unreachable peers and a shortage of space."""
+        # `by_hash` says whether hashing the key may replace the proposed backend. With this value,
+        # it may only if the key has a tombstone, the record of a deleted pin.
         if proposal.by_hash == ANY_IF_UNPINNED:
             # A client must not undo `meshlb unpin`, for example with the old proxy's cookie.
             known = self._store.get(proposal.key)
@@ -311,14 +314,15 @@ class ReplicatedPins(Machine[Effect]):
         self.wake()
 
     def add_provisional(self, key: SessionKey) -> None:
-        """Have the cluster agree on a pin for `key`, which so far has only a provisional one."""
+        """Have the cluster agree on a pin for `key`, whose pin so far only one node has decided."""
         self.claims.add_provisional(key, self._now())
         self.wake()
 
     def prolong_tombstone(self, key: SessionKey, tombstone: Pin) -> bool:
         """Keep `tombstone` for longer, as a member is away; return False if it is too old for that.
 
-        It goes into the replication log, and so also reaches members that return.
+        That member may still have the pin that the tombstone has deleted. The tombstone goes into
+        the replication log, and so also reaches members that return.
         """
         extended = extended_tombstone(tombstone, now=self._now())
         if extended is not None:
@@ -375,7 +379,7 @@ class ReplicatedPins(Machine[Effect]):
 
     def has_unacknowledged(self) -> bool:
         """Return whether a peer has yet to acknowledge something that this node has to send."""
-        # The excused member is a sick one that has given up its slots; it is not waited for.
+        # The excused member is a sick one that no longer decides on keys; it is not waited for.
         awaited = (peer for peer in self._streams.peers() if peer != self.claims.excused)
         return bool(self._effects) or self.replication.has_unacknowledged(awaited)
 
@@ -660,7 +664,8 @@ class TableFetcher:
             self._replication.pull(peer, is_synced=is_synced, now=now, may_copy=may_copy)
         elif not self._repair.is_comparing:  # If one is under way, the caller tries again soon.
             self._repair.compare(peer, now)
-            # Register the comparison as a pull, so that its end fills gaps as a pull does.
+            # Register the comparison as a pull, so that missed entries of peers' logs count as
+            # fetched at its end.
             self._replication.begin_comparison(peer, is_synced=is_synced, now=now)
 
     def _may_compare(self, peer: NodeName, *, is_synced: bool) -> bool:

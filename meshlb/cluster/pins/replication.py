@@ -112,7 +112,9 @@ class Replication:
         self.append = log.append
         """Queues a pin for every peer, to be sent with the next `flush`."""
         self.trim = log.trim
+        """Drops old or expired entries from the log, once all connected peers have them."""
         self._stamps = stamps
+        """The clock that stamps new pins; a pin's stamp is the time at which it was asked for."""
         self._positions = LogPositions()
         """How far this node has merged the log of each peer."""
         self._store = table.store
@@ -341,6 +343,8 @@ class Replication:
         The chunk covers the keys above `after`, up to and including `upto`; None means no bound.
         Pins that the cluster deleted while this node was away are dropped instead.
         """
+        # A pin's version is how often the key was pinned again, who has agreed on it, and its
+        # stamp.
         peer_versions = {
             record.key: (record.epoch, record.rank, record.stamp_ms) for record in chunk.pins
         }

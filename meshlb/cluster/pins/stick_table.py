@@ -49,6 +49,7 @@ class MemberTable:
         self._replica = pins.claims.replica
         self._now = clock.now
         self.change_counters = pins.buckets.change_counters
+        """Counters that grow when a pin is replaced, so that a cache can tell that it is stale."""
         self.is_strict = is_strict
         self._is_quorate = is_quorate
         self.why_unusable: Callable[[PoolName, BackendName], str] = lambda pool, backend: ""
@@ -143,6 +144,7 @@ class MemberTable:
         ttl_s = proposal.ttl_s
         now = self._now()
         pin = None if proposal.moved_from else self._replica.stored(key)
+        # `QUORATE`: nodes of the majority have agreed on the pin.
         if pin is None or pin.rank is not Rank.QUORATE or not is_in_grace(pin, ttl_s, now):
             return None
         self.touch(key, pin, ttl_s)
@@ -193,7 +195,8 @@ class MemberTable:
     def unpin(self, key: SessionKey) -> bool:
         """Replace a live pin with a tombstone, cluster-wide; return False if there is none.
 
-        The tombstone is committed when this returns, unless the store is degraded.
+        A tombstone keeps older pins of the key from coming back. It is committed when this returns,
+        unless the store is degraded.
         """
         tombstone = self._replica.unpin(key, self._now())
         if tombstone is not None:

@@ -53,6 +53,8 @@ class ValuePeers:
         """Report a new stream, if the peer takes part in the consensus."""
         if link.supports(VotersState):
             supports_packed_ballots = link.dialect.has(Feature.PACKED_BALLOTS)
+            # A member that supports `Abstention` understands that another has stopped voting for
+            # now.
             self._emit(PeerConnected(link.name, link.supports(Abstention), supports_packed_ballots))
 
     def on_stream_closed(self, link: Link) -> None:
@@ -73,7 +75,8 @@ class ValuePeers:
         view = MembersChanged(
             live=frozenset(reported_zones),
             founder_count=membership.cluster_size,
-            # The first voters may be chosen if there are none yet, but not by a witness.
+            # The first voters may be chosen if there are none yet, but not by a witness, which
+            # is a member that serves no clients.
             may_found=not (membership.voters or membership.me.is_witness)
             and membership.ownership.quorate,
             has_majority=membership.has_majority,

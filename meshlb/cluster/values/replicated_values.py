@@ -159,8 +159,8 @@ bytes of values. Beyond them the node acts as if the disk were full.
 """
 
 TOMBSTONE_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The space for tombstones at a node without Redis clients, such as a witness. Other nodes use
-their option `max_total` for that, whose default is the same.
+"""The space for tombstones (records of deleted keys) at a node without Redis clients, such as one
+that only votes. Other nodes use their option `max_total` for that, whose default is the same.
 """
 
 SLOW_COMMIT_S: Final = 1.0
@@ -293,6 +293,7 @@ class ReplicatedValues(Machine[Effect]):
         """Schedules the rounds of this object in the member's loop."""
         self._may_divide = may_divide
         self._removed_voters = RemovedVoters()
+        """Warns if a voter that an operator has removed votes again."""
         self.counters = ValuesCounters()
         self.frame = TimeFrame()
         self.degraded: str | None = None
@@ -349,8 +350,12 @@ class ReplicatedValues(Machine[Effect]):
     ) -> None:
         """Read and change a value in one atomic step; see `SharedValues.change_soon`.
 
-        `on_done` is called with the answer, or with an exception. With `is_versioned` the answer is
-        a `VersionedAnswer`.
+        Args:
+            change: gets the present value, and returns the new value and the answer.
+            on_done: called with the answer, or with an exception.
+            since: if given, nothing is done unless the value still has this version.
+            resolve: turns a stored value into the one that it stands for, which `change` then gets.
+            is_versioned: whether the answer is a `VersionedAnswer`, which includes the version.
         """
         self._last_token += 1
         command = _Command(
@@ -365,7 +370,10 @@ class ReplicatedValues(Machine[Effect]):
         self.receive(command)
 
     def read_locally(self, key: bytes) -> Value | None:
-        """Return the value of `key` if a lease allows a local read; else None, to ask voters."""
+        """Return the value of `key` if a lease allows a local read; else None, to ask voters.
+
+        A lease is a brief permission of the voters; writes of other members wait for its end.
+        """
         if key in self._queued_tokens or self.degraded is not None:
             return None
         value = self.consensus.read_leased(key, self.clock())
@@ -713,6 +721,7 @@ class ReplicatedValues(Machine[Effect]):
         if machine.is_in_minority:
             self._last_without_majority_at = now
         previous_clusters_seen = machine.cluster_change_count
+        # `is_sick`: this member abstains, or may be slow and so may be about to.
         effects = (
             self._update_abstention(now) if self.degraded is not None or machine.is_sick else []
         )
@@ -779,6 +788,7 @@ class ReplicatedValues(Machine[Effect]):
         machine = self.consensus
         # The voter that acts for this member may just have reported that it is in a minority.
         if machine.is_in_minority:
+            # This keeps `is_final` false.
             self._last_without_majority_at = now
         if machine.voters is not self._reported_voters and machine.is_voter_status_on_disk:
             self._reported_voters = machine.voters
@@ -907,7 +917,7 @@ class ReplicatedValues(Machine[Effect]):
                 _log_restore(effect)
                 if effect.includes_memory:
                     self.memory_restored.set()
-            else:  # The effect is a `StraysOffered`.
+            else:  # `StraysOffered`: it has offered the voters the values stored without them.
                 _log.warning(
                     "offered the cluster the key-value data that this node stored while separated"
                     " from it; counts the keys taken and those it had already",

@@ -40,6 +40,7 @@ from meshlb.store.damaged_files import set_file_aside
 from meshlb.store.files import read_private, write_private
 from meshlb.wire.topics import PayloadCodec, Topic
 
+# `in_lockdown`: these reports pass even while stolen secrets are being replaced.
 TIME_TOPIC: Final = Topic("time", TimeReport, in_lockdown=True)
 LEGACY_CLOCK_TOPIC: Final = Topic("clock", LegacyClockReport, in_lockdown=True)
 """The topic of the clock reports that releases up to 0.3.1 understand."""
@@ -126,6 +127,7 @@ class SharedClock:
         self._change_count = changes
         self._now = trio.lowlevel.current_clock().current_time
         self._clock = ClusterClock(mesh.name, stored, self._now(), wall_ms())
+        """The sans-I/O state of the cluster's time."""
         self._clock.is_of_former_cluster = peers().has_former_clock
         self._changed = trio.Event()
         """Set when the clock has changed since `CLOCK_FILE` was last written."""
@@ -254,8 +256,10 @@ class SharedClock:
         """Re-evaluate the time from the reports; if it changes, store and broadcast it."""
         clock = self._clock
         previous_frame = clock.frame
+        # The rank is the precedence of this clock over those of other members.
         previous_rank = clock.rank
         if self._has_values():
+            # Values expire by this clock, so make it win over one that a node has set alone.
             clock.outrank_standalone_peers()
         has_changed = clock.update(self._now(), self._wall_ms(), self._peers())
         # `outrank_standalone_peers` may have changed the rank, which `update` does not report.
