@@ -27,6 +27,7 @@ class BackendCounts:
         """Store the dependencies.
 
         Args:
+            planes: the data planes (the parts that proxy traffic) of this process and its workers.
             earlier: the processes that still have connections from before an upgrade.
             backends: yields the backends of all pools.
             counters: returns the sum of the counters of all processes.
@@ -71,6 +72,7 @@ class BackendCounts:
     def is_in_use(self, backend: Backend) -> bool:
         """Return whether any node has a request or a tunnel at `backend`, as far as is known."""
         backend_id = backend.pool, backend.name
+        # `load` is the number of requests and tunnels of all nodes.
         return bool(
             backend.load or self.connections().get(backend_id) or self.tunnels().get(backend_id)
         )

@@ -33,7 +33,7 @@ class BackendUsage:
         """Start to receive the other members' numbers; `run` sends them those of this node.
 
         Args:
-            store: the stick table's storage, which counts the pins of each backend.
+            store: the stick table's storage, which counts the pins (sessions) of each backend.
             is_taking_over: returns whether the previous process has yet to hand everything over.
         """
         self._mesh = mesh
@@ -113,6 +113,7 @@ class BackendUsage:
         backend = self._serving.backend(*backend_id)
         # A backend's id is (pool name, backend name).
         pool = serving.plane.pools.get(backend_id[0])
+        # A `group` names the pools that share their sessions.
         if pool and pool.group:
             group_ids = [(pool_name, backend_id[1]) for pool_name in pool.group]
         else:

@@ -3,6 +3,8 @@
 Their files are read together with the configuration, so that a new token or password takes effect
 only with a start, a reload, a push or a rotation. All four go through `NodeSecrets.read`, so that
 is also where revoked credentials are refused.
+
+A push applies one configuration file on all nodes; a rotation replaces a credential on all nodes.
 """
 
 import os

@@ -164,6 +164,7 @@ class NodeKubernetes:
     ) -> None:
         """Report the ports of Gateways that cannot be bound, and try them again."""
         while True:
+            # `unbound` has the bind error of each listener of a Gateway, by name.
             if listeners.unbound:
                 with suppress(ConfigError):  # The controller reports it.
                     await apply()

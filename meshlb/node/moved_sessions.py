@@ -51,6 +51,7 @@ class Announcement(NamedTuple):
     keys: tuple[SessionKey, ...]
 
 
+# With `in_lockdown`, a topic stays in use while the cluster replaces stolen secrets.
 LEAVING: Final = Topic("sessions-leaving", Announcement, in_lockdown=True)
 WATCHING: Final = Topic("sessions-watching", int, in_lockdown=True)
 
@@ -70,6 +71,7 @@ class MovedSessions:
         self._mesh = mesh
         self._serving = serving
         self._survey = Survey[bool]()
+        """Collects the members' confirmations of each announcement."""
         self._watched: dict[tuple[BackendId, SessionKey], _Watch] = {}
         self._has_keys = trio.Event()
         mesh.broadcasts.handle(LEAVING, self._on_announcement)
@@ -81,6 +83,7 @@ class MovedSessions:
         confirmed = await self._survey.ask(
             self._mesh, LEAVING, lambda number: Announcement(number, *backend, tuple(keys))
         )
+        # `proxies` are the members that serve clients.
         live = (member.name for member in self._mesh.proxies() if member.is_live)
         return [name for name in live if name != self._mesh.name and name not in confirmed]
 

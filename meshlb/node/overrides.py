@@ -99,6 +99,8 @@ class AppliedOverrides:
 
     def apply_to_discovered(self, pool: Pool, new_backends: Iterable[Backend]) -> None:
         """Apply the stored overrides to backends of `pool` that discovery has just found."""
+        # This checks the pool's targets now, as a backend may go and return between two regular
+        # checks.
         self._overrides.note_discovery(pool.name)
         for backend in new_backends:
             if (override := self._overrides.latest(pool.name, backend.name)) is not None:

@@ -2,7 +2,8 @@
 
 If one of them reaches the backend, the fault is at this node, and the session stays pinned: the
 fault may pass, or this node's clients may fail over to another node. The check only delays the
-claim of a new pin, and plays no part in how the cluster agrees on it.
+claim of a new pin (the request for a new stick-table entry), and plays no part in how the cluster
+agrees on it.
 
 A room (a session whose key many clients share) is held back for longer: for as long as another
 member reaches its backend, and for `STALL_S_MAX` at a backend that has stalled but keeps its
@@ -97,6 +98,7 @@ class ReachQuery(NamedTuple):
     address: str
 
 
+# With `in_lockdown`, a topic stays in use while the cluster replaces stolen secrets.
 QUERY: Final = Topic("reach-question", ReachQuery, in_lockdown=True)
 ANSWER: Final = Topic("reach-answer", tuple[int, bool], in_lockdown=True)
 """The number of a query, and whether the sender can use the backend."""
@@ -137,6 +139,7 @@ class PeerHealthChecks:
         self._health: dict[tuple[PoolName, BackendName, bool], _PeerHealth] = {}
         """What the peers last found, by (pool, backend, whether it is for rooms)."""
         self._is_in_use = is_in_use
+        """Returns whether any node has a request or a tunnel at a backend, as far as is known."""
         self._started_at = trio.current_time()
         self._roll_callbacks: list[Callable[[bool], None]] = []
         """The callbacks that wait for the roll call that is under way."""
@@ -173,12 +176,15 @@ class PeerHealthChecks:
             endpoints = (
                 endpoint for backend in backends.values() for endpoint in backend.endpoints
             )
+            # A pin names an endpoint by its `code`, a short form of its IP address.
             found = next((endpoint for endpoint in endpoints if endpoint.code == name), None)
 
         if found is not None and is_room:
             # In these two cases rooms leave on purpose, and not because of a fault.
             is_out_of_service = found.admin_state is BackendState.MAINTENANCE or found.is_retired
-            # `close_backups` cuts off a healthy backup once a regular backend is up again.
+            # The pool option `close_backups` cuts off a healthy backup (forbids all connections to
+            # it) once a regular backend is up again. A backend `is_falling` if it has failed, but
+            # is not marked down yet.
             is_idle_backup = found.is_cut_off and found.healthy and not found.is_falling
             return None if is_out_of_service or is_idle_backup else found
 
@@ -347,8 +353,7 @@ class PeerHealthChecks:
         mesh = self._mesh
         cutoff = trio.current_time() - PARTITION_S_MAX
         state_since = {member.name: member.since for member in mesh.members()}
-        # `other_side` are the members beyond a partial partition. The members in `mesh.ended` are
-        # known to have exited.
+        # `other_side` are the members beyond a partial partition.
         return bool(mesh.membership.ownership.other_side) or any(
             name not in mesh.exited_members and state_since.get(name, self._started_at) > cutoff
             for name in unreachable_nodes(mesh)

@@ -21,7 +21,7 @@ ROUND_ROBIN_OFFSETS: Final = 1 << 16
 
 
 class ProcessLimits:
-    """The rate limits of all data planes of a node.
+    """The rate limits of all data planes of a node: those of this process and of its workers.
 
     Attributes:
         accepting_processes: the number of processes among which the node's share is divided.
@@ -41,6 +41,7 @@ class ProcessLimits:
             part=1.0, nodes=1, owed_s=0.0, offset=random.randrange(ROUND_ROBIN_OFFSETS)
         )
         planes.workers.on_admitted = self._on_worker_admitted
+        # A worker that starts later gets these levels first.
         planes.workers.known_admitted = self.bucket_levels
 
     @property
@@ -63,6 +64,7 @@ class ProcessLimits:
                 need not start at 0.
         """
         processes = self.accepting_processes
+        # `place` is where the first of this node's processes starts its round robin.
         shares = ShareLimits(part, nodes * processes, place=offset * processes)
         if shares != self._shares:  # A change of `owed_s` alone is not sent.
             self._shares = shares

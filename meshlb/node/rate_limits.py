@@ -31,6 +31,7 @@ from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
+# With `in_lockdown`, a topic stays in use while the cluster replaces stolen secrets.
 ADMITTED: Final = Topic("admitted", Payload, in_lockdown=True)
 """The topic for the requests that a node has admitted since its last report."""
 TOTALS: Final = Topic("admitted-totals", Payload, in_lockdown=True)
@@ -82,7 +83,9 @@ class ClusterLimits:
         self._share = 1.0
         """The fraction of each limit that the reachable nodes may use together."""
         self._ready_at: dict[tuple[NodeName, BootId], float] = {}
-        """When each member became ready for the totals; empty until this node is in sync."""
+        """When each member became ready for the totals; empty until this node is in sync, which
+        means that it has pulled the whole stick table.
+        """
         self._connected: set[NodeName] = set()
         self._last_inputs: object = None
         """The state that the shares were last computed from; None forces a new computation."""
@@ -98,6 +101,7 @@ class ClusterLimits:
         """Update the shares, broadcast admitted requests, and return the next call's period."""
         mesh = self._mesh
         limits = self._limits
+        # These are the voters whose answer to a ping is overdue: the first sign of a partition.
         silent = mesh.silent_voters
         inputs = mesh.members(), silent, mesh.is_quorate, limits.accepting_processes
         is_stable = inputs == self._last_inputs and self._share == 1 and mesh.is_quorate
@@ -121,10 +125,12 @@ class ClusterLimits:
     def update_share(self, now: float) -> None:
         """Determine this partition's share of the limits, and apply it."""
         all_members = self._mesh.members()
+        # The first member is this node.
         if all_members[0].state is MemberState.LEFT:
             return  # This node has left the cluster, and admits no more clients.
         exited = self._mesh.exited_members
         silent = self._mesh.silent_voters
+        # A witness only votes, and serves no clients.
         proxies = [member for member in all_members if not member.is_witness]
         reachable = [
             member

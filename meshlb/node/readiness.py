@@ -33,7 +33,8 @@ def why_closed(mesh: Mesh, serving: Serving) -> str:
 def why_unfit(mesh: Mesh, duty: Duty = Duty.DNS) -> str:
     """Return why clients should use other nodes although this one is ready; empty if they need not.
 
-    That is so if this node is sick and has given up `duty`, while another node still performs it.
+    A sick node (alive, but degraded) leaves duties, such as being in DNS answers, to healthier
+    nodes. There is a reason if this node has given up `duty`, while another node still performs it.
     Upgrades do not wait for this state to end, because it does not depend on the process.
     """
     duties_given_up_by = mesh.fitness.given_up
@@ -54,7 +55,7 @@ class Readiness:
     addresses: FloatingAddresses
     """The floating addresses; their `is_away` says that an operator has drained the node."""
     voting: "NodeValues | None"
-    """This node's part in the agreement on values; None if it has none."""
+    """This node's part in the voting on replicated data, such as Redis keys; None if none."""
     kubernetes: NodeKubernetes
     absent: AbsentAddresses
     """The `bind` addresses that the machine does not have."""
@@ -101,13 +102,14 @@ class Readiness:
             for failure in fitness.own_failing_checks()
             if failure.check in CLIENT_PATH_CHECKS
         ]
+        # `other_side` are the members beyond a partial partition.
         if not self.mesh.membership.ownership.other_side:
             # No tie has been decided yet. One side has to lose anyway, so any failure is enough.
             return bool(failing_checks)
 
-        # Deciding a tie again loses pins, so a brief failure, such as the restart of a network,
-        # must not cause that. It takes a failure that is diagnosed for this node alone, and that
-        # makes it give up duties.
+        # Deciding a tie again loses pins (stick-table entries), so a brief failure, such as the
+        # restart of a network, must not cause that. It takes a failure that is diagnosed for this
+        # node alone, and that makes it give up duties (`costs`).
         diagnosed_checks = {
             diagnosis.check
             for diagnosis in fitness.diagnoses()

@@ -67,6 +67,7 @@ class RedisService:
         Args:
             port: the listening socket; None if the node serves no Redis clients.
             values: the replicated store for Redis keys; None if clients cannot store any.
+            gate: applies the address rules and the rate limit to clients, and logs them.
         """
         self.ports: Sequence[socket] = ()
         self.counters = PubsubCounters()
@@ -89,7 +90,7 @@ class RedisService:
         mesh.best_effort.watch(opened=hub.on_peer_connected, closed=hub.on_peer_disconnected)
         self._mesh = mesh
         self._is_fit = True
-        """False while this node is sick, and leaves the Redis clients to other nodes."""
+        """False while this node is sick (degraded), and leaves the Redis clients to other nodes."""
         mesh.fitness.watch(self._on_fitness_changed)
 
     def _on_fitness_changed(self) -> None:
@@ -153,6 +154,8 @@ class RedisService:
         self, abilities: Collection[str], *, timeout_s: float
     ) -> "Sequence[ParkedClient]":
         """Stop serving for an upgrade, and park the clients that the next process can take over.
+
+        No further command is read from a parked client, so that its connection can move.
 
         The other clients are disconnected: they connect again, and wait for the next process.
 

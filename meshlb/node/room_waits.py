@@ -6,7 +6,8 @@ be lost.
 
 So each node notes when it has seen the room's pin (stick-table entry) change. Before a process
 follows a moved pin, it claims the pin once more (see `core.affinity.room_gate`), and this module
-holds back the answer to that claim until the wait is over.
+holds back the answer to that claim until the wait is over. A claim asks the cluster for the pin of
+a key; its `Proposal` suggests a backend, and names in `moved_from` the one to leave, if any.
 
 Spec: protocol/spec/pins.md, "Shared keys".
 """
@@ -72,7 +73,8 @@ class RoomWaits:
         ):
             return
         now = self._table.now()
-        # No server is left if the pin had expired, or if it only named a pool of a split.
+        # No server is left if the pin had expired, or if it only named a pool of a split (a route's
+        # division of new sessions between pools).
         if old.backend == new.backend or not old.is_live(now) or pool_named_by(old.backend):
             return
 
@@ -144,6 +146,7 @@ class RoomWaits:
         by_backend = self._recent_departures.get(proposal.key, {})
         departures = [departure for name, departure in by_backend.items() if name != pin.backend]
         if (pool := self._plane.pools.get(proposal.pool)) is not None:
+            # These are the waits that the data plane of this process has noted itself.
             departures += pool.chooser.room_gate.departures(pin, now)
             # After a start or an upgrade, this process has not seen the move, so it takes the time
             # from the pin. A pin whose epoch is above 0 has replaced an earlier one.

@@ -8,7 +8,7 @@ ones closed: those at another backend than the pin's. If the sticky rule is not 
 only counts them.
 
 It also keeps the pins of these rooms alive. If a pin has expired in spite of that, as after a long
-stall, it claims the pin again.
+stall, it claims the pin again: it asks the cluster to agree on a new one.
 
 Decision: docs/adr/0087-connections-follow-a-shared-pin.md.
 """
@@ -71,6 +71,8 @@ class Rooms:
         """The register of this process's own connections to rooms."""
         self._rooms: dict[SessionKey, _RoomConnections] = {}
         self.waits = RoomWaits(plane)
+        """Delays the requests of a room that has moved, until its old server has had time to save.
+        """
         self._writing: set[tuple[RoomProcess, RoomBackend]] = set()
         """Where a request that may be saving a room has no response yet."""
         self._misplaced: dict[SessionKey, _RoomConnections] = {}
@@ -80,6 +82,7 @@ class Rooms:
         self._to_recheck: set[SessionKey] = set()
         """The rooms to review again at `_recheck_at`, even if nothing changes."""
         self._claiming: set[SessionKey] = set()
+        """The rooms whose claim has no answer yet."""
         self._key_secret = b""
         self._outdated_keys: dict[SessionKey, bytes] = {}
         """The rooms whose keys were hashed with an earlier secret, each with that secret."""
@@ -271,6 +274,7 @@ class Rooms:
         stored = self._stored_pin(key)
         rule = self._register.find_rule(room_backend.pool, room_backend.rule)
         if pin is None and rule is not None and rule.is_shared:
+            # A tombstone is the record of a key that has been unpinned.
             if stored is not None and stored.is_tombstone:
                 return dict(room)  # The room was unpinned, so all its connections are misplaced.
             # The pin has expired, so pin the room again to where its connections are.

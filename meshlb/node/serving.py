@@ -5,7 +5,8 @@ The rest of the node calls `Serving` and its parts, and need not know whether th
 counters. Its attributes are the other components that act on all processes.
 
 After a hot upgrade, earlier processes may linger to serve the connections that could not move. A
-room is a session whose key many clients share, all of which must be at the same backend.
+room is a session whose key many clients share, all of which must be at the same backend. A data
+plane is the part of a process that proxies traffic.
 """
 
 import os
@@ -98,6 +99,7 @@ class Serving:
         self.rooms = Rooms(plane)
         workers.on_rooms = self.earlier.on_rooms = self.rooms.receive
         self.earlier.on_connections = lambda counts: planes.notify(EarlierConnections(counts))
+        # The health checks call this to wait until the other processes have applied their messages.
         plane.backend_watch.set_process_barrier(self._sync_processes)
         self.backend_counts = BackendCounts(
             planes,
@@ -146,6 +148,7 @@ class Serving:
             await nursery.start(self.earlier.run)
             await nursery.start(serve)
             nursery.start_soon(self._workers.run, self.plane)
+            # `keep_running` reports an exception as a bug in the named part, and restarts the task.
             nursery.start_soon(keep_running, "rooms", self.rooms.run)
             nursery.start_soon(keep_running, "rooms", self.rooms.waits.run)
             task_status.started()
@@ -217,7 +220,10 @@ class Serving:
         return total([own_counters, *other_counters]) if other_counters else own_counters
 
     def listener_counters(self, name: str) -> list[ListenerCounters]:
-        """Return a listener's `raw_counters` in each running process, without adding them up."""
+        """Return a listener's counters in each running process, without adding them up.
+
+        They may lack the latest requests, but are cheap to read.
+        """
         counters = (
             self.plane.stats.raw_counters,
             *(worker.counters.proxy for worker in self._workers.slots),
@@ -300,6 +306,7 @@ class Serving:
     @property
     def cookie_lifetime_s(self) -> float:
         """How long a load-balancer cookie stays valid after it is issued; 0 if there are none."""
+        # `reseal_s` is the age at which a cookie is set again, with a new date.
         return max((rule.ttl_s + rule.reseal_s for rule in self.cookie_rules), default=0.0)
 
     def commit(self, change: PreparedChange) -> None:
@@ -352,11 +359,14 @@ class Serving:
         self._planes.notify(CookieClock(ahead_s))
 
     def override_splits(self, overrides: dict[str, SplitOverride]) -> None:
-        """Use these weights for splits, by name; `wait_for_workers` waits for all processes."""
+        """Use these weights for splits, by name; `wait_for_workers` waits for all processes.
+
+        A split is a route's division of new sessions between pools.
+        """
         self._planes.notify(OverrideSplits(overrides))
 
     def sample_more(self, pools: tuple[PoolName, ...]) -> None:
-        """Sample the requests of these pools more often for a while."""
+        """Sample more requests of these pools for a while, as their sticky rules may be faulty."""
         self._planes.notify(SampleMore(pools))
 
     def use_issued_certificates(self, issued: IssuedCertificates) -> None:

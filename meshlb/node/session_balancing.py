@@ -8,6 +8,8 @@ It cannot see the claims that other nodes have under way, so in a burst every no
 same backend. Therefore claims are sent in waves: each wave takes a part of the waiting claims, and
 the next one begins when the cluster has decided those. By then the pins of the other nodes' waves
 have arrived. A single claim never waits.
+
+A shared key (`Proposal.is_shared`) is a session key that many clients use, such as a document's.
 """
 
 import math
@@ -104,6 +106,7 @@ class SessionBalancer:
         while burst.waiting and not burst.in_flight:
             wave_size = len(burst.waiting)
             # Without agreement each wave could take a second, so all claims then go in one wave.
+            # Each waiting claim is (proposal, callback).
             first_key = burst.waiting[0][0].key
             may_lack_agreement = mesh.pins.claims.may_decide_alone(first_key, mesh.clock.now())
             if mesh.member_count > 1 and not may_lack_agreement:
@@ -141,6 +144,7 @@ class SessionBalancer:
         now = self._mesh.clock.now()
         for proposal in wave:
             pin = self._mesh.table.look_up(proposal.key, now)
+            # A proposal `rejects` the pin that it wants to move away from, and older ones.
             if proposal.key in chosen or (pin is not None and not proposal.rejects(pin)):
                 continue  # The key has got a backend meanwhile.
             backend = least_loaded(

@@ -2,11 +2,14 @@
 
 If the two sides of a partition each chose a backend for a room, its clients could not see each
 other. So a room leaves its backend only if `peer_health` allows it. A new room is balanced only if
-all members answer a roll call; otherwise it goes where the other side of a partition would send it
-too.
+all members answer a roll call (a query that only tests whether they answer); otherwise it goes
+where the other side of a partition would send it too.
 
 This only changes which backend a node proposes when it claims the room's pin (stick-table entry).
 It plays no part in how the cluster agrees on the pin.
+
+In a `Proposal`, `moved_from` is the backend that the room is to leave, if any. `by_hash` says
+whether the proposed backend may be replaced, for example `ANY_BACKEND` if any would do.
 
 Spec: protocol/spec/pins.md, "Shared keys".
 """
@@ -38,6 +41,9 @@ class SharedKeys:
         self._pools = pools
         self._peer_health = peer_health
         self._stored_pin = mesh.pins.claims.replica.stored
+        """Returns the stored record of a key, even an expired pin or a tombstone (left by an
+        unpin).
+        """
 
     def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Claim a pin, as `StickTable.claim_soon` does.
@@ -68,6 +74,7 @@ class SharedKeys:
         """Send the claim; first make a roll call if a partition could split the room."""
         table = self._mesh.table
         if table.is_strict:  # In strict mode, only one side of a partition makes pins.
+            # `claim_balanced` sends the claim on, and may first choose the least loaded backend.
             table.claim_balanced(proposal, on_done)
         elif proposal.by_hash in (NO_BACKEND, ANY_IF_UNPINNED):  # The backend is already fixed.
             self._propose(proposal, on_done, is_complete=True)
@@ -117,8 +124,9 @@ class SharedKeys:
             and last_pin.backend in pool.backends
         ):
             return replace(proposal, backend=last_pin.backend)
-        # A proposal with `session_keys` chooses between the pools of a split. If the room has had a
-        # backend in one of them, propose that pool.
+        # A proposal with `session_keys` chooses between the pools of a split (a route's division of
+        # new sessions). If the room has had a backend in one of them, propose that pool;
+        # `version_name` makes the name by which a pin names a pool in place of a backend.
         for pin in map(self._stored_pin, proposal.session_keys):
             if pin is not None and pin.backend and not pool_named_by(pin.backend):
                 return replace(proposal, pool=pin.pool, backend=version_name(pin.pool))

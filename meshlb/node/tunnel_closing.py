@@ -1,6 +1,9 @@
 """Closes tunnels in all processes of a node, so that their clients connect again.
 
-That is needed for a rebalance, for a backend that is drained, and for sessions that have moved.
+A tunnel is a connection whose bytes are relayed unread, such as a WebSocket. A rebalance evens out
+such connections between the nodes.
+
+Closing is needed for a rebalance, for a backend that is drained, and for sessions that have moved.
 """
 
 import random

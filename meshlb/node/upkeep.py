@@ -80,6 +80,7 @@ async def maintain_pin_store(store: LmdbPins, mesh: Mesh) -> None:
 
     # After a long downtime, a member of a cluster does not trust its clock at first; see
     # `DOWNTIME_GRACE_S`. For a node that never had contact, `downtime_s` is minus infinity.
+    # `TOMBSTONE_GRACE_S` is the shortest time for which the record of an unpinned key is kept.
     downtime_s = mesh.clock.now() - (store.last_contact() or math.inf)
     distrusts_clock = downtime_s > TOMBSTONE_GRACE_S and store.last_member_count() > 1
     keep_expired_until = now() + DOWNTIME_GRACE_S_MAX if distrusts_clock else -math.inf
@@ -105,11 +106,13 @@ async def maintain_pin_store(store: LmdbPins, mesh: Mesh) -> None:
     def step() -> float | None:
         """Do what is due; return the pause before the next step, or None to stop for a flush."""
         nonlocal retry_writes_at, record_contact_at, keep_expired_until
+        # `mesh.clock` is the stick table's clock, by which pins expire; `now` is trio's clock.
         table_now = mesh.clock.now()
         step_at = now()
         store.update_quota(table_now, available_bytes)
         if store.needs_sweep(cutoff := sweep_cutoff()):
             store.sweep(cutoff)
+        # If the wall clock has jumped, this saves its offset from the stick table's clock.
         store.note_wall_clock(mesh.clock.now(), time.time())
 
         # `readiness()[0]` says whether the stick table is in sync.
@@ -214,7 +217,7 @@ async def touch_temporary_directory(directory: StoreDirectory) -> None:
 
 
 async def watch_unusable_stores(directory: StoreDirectory) -> None:
-    """List the stores that were set aside, for a finding, until an operator has deleted them."""
+    """List the damaged stores that were set aside, for `meshlb status`, until they are deleted."""
     directory.unusable_stores = await in_own_thread(lambda: stores_set_aside(directory.path))
     while directory.unusable_stores:
         await trio.sleep(DISK_CHECK_EVERY_S)

@@ -163,6 +163,7 @@ class NodeValues:
         self.shared.receive(FitnessChanged(frozenset(unfit)))
 
     def _new_agreement(self, settings: Settings, directory: Path) -> Agreement:
+        """Return this node's part in the consensus on values."""
         agreement = Agreement(
             settings.node.name,
             self._store,  # One store holds both the records and the state of the consensus.
@@ -239,6 +240,7 @@ class NodeValues:
             # Only progress that is committed can be reported, so give a pending commit a moment.
             if not self._store.is_state_written:
                 await trio.sleep(SYNC_EVERY_S / 50)
+            # Once the flush has succeeded, this event tells the consensus how much is on the disk.
             flush_event = self._agreement.before_flush()
             try:
                 if self._store.needs_sync:
@@ -266,7 +268,8 @@ class NodeValues:
     def why_not_voting(self) -> str:
         """Why others may not rely on this node as a voter yet; empty if they may.
 
-        A voter that abstains cannot catch up, so an upgrade must not wait for that.
+        A voter abstains when it cannot vote on changes, as with a full disk; `abstains` has the
+        reason. It cannot catch up then, so an upgrade must not wait for that.
         """
         agreement = self._agreement
         if agreement.abstains:
@@ -292,7 +295,7 @@ class NodeValues:
         )
 
     def on_takeover_final(self) -> None:
-        """Open the journal, now that the previous process can no longer resume with this store."""
+        """Open the store's write journal, now that the previous process can no longer resume."""
         self._mesh.disk.submit("journal", self._open_journal)
 
     def _open_journal(self) -> None:

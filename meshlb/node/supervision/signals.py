@@ -77,6 +77,7 @@ class SuccessorProcess:
 
     pid: int
     channel: socket.socket
+    """The Unix socket on which signals go to the node, and its new PIDs come back."""
 
     async def follow(self) -> None:
         """Track the node's PID through further upgrades, and reap children, until cancelled."""

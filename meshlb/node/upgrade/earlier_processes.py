@@ -219,6 +219,7 @@ class EarlierProcesses:
         self._reported_counters = WorkerCounters()
         """The sum of the counters that earlier processes have reported, including ended ones."""
         self._fingerprints = Fingerprints()
+        """Digests of the listeners' settings, which show whether those of a login have changed."""
         self._query_numbers = itertools.count()
         self._nursery: trio.Nursery | None = None
         self._has_processes = trio.Event()
@@ -241,9 +242,12 @@ class EarlierProcesses:
         process = EarlierProcessRecord(ControlChannel(sock))
         self.all.append(process)
         self.has_had_any = True
+        # Access is checked again when a certificate expires. A backend is "cut off" when a failover
+        # forbids all connections to it.
         self._plane.access_review.on_certificate_expiry = self._recheck_access
         self._plane.cut_offs.on_cut_off = self._cut_off
         self._has_processes.set()
+        # `review` makes the process ask whether the access rules admit its clients.
         # The first message also promises that this process answers queries about pins.
         process.channel.put("review", answers_questions=True)
         self._nursery.start_soon(run_once, _PART, self._serve, process)
@@ -446,7 +450,11 @@ class EarlierProcesses:
     def close_tunnels(
         self, backend: BackendRef, upto: int, keys: tuple[SessionKey, ...] = ()
     ) -> None:
-        """Make earlier processes close tunnels to a backend; see `BackendClosing`."""
+        """Make earlier processes close tunnels to a backend.
+
+        Each session key maps to a position from 0 to 65,535. A tunnel is closed if its position is
+        below `upto`, or if its key is in `keys`.
+        """
         for process in self.all:
             if process.channel.is_flushed:
                 process.channel.put("close", backend=backend, upto=upto, keys=keys)

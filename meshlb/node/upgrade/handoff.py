@@ -41,7 +41,9 @@ class NodeState(NamedTuple):
     reloads: Sequence[int] = (0, 0)
     """How many reloads have succeeded, and how many have failed."""
     claims: Mapping[str, int] | None = None
-    """How many claims of pins have had each outcome; `meshlb_pins_total` includes these."""
+    """How many requests for new stick-table entries have had each outcome; `meshlb_pins_total`
+    includes these.
+    """
     was_reloaded: bool = False
     """Whether a reload has succeeded since the next process was started."""
     is_reload_due: bool = False
@@ -55,11 +57,13 @@ class NodeState(NamedTuple):
     backends_since: Sequence[Sequence[Any]] = ()
     """The pool, name and state of each backend, and since when it has been in that state."""
     port_outcomes: Mapping[str, Mapping[str, int]] | None = None
-    """The outcomes of Redis and DNS clients; `meshlb_outcomes_total` includes these."""
+    """The counts of Redis and DNS clients by outcome; `meshlb_outcomes_total` includes these."""
     rule_faults: Sequence[Sequence[str]] = ()
     """The sticky rules that do not work; see `RuleChecks.pack`."""
     fitness: Mapping[str, Any] | None = None
-    """The duties given up because of sickness, and the usual round trips; see `Fitness.pack`."""
+    """The work that this node leaves to others as it is degraded, and the usual round-trip times;
+    see `Fitness.pack`.
+    """
     revoked: Sequence[Sequence[Any]] = ()
     """The kind and digest of each revoked credential; a tool may delete their record on disk."""
     used_addresses: Sequence[str] = ()

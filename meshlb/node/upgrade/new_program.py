@@ -95,6 +95,8 @@ class NewProgram:
     ) -> Self:
         """Start the program, which inherits the descriptor `inherited_fd`.
 
+        With `use_launcher` it becomes the child of a launcher, so that systemd can adopt it later.
+
         Raises:
             OSError: it cannot be started.
         """

@@ -43,6 +43,7 @@ class UpgradeCheck(NamedTuple):
 
 def obstacles(old: Settings, new: Settings, changes: Iterable[Difference]) -> Iterator[str]:
     """Yield the reasons why an upgrade of one node cannot apply these changes of its settings."""
+    # `restart_steps` is empty unless not even an upgrade can apply the change.
     yield from (f"{change}; {change.restart_steps}" for change in changes if change.restart_steps)
     yield from unusable_new_ports(old, new)
 
@@ -128,6 +129,8 @@ def _cookie_advice(rules: Iterable[KeyRule], retired_at_s: float, now_s: float) 
     if not affected_rules:
         return
 
+    # A cookie with `outlives_pin` restores its session however long that was idle. `reseal_s` is
+    # the age at which a cookie is set again.
     # When the last such cookie of an idle client stops being valid.
     until_s = retired_at_s + max(
         min(
@@ -143,7 +146,7 @@ def _cookie_advice(rules: Iterable[KeyRule], retired_at_s: float, now_s: float) 
         # The seconds are not shown, so round up to the next minute.
         until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(until_s + 60))
         yield f"{warning}; if you can, wait until {until}"
-    # Such clients keep their pins alive, and no node knows which cookie they have.
+    # Such clients keep their stick-table entries alive, and no node knows which cookie they have.
     yield (
         "clients that ignore new cookies, or have only kept a WebSocket or stream open since, may"
         " lose their backend however long you wait; to make the latter reconnect, first restart"

@@ -69,6 +69,8 @@ class RequestedUpgrades:
         self._check_lock = trio.Lock()
         self._refusals: Sequence[str] = ()
         """Why this node has refused the upgrade that was last requested; empty if it has not."""
+        # An `Inquiry` sends a query to all members, including witnesses (those that only vote), and
+        # collects their answers.
         self._inquiry = Inquiry(
             mesh,
             "upgrade",

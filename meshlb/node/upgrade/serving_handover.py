@@ -7,7 +7,8 @@ The methods are called in this order:
     the new process    `receive_connections`
 
 An old process lingers to serve the connections that could not move. From then on it is one of the
-node's "earlier processes"; see `earlier_processes`.
+node's "earlier processes"; see `earlier_processes`. A data plane is the part of a process that
+proxies traffic, and a room is a session that many clients share.
 """
 
 import gc
@@ -105,6 +106,7 @@ class ServingHandover:
             self._next_table = None
             handover.resume(self._own_plane)
             self._workers.resume()
+            # Rooms are not compared with the stick table during a pause, so catch up on that.
             self._rooms.review_all()
 
     async def send_connections(

@@ -308,6 +308,7 @@ class Successor:
             log.info("upgrade: the new process is serving", pid=self.pid)
 
             deadline = trio.current_time() + timeout_s
+            # "hands" is the number of the new processes that can take over connections.
             new_process_count = ready.payload["hands"]
             handover_sockets = await self._open_handover_sockets(
                 serving.accepting_processes, new_process_count
@@ -333,6 +334,7 @@ class Successor:
             raise UpgradeError(INTERNAL_ERROR) from error
 
         self._channel.close()
+        # From now on, closing `directory` here does not remove a temporary one.
         directory.hand_over()
         if errors:
             log.error("upgrade: some connections could not be moved", reasons=errors)
@@ -346,7 +348,9 @@ class Successor:
         """Send all that the new process needs before it serves, and return its `ready`."""
         flows = release_flows(serving.plane) if self.accepts_flows else []
         # These keys tell the new process what to expect; see `NodeHandoff.request_sockets`. "names"
-        # says that this process will name the new one to systemd as the main process.
+        # says that this process will name the new one to systemd as the main process. "room_names"
+        # says that equal names under a pool's different `shared` rules can be one room (a session
+        # that many clients share).
         sockets_message.payload["names"] = self.program.has_launcher
         sockets_message.payload["earlier"] = self.supports_lingering
         sockets_message.payload["flows"] = len(flows)
@@ -453,6 +457,7 @@ class NodeHandoff:
         self.control_sockets: Sequence[socket.socket] = ()
         self.redis_clients: Sequence[ParkedClient] = ()
         self._flows: list[FdMessage] = []
+        """The messages with the previous process's UDP flows, until `pass_to_serving`."""
         self._watched_message: FdMessage | None = None
         """The message that says which process the supervisor watches; None until it has arrived."""
         self._will_be_made_main = False
