@@ -15,7 +15,11 @@ import trio
 from meshlb.net import alarms
 
 POLL_S: Final = 0.1
-"""The time between two polls of the sockets; it has to be well below `liveness.GAVE_UP_S`."""
+"""The time between two polls of the sockets.
+
+It has to be well below `liveness.GAVE_UP_S`, the wait after which a client that disconnects is
+taken to have given up.
+"""
 
 
 class ArrivalTimes:
@@ -59,6 +63,7 @@ class ArrivalTimes:
         """Poll the sockets regularly while there are any, until cancelled."""
         while True:
             await self._has_sockets.wait()
+            # Each call returns the time until the next one; None ends the repetition.
             await alarms.repeat(self._poll_sockets)
 
     def _poll_sockets(self) -> float | None:

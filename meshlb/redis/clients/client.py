@@ -52,11 +52,12 @@ class ClientState:
         is_authenticated: the client has given the password, or needs none.
         login_digest: the digest of that password; before a login, of the expected password.
         is_leaving: the client has sent QUIT, or its connection is ending.
-        is_draining: the node is draining this connection, for example because it stops or gives up
-            an address. A client in a blocking command has to continue elsewhere.
+        is_draining: the node is ending this connection gracefully, for example because it stops or
+            gives up an address. A client in a blocking command has to continue elsewhere.
         has_blocked: the client has sent a blocking command such as BLPOP, as the workers of a job
             queue do again and again.
-        blocked_s: how much of the timeout of its blocking command has passed; 0 without one.
+        blocked_s: how much of its timeout a blocking command had used when it was interrupted, so
+            that the node's next process can continue it after a hot upgrade; otherwise 0.
         may_have_lost_scripts: the client was taken over from a process of a release up to
             0.2.0.dev0, which has not handed over its cached Lua scripts.
         is_connected: returns whether a reply can still reach the client.
@@ -104,7 +105,7 @@ class ClientState:
         self.name = b""
         self.is_authenticated = not self._password_digests
         self.transaction = Transaction()
-        self.hub.clients.add(self)
+        self.hub.clients.add(self)  # CLIENT LIST reads this set.
         if self.keyspace is not None:
             self.keyspace = self.keyspace.database(0)
 

@@ -14,8 +14,9 @@ replies gets no further ones. Neither delays other clients.
 `on_event` reads bytes, `_parse_request` gives each request one of three executable forms, and
 `_start_all_requests` starts it:
 
-    CommandPlan  a command on keys. A SET, for example, enters the `Pipeline`, and is submitted to
-                 consensus. `_on_outcome` stores the reply, and `_advance` sends it in order.
+    CommandPlan  a command on keys, as steps that each read or change one key. A SET, for example,
+                 enters the `Pipeline`, and is submitted to consensus, in which the nodes agree on
+                 the new value. `_on_outcome` stores the reply, and `_advance` sends it in order.
     Call         a command on no key, such as PUBLISH. `_run_call` answers it.
     Work         an async function, as for BLPOP. The task runs it in `_serve`.
 
@@ -188,6 +189,14 @@ class Connection:
         number: int,
         password: str | None,
     ) -> None:
+        """Set up the connection; `run` serves it.
+
+        Args:
+            hub: the node's publish and subscribe.
+            keyspace: the keys; None if the node offers only publish and subscribe.
+            stall_detector: notices that this process was frozen, so that clients may have given up.
+            number: the client's id, as in CLIENT ID.
+        """
         self._stream = stream
         self._reactor = reactor
         self._counters = counters
@@ -213,6 +222,7 @@ class Connection:
         self._blocking_scope = trio.CancelScope()
         """The scope in which a blocking command, such as BLPOP, waits."""
         self._auth_timeout = trio.CancelScope()
+        """The scope that `check_deadline` cancels if the client has not logged in in time."""
         self._auth_deadline = 0.0
         """The time by which the client has to give the password."""
         self._init_request_state()
@@ -285,7 +295,7 @@ class Connection:
         """The last request that needed the task; in an upgrade, the next process may repeat it."""
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Take over a client from another process, before `run`; see `upgrade.client_handover`."""
+        """Take over a client, before `run`, with the `state` that another process has saved."""
         self._reader.limits = REQUEST_LIMITS  # Only clients that have logged in are handed over.
         self._reader.add(restore(self.client, state))  # That returns the client's unparsed input.
 
@@ -657,8 +667,9 @@ class Connection:
             self.tally.note_end(EndedBy.NODE)
             return self._mark_leaving
 
-        # A drain may wait for the client's locks. So note requests with the length of a
-        # `SET … NX`, and during a drain all requests, since they may release a lock.
+        # A drain may wait until the client has released its locks, which are keys that it has set
+        # with `SET … NX`. So note requests of that length, and during a drain all requests, since
+        # they may release a lock.
         if len(request) in LOCK_REQUEST_LENGTHS or self.drain.progress is not None:
             self.drain.locks.note_request(self.client.keyspace, request)
 
@@ -741,6 +752,7 @@ class Connection:
         # Arrange how to continue, depending on what has ended the loop.
         if request is None:  # All requests that have arrived were started.
             self._start_reading()
+            # `progress` is None unless the client is being drained.
             if self.drain.progress is not None:
                 self.drain.on_reply_sent()
         elif self._outbox.size_bytes > UNSENT_BYTES_MAX:
@@ -843,6 +855,7 @@ class Connection:
         """Give each request of `batch` its part of `outcome`, or leave them all to the task."""
         # If a combined change fails as a whole, some of its requests may still succeed separately.
         has_batch_failed = len(batch) > 1 and isinstance(outcome, CommandError)
+        # `NeedsTask` means that nothing was changed: the change has to wait, or takes too long.
         if isinstance(outcome, NeedsTask) or has_batch_failed:
             self._hand_batch_to_task(batch)
         elif len(batch) == 1 or isinstance(outcome, Exception):

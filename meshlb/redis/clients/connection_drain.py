@@ -3,8 +3,9 @@
 Parking sets the open socket and the client's state aside for the node's next process.
 
 The server calls `start` and `try_to_finish` repeatedly until the connection is finished, and the
-connection reports each reply to `on_reply_sent`. The module `draining` explains which moments are
-safe. Its `DrainMode` says whether the client has to reconnect, or can be handed over.
+connection reports each reply to `on_reply_sent`. Closing is safe when all requests are answered and
+the client pauses: a few milliseconds after a reply, or after a longer silence. The `DrainMode` says
+whether the client has to reconnect, or can be handed over.
 """
 
 from typing import Protocol
@@ -67,7 +68,8 @@ class ConnectionDrain:
     def rebalance_rank(self) -> tuple[bool, int]:
         """The sort key that decides which clients a rebalance disconnects first.
 
-        The oldest clients come first, but clients that use blocking commands come last.
+        A rebalance spreads the clients over the nodes by making some of them reconnect. The oldest
+        clients come first, but clients that use blocking commands come last.
         """
         return self._client.has_blocked, self._client.number
 
@@ -98,7 +100,8 @@ class ConnectionDrain:
         This also ends the wait of a blocking command such as BLPOP.
         """
         if self.progress is None:
-            # A TLS connection cannot be handed over, so at best its client reconnects.
+            # A TLS connection cannot be handed over, so at best its client reconnects. Higher modes
+            # preserve more of the client's state.
             possible_mode = min(mode, DrainMode.RECONNECT) if self._has_tls else mode
             self.progress = DrainProgress(self._liveness.silent_s(), possible_mode)
             self._outbox.on_sent = self.on_reply_sent
@@ -141,8 +144,9 @@ class ConnectionDrain:
             self.try_to_finish()
             return
 
-        # A client that uses blocking commands, such as a job queue's worker, usually sends the
-        # next one right away, so the drain does not wait for it to pause.
+        # `skips_pause` is set if the client never pauses, or time is running out; `is_forced` when
+        # time is nearly up. A client that uses blocking commands, such as a job queue's worker,
+        # usually sends the next one right away, so the drain does not wait for it to pause either.
         closes_now = progress.skips_pause or self._client.has_blocked
         if (
             closes_now

@@ -320,4 +320,5 @@ class StallDetector:
         margin_s = PROBE_NOW_S if self._suspended_s < STALL_S else 0.0
         is_silent = resumed_ago_s < AFTER_STALL_S and tcp.packet_age_s >= resumed_ago_s + margin_s
         # The kernel's ages do not include the time in which the machine was suspended.
+        # `CHANGE_TIMEOUT_S` is how long the cluster attempts a change of a value.
         return is_silent and tcp.data_age_s + self._suspended_s >= CHANGE_TIMEOUT_S

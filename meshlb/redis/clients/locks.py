@@ -3,7 +3,8 @@
 A library takes a lock with `SET key token NX PX 60000`, and releases it by deleting the key if that
 still holds its token. A client that is disconnected in between, and can reach no other node, leaves
 the lock behind, and others have to wait until it expires. PHP, for example, keeps a user's session
-locked for as long as it takes to produce a page.
+locked for as long as it takes to produce a page. A drain is the node's graceful disconnection of
+its clients, for example before it stops.
 """
 
 from functools import partial
@@ -93,5 +94,5 @@ class Locks:
 
 
 def _has_token(token: bytes, document: Document | None, now_ms: int) -> KeyOutcome:
-    """Reply 1 if the key holds `token`, or else 0; this is a `KeyChange` that only reads."""
+    """Reply 1 if the key holds `token`, or else 0; returning the same `document` is a read."""
     return KeyOutcome(document, int(document is not None and document.content == token))

@@ -52,7 +52,7 @@ class Outbox:
         size_bytes: how much is queued, including what `run` is writing at the moment.
         is_broken: whether a write has failed, so that further replies are dropped.
         on_sent: called when queued bytes have been written or dropped. It is set only while the
-            connection is being drained.
+            node waits for a safe moment to close the connection, or to hand it over in an upgrade.
     """
 
     def __init__(
@@ -66,7 +66,14 @@ class Outbox:
         liveness: ClientLiveness,
         tally: ConnectionTally,
     ) -> None:
-        """Write to `stream`, whose socket is `descriptor`. The connection runs in `scope`."""
+        """Write to `stream`, whose socket is `descriptor`.
+
+        Args:
+            reactor: the node's epoll loop.
+            scope: the scope in which the connection runs; cancelling it disconnects the client.
+            liveness: tells whether the client has given up waiting for its replies.
+            tally: the connection's counts for the access log.
+        """
         self._owner = owner
         self._stream = stream
         self._tls = None if isinstance(stream, trio.SocketStream) else stream

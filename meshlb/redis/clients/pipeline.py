@@ -2,7 +2,8 @@
 
 Clients in Node.js send the requests of all their users over one connection, without waiting for
 replies, so reads do not wait for each other. A request that changes at most a key's expiry counts
-as a read here; see `CommandPlan.may_run_concurrently`.
+as a read here. Each request comes as a `CommandPlan`, whose only step names its key, and whose
+`may_run_concurrently` says whether it is a read.
 
 A write starts once all requests before it are done, and the requests after it wait for it. If a
 client sends a write and then releases a lock, the write is therefore complete before anybody else

@@ -54,7 +54,10 @@ if TYPE_CHECKING:
     from meshlb.redis.clients.tls import RedisTls, RedisTlsStream
 
 COMPONENT: Final = "Redis server"
-"""The name under which bugs in the server's tasks are reported."""
+"""The name under which bugs in the server's tasks are reported.
+
+After reporting a bug, `keep_running` starts its job again, while `run_once` and `Contained` do not.
+"""
 
 CLIENTS_MAX: Final = 10_000
 """The most clients, as in Redis, if there are enough descriptors; further ones are refused."""
@@ -99,7 +102,7 @@ REBALANCE_TIMEOUT_S: Final = 2.0
 """How long a rebalance waits for a safe moment to disconnect a client; then the client stays."""
 
 SICK_DRAIN_PAUSES_S: Final = (2.0, 10.0, 60.0)
-"""The pauses before each round in which a sick node disconnects its clients.
+"""The pauses before each round in which a sick (degraded) node disconnects its clients.
 
 There are several rounds, because load balancers and cached DNS answers take a while to lead the
 clients to another node.
@@ -136,7 +139,9 @@ class RedisServer:
         """Create a server that uses `reactor`, which the caller runs.
 
         Args:
+            hub: the node's publish and subscribe.
             values: the values that the cluster shares; None to offer only publish and subscribe.
+            reactor: the node's epoll loop, in whose callbacks most requests are answered.
             password: None lets every client that can connect do everything.
             gate: the access rules and the access log; with None, clients may come from anywhere,
                 and are not logged.
@@ -164,11 +169,15 @@ class RedisServer:
         """The event that is set once the accept loop has ended."""
         self.counters = RedisCounters()
         self._stall_detector = StallDetector()
+        """Notices that this process was frozen, so that clients may have given up their requests.
+        """
         self._unauthenticated = Strangers(UNAUTHENTICATED_MAX)
+        """The connections that have not logged in; at its limit, a new one evicts the oldest."""
         self._tls: RedisTls | None = None
         self._handshake_count = 0
         """The number of clients whose TLS handshake is in progress, or may be about to begin."""
         self._arrivals = ArrivalTimes()
+        """Estimates when requests over TLS arrived, to tell whether their clients have given up."""
         self._certificate_expiries = RecheckAtExpiry(reactor)
         """The timer that checks the connected clients again when a client certificate expires."""
         self._certificate_expiries.on_recheck_due = self._review_certificates
@@ -239,6 +248,7 @@ class RedisServer:
 
         async with trio.open_nursery() as nursery:
             # Parked clients wait for the next process, so no stuck client may delay it for long.
+            # The modes are ordered: higher ones preserve more of a client's state.
             if mode >= DrainMode.HAND_OVER:
                 nursery.start_soon(keep_running, COMPONENT, self._keep_cutting_stuck_clients, mode)
             if mode >= DrainMode.HAND_OVER_SUBSCRIPTIONS:
@@ -350,6 +360,7 @@ class RedisServer:
                 elapsed_s = trio.current_time() - started_at
                 for count, connection in enumerate(connections, 1):
                     try:
+                        # The drain becomes more forceful as its time limit runs out.
                         connection.drain.start(mode).note_elapsed(elapsed_s / timeout_s)
                         if elapsed_s >= grace_s:
                             connection.drain.try_to_finish()
@@ -511,13 +522,14 @@ class RedisServer:
             return True
         if stream is None:
             return self._tls.allows_plain
+        # Each recheck also lengthens the pause before the next round of rechecks.
         note_expiry = (
             self._certificate_expiries.add_expiry_after_recheck
             if is_review
             else self._certificate_expiries.add_expiry
         )
         return self._tls.server.accepts(
-            stream.proof,
+            stream.proof,  # The TLS version and the client's certificates.
             lambda verification: (
                 None if verification.error else note_expiry(verification.valid_until)
             ),
@@ -640,6 +652,7 @@ class RedisServer:
         `state` is that of a client from another process; None for a new client.
         """
         if self.retry_rules_change is not None:
+            # This raises if it fails again, so that the client is not admitted.
             self.retry_rules_change()
 
         address = _address_of(stream)

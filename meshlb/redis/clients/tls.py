@@ -1,4 +1,4 @@
-"""TLS for Redis clients: the handshake, and a connection that the reactor can read and write."""
+"""TLS for Redis clients: the handshake, and a connection that the epoll loop can read and write."""
 
 import socket
 from collections import deque
@@ -34,11 +34,12 @@ still connected.
 
 
 class RedisTlsStream(PortStream):
-    """The TLS connection of one client.
+    """The TLS connection of one client; its `channel` is the socket that encrypts and decrypts.
 
     Attributes:
         earliest_arrival_at: the earliest time at which the last record that was read can have
-            arrived. `liveness` uses it to estimate the age of the client's last request.
+            arrived. It gives the age of the client's last request, which helps to tell whether the
+            client has given up waiting for the reply.
     """
 
     def __init__(
@@ -49,6 +50,7 @@ class RedisTlsStream(PortStream):
         """The last time at which a read from the socket found nothing."""
         self.earliest_arrival_at = self._last_empty_at
         self._arrivals = arrivals
+        """Polls the sockets of all TLS clients, and notes when each last had no unread bytes."""
         self._read_ahead: deque[bytes] = deque()
         """The decrypted records that `has_ended` has read ahead, and `read` has yet to return."""
         self._has_ended = False
@@ -179,7 +181,8 @@ class RedisTls:
         that the client is not served.
 
         `on_refused` is called with the reason for a refusal. It is not called for a client that
-        sends nothing, which has only checked that the port is open.
+        sends nothing, which has only checked that the port is open. `scheduler` runs the steps of
+        the handshake, to spread that expensive work over time.
         """
         first_byte: bytes | None = None
         # This time-out does not count any time in which this process itself was stalled.

@@ -102,6 +102,7 @@ class RequestReader:
 
         The part of a request that has already been parsed is encoded again.
         """
+        # Give up before encoding anything if the pending input is already too large.
         if (
             self._size_bytes + len(self._arguments) + len(self._buffer) - self._offset
             > size_bytes_max

@@ -43,6 +43,10 @@ from meshlb.redis.time_slices import Job, JobQueue, TaskPace, in_batches
 from meshlb.wire.topics import Topic
 
 PUBLICATIONS: Final = Topic("publications", PublicationPart, in_lockdown=True)
+"""The broadcasts that carry published messages.
+
+`in_lockdown` keeps a topic working while the cluster's stolen secrets are being replaced.
+"""
 SUBSCRIPTIONS: Final = Topic("subscriptions", SubscriberCounts, in_lockdown=True)
 
 MESSAGE_HEADS: Final = {
@@ -69,7 +73,7 @@ class Subscriber(Protocol):
 
 
 class Broadcast(Protocol):
-    """Sends a broadcast to the other members, as `BestEffortBroadcasts.post` does."""
+    """Sends payloads to the other members of the cluster, without a guarantee of delivery."""
 
     def __call__(self, topic: Topic[T], *payloads: T, to: NodeName | None = None) -> None:
         """Send to all members, or only to `to`, without waiting for any."""
@@ -99,6 +103,7 @@ class Hub:
         self._local: Subscriptions[Subscriber] = Subscriptions()
         self._remote = RemoteSubscribers()
         self._splitter = PublicationSplitter()
+        """Splits a long message into parts that each fit into one broadcast."""
         self._joiners: dict[NodeName, PublicationJoiner] = defaultdict(PublicationJoiner)
         """For each peer, the parts that have arrived of a long message."""
         self.clients: set[Subscriber] = set()
@@ -226,6 +231,7 @@ class Hub:
 
     def _publish_uncounted(self, publication: Publication) -> Job:
         """Deliver a message here, and broadcast it only if another node has a subscriber for it."""
+        # There is a count for each name that is compared with the channel; 0 if it does not match.
         for remote_count in self._remote.receiver_counts(publication.channel):
             if remote_count:
                 self._broadcast(PUBLICATIONS, *self._splitter.split(publication))

@@ -1,7 +1,8 @@
 """The payloads with which nodes exchange published messages and subscriber counts.
 
-Both are split into parts, so that each part fits into one broadcast. The parts from one sender
-arrive in order; if a part is missing, the whole publication is lost.
+Both are split into parts, so that each part fits into one broadcast, a message of limited size to
+the other nodes. The parts from one sender arrive in order; if a part is missing, the whole
+publication is lost.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """

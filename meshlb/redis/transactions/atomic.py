@@ -78,7 +78,8 @@ async def run_transaction(
     """Run `work` on a snapshot of `keyspace`, commit its changes atomically, and return its result.
 
     Args:
-        work: may be called several times; only the last call has an effect.
+        work: gets the snapshot, a `Keyspace` that records reads and buffers writes. It may be
+            called several times; only the last call has an effect.
         keys: the (database, key) pairs that `work` certainly needs; reading them together is
             faster.
         watched: the versions that the keys named in WATCH must still have.
@@ -130,6 +131,8 @@ async def execute_pipelined(
         return
 
     same_key_runs = [[*run] for _, run in groupby(plans, lambda plan: plan.steps[0].key)]
+    # `may_divide` says that all members' releases can read a key that is spread over several
+    # values.
     if len(same_key_runs) > 1 and keyspace.values.may_divide:
         try:
             await send_replies(await _execute_combined(keyspace, plans))

@@ -9,6 +9,9 @@ A node that finds an intent asks for the decision. If there is none for some tim
 committing node has failed, it aborts the commit.
 
 Commands read values through `Commits`, which resolves write intents, so they never see one.
+
+A `Change` is a function from a key's value to (its new value, an answer for the caller). If it
+returns the very object that it was given, it is a read. A `Ballot` is the version of a value.
 """
 
 from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
@@ -123,11 +126,16 @@ class _ChangeRequest:
     since: Ballot | None
     """The version that the value must still have; None for any version."""
     is_client_waiting: Callable[[], bool] | None
-    """The check whether the client still waits for the change; see `IS_CLIENT_WAITING`."""
+    """Returns whether the client still waits, so that the change may be made; None to make it
+    anyway.
+    """
 
 
 _CONFLICTS: Final = (ChangedError, _UndecidedError)
-"""The errors that mean a write conflict. A change can also report one by answering False."""
+"""The errors that mean a write conflict. A change can also report one by answering False.
+
+`ChangedError` says that the value no longer has the version that was required.
+"""
 
 _Callback: TypeAlias = Callable[[Any], None]
 _ReadSet: TypeAlias = Mapping[bytes, VersionedAnswer[Value | None]]
@@ -151,7 +159,10 @@ class Commits(ValueLayer[SharedValues]):
         """The number of values that commits are changing now."""
 
     async def sync_keys(self, after: bytes | None, limit: int) -> bytes | None:
-        """Catch up on the keys above `after`; see `SharedValues`."""
+        """Fetch the changes that this node lacks, for the keys above `after`.
+
+        Returns the last key for which it is up to date now, or None if it is for all keys.
+        """
         # A key that a commit has deleted would still be listed while it holds a write intent.
         for released in [*self._releasing]:
             await released.wait()

@@ -1,7 +1,8 @@
 """The cluster's shared values as one transaction sees them, including its uncommitted changes.
 
 A snapshot records what the transaction reads, and buffers its writes until `commit`. It has the
-interface `SharedValues`, so commands work the same way inside and outside a transaction.
+interface `SharedValues`, so commands work the same way inside and outside a transaction. There, a
+`Change` is a function from a key's value to (its new value, an answer for the caller).
 """
 
 import os
@@ -39,8 +40,8 @@ class KeyVersion(NamedTuple):
 
     def is_unchanged_since(self, before: "KeyVersion") -> bool:
         """Return whether the key is unchanged since `before`, as far as the cluster remembers."""
-        # Once its tombstone is removed, a deleted key has the zero ballot, which matches any
-        # earlier absence of the key.
+        # Once its tombstone (the record of the deletion) is removed, a deleted key has the zero
+        # ballot, which matches any earlier absence of the key.
         is_forgotten = self.version == ZERO and not before.exists
         return is_forgotten or self == before
 
@@ -88,7 +89,10 @@ class TransactionSnapshot(ValueLayer[Commits]):
         return is_committed
 
     def delete_hidden(self, key: bytes) -> None:
-        """Have the commit delete `key` even if it only seems expired; see `SharedValues`."""
+        """Have the commit delete `key` even if it only seems expired.
+
+        Until the cluster's clock is set, such a value is only hidden, and could come back.
+        """
         self._deleted.append(key)
 
     @contextmanager
@@ -123,6 +127,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
         """End the transaction without changing anything, and unlock the keys that it has locked."""
         locked = [key for key, (_, version) in self.read_set.items() if version is None]
         if locked:
+            # Each lock is a write intent: a marker that is stored in place of the key's value.
             self._values.release_intents_soon(self._commit_id, locked, is_committed=False)
 
     async def read(self, keys: Iterable[bytes]) -> None:
@@ -191,7 +196,10 @@ class TransactionSnapshot(ValueLayer[Commits]):
         return VersionedAnswer(self.read_locally(key), self.read_set[key].version)
 
     async def sync_keys(self, after: bytes | None, limit: int) -> bytes | None:
-        """Catch up on the keys above `after`; see `SharedValues`."""
+        """Fetch the changes that this node lacks, for the keys above `after`.
+
+        Returns the last key for which it is up to date now, or None if it is for all keys.
+        """
         return await self._values.sync_keys(after, limit)
 
     def keys(self, after: bytes | None, limit: int, upto: bytes | None = None) -> list[bytes]:

@@ -24,7 +24,7 @@ class Transaction:
     Attributes:
         is_open: the client has sent MULTI.
         is_faulty: a command was refused while it was being queued, so EXEC will run none.
-        calls: the commands that wait for EXEC.
+        calls: the commands that wait for EXEC, each a `Call` (a command with its arguments).
         watched: the keys that must not change before EXEC.
         size_bytes: the size of `calls`, as it counts towards `QUEUED_BYTES_MAX`.
     """

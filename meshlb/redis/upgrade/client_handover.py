@@ -56,7 +56,7 @@ def can_hand_over(client: ClientState, mode: DrainMode, pending_input: bytes = b
     """Return whether the next process can take over all of a client's present state.
 
     Args:
-        mode: says which kinds of state that process can take over.
+        mode: says which kinds of state that process can take over; a higher mode allows more.
         pending_input: the input that it would have to parse first.
     """
     transaction = client.transaction
@@ -108,6 +108,7 @@ def state_of(client: ClientState, pending_input: bytes) -> dict[str, Any]:
         "subscriptions": _subscriptions(client),
         "has_scripts": not client.may_have_lost_scripts,
         "multi": transaction.is_open,
+        # A command was refused after MULTI, so EXEC will fail.
         "faulty": transaction.is_faulty,
         "queued": [_COMMAND_WORDS[id(call.command)] + call.arguments for call in transaction.calls],
         "watched": [
@@ -147,6 +148,7 @@ def _restore_transaction(client: ClientState, state: dict[str, Any]) -> None:
     transaction = client.transaction
     transaction.is_open = state.get("multi", False)
     transaction.is_faulty = state.get("faulty", False)
+    # The ballot is the key's version in the cluster's consensus, as it was at the time of WATCH.
     for database, key, ballot, exists in state.get("watched", ()):
         transaction.watched[database, key] = KeyVersion(ballot and Ballot(*ballot), exists)
     for request in state.get("queued", ()):
