@@ -23,8 +23,8 @@ from meshlb.redis.protocol.replies import NULL_ARRAY, ErrorReply, Reply
 POLL_KEYS_S: Final = 1.0
 """How often a blocked command checks its keys even without a notification.
 
-Polling is needed because a node that is not a voter in the consensus on Redis data is not notified
-of changes.
+Polling is needed because only the voters, the nodes that take part in the consensus on Redis data,
+are notified of changes.
 """
 
 
@@ -72,13 +72,13 @@ async def block_until_reply(
         undo_pop: is called with the reply to undo the pop, if the client has left by then.
 
     Raises:
-        NoReplyError: the node is draining the connection, or the client has left. Its further
-            requests must not run.
+        NoReplyError: the node is closing the connection or handing it over, or the client has
+            left. Its further requests must not run.
     """
     if not client.may_block:
         return await attempt(False)
 
-    client.has_blocked = True
+    client.has_blocked = True  # This affects when the node disconnects the client gracefully.
     # If the client was handed over in a hot upgrade, part of its timeout has already passed.
     blocked_since = trio.current_time() - client.blocked_s
     deadline = blocked_since + (timeout_s or math.inf)

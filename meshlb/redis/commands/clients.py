@@ -182,6 +182,7 @@ def _client_info_line(client: ClientState) -> str:
 @COMMANDS.command("CLIENT|LIST")
 def _list_clients(client: ClientState, arguments: Request) -> Reply:
     """List the clients of this node; job queues find their workers here, by their names."""
+    # The hub, the node's publish and subscribe, lists all clients, even without subscriptions.
     clients = [
         subscriber for subscriber in client.hub.clients if isinstance(subscriber, ClientState)
     ]

@@ -70,6 +70,7 @@ def look_up_call(client: ClientState, request: Request) -> Call | ErrorReply:
     if not client.is_authenticated and not command.no_auth:
         client.counters.logins_refused += 1
         return ErrorReply("NOAUTH Authentication required.")
+    # In RESP2, a client with subscriptions may use only a few commands.
     if not command.for_subscribers and client.is_in_subscriber_mode:
         return ErrorReply(
             f"ERR Can't execute '{name.lower()}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / "
@@ -98,8 +99,9 @@ async def execute_and_encode(client: ClientState, call: Call | ErrorReply) -> by
 def single_step_plan(client: ClientState, call: Call | ErrorReply) -> CommandPlan | None:
     """Return the plan of a request if that plan has exactly one step (an operation on one key).
 
-    This includes commands such as RENAME, whose one step only signals that they need a transaction.
-    None means that the caller has to execute the request in another way, such as with
+    A plan describes a command as pure functions of what its keys hold, without running it. This
+    includes commands such as RENAME, whose one step only signals that they need a transaction. None
+    means that the caller has to execute the request in another way, such as with
     `execute_and_encode`.
     """
     if isinstance(call, ErrorReply) or call.command.plan is None or client.transaction.is_open:

@@ -3,6 +3,9 @@
 Most are implemented by a planner, which parses the arguments and returns a `CommandPlan`. Each step
 of that plan is a pure function. It gets the `Document` that one key holds (None for a missing key)
 and the time, and returns `KeyOutcome(new document, reply, keyspace events)`. See `keys.changes`.
+
+Commands are registered with their minimum and maximum number of arguments. The steps of an
+`atomic_plan` run in order and atomically; a `task` is an async function instead of a planner.
 """
 
 import os
@@ -129,6 +132,7 @@ def _expire_planner(command: str, unit_ms: int, *, is_absolute: bool) -> Planner
                 return KeyOutcome(document, 0)
             if expires_at_ms <= now_ms:  # An expiry in the past deletes the key.
                 return KeyOutcome(None, 1, ("del",))
+            # This may skip a tiny extension, to save a write, unless `is_exact` is set.
             renewed = with_expiry(document, expires_at_ms, now_ms, is_exact=is_absolute)
             return KeyOutcome(renewed, 1, ("expire",))
 
@@ -282,6 +286,7 @@ async def _scan(client: ClientState, keyspace: Keyspace, arguments: Request) -> 
         await pace.yield_if_due()
 
     if wanted_type is not None:
+        # Despite its name, `change_all` only reads here, since the step returns the same document.
         types = await keyspace.change_all([KeyStep(key, _read_type) for key in matching])
         for reply in types:
             # ERR concerns one damaged value, which has no type and must not block every scan.

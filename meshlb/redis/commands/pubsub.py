@@ -4,7 +4,9 @@ A command normally takes effect without yielding to other tasks, because a clien
 another client subscribe may publish immediately. Only a command with very many channels or
 subscribers is spread over several time slices; its handler then returns an awaitable.
 
-`client.hub` holds the subscriptions of all clients of this node.
+`client.hub` holds the subscriptions of all clients of this node. Commands are registered with their
+minimum and maximum number of arguments. `for_subscribers` allows one even for a RESP2 client that
+has subscriptions, and `is_publish` lets other clients' earlier requests run first.
 """
 
 from collections.abc import Awaitable

@@ -6,6 +6,9 @@ A transaction takes the cheapest of three ways that is possible:
 2. If each command uses one key, the keys may be changed together without being read first.
 3. Otherwise the commands run on a snapshot of the keys. The snapshot is committed only if nobody
    has changed the keys that were read from it; else the commands run again.
+
+Exactly one attribute of a `Command` implements it: `run` if it uses no keys; `plan`, which returns
+its steps, each a pure function of what one key holds; or `task`, an async function.
 """
 
 from collections.abc import Awaitable, Sequence
@@ -40,8 +43,9 @@ class Call(NamedTuple):
 def may_run_without_task(client: ClientState, call: Call) -> bool:
     """Return whether `run_without_task` can start `call`, outside the connection's task.
 
-    That applies to a command without keys from a client that has logged in, unless the command has
-    to be queued for EXEC, or is one of those that are allowed before the login.
+    That saves a switch from the callback that has read the request. It applies to a command without
+    keys from a client that has logged in, unless the command has to be queued for EXEC, or is one
+    of those that are allowed before the login.
     """
     command = call.command
     must_be_queued = client.transaction.is_open and command.is_queued

@@ -10,7 +10,9 @@ in separate values, called parts, which are loaded on demand.
 - `_run_in_transaction`: any other script runs in a transaction. So does a script that has once used
   a key which was not in KEYS.
 
-In both, `_ScriptEffects` applies the script's commands to the copies.
+In both, `_ScriptEffects` applies the script's commands to the copies. Each command has a planner,
+which turns its arguments into a plan of steps. A step is a pure function of one key's `Document`
+(its content and expiry).
 """
 
 import random
@@ -74,7 +76,8 @@ PART_MISSES_MAX: Final = 2
 SLOW_SCRIPT_S: Final = 2 * SCRIPT_SLICE_S
 """The run time above which a single-key script starts in a task the next time.
 
-Other scripts are first tried directly in the round of consensus that changes their key.
+Other scripts are first tried directly in the round of consensus, in which the nodes agree on the
+key's new value. That code cannot await.
 """
 
 SEED_BITS: Final = 31
@@ -425,6 +428,7 @@ class _ScriptEffects:
         """Charge the script with `elements`; beyond the limit, end it with an `UncaughtError`."""
         self._elements_used += elements
         if self._elements_used > ELEMENTS_PER_SCRIPT_MAX:
+            # The script cannot catch this error with `pcall`.
             raise UncaughtError("the script makes too many calls for a key of this size")
 
 
@@ -479,7 +483,7 @@ for _name in ("EVAL", "EVAL_RO", "EVALSHA", "EVALSHA_RO"):
 @COMMANDS.task("SCRIPT|LOAD", 1)
 async def _script_load(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     script = script_of(arguments[0])
-    await run_in_time_slices(check(script))
+    await run_in_time_slices(check(script))  # This raises if the script does not compile.
     SCRIPTS.add(script, from_script_load=True)
     return script.name
 

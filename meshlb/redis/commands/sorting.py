@@ -6,6 +6,10 @@ field `name` of the hash `user_7` for it.
 
 A SORT that uses only its own key is a plain read of that key. Otherwise it runs as a transaction,
 so that everything it reads is from the same moment.
+
+A planner parses the arguments into a plan of steps. Each step gets the `Document` that one key
+holds (None for a missing key), and returns `KeyOutcome(new document, reply)`. A step that returns
+the same document only reads.
 """
 
 from collections.abc import Sequence
@@ -68,7 +72,7 @@ class _SortOptions(NamedTuple):
             case Scores():
                 elements = [name for _, name in content.in_order()]
             case SetMembers():
-                content.load()
+                content.load()  # A large set loads its members only on demand.
                 # A set has no order of its own; as in Redis, a stored result gets a defined one.
                 elements = [*content] if self.store_key is None else sorted(content)
             case ListItems():

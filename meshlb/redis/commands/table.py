@@ -55,7 +55,7 @@ class Command:
     no_auth: bool = False
     """Whether the command is allowed before the client has given the password, as in Redis."""
     for_subscribers: bool = False
-    """Whether it is allowed in subscriber mode; see `ClientState.is_in_subscriber_mode`."""
+    """Whether it is allowed in subscriber mode: for a RESP2 client that has subscriptions."""
     is_queued: bool = True
     """Whether the command is queued until EXEC if the client has sent MULTI."""
     is_publish: bool = False

@@ -1,7 +1,8 @@
 """The commands of Redis transactions: MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
-Commands with `is_queued=False` run immediately even after MULTI. The module `running` executes the
-queued commands atomically.
+`COMMANDS.task` registers an async function as a command, with its minimum and maximum number of
+arguments. Commands with `is_queued=False` run immediately even after MULTI. The module `running`
+executes the queued commands atomically.
 """
 
 from typing import Final

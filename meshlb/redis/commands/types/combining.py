@@ -4,6 +4,10 @@ A small key has all its elements in one value, and is read completely. A large k
 separate values (parts), which are loaded on demand. For an intersection or a difference, only those
 elements of a large key are read that can affect the result. So finding which of fifty friends are
 among a hundred thousand users costs as much as reading fifty elements.
+
+A plan is a list of steps. Each step gets the `Document` that one key holds (None for a missing
+key), and returns `KeyOutcome(new document, reply)`. Those of an `atomic_plan` run in order and
+atomically.
 """
 
 import math
@@ -136,7 +140,7 @@ class _SourceReader:
             raise CommandError(WRONG_TYPE)
 
         self._elements_or_size[key] = len(content)
-        is_small = content.division is None
+        is_small = content.division is None  # The key has no parts.
         if is_small or self._needs_all(key):
             content.load()
             self._elements_or_size[key] = dict(content)

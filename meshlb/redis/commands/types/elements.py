@@ -135,7 +135,7 @@ class RandomDraw:
             return []
 
         rng = random.Random(self._seed)  # The choice need not be cryptographically secure.
-        is_small = elements.division is None
+        is_small = elements.division is None  # The key has no parts.
         if is_small or abs(count) * ELEMENTS_PER_DRAW > len(elements):
             elements.load()
             if count < 0:
@@ -260,7 +260,8 @@ def store_plan(
     """Return the plan of a command that stores its result in a key, such as SINTERSTORE.
 
     The plan runs `steps`, and then replaces the value of `target` with what `make_content` returns.
-    An empty result deletes `target`. The reply is the size of the result.
+    An empty result deletes `target`. The reply is the size of the result. `event` is the name of
+    the keyspace notification.
     """
 
     def write_target(document: Document | None, now_ms: int) -> KeyOutcome:

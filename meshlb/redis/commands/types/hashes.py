@@ -103,6 +103,8 @@ def _increment_float(arguments: Request) -> CommandPlan:
 # Reading -----------------------------------------------------------------------------------
 
 
+# A read's planner takes the stand-in for a missing key, and a function that builds the reply.
+# `read_elements_planner` loads only the named fields of a large hash; `read_all_planner` loads all.
 COMMANDS.plan("HGET", 2)(read_elements_planner(_EMPTY, HashFields.get))
 COMMANDS.plan("HMGET", 2, MANY)(
     read_elements_planner(_EMPTY, lambda fields, *names: [*map(fields.get, names)])

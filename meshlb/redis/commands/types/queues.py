@@ -3,6 +3,9 @@
 They pop from the first non-empty one of several keys (LMPOP, ZMPOP), or block until there is
 something to pop (BLPOP, BZPOPMIN). Each function takes the planners of the plain pop for its type,
 and builds on them. `commands.blocking` does the waiting.
+
+A planner parses a command's arguments into a plan of steps. Each step gets the `Document` that one
+key holds, and returns the new document and a reply; the same document means that nothing changed.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -174,6 +177,8 @@ def blocking_multi_pop_handler(command: Command, put_back: Mapping[bytes, PutBac
         timeout, *pop_arguments = arguments
         assert command.script_planner is not None
         # Planning the non-blocking command validates the arguments, and yields the distinct keys.
+        # `script_planner` gives a step for each key, whereas `plan` would wrap them in a
+        # transaction.
         keys = [key for key, _ in command.script_planner(pop_arguments).steps]
         # Skip `numkeys` arguments, not `len(keys)`: the client may have repeated a key.
         options = pop_arguments[1 + integer(pop_arguments[0]) :]

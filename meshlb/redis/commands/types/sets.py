@@ -3,7 +3,8 @@
 Each command has a planner, which parses the arguments and returns a plan (see `keys.changes`). For
 a write, the planner gives `write_plan` a function that changes the members in place, and returns
 (whether it has changed anything, the reply). The string after it is the keyspace event, and
-`preload` names the members that have to be loaded if the set is large.
+`preload` names the members that have to be loaded if the set is large; `ON_DEMAND` leaves that to
+the function. The steps of an `atomic_plan` run in order and atomically.
 """
 
 from typing import Final

@@ -221,7 +221,8 @@ def _with_scores(items: Sequence[ScoredElement]) -> MapReply:
 def _remove_items(scores: Scores, items: Sequence[ScoredElement]) -> int:
     members = [member for _, member in items]
     scores.load(members)
-    scores.verify_count()  # A stored count that is too low must not get the key deleted.
+    # Releases up to 0.8.0 could store too low a count, which must not get the key deleted.
+    scores.verify_count()
     return remove_all(scores, members)
 
 

@@ -339,6 +339,7 @@ def _xread_plan(options: _ReadOptions) -> CommandPlan:
     return CommandPlan(steps, reply, may_run_concurrently=True)
 
 
+# XREAD is an async function because it may block. A Lua script uses the non-blocking plan instead.
 @COMMANDS.task(
     "XREAD", 3, MANY, script_planner=lambda arguments: _xread_plan(_parse_read_options(arguments))
 )
@@ -367,6 +368,8 @@ async def _read(client: ClientState, keyspace: Keyspace, arguments: Request) -> 
 
     async def attempt(has_waited: bool) -> Reply:
         if has_waited:
+            # Once the client has blocked, keys of the wrong type are skipped instead of causing an
+            # error.
             return await first_reply_from(id_by_key, read_one_stream)
         reply = await keyspace.execute(_xread_plan(options))
         return None if reply is NULL_ARRAY else reply

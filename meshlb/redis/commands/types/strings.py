@@ -3,6 +3,9 @@
 Each command has a planner, which parses the arguments and returns a `CommandPlan`. Each step of
 that plan is a pure function. It gets the `Document` that one key holds (None for a missing key) and
 the time, and returns `KeyOutcome(new document, reply, keyspace events)`. See `keys.changes`.
+
+Planners are registered with their minimum and maximum number of arguments. The steps of an
+`atomic_plan` run in order and atomically.
 """
 
 # Without this, the annotations of inner functions would be evaluated for each request.
@@ -261,6 +264,7 @@ def _get_and_expire(arguments: Request) -> CommandPlan:
                 return KeyOutcome(document, value)
             return KeyOutcome(Document(value), value, ("persist",))
         expires_at_ms = options.expiry.at_ms(now_ms)
+        # `with_expiry` may skip a tiny extension, to save a write, unless the time is exact.
         is_exact = options.expiry.is_absolute
         return KeyOutcome(
             with_expiry(document, expires_at_ms, now_ms, is_exact=is_exact), value, ("expire",)
@@ -272,6 +276,7 @@ def _get_and_expire(arguments: Request) -> CommandPlan:
     return CommandPlan([KeyStep(key, change)], may_run_concurrently=not may_delete)
 
 
+# `b""` stands in for a missing key. `ON_DEMAND` says that no elements have to be loaded first.
 COMMANDS.plan("STRLEN", 1)(lambda arguments: read_plan(arguments[0], b"", len, preload=ON_DEMAND))
 
 
