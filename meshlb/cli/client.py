@@ -50,7 +50,10 @@ class ApiResponse(dict[str, object]):
 
 
 def apply_tls_policy(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Apply this machine's TLS policy to a new context, or raise `CommandUsageError`."""
+    """Restrict a new context to the ciphers and versions that meshlb and `openssl.cnf` allow.
+
+    Raises `CommandUsageError` if none is left.
+    """
     from meshlb.config.certificates.tls_policy import restricted
 
     try:
@@ -243,8 +246,9 @@ class AdminClient:
         except ConnectionLostError:
             raise  # The request may have arrived, so `may_be_applied` stays as it is.
         except NodeRefusedError as error:
-            # After a time-out (which has no error code) or "undecided", the node may still have
-            # applied the change.
+            # After a time-out (which has no error code), the node may still have applied the
+            # change. So it may after "undecided", which means that the cluster has lost its
+            # majority during a `meshlb push`.
             if error.code not in ("", "undecided") or isinstance(error, NodeUnreachableError):
                 may_be_applied = False
             raise
@@ -306,6 +310,7 @@ class AdminClient:
         headers = dict(self._headers)
         content = None
         if isinstance(body, bytes):
+            # The only bytes that are sent by PUT are a configuration file.
             media_subtype = "toml" if method == "PUT" else "octet-stream"
             headers["Content-Type"] = f"application/{media_subtype}"
             content = body
@@ -410,7 +415,7 @@ def state_path(pool: str, backend: str) -> str:
 
 
 def _parse_error_response(response: Any) -> list[str]:
-    """Return the code, the message and the faults of an error response."""
+    """Return the code, the message and any faults (such as a file's errors) of a response."""
     error = response["error"]
     return [str(error["code"]), str(error["message"]), *map(str, error.get("faults", ()))]
 

@@ -194,4 +194,6 @@ class RootCommandGroup(CommandGroup):
 @click.version_option(version_line(), message="%(version)s")
 def main() -> None:
     """A sticky-session proxy whose nodes agree, peer to peer, on every pin."""
+    # Export the local node's admin address and token file as the defaults of all commands, and
+    # remember which file has named them.
     click.get_current_context().meta[own_node.ENVIRONMENT_FILE_META_KEY] = own_node.find_own_node()

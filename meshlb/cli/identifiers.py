@@ -1,6 +1,7 @@
 """Finds the pool, backend, member or session that a command names, in any form that meshlb shows.
 
 For example, a backend may be `web1`, `app/web1` or `10.0.0.5:80`; the API needs its pool and name.
+A pin is an entry of the stick table, which binds a session key to a backend.
 """
 
 import re
@@ -141,7 +142,7 @@ def resolve_pool_for_key(client: AdminClient, pool_option: str | None, key: str)
     """Return the pool that a command about the session `key` means.
 
     That is the value of `--pool` if it is given, or else the node's only pool, or else the only
-    pool in which `key` has a pin (a stick-table entry).
+    pool in which `key` has a pin.
     """
     if pool_option is not None:
         return pool_option

@@ -103,8 +103,8 @@ def multi_admin_options(function: Callable[..., R]) -> Callable[..., R]:
 def read_token(file: Path) -> str:
     """Read the admin token from a file, the same way as the node does."""
     context = click.get_current_context()
-    # A path from the local node's environment file was chosen by whoever can write to that file.
-    # `open_to_read` then checks that they may read the token too.
+    # A path from the local node's environment file (/etc/meshlb/environment) was chosen by whoever
+    # can write to that file. `open_to_read` then checks that they may read the token too.
     is_from_command_line = context.get_parameter_source("token_file") is ParameterSource.COMMANDLINE
     try:
         with open_to_read(
@@ -135,7 +135,10 @@ def with_local_node_certificate(tls: ClientTls) -> ClientTls:
     from meshlb.config.kept_files import kept_path  # Slow to import.
 
     def read(path: str) -> Path:
-        """Read a file with the checks of `open_to_read`; the result carries its content."""
+        """Read a file, unless those who can write the environment file may not read it.
+
+        The returned path carries the content, so later reads of it give these checked bytes.
+        """
         try:
             with open_to_read(Path(path), named_in=environment_file) as opened:
                 return kept_path(path, opened.read())
@@ -247,3 +250,4 @@ take_addresses_option = click.option(
     is_flag=True,
     help="Take new floating addresses even if other machines answer for them, as under proxy ARP.",
 )
+"""The option for commands that add floating addresses: virtual IPs that move to a live node."""

@@ -179,6 +179,7 @@ def _serve(
     os.write(descriptor, config_text.encode())
     file = ConfigFile(descriptor_path(descriptor))
     settings = file.load()
+    # Record these settings as the ones in force.
     file.mark_applied()
     _check_can_listen(listen_at)
 
@@ -219,6 +220,7 @@ def _welcome_lines(
     yield f"{listen_at.url} is ready. {effect}:"
     yield ""
 
+    # The node's monitor has the current state of each backend.
     (pool,) = monitor.pools.all()
     width = max(len(origin.address) for origin in origins)
     for backend, server in zip(pool.backends, origins, strict=True):
@@ -256,7 +258,8 @@ def _listener_and_pool_toml(
     listener_lines = []
     pool_lines = ['health = { interval = "1s", rise = 1 }']
     if sticky_rule == ROOM_RULE:
-        # A consistent hash finds the same server for a path again after its pin has expired.
+        # A consistent hash finds the same server for a path again after its stick-table entry
+        # has expired.
         pool_lines.append('balance = "rendezvous"')
     if origins[0].scheme == "https":
         # Local servers have self-signed certificates, and loopback cannot be intercepted.

@@ -56,6 +56,7 @@ def run(config: Path, log_level: str, log_format: str) -> None:
     file.recover()  # Complete a change of the files that was interrupted.
     try:
         settings = file.load()
+        # Record these settings as the ones in force.
         file.mark_applied()
     except ConfigError as error:
         from meshlb.node.upgrade.upgrading import report_failed_start
@@ -80,6 +81,8 @@ def run_node(
     settings: "Settings", file: "ConfigFile", ready: "Callable[[AdminParts], None] | None" = None
 ) -> None:
     """Run a node in this process until it stops; call `ready` once it serves clients.
+
+    `ready` gets the parts of the node that its admin API uses.
 
     Raises:
         NodeRefusedError: the node could not start, or failed later.

@@ -167,7 +167,10 @@ class ClusterStore:
             keys = keys[len(page.values) :]
 
     def write(self, writes: Sequence[ValueWrite]) -> Sequence[str]:
-        """Carry out the conditional `writes`, and return the outcome or error message of each."""
+        """Carry out `writes`, and return the outcome or error message of each.
+
+        Each is a compare-and-swap, which is skipped unless its key has the expected content.
+        """
         body = backup.WRITES_CODEC.pack(tuple(writes))
         return list(
             self._post_with_retries(self._client.send, "/v1/restore/values", body)["outcomes"]

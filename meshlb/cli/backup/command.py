@@ -51,7 +51,9 @@ class CopyOptions(NamedTuple):
     """The options that `backup` and `restore` share."""
 
     force: bool
+    """Whether to go on even if the node is in the minority of a partition."""
     trust_state: bool
+    """Whether to go on even if a side seems emptied or replaced since the last pass."""
     match: tuple[str, ...]
     key_file: Path | None
     state: Path | None
@@ -71,7 +73,9 @@ class _InitOptions(NamedTuple):
     address_changes: tuple[str, ...]
     """The OLD=NEW arguments, each of which replaces an IP address in the configuration."""
     without_floating: bool
+    """Whether to leave out the floating addresses: virtual IPs that move to a live node."""
     take_addresses: bool
+    """Whether to use the floating addresses even if another machine answers for them."""
 
 
 def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
@@ -458,6 +462,7 @@ def _copy_redis(
 
             # The state file is only valid for the same two sides as in the previous pass.
             previous_server = state.record_redis(server)
+            # Either request makes the nodes log the copy, and gives an id of the cluster.
             if is_backup:
                 fingerprint = records.cluster_fingerprint(cluster.begin_backup().hash_key or b"")
             else:

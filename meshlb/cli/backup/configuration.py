@@ -4,7 +4,9 @@ A backup gets the files that are in force, that is, the content that the node is
 operator has edited a file without reloading, the node supplies the earlier content.
 
 The files are held as `InvitationFiles`, the same bundle that `meshlb join` receives. Its `content`
-maps each file's relative name to `(mode, bytes)`.
+maps each file's relative name to `(mode, bytes)`, `config` names the main file, and `own` is the
+saved node's host. The `own_file` is a second configuration file, for the options that differ
+between nodes.
 """
 
 import os
@@ -75,6 +77,7 @@ def files_in_force(folder: Path, store: ClusterStore, tally: Tally) -> Invitatio
 
 def _read_if_unedited(config: Path, store: ClusterStore) -> InvitationFiles | None:
     """Return the files on disk if the node runs with exactly these; otherwise None."""
+    # The guard refuses a file that another user has chosen, as by a link, but may not read.
     cluster_settings = load(config, guard_foreign_paths=True).cluster
     if cluster_settings is None:
         return None
@@ -105,8 +108,9 @@ def _read_before_edits(config: Path, store: ClusterStore) -> InvitationFiles:
     files = config_in_force._replace(content=content)
     content |= config_in_force.content
 
-    # Read the files that the configuration in force names, each with the history of its
-    # credential, if it has one. Private keys that each machine has for itself are not saved.
+    # Read the files that the configuration in force names. A credential may have a history file,
+    # which lists the values that it has replaced; read that too. Private keys that each machine has
+    # for itself are not saved.
     machine_keys = files.per_machine_keys(folder)
     for path in map(Path, missing_files(files, folder)):
         is_shared = (
@@ -323,7 +327,11 @@ def ensure_first_node(
     *,
     take_addresses: bool,
 ) -> AdminClient:
-    """Start a node with these files, unless `folder` has one; return a client for that node."""
+    """Start a node with these files, unless `folder` has one; return a client for that node.
+
+    `address` is this machine's IP address; None detects it. With `take_addresses`, the floating
+    addresses are used even if another machine answers for them.
+    """
     sources = map(click.get_current_context().get_parameter_source, ("admin", "token_file"))
     has_explicit_admin_options = ParameterSource.COMMANDLINE in sources
     # A set-up whose service is not running is resumed. But if the service has a database, it has

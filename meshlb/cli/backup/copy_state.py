@@ -140,7 +140,10 @@ class CopyState:
         return RedisIdentity(*row) if row else server
 
     def record_cluster(self, name: str, fingerprint: str) -> bool:
-        """Record this pass's cluster, and return whether the previous pass had a different one."""
+        """Record this pass's cluster, and return whether the previous pass had a different one.
+
+        `fingerprint` is an id of the cluster that survives the rotation of its secrets.
+        """
         digest = hashlib.blake2b((fingerprint + name).encode(), person=b"meshlb copy").digest()
         row = self._db.execute("SELECT * FROM cluster").fetchone()
         self._db.execute("DELETE FROM cluster")

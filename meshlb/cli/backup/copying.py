@@ -148,6 +148,7 @@ class CopyPass:
         self._target = target
         self._state = state
         self._now_ms = now_ms
+        """Returns the time on the cluster's clock, to which all expiry times refer."""
         self._samples: dict[int, dict[bytes, KeyVersion]] = {}
         """For each database, some keys that were copied before, with their base versions."""
 
@@ -205,7 +206,7 @@ class CopyPass:
                 )
 
     def run(self, tally: Tally) -> None:
-        """Copy the changed keys, and then the deletions."""
+        """Copy the changed keys, and then the deletions; count each key's outcome in `tally`."""
         state = self._state
 
         # An interrupted pass may have left writes with an unknown outcome. Those that have arrived
@@ -249,6 +250,7 @@ class CopyPass:
             elif _is_same(merged, target):  # There is nothing to write.
                 self._state.put(value.key, base)
                 is_equal = target_value.content == value.content
+                # `KEPT` means that the target keeps its own, different content.
                 tally.add_value(value.key, CopyOutcome.UNCHANGED if is_equal else CopyOutcome.KEPT)
             else:
                 value = value._replace(expires_at_ms=merged.expires_at_ms)

@@ -51,7 +51,8 @@ def load_table(
 ) -> None:
     """Pin the keys of `table` in `pool`.
 
-    If `pool` is None, use the pool that has the table's name, or else the only pool.
+    If `pool` is None, use the pool that has the table's name, or else the only pool. `tally` counts
+    the outcomes for the summary. With `force`, go on even at a node in a partition's minority.
     """
     cluster = ClusterStore(client, force=force)
     backends_by_pool = {view["name"]: view["backends"] for view in client.get("/v1/pools")["pools"]}
@@ -77,6 +78,7 @@ def load_table(
         for backend in backends_by_pool[pool]
     }
     pins = _entries_to_pins(table, backend_names, tally)
+    # This restores nothing, but makes the nodes log that a restore has begun.
     cluster.begin_empty_restore()
     with tally.progress(len(table.entries)):
         for start in range(0, len(pins), PAGE_KEYS):

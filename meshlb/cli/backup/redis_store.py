@@ -252,6 +252,7 @@ class RedisStore:
         # Compare and swap: WATCH the keys, read them, and write those that have the expected value.
         self._execute(("SELECT", database), ("WATCH", *(key[1:] for key in by_key)))
         current_values = chain.from_iterable(self.read([*by_key]))
+        # For each key, decide whether it is to be written, is already as wanted, or has changed.
         outcomes = {
             value.key: backup.decide_write(by_key[value.key], value) for value in current_values
         }

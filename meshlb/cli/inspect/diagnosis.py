@@ -108,8 +108,9 @@ def run_all_checks(settings: Settings, config: Path, responses: NodeResponses) -
     yield from check_clock()
     yield from check_rotated_secret(settings, config, responses.keys)
 
-    # If the node has peers and all voters are alive, an unreachable `join` address is just that of
-    # a former machine. `[""]` makes the test fail if no voters are known.
+    # If the node has peers and all voters (the members that count towards the majority) are alive,
+    # an unreachable `join` address is just that of a former machine. `[""]` makes the test fail if
+    # no voters are known.
     alive = {member.name for member in responses.members if member.state == "alive"}
     are_all_voters_alive = alive.issuperset(responses.status.voters or [""])
     if len(alive) <= 1 or not are_all_voters_alive:
@@ -146,6 +147,8 @@ def findings_from_node(responses: NodeResponses) -> Iterator[Finding]:
     def concerns_this_node(finding: Finding) -> bool:
         return not finding.incident.nodes or status.node in finding.incident.nodes
 
+    # `unserved` says which clients are not served, for example because a listener is full, and
+    # `unserved_pools` why a pool's requests fail or wait.
     for message in status.unserved:
         yield doctor_finding(message, "see `meshlb status`, and the log of the node")
     for message in status.unserved_pools.values():
@@ -175,7 +178,10 @@ def findings_from_node(responses: NodeResponses) -> Iterator[Finding]:
 
 
 def check_monitoring_rules(settings: Settings, responses: NodeResponses) -> Iterator[Finding]:
-    """Apply the monitoring rules to this machine; skip findings that the node has reported."""
+    """Apply the monitoring rules to this machine; skip findings that the node has reported.
+
+    The rules take their input from an `Evidence`, which is filled here with only what they need.
+    """
     # Reading the certificate files gives their lifetimes, and facts about which CAs are trusted.
     certificate_facts = register.read_expiry_facts(settings, register.all_expiring_files(settings))
     now = utc_now()
@@ -213,6 +219,7 @@ def check_c_extension(status: StatusView) -> Iterator[Finding]:
     cost = "so requests take about twice the CPU"
     if not native.is_installed():
         yield doctor_finding(f"the compiled part is not installed, {cost}", native.HOW_TO_COMPILE)
+    # `lacks` is true if the node's release is too old to report that field.
     elif native.is_compiled() and not (status.compiled or status.lacks("compiled")):
         yield doctor_finding(
             f"the node does not use the compiled part, {cost}",

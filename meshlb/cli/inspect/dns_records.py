@@ -164,6 +164,7 @@ class DnsRecordCheck:
                 for host, view in self._floating_addresses.items()
                 if view.holder == member.name
             ]
+            # After `meshlb drain --node`, a node is meant to get no new clients.
             if member.condition == "drained":
                 continue
             if recorded_hosts & {*held_floating, *_hosts_of(member)}:

@@ -87,6 +87,7 @@ def with_config_argument(function: Callable[..., R]) -> Callable[..., R]:
 def _client_for(config: Path, tls: ClientTls) -> AdminClient | None:
     """Return a client for the admin API in `config`; None if that gives no usable address."""
     try:
+        # The guard refuses a file that another user has chosen, as by a link, but may not read.
         admin = load(config, guard_foreign_paths=True).admin
     except ConfigError:
         return None
@@ -94,6 +95,7 @@ def _client_for(config: Path, tls: ClientTls) -> AdminClient | None:
     token = None
     if admin.token_file is not None:
         try:
+            # `named_in` refuses the token unless those who can write `config` may read it too.
             token = read_token(admin.token_file, partial(open_to_read, named_in=config))
         except ValueError as error:
             print_error(f"warning: asking the node without a token: {error}")

@@ -2,6 +2,7 @@
 
 A finding is a problem that the cluster's monitoring reports, such as a backend that is down. An
 operator can mute it for a time. `meshlb status`, `top` and `doctor` use these functions.
+A finding's `Incident` has its id, its start, the nodes that see it, and the end of any mute.
 """
 
 import time
@@ -41,6 +42,7 @@ def active_findings(client: AdminClient, status: StatusView) -> list[Finding]:
     from meshlb.monitoring.rules.all_rules import evaluate_rules
     from meshlb.monitoring.rules.evidence import Evidence
 
+    # Such a node's status does say which clients it does not serve.
     unserved = list(findings_from_legacy_status(status.json))
     found = evaluate_rules(Evidence(status, fetch_members(client), time.time(), unserved))
     # A finding with `after_s` only counts once it has persisted, which one check cannot show.

@@ -49,6 +49,8 @@ class PluginCommand(click.Command):
 def check(client: AdminClient) -> int:
     """Print whether all is well in the cluster, and return the plugin's exit code."""
     status = fetch_status(client)
+    # Findings are the problems that the cluster reports. Those that an operator has muted do not
+    # affect the state.
     findings = health.active_findings(client, status)
     muted = health.muted_findings(status)
 

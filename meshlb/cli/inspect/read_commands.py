@@ -82,6 +82,7 @@ def _node_rows(node_status: views.StatusView) -> dict[str, str | None]:
     """Return the rows about the node itself. Rows that are None or empty are not printed."""
     return {
         "ready": "yes" if node_status.ready else f"no: {node_status.reason}",
+        # This says what the other members could not do if this node stopped.
         "do not stop": node_status.cost_of_leaving,
         "up for": plain_text.format_duration(node_status.uptime_s),
         "zone": node_status.zone,
@@ -240,6 +241,7 @@ def _describe_workers(workers: Sequence[views.WorkerView]) -> str | None:
     if not workers:
         return None
     accepting = sum(worker.accepting for worker in workers)
+    # A tunnel is a connection that is only relayed, such as a WebSocket.
     clients = ", ".join(str(worker.connections + worker.tunnels) for worker in workers)
     text = f"{accepting} of {len(workers)} accepting; clients per worker: {clients}"
     restarts = sum(worker.restarts for worker in workers)
@@ -407,6 +409,7 @@ def _show_explanation(explanation: views.Explanation) -> None:
     if not explanation.made_by:  # There is no pin in the stick table yet.
         rows["pinned by"] = None
         rows["rank"] = "none: only the cookie names the backend, until it comes back"
+    # A room is a key that many clients share, so that they meet at one backend.
     if explanation.room:
         rows |= _shared_key_rows(explanation.room)
 

@@ -2,7 +2,9 @@
 
 The heading of a column may begin with marks that control its layout (see `cli.console.Column`): `#`
 aligns numbers to the right, `~` lets cells wrap, and a narrow terminal drops `?` columns first and
-`!` columns next. A pin is an entry of the stick table.
+`!` columns next. A pin is an entry of the stick table, and its rank says who has agreed on it: the
+majority ("quorate"), a minority, or no other node yet ("provisional"). `view.lacks(FIELD)` is true
+if the node's release is too old to report that field.
 """
 
 from collections.abc import Mapping, Sequence
@@ -149,6 +151,7 @@ def members_table(member_views: Sequence[MemberView]) -> TextTable:
             Text(member.address),
             _stick_table_cell(member),
             Text(member.version or "unknown", "" if member.version else "dim"),
+            # A member raises its incarnation to refute a suspicion that it is dead.
             str(member.incarnation),
             Text(member.boot_id, "dim"),
             *_member_load_cells(member),
@@ -160,6 +163,7 @@ def members_table(member_views: Sequence[MemberView]) -> TextTable:
 
 def _member_load_cells(member: MemberView) -> list[Text]:
     """Return the cells for a member's requests per second, connections and CPU."""
+    # A witness only votes, and serves no clients.
     has_no_load = member.witness or member.state in ("dead", "left")
     unknown = Text("" if has_no_load else "unknown", "dim")
     figures = (member.requests_per_s, ",.1f"), (member.connections, ","), (member.cpu_cores, ".0%")
@@ -355,6 +359,7 @@ def _state_reasons(backend: BackendView) -> str:
     if (weight_override := backend.weight_override) is not None:
         origin = f"set by an operator at {weight_override.by}, {format_time(weight_override.at)}"
         reasons.append(f"weight {origin} (configured: {backend.configured_weight})")
+    # `order` is the state that an operator has set, as by `meshlb drain`.
     state_override = backend.order
     if state_override is not None and state_override.state != "up":
         reasons.insert(

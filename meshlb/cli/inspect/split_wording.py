@@ -17,6 +17,7 @@ def summary(split: SplitView) -> str:
         f"{pool.name} {percent(pool.share)}" + (f" ({why})" if (why := remark(pool)) else "")
         for pool in split.pools
     )
+    # `override` says at which node an operator has set the weights.
     return f"{text}; set at {split.override.by}" if split.override else text
 
 
@@ -32,6 +33,7 @@ def percent(share: float) -> str:
 
 def remark(pool: SplitPoolView) -> str:
     """Return what is unusual about a pool of a split; empty if nothing is."""
+    # `meshlb split --move` has left it with weight 0.
     if pool.moves_sessions:
         return "its sessions move"
     return "" if pool.is_available else "no backend takes new sessions"

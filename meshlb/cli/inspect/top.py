@@ -123,6 +123,7 @@ class TopScreen:
         self.failure = ""
         self._height = height
         self._status = fetch_status(client)
+        # Findings are the problems that the cluster reports, such as a backend that is down.
         self._findings = health.active_findings(client, self._status)
         self._members = fetch_member_details(client)
         self._traffic = decode_each(TrafficView, client.get("/v1/traffic")["traffic"])
@@ -130,6 +131,7 @@ class TopScreen:
         response = client.get("/v1/pools", **limit_param)
         self._pools = decode_each(PoolView, response["pools"])
         self._uncounted_nodes = decode(CountedNodesView, response.get("nodes", {})).missing
+        """The nodes whose load is missing from the backends' figures, each with the reason."""
         self._events = health.recent_events(client, limit=EVENTS_SHOWN) or []
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
@@ -164,6 +166,7 @@ class TopScreen:
 
         node_details = [
             f"cluster {status.cluster}" if status.cluster else "standalone",
+            # Pins are the entries of the stick table; "behind" means that the node lacks some.
             f"{status.pins:,} pins" + ("" if status.in_sync else ", behind"),
             f"up {plain_text.format_duration(status.uptime_s)}",
             "q quits",
