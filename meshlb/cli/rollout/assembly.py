@@ -24,7 +24,11 @@ from meshlb.monitoring.facts.rollout_record import RolloutProgress
 def run_rollout(
     clients: Sequence[AdminClient], narrator: Narrator, options: Mapping[str, Any]
 ) -> str:
-    """Carry out a rollout and return a summary; raise `RolloutStopError` unless it passes."""
+    """Carry out a rollout and return a summary; raise `RolloutStopError` unless it passes.
+
+    `narrator` prints the progress and records it in the report. `options` has the command's options
+    by name, with their defaults filled in.
+    """
     cluster = RolloutCluster(clients, narrator, ignored=options["ignore"])
     cluster.send("GET", "/healthz")  # This sets `cluster.client` to a node that answers.
     if pool := options["canary"]:
@@ -41,6 +45,7 @@ def run_rollout(
     if cluster.results(pool)[1] and (missing := cluster.results(pool)[1]):
         raise RolloutStopError("unknown", f"{missing}; --ignore NODE does without it")
 
+    # The journal keeps the progress in the cluster, and locks the pools against other rollouts.
     journal = Journal(cluster, pools, narrator)
     command_line = ascii([options["deploy"], *options["backends"], *options["steps"]])
     checksum = f"{zlib.crc32(command_line.encode()):x}"

@@ -57,8 +57,14 @@ class CanaryRelease:
         self._cluster = cluster
         self._pool = pool
         self._watch = watch
+        """Judges each step by its health checks, errors and response times."""
         self._journal = journal
         self._progress = journal.progress
+        """The progress, which the journal saves in the cluster so that a later run can continue.
+
+        `done` lists the steps that have passed. During a rollback, `failure` has the outcome and
+        the reason.
+        """
         self._narrator = narrator
         self._percent_by_step = {f"{pool} at {percent} %": percent for percent in percents}
         """The canary's share in each step, by the step's name."""

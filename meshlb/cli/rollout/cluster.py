@@ -31,6 +31,7 @@ class RolloutCluster:
         """The client of the node that has answered last; it is tried first."""
         self._clients = clients
         self._narrator = narrator
+        """Prints the rollout's progress, and records it for the report."""
         self._ignored = set(ignored)
         self._retry_for_s = 0.0
         """How long to retry. It is 0 until a node has answered, so a wrong address fails fast."""
@@ -70,6 +71,7 @@ class RolloutCluster:
     def remainder(self, pool: str, backend: str) -> RemainderView:
         """Return the requests, tunnels and pins that the nodes still have at a backend.
 
+        Tunnels are relayed connections, such as WebSockets, and pins are stick-table entries.
         Dead and ignored nodes do not keep the backend from counting as empty.
         """
         path = f"{backend_path(pool, backend)}/remainder"
@@ -95,7 +97,7 @@ class RolloutCluster:
         return faults, self._describe_missing(answer["missing"])
 
     def results(self, pool: str) -> tuple[dict[str, dict[str, Tally]], str]:
-        """Return the cumulative counts of a pool's traffic.
+        """Return the cumulative counts of a pool's traffic, such as served and failed requests.
 
         Returns:
             The counts by node and backend, and a sentence about the nodes that have not answered

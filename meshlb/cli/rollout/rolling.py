@@ -6,7 +6,9 @@ is put into maintenance, and `--rollback`, if given, restores the old release in
 
 The progress is saved in a `RolloutProgress`, so that an interrupted rollout can continue. There,
 `done` lists the backends that have passed, and `current` is the one for which the deploy or
-rollback command was started. `is_installed` says that this command has succeeded.
+rollback command was started. `is_installed` says that this command has succeeded. `held` has the
+backends that the rollout has taken out of service. During a rollback, `failure` has the outcome and
+the reason.
 """
 
 import time
@@ -53,8 +55,11 @@ class RollingDeployment:
         named: Sequence[str],
     ) -> None:
         self._steering = steering
+        """Drains the pool's backends, and moves their sessions."""
         self._scripts = scripts
+        """Runs the user's deploy and rollback commands."""
         self._watch = watch
+        """Judges each step by its health checks, errors and response times."""
         self._journal = journal
         self._progress = journal.progress
         self._narrator = narrator
@@ -178,6 +183,7 @@ class RollingDeployment:
         progress = self._progress
         backends = self._steering.backends()
         with_release = [other for other in (*progress.done, name) if other in backends]
+        # Pins are stick-table entries, and tunnels are relayed connections, such as WebSockets.
         if any(backends[other].pins or backends[other].cluster.tunnels for other in with_release):
             progress.plan = ""
             progress.current = ""

@@ -66,6 +66,7 @@ class PoolSteering:
 
     def is_out_by_rollout(self, backend: BackendView) -> bool:
         """Return whether a rollout's override keeps `backend` out of service."""
+        # The admin API calls an override `order`.
         override = backend.order
         # The journal has the state while an override is being set, and afterwards its timestamp.
         journalled = self._journal.progress.held.get(backend.name, [])
@@ -151,6 +152,7 @@ class PoolSteering:
         if override_state(self.checked_backend(name)) != "maintenance":
             drain_left_s = self.drain(name)
             remainder = self._until_empty(name, 0.0 if is_urgent else drain_left_s)
+            # `remainder` has what is still at the backend, such as pins (stick-table entries).
             if not remainder.empty and (targets := self.targets(name)):
                 onto = self._fit_max_connections(
                     destination_weights(remainder.pins, targets, done), name, targets
@@ -216,7 +218,10 @@ class PoolSteering:
         )[0]
 
     def _poll(self, name: str) -> RemainderView:
-        """Return what is left at a backend; stop the rollout if it may no longer be emptied."""
+        """Return what is left at a backend; stop the rollout if it may no longer be emptied.
+
+        What is left are requests, tunnels (relayed connections, such as WebSockets) and pins.
+        """
         if override_state(self.checked_backend(name)) == "up":
             raise RolloutStopError("stopped", f"somebody else has put {name} back into service")
         if not self.targets(name):

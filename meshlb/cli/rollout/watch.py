@@ -163,7 +163,9 @@ class ReleaseWatch:
     def begin_step(self, *, has_moved: bool) -> None:
         """Forget earlier moves; `has_moved` says that the old release has just got sessions."""
         self._new_grace = MoveGracePeriod()
+        """The grace period for clients that have moved to the new release."""
         self._old_grace = MoveGracePeriod()
+        """The grace period for clients that have moved to the old release."""
         self._old_grace.awaits_first_refusal = has_moved
         self._has_moved_to_new = False
 
@@ -182,6 +184,8 @@ class ReleaseWatch:
             time.sleep(POLL_S)
             recent = summed((recent, *meter.read().values()))
 
+        # `lifetime` is the nodes' cumulative counts. `for_past` widens the limits for comparing a
+        # pool with its own past.
         lifetime = summed(meter.counts_at_start.values())
         limits = self.limits.for_past()
         self._was_failing = compare([recent], [lifetime], limits).result != "good" or any(
@@ -248,6 +252,7 @@ class ReleaseWatch:
         }
         deadline = started_at + self.observe_s + self.timeout_s
         hangs_show_at = math.inf
+        # The counts to fall back on if the old release gets too few clients in this step.
         earlier = self._baseline or [summed(meter.counts_at_start[backend] for backend in old)]
         while True:
             time.sleep(min(PAUSE_S_MAX, POLL_S + (time.monotonic() - started_at) / 100))
@@ -316,7 +321,8 @@ class ReleaseWatch:
         WebSockets may be dropped long after the backend's step has passed.
         """
         # If the starting counts are unknown (the step was in an interrupted run), or a restart has
-        # reset the counters, take all WebSockets and none of the drops so far.
+        # reset the counters, take all WebSockets and none of the drops so far. A drop is a
+        # WebSocket that the backend has closed on its own.
         before = self._counts_at_release.get(backend, Tally(dropped=lifetime.dropped))
         delta = _websockets_of(Tally(*map(sub, lifetime, before)))
         return delta if min(delta) >= 0 else Tally(websockets=lifetime.websockets)
@@ -367,6 +373,8 @@ class ReleaseWatch:
         versus_past = compare(new_periods, [self._before_rollout], limits, handicap=handicap)
         # If there were too few clients before the rollout, waiting cannot make that comparison more
         # certain. So do without it, provided that the new release looks sound by itself.
+        # `bad_share` is the fraction of clients that have failed or may have, and `doubtful_max` is
+        # `--max-refusals`.
         is_past_too_short = (
             self._before_rollout.clients < self.limits.requests_min
             and total.failed <= limits.errors_max * total.clients

@@ -162,6 +162,7 @@ def _write(output: Path, text: str, companions: Mapping[str, str]) -> None:
         if not os.path.lexists(output.with_name(json_schema.FILE_NAME)):
             files[json_schema.FILE_NAME] = PUBLIC_MODE, json_schema.render().encode()
         files[output.name] = (
+            # The node's group may write the file, so that a `meshlb push` can replace it.
             PUSHED_MODE | PUBLIC_MODE,
             (json_schema.SCHEMA_DIRECTIVE + text).encode(),
         )

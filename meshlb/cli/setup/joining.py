@@ -5,6 +5,9 @@ the files of a member (a node that is already in the cluster), and replaces that
 and name with this machine's. Such settings are in the per-node file `own.toml`, unless an operator
 has moved them into `node.toml`, which all nodes share. `meshlb run` needs nothing but the resulting
 files.
+
+A member's files arrive as `InvitationFiles`: `content` has each file's mode and bytes by name,
+`config` names the main file, and `own` is the member's host.
 """
 
 import base64
@@ -80,6 +83,7 @@ token_file = "token"
 TLS_LINE: Final = f'tls = {{ issuer_file = "{ISSUER_FILE}" }}    # clients trust {CA_FILE}\n'
 
 FLOATING_TEMPLATE: Final = "addresses = {}    # floating: they move to live nodes\n"
+"""The line for floating addresses, which are virtual IPs."""
 
 IPV6_LISTENER_TEMPLATE: Final = """\
 [[listener]]
@@ -233,6 +237,7 @@ def init(
     )
 
     files = _first_node_files(folder, text, local_ip, tls=tls, redis=redis)
+    # The block runs before the files are put in place, so an error there writes nothing.
     with new_node(folder, files) as settings:
         token = _make_join_token(folder / CONFIG_FILE, settings)
     if tls:
@@ -375,6 +380,7 @@ def join(
         return
     adapted_files = _adapt_member_files(files, local_ip, folder, is_first=False, changes=changes)
     with new_node(folder, adapted_files) as settings:
+        # Such options, like `node.zone`, may or may not be right for this machine.
         machine_options.warn_of_copied_options(files, folder)
         _refuse_duplicate_name(
             files, settings.node.name, local_ip, will_start=has_systemd_unit(folder / CONFIG_FILE)
@@ -709,6 +715,8 @@ def _make_join_token(config: Path, settings: "Settings") -> str:
             f"{config}: admin.bind has to be an address that the next machine can reach"
         )
     try:
+        # The token is derived from all credentials that the files reveal, so only somebody who
+        # already has them can invite.
         secret = inviting_secret(
             secret_in_use(cluster, settings.node.data_dir), settings, known_revoked(settings)
         )

@@ -3,6 +3,8 @@
 For example, the member's per-node file (`node.own_file`) may say that it reaches one of the
 cluster's backends at 127.0.0.1. That address is removed from the copy. Its `node.zone` may or may
 not be right for the new machine too, so that option only gets a warning.
+
+`files` always holds the member's files; `files.own` is its host, and `files.config` its main file.
 """
 
 from collections.abc import Iterator, Mapping

@@ -117,7 +117,7 @@ def local_folder() -> Path | None:
     """Return `DEFAULT_FOLDER` if the running command talks to the node that has its files there."""
     context = click.get_current_context()
     # The command talks to the local node unless `--admin` or the user's environment names one.
-    # In the latter case `ENVIRONMENT_FILE_META_KEY` is None; see `find_own_node`.
+    # `meta` has the path of the local node's environment file, or None in the latter case.
     has_admin_option = context.get_parameter_source("admin") is ParameterSource.COMMANDLINE
     is_local = context.meta.get(ENVIRONMENT_FILE_META_KEY) and not has_admin_option
     # `own.toml` has the settings that differ from node to node.

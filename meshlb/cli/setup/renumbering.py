@@ -37,10 +37,12 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
         raise CommandUsageError(
             f"{config}: there is no such file; {advice_for_unreachable_node(folder)}"
         )
+    # Complete any replacement of the files that a crash has interrupted.
     ConfigFile(config).recover()
     try:
         before = load(config, guard_foreign_paths=True)
         with writing_files(folder, _new_files(before, config, changes), is_for_node=True):
+            # This reads the new files before they are put in place, so an error changes nothing.
             after = load(DraftPath(config))
             _check_addresses(before, after, changes)
     except ConfigError as error:

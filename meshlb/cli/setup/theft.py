@@ -112,6 +112,7 @@ def replace_stolen(
     """
     code = TheftCode(os.urandom(CLUSTER_SECRET_BYTES)) if given is None else TheftCode.parse(given)
     settings, cluster, file = _load_settings(config)  # `file` is the cluster's secrets file.
+    # This is the note for the secrets file: all secrets but the one with this id are stolen.
     theft = Theft(key_id_of(code.secret))
     is_running = _is_bound(cluster.bind)
 
@@ -142,6 +143,7 @@ def replace_stolen(
             raise
 
         code = code._replace(push=lockdown["push"]) if given is None else code
+        # These members must have the new secret before the stolen ones are dropped.
         theft = theft._replace(members=tuple(lockdown["waiting_for"]))
         replaces_code = _has_unfinished_code(cluster, earlier)
         try:
@@ -197,7 +199,8 @@ def _replace_files(
 ) -> list[str]:
     """Write all new credentials, or none; return lines of text for the operator.
 
-    `push` is the number of the last push that this node has applied.
+    `push` is the number of the last push that this node has applied. `replaces_code` says that an
+    earlier run has installed another code, whose secret is not in use yet.
     """
     # Read the files again, as a push may have changed them before the lockdown began.
     settings, cluster, secrets_file = _load_settings(config)
@@ -286,6 +289,7 @@ def _outcome(answer: Any) -> str:
 def _load_settings(config: Path) -> tuple[Settings, ClusterSettings, Path]:
     """Return the node's settings, their `[cluster]`, and its `secrets_file`."""
     try:
+        # Complete any replacement of the files that a crash has interrupted.
         recover(config)
         settings = load(config, guard_foreign_paths=True)
     except OSError as error:

@@ -270,7 +270,10 @@ def _set_state(
     is_node: bool = False,
     are_all: bool = False,
 ) -> None:
-    """Set the state of backends, of all backends of a pool, or of this node; print the result."""
+    """Set the state of backends, of all backends of a pool, or of this node; print the result.
+
+    `state` is "up", "draining" (no new sessions) or "maintenance" (no requests at all).
+    """
     if are_all and not is_node:
         if backends:
             raise CommandUsageError("give either a BACKEND or --all, not both")
@@ -310,6 +313,7 @@ def remind_of_dns_record(client: AdminClient) -> None:
     Floating addresses need no reminder, since they move to another node.
     """
     for member in _members_or_empty(client):
+        # `client_hosts` has the IP addresses of its listeners, without floating ones.
         if member.is_self and member.client_hosts:
             echo(
                 "If your site has a DNS record for this machine"

@@ -3,7 +3,8 @@
 This implements `--wait` of `meshlb drain` and `meshlb ready`. It polls the admin API for each
 backend's remainder: the requests, tunnels and pins (stick-table entries) that the nodes still have
 at that backend. The remainder's field `order` is the state that an operator has set: "up",
-"draining" or "maintenance".
+"draining" or "maintenance". `missing` has the nodes that have not answered, each with the reason. A
+tunnel is a connection that is only relayed, such as a WebSocket.
 
 This process requests each step of a move, so the move stops if the process ends.
 """
@@ -155,12 +156,14 @@ class BackendWait:
         self._backend_keys = backend_keys
         self._as_json = as_json
         self._ignored_nodes = ",".join(ignored)
+        """The nodes of `--ignore`, whose answers are not waited for, as a query parameter."""
         self._moved_pins = 0
         self._not_in_service: dict[BackendKey, str] = {}
         """The backends that `until_up` has yet to put into service, each with its initial state."""
         self._last_progress: tuple[object, float] = None, -math.inf
         """The progress lines that were printed last, and when."""
         self._describe: Callable[[ProbedRemainder], str] = describe_remainder
+        """Formats a backend's line of progress; `until_up` replaces it."""
         self._remainders = [
             self._fetch_remainder(backend_key, client.send) for backend_key in backend_keys
         ]

@@ -86,7 +86,10 @@ def forget(client: AdminClient, as_json: bool, is_sure: bool, member: str | None
 
 
 def _voters_lost_with_majority(client: AdminClient) -> list[str]:
-    """Return the unreachable voters if the node has lost the majority, or else an empty list."""
+    """Return the unreachable voters if the node has lost the majority, or else an empty list.
+
+    Voters are the members that count towards the majority; a node that reaches it is `quorate`.
+    """
     from meshlb.cli.queries import fetch_members, fetch_status
 
     status = fetch_status(client)
@@ -123,6 +126,7 @@ def reload(client: AdminClient, as_json: bool) -> None:
 
     All connections stay open. If the file has errors, all of them are listed and nothing changes.
     """
+    # Editors often leave files that only root can read, so give the local node access first.
     with letting_node_read(client):
         answer = client.send("POST", "/v1/reload", timeout_s=RELOAD_TIMEOUT_S)
     if as_json:
@@ -189,6 +193,7 @@ def upgrade(
     if is_for_all:
         with advise_rerun_if_interrupted(), letting_node_read(client):
             rolling.run()
+        # The JSON Schema for editors, in the local node's folder, has to match the new release.
         refresh_schema()
         if as_json:
             show_json(rolling.result)

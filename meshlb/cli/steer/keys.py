@@ -27,6 +27,7 @@ from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.views import KeyStep, KeyView
 
 KEY_ID = re.compile(r"[0-9a-fA-F]{8}")
+"""Matches the public id of a secret, as `meshlb keys list` shows it."""
 
 ROTATE_TIMEOUT_S = 60.0
 """How long a node may take for the three steps of a rotation."""
@@ -169,6 +170,7 @@ def rotate(
     replace_stolen(client, config, code, force=force, is_reviewed=reviewed, as_json=as_json)
 
 
+# Add the subcommands `token`, `redis-password` and `ca`.
 for _command in credential_rotation.COMMANDS:
     rotate.add_command(_command)
 

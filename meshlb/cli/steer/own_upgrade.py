@@ -33,8 +33,8 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
         # Note the time of the last failed upgrade, to recognise a new failure later.
         previous_failure_at = fetch_status(client).upgrade.failed_at
     except NodeRefusedError as refusal:
-        # A witness of 0.3.0 or 0.3.1 may be able to do nothing but upgrade; see
-        # `meshlb.admin.earlier_witness`.
+        # A witness (a member that only votes) of release 0.3.0 or 0.3.1 may be able to do nothing
+        # but upgrade.
         if refusal.code != "upgrade_needed":
             raise
         previous_failure_at = None
@@ -85,6 +85,7 @@ def wait_for_old_processes(client: AdminClient) -> None:
                 raise
         else:
             last_response_at = time.monotonic()
+            # `earlier` lists the replaced processes that are still running.
             if not (upgrade.taking_over or upgrade.earlier):
                 return
         time.sleep(OLD_PROCESS_POLL_S)

@@ -44,6 +44,7 @@ def rebalance_pool(
         _show_plan(plan)
     moved = 0
     if not planned:
+        # With `hashes`, a key may move only to the backend that its hash selects.
         limit = "their keys' hashes allow" if plan.hashes else "possible"
         print_line(f"the sessions that may move are as even as {limit}; nothing was moved")
     elif is_dry_run:

@@ -128,6 +128,7 @@ def push(
 
     if dry_run or upgrade:
         _require_preview_support(client)
+    # Editors often leave files that only root can read, so give the local node access first.
     with letting_node_read(client, Path(file) if file != "-" and Path(file).is_file() else None):
         if dry_run:
             _show_preview(decode(PushPreviewView, send("POST", PREVIEW_PATH)), as_json=as_json)
@@ -146,7 +147,8 @@ def _apply(
 ) -> None:
     """Push the file. With `upgrade`, first check that nodes can upgrade, then upgrade them.
 
-    `send(method, path, **query)` sends a request whose body is the configuration.
+    `send(method, path, **query)` sends a request whose body is the configuration. With
+    `for_upgrade`, a node that needs an upgrade for the file only saves it.
     """
     rolling = RollingUpgrade(client, as_json=as_json)
     to_upgrade = set[str]()

@@ -139,6 +139,7 @@ def _show(splits: Sequence[SplitView]) -> None:
         columns = ("pool", "#new sessions here", "#weight", "#in file", "#pins in cluster", "~")
         table = console.TextTable(*columns, title=title)
         for pool in split.pools:
+            # `pins` counts the pool's entries in the stick table.
             numbers = (pool.weight, pool.configured_weight, pool.pins)
             cells = (split_wording.percent(pool.share), *(f"{number:,}" for number in numbers))
             table.add_row(legible(pool.name), *cells, split_wording.remark(pool))
