@@ -26,6 +26,7 @@ from meshlb.kubernetes.json_streams import EventStream, ListStream
 from meshlb.model import Address
 
 Object = Mapping[str, Any]
+"""A Kubernetes object, or a part of one, as parsed JSON."""
 Item = TypeVar("Item")
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -237,6 +238,7 @@ class Api:
             from meshlb.config.certificates.loading import trusting
 
             try:
+                # Make a TLS context that verifies the server with the CAs in this file.
                 ssl_context = trusting(self._ca_file)
             except ValueError as error:
                 raise ApiError(f"{error}; see `kubernetes.ca_file`") from None

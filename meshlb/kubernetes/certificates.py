@@ -161,8 +161,12 @@ class CertificateChecks:
         self.lifetimes = lifetimes
 
     def check_trust(self, sites: Sites) -> None:
-        """Read the client CAs and CRLs that are new in `sites`, and forget the unused ones."""
+        """Read the client CAs and CRLs that are new in `sites`, and forget the unused ones.
+
+        A site has the routes and certificates of one host.
+        """
         trust = {}
+        # `non_simple` includes all sites that check client certificates.
         for site in sites.non_simple.values():
             if site.client_check is not None and site.client_check.client_ca is not None:
                 from meshlb.config.certificates.trust_reading import read_ca_facts

@@ -151,9 +151,11 @@ class IngressController:
         self._unlisted_policy_namespaces: set[str] = set()
         """The namespaces whose BackendTLSPolicies are unknown, as the translator last saw them."""
         self._config = ControllerConfig()
+        """The options in the controller's ConfigMap, which `kubernetes.config_map` names."""
         self._config_file_pools = frozenset(settings.pools)
         """The names of the pools in the node's configuration file."""
         self._used_secrets: frozenset[Name] | None = None
+        """The Secrets in use, as last told to the mirror, which saves only these on disk."""
         self._reports = IngressReports(mirror, self._settings, settings.node.name)
         self.routes = self._translator.routes
         self.findings = self._translator.findings
@@ -161,6 +163,8 @@ class IngressController:
         self.applied = trio.Event()
         self._wakeup = trio.Event()
         self._fault = self._certificate_fault = self._config_error = ""
+        """Why the latest round has failed, why the default certificate is unusable, and the latest
+        `ConfigError` from applying routes; each is empty if there is none."""
         self._applied_routes: IngressRoutes | None = None
         """The routes that `run` has last applied successfully; None before the first success."""
         self._pending_changes: dict[tuple[Kind, Name], Object | None] = {}
@@ -182,6 +186,7 @@ class IngressController:
         if self._settings.config_map is not None:
             name = Name(*self._settings.config_map.split("/"))
             mirror.retained.add((config_map_kind(name.name), name))
+        # Keep these watches even when the discovery of pods stops needing their namespace.
         mirror.permanent.update(scopes)
         mirror.follow(scopes)
 
@@ -251,7 +256,10 @@ class IngressController:
             self._wakeup.set()
 
     def _feed_unlisted(self) -> None:
-        """Tell the translator which namespaces' BackendTLSPolicies have not been listed yet."""
+        """Tell the translator which namespaces' BackendTLSPolicies have not been listed yet.
+
+        Their Services may need TLS, so Gateway API routes send them no requests until then.
+        """
         unlisted = self._mirror.unlisted_namespaces(BACKEND_TLS_POLICIES)
         # Add or remove a marker object for each namespace that has entered or left the set.
         for namespace in unlisted ^ self._unlisted_policy_namespaces:
@@ -420,6 +428,7 @@ class IngressController:
         if succeeded or self.applied.is_set():
             succeeded &= await self._apply_except_faulty(translator.routes, apply)
         if succeeded:
+            # The status of a Gateway API object must not report routes before they are in force.
             self._reports.applied_findings = self.findings.gateway
             self.applied.set()
             if not translator.has_queued_work and not self._wakeup.is_set():
@@ -458,6 +467,7 @@ class IngressController:
 
     def _may_restrict_all(self) -> bool:
         """Return whether the controller's ConfigMap has a pending change, and restricts access."""
+        # Given no Ingresses, `bypassed_access_rule` checks only the ConfigMap.
         return any(
             kind is config_map_kind(name.name)
             and bypassed_access_rule((), ControllerConfig.from_data(obj))
@@ -485,6 +495,7 @@ class IngressController:
         last_good = self.routes
 
         async def apply_without(keys: set[str]) -> bool:
+            # `restricted`, which is set below, has the held-back sites that must answer 503.
             routes = wanted.holding_back(self._translation_failed | keys, last_good, restricted)
             return await self._try_apply(routes, apply)
 

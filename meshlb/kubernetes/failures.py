@@ -18,7 +18,9 @@ from meshlb.records import dataclass
 SUBSYSTEM: Final = "Kubernetes objects"
 """The name under which these bugs are reported."""
 BUG_REASON: Final = "meshlb has failed to translate it, which is a bug; see the node's log"
+"""The reason that is given for rejecting an object on which a step has failed."""
 HOST_STEP: Final = "translate host"
+"""The action in the `StepId` for translating the Ingresses of one host, which is its subject."""
 
 StepId = tuple[str, object]
 """A step's action and the subject that it acts on, such as ("read", the name of an Ingress)."""

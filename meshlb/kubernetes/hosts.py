@@ -12,6 +12,9 @@ applies the result without review, and cannot trust an Ingress's author, so this
 and the files of Secrets from `_NodeSurroundings`. This module must not know other hosts, nor where
 objects come from.
 
+An alias is a further name of a host, from the annotation `server-alias`. A draft has the options of
+a route or a host before the schema has validated them.
+
 Several objects may share a pool. `add_pool` merges the settings that they request, and
 `overridden_settings` describes those that an older object has overridden.
 """
@@ -111,7 +114,7 @@ def _entry_of(draft: RouteDraft, route: RouteSettings) -> IngressEntry:
             key: draft.options[key] for key in ("path", "exact") if key in draft.options
         }
         return IngressEntry(draft.owner, route, match, is_restricted=not route.redirect)
-    owner = location.owner
+    owner = location.owner  # The Ingress with this path, and its parsed annotations.
     path = None if route.redirect == TO_HTTPS else location.path
     is_restricted = bool(
         owner.restricts_access or owner.rejection or "limit" in owner.policy.options
@@ -299,6 +302,7 @@ class _NodeSurroundings:
         source = f"k8s:{service_name}:{port}"
         service = service_name.name
         pool = dict(options)
+        # `service-upstream` is not an option of pools, so it is removed before the validation.
         wants_cluster_ip = pool.pop(SERVICE_UPSTREAM, False) and self.is_in_cluster
         # `port` may be the name of a port; look up its number.
         number = next(
@@ -310,7 +314,7 @@ class _NodeSurroundings:
             port,
         )
 
-        if service_object.get("external"):
+        if service_object.get("external"):  # This is the Service's `externalName`.
             if not number.isdecimal():
                 raise RejectedError(f"service {service}", "has no port of this name", port)
             # A `targetPort` that is a number takes precedence.
@@ -333,6 +337,7 @@ class _NodeSurroundings:
             related = related_pool_names(
                 service_name, port_spellings(service_object, port), settings
             )
+            # A pool sends the sessions of its related pools to the same pods as they do.
             return name, with_related(settings, related)
         return name, settings
 
@@ -591,6 +596,7 @@ def _relevant_annotations(obj: Object, host_count: int) -> tuple[Mapping[str, st
     Beyond a limit, only the annotations that meshlb knows are returned.
     """
     annotations = obj["annotations"]
+    # `SHARED_KEY` is meshlb's own annotation, `meshlb.io/shared-key`.
     if "nginx" in obj["class"]:  # ingress-nginx has always ignored other controllers' annotations.
         annotations = {
             key: value for key, value in annotations.items() if "nginx" in key or key == SHARED_KEY

@@ -1,7 +1,9 @@
 """Adds the sites, pools and Gateway listeners from Kubernetes to a node's own configuration.
 
 `IngressRoutes` is the result of translating all objects. A site is the routes and certificates of
-one host, and "the file" is the node's configuration file.
+one host, and "the file" is the node's configuration file. The key of a site consists of its host
+and its scope, which names the listeners that serve it; the scope "" is the file's listeners that
+have the option `ingress`.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -36,6 +38,7 @@ from meshlb.model import Address, PoolName
 from meshlb.records import dataclass
 
 _WITHOUT_CERTIFICATES: Final = {"cert": None, "key": None, "certificates": (), "acme": None}
+"""The changes that remove the certificates from a listener's `tls`."""
 
 log = structlog.get_logger()
 
@@ -61,7 +64,8 @@ def _gateway_listeners(
     """Return a listener at a Gateway's `port` for each IP address of the file's Ingress listeners.
 
     Each copies the access rules, limits and logs of the file's listener, but not its routes, pools
-    or certificates, which the author of a Gateway must not get.
+    or certificates, which the author of a Gateway must not get. `config` is the controller's
+    ConfigMap, which determines the header fields that are added.
     """
     config = replace(config, values={**config.values, "hsts": "false"})
     listeners_by_ip: dict[str, ListenerSettings] = {}

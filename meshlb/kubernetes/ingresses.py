@@ -10,7 +10,8 @@ is that host, prefixed by a scope, which names the Gateway listeners that share 
 Ingress objects are in the scope "", which has no prefix. `host_of` spells a wildcard as routes do
 (`**.example.com`), and `hostname_of` as Ingress objects do (`*.example.com`). An Ingress is split
 into one part (`HostIngress`) for each of its hosts. An ACME solver, the temporary object that
-answers a challenge, never becomes the owner of its host.
+answers a challenge, never becomes the owner of its host. An alias is a further name of a host, from
+the annotation `server-alias`.
 
 An Ingress is rejected if an older route of another namespace has its host, even one that added the
 host later. If that Ingress has an access rule, such as a login or an address list, the routes of
@@ -206,6 +207,7 @@ class IngressTranslator:
         """Begin without objects.
 
         Args:
+            hosts: translates the Ingresses of one host, and writes Secrets to files.
             shares_hosts: whether several namespaces may use one host; if not, a host belongs to the
                 namespace of its oldest object.
             default: the name of the Secret with the default certificate.
@@ -226,6 +228,8 @@ class IngressTranslator:
         self._route_notes: dict[str, dict[ObjectId, list[str]]] = {}
         """By site, the warnings about how its Gateway API routes and Ingress settings interact."""
         self._affinities = ServiceAffinities()
+        """The sticky-session settings that Ingresses inherit from others with the same Service."""
+        # The Ingresses that are served, split by host; and for each host, their translation.
         self._ingresses: dict[Name, _Ingress] = {}
         self._hosts: dict[str, _Host] = {}
 
@@ -252,6 +256,7 @@ class IngressTranslator:
         self._stale_sites = set[str]()
         """The keys of the sites that `_publish_routes` has to rebuild."""
         self._stale_pools = set[PoolName]()
+        """The pools that `_publish_routes` has to merge again."""
         self._host_faults: dict[str, tuple[Mapping[Name, str], Mapping[Name, list[str]]]] = {}
         """For each host: (why Ingresses are rejected there, the warnings about its Ingresses)."""
         self._object_notes: dict[Name, list[str]] = {}
@@ -259,6 +264,7 @@ class IngressTranslator:
         self._pool_notes: dict[PoolName, dict[ObjectId, str]] = {}
         """The warnings for objects that share a pool, and do not get the settings they ask for."""
         self._default_file: Path | None = None
+        """The file with the default certificate; None without a usable Secret for it."""
         self._default_fault = ""
         self._may_have_unused_files = True
         if default is not None:
@@ -315,6 +321,7 @@ class IngressTranslator:
         while self._queue and routes_max > 0:
             routes_max -= self._queue.run_next()
         self._publish_routes()
+        # Read the CAs and CRLs that verify client certificates, to find their defects and expiry.
         with self.failed.catch_bugs(("check", "the CAs of clients"), retry=lambda: None):
             self.certificate_checks.check_trust(self.routes.sites)
         with self.failed.catch_bugs(("publish", "the findings"), retry=lambda: None):
@@ -362,6 +369,8 @@ class IngressTranslator:
             used = {
                 path for ingress in self._ingresses.values() for path in ingress.certificates.files
             }
+            # `non_simple` has the sites with logins, splits, TLS passthrough or client
+            # certificates.
             used.update(
                 *(site.access_control_files for site in self.routes.sites.non_simple.values())
             )
@@ -491,6 +500,7 @@ class IngressTranslator:
         self._ingress_services.relate(name, services.looked_up)
         self._update_ingress_notes(name)
         self._may_have_unused_files |= old is not None
+        # `relate` replaces the Ingress's hosts, and returns both the old and the new ones.
         for host in self._ingress_hosts.relate(name, () if new is None else new.parts.keys()):
             self._on_site_objects_changed(host, name.namespace)
 
@@ -642,6 +652,8 @@ class IngressTranslator:
                     # `allowedRoutes` may now reserve or release the hosts below this wildcard.
                     self._queue_below_if_wildcard(key, namespace)
         new = self.gateway.routes.get(route_id)
+        # `matches_cost` is roughly the number of its matches, and `routes` has one list for each
+        # listener port.
         return 1 + (new.matches_cost * len(new.routes) + len(new.pools) if new else 0)
 
     # From hosts to sites and pools
@@ -713,6 +725,7 @@ class IngressTranslator:
                 has_routes and self._owning_namespace(wildcard_key) in trusted
             )
 
+        # The keys of `scope.listeners` are (whether the listener has TLS, its host).
         has_listener = any((tls, split_key(key)[1]) in scope.listeners for tls in (False, True))
         if not routes and not has_listener:
             return 0
@@ -1053,7 +1066,8 @@ class IngressTranslator:
                     ingress_host.parts, self._host_translator.config
                 )
             ):
-                # Serve Ingresses and routes from one merged table, as no host-wide rule forbids it.
+                # Serve Ingresses and routes from one merged table, that of `shared_site`, as no
+                # host-wide rule forbids it.
                 site = gateway_sites.with_certificates(gateway_host.tables.shared_site, site)
 
         # The paths of ACME solvers, whether routes or Ingresses, come before all others.
@@ -1151,6 +1165,8 @@ class IngressTranslator:
                 if pool is not None:
                     self._update_pool_notes(name, pool)
 
+        # `updated` deletes the keys whose new value is None, and returns the old mapping itself if
+        # nothing differs.
         hosts = updated(old.sites.hosts, new_sites)
         pools = updated(old.pools, new_pools)
         self._stale_sites.clear()
@@ -1303,6 +1319,8 @@ def _group_into_sites(
     for side, table in enumerate((translation.plain, translation.secure)):
         for route in table:
             routes_by_name.setdefault(route.host or "", ([], []))[side].append(route)
+    # Clients may get one of the first `named_count` files, which `spec.tls` lists for the host,
+    # even if its certificate is not valid for that name.
     files, named_count = (
         candidate_files(host, [ingress.certificates for ingress in ingresses]) if host else ((), 0)
     )

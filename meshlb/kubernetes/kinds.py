@@ -18,6 +18,7 @@ from meshlb.kubernetes.terminating_pods import is_backend, is_terminating
 from meshlb.records import dataclass
 
 SERVICE_LABEL: Final = "kubernetes.io/service-name"
+"""The label by which an EndpointSlice names its Service."""
 GATEWAY_ANNOTATION: Final = "meshlb.io/gateway"
 """The annotation by which a Service that meshlb has created names its Gateway."""
 OWN_PREFIX: Final = "meshlb"

@@ -81,7 +81,7 @@ POLL_EVERY_S: Final = 10.0
 """The polling interval for GatewayClasses while their CRD is missing or forbidden.
 
 It also applies to BackendTLSPolicies once there is a Gateway. Other optional kinds are polled every
-`WATCH_S`, but rapidly for this long after any kind has appeared.
+`WATCH_S` (the shortest duration of a watch), but rapidly for this long after any kind has appeared.
 """
 
 NOT_FOUND_S_MIN: Final = 30.0
@@ -263,6 +263,7 @@ class Mirror:
         self._has_save_failed = False
         """Whether the latest save has failed; only the first failure in a row is logged."""
         self._nursery: trio.Nursery | None = None
+        """Runs the task of each collection; None unless `run` is running."""
         self._kind_appeared = trio.Event()
         """Set and replaced when an absent kind appears, so that the others are listed again."""
         self._kind_appeared_at = -math.inf
@@ -651,6 +652,7 @@ class Mirror:
             was_deleted = key in self.deleted
             if is_deleted != was_deleted:
                 self.deleted ^= {key}  # Add or remove it.
+                # The content stays the same, but listeners may depend on `deleted` too.
                 for listener in self.listeners:
                     listener(collection.kind, name, old, old)
             if is_deleted:
@@ -676,6 +678,7 @@ class Mirror:
         collection.is_watch_failing = False
         collection.list_attempted.set()
         if fault:
+            # Merge the saved copy into one file, as releases up to 0.2.0 read no file of changes.
             self._schedule_compaction(collection)
         if self.fault and not previous_fault:
             log.warning("cannot watch Kubernetes; keeping the known objects", reason=self.fault)
@@ -767,7 +770,7 @@ class Mirror:
             objects, synced_at = loaded
             with suppress(ValueError, LookupError, TypeError):  # An object is damaged.
                 self._replace_objects(collection, objects)
-                self._unsaved.discard(collection)
+                self._unsaved.discard(collection)  # These objects are on the disk already.
                 collection.synced_at = synced_at
                 collection.ready.set()
         elif (

@@ -184,6 +184,7 @@ def _backend_pods(slices: Collection[Object], port: _Port | None) -> list[Pod]:
             ),
         }
         found += list(_pods_in_slices(ipv6_slices, port, skipped_names=ipv4_names if found else ()))
+    # Terminating pods keep their sessions, but get new ones only if there is no other pod.
     return as_backends(
         staying=[pod for pod, is_terminating in found if not is_terminating],
         terminating=[pod for pod, is_terminating in found if is_terminating],

@@ -77,6 +77,7 @@ def related_of(pool: PoolSettings) -> tuple[RelatedPool, ...]:
 
 def _session_key_words(pool: PoolSettings) -> list[str]:
     """Return the word for a pool's session key, such as its cookie's name; none if not sticky."""
+    # A rule without a key name gives the name of its kind of key instead.
     return [rule.key_name or rule.kind.recorded_as.value for rule in pool.sticky[:1]]
 
 
@@ -88,4 +89,5 @@ def _protocol_words(pool: PoolSettings) -> list[str]:
 
 
 def _join_name(*words: str) -> PoolName:
+    # A name that is too long is cut, and then ends in its hash.
     return PoolName(shorten_to_label(re.sub(r"[^A-Za-z0-9._-]", "-", "_".join(words))))

@@ -113,6 +113,8 @@ class IngressReports:
         """The namespaces whose queue is not empty."""
         self._request_limiter = trio.CapacityLimiter(REQUESTS_MAX)
         self._paused_until = 0.0
+        """No write begins before this time, after a `Retry-After` or a failure of the whole server.
+        """
         self._successful_retries = 0
         """The number of failed writes whose retry has succeeded in this round."""
 
@@ -131,6 +133,7 @@ class IngressReports:
         async with trio.open_nursery() as nursery:
             while True:
                 if (findings := get_findings()) is not None:
+                    # This updates `_statuses.outdated`, which `_missing_writes` reads.
                     await self._statuses.compare(self.applied_findings)
                 for namespace, writes in self._next_round(findings).items():
                     self._busy_namespaces.add(namespace)

@@ -50,6 +50,7 @@ class SavedCopy:
         self._is_secret = is_secret
         self.has_changes_file = False
         self._base_id = ""
+        """A random id of the base file, which the file of changes repeats."""
         self._base_signature: tuple[int, int] | None = None
         """The inode and mtime of the base file when it was written; None before the first save."""
         self._base_objects: Mapping[Name, Object] = {}
@@ -81,6 +82,7 @@ class SavedCopy:
         Raises:
             OSError, StoreError: a file cannot be written; the earlier copy stays.
         """
+        # This has each added or replaced object, and None for each removed one.
         changes = diff_by_identity(self._base_objects, objects)
         if as_single_file or not self._can_save_as_changes(changes):
             self._save_base(objects, synced_at, changes)

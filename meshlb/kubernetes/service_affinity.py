@@ -2,7 +2,7 @@
 
 As in ingress-nginx, an affinity cookie for the domain `example.com` is honoured at all hosts of
 that domain, and `upstream-hash-by` by all newer Ingresses with the same Service and port.
-`meshlb.io/shared-key` applies to Ingresses of any age. `translation.shared_affinity` applies the
+`meshlb.io/shared-key` applies to Ingresses of any age. `translation/shared_affinity.py` applies the
 result.
 """
 
@@ -54,6 +54,7 @@ class ServiceAffinities:
         self._candidates: dict[_ServicePort, dict[Name, _Affinity]] = {}
         """For each port, the Ingresses that share their affinity, and the settings of each."""
         self._oldest: dict[_ServicePort, _Affinity] = {}
+        """For each port, the oldest of its candidates at the last `update`."""
         self._dirty_ports: set[_ServicePort] = set()
         """The ports whose candidates have changed since the last `update`."""
 

@@ -29,8 +29,8 @@ def is_backend(conditions: Mapping[str, Any]) -> bool:
 def as_backends(staying: Iterable[Pod], terminating: Iterable[Pod]) -> list[Pod]:
     """Return one pod for each backend, with the draining ones last.
 
-    Terminating pods drain, unless there are no others. A pod that is moving between two
-    EndpointSlices may be passed twice, even in both arguments; its first entry wins.
+    Terminating pods drain (get no new sessions), unless there are no others. A pod that is moving
+    between two EndpointSlices may be passed twice, even in both arguments; its first entry wins.
     """
     active = sorted(staying)
     leaving = [pod._replace(is_draining=bool(active)) for pod in sorted(terminating)]
