@@ -32,6 +32,7 @@ def main() -> None:
             signal.signal(signal.SIGTERM, lambda *_: os._exit(128 + signal.SIGTERM))
         from meshlb.net.start_progress import begin_extending
 
+        # This keeps extending systemd's start time-out while the start makes progress.
         begin_extending()
     else:
         gc.set_threshold(GC_THRESHOLD)

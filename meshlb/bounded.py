@@ -84,7 +84,11 @@ def keep_newest(table: dict[K, V], key: K, value: V, keys_max: int) -> None:
 
 
 class _ClearedCache(dict[K, V]):
-    """A cache that drops all its entries at once, when full or old; implements `Budgeted`."""
+    """A cache that drops all its entries at once, when full or old.
+
+    `size_bytes` is its estimated memory, and `quota_bytes` what `budget` has granted to it. The
+    budget calls `age` on a timer, and `shrink` to reclaim memory.
+    """
 
     __slots__ = ("__weakref__", "_is_expiring", "quota_bytes", "size_bytes")
 
@@ -171,7 +175,8 @@ class RecentCache(Generic[K, V]):
 
     When the current generation is half of that size, it becomes the previous one, and the one
     before is dropped. A record that is used is copied to the current generation. So most hits cost
-    one look-up in a dict, and eviction moves no records. Implements `Budgeted`.
+    one look-up in a dict, and eviction moves no records. `budget` grants it memory (`quota_bytes`),
+    calls `age` on a timer, and calls `shrink` to reclaim memory.
 
     Attributes:
         current: the records of the current generation, where most hits are.

@@ -127,7 +127,7 @@ class ListenerCounters:
     waits: Histogram = field(default_factory=Histogram)
     """How long clients have waited in the overload queue, whether they were served or not."""
     shed: Counter[str] = field(default_factory=Counter)
-    """Clients that were shed from the overload queue, by one of `overload_queue.SHED_REASONS`."""
+    """Clients that were refused while in the overload queue, by reason."""
     unserved: int = 0
     """Connections of a `tcp` listener for which no backend was available."""
     proxy_headers_refused: int = 0
@@ -158,7 +158,11 @@ class ListenerCounters:
     tunnel_bytes: Counter[str] = field(default_factory=Counter)
     """The bytes of tunnels and UDP flows, by `direction/pool/backend`."""
     tunnel_use: Counter[str] = field(default_factory=Counter)
-    """The figures `active_s`, `websockets` and `dropped` for rollouts, by `figure/pool/backend`."""
+    """The figures by which rollouts judge a release, by `figure/pool/backend`.
+
+    They are `active_s` (seconds in which a backend sent bytes), `websockets`, and `dropped`
+    (WebSockets that the backend closed on its own).
+    """
 
     def count(self, reason: Reason, labels: str = AT_LISTENER, times: int = 1) -> None:
         """Count an outcome under `labels`, which are `pool/backend/route`."""
@@ -186,7 +190,7 @@ class BufferCounters:
     written_bytes: int = 0
     """The bytes that were written to files since the start."""
     refused: Counter[str] = field(default_factory=Counter)
-    """Requests that were refused because their body could not be buffered, by `Overflow.label`."""
+    """Requests refused because their body could not be buffered, by the limit or disk error."""
     streamed: Counter[str] = field(default_factory=Counter)
     """Responses that were streamed because they could not be buffered, by the same reasons."""
 
@@ -225,7 +229,10 @@ class ProxyCounters:
     """Datagrams of UDP listeners that were not passed on, and flows that were evicted, by reason.
     """
     sessions: Counter[str] = field(default_factory=Counter)
-    """The `SessionMeter.counts` of sticky pools, by `pool/name`."""
+    """The session counts of sticky pools, by `pool/name`.
+
+    The name is `known`, `new`, `keyless`, a reason for a move, or the result of a search for an id.
+    """
     buffers: BufferCounters = field(default_factory=BufferCounters)
     listeners: dict[str, ListenerCounters] = field(default_factory=dict)
     queues: dict[str, QueueCounters] = field(default_factory=dict)

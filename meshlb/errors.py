@@ -265,7 +265,7 @@ class NoMajorityError(ValuesError):
 
 
 class MissedWritesError(NoMajorityError):
-    """This node lacks confirmed writes, and cannot reach the `voters` that have them."""
+    """This node lacks confirmed writes, and cannot reach the voting members that have them."""
 
     def __init__(self, voters: Iterable[str], outcome: str = "nothing was changed") -> None:
         super().__init__(

@@ -125,7 +125,8 @@ class UnixAddress(Address):
 class MemberState(enum.IntEnum):
     """The state of a cluster member in SWIM.
 
-    Of two reports with the same incarnation number, the one with the higher state wins.
+    SWIM is the gossip protocol that detects failures. Of two reports with the same incarnation
+    number, which a member raises to refute a suspicion, the one with the higher state wins.
     """
 
     ALIVE = 0
@@ -161,7 +162,7 @@ class KeySource(enum.StrEnum):
 
 
 class StickyBy(enum.StrEnum):
-    """The `by` of the configuration: each has a row in `core.affinity.key_kinds`."""
+    """The `by` of a sticky rule in the configuration: what identifies a session."""
 
     COOKIE = "cookie"
     APP_COOKIE = "app-cookie"
@@ -169,6 +170,7 @@ class StickyBy(enum.StrEnum):
     HEADER = "header"
     QUERY = "query"
     PATH = "path"
+    """A path parameter, as in `/cart;jsessionid=KEY`; `URL_PATH` is the path itself."""
     SOAP = "soap"
     CERTIFICATE = "certificate"
     URL_PATH = "url-path"

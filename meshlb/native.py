@@ -1,6 +1,6 @@
 """Says whether this process uses the C fast path, and stores Python attributes in its structs.
 
-See `proxy.fast_path.loading` for what the fast path does. Any layer may import this module.
+The fast path is the C code that handles ordinary traffic. Any layer may import this module.
 """
 
 import os
@@ -72,8 +72,8 @@ def _structs() -> ModuleType | None:
     library = find_spec("meshlb.proxy._fast_path") if _is_wanted() else None
     if library is None or library.origin is None:
         return None
-    # Name the loader explicitly: the path has no suffix if an installation has replaced the file
-    # (see `files.kept_imports`).
+    # Name the loader explicitly: the path has no suffix if an installation has replaced the file,
+    # and the node loads it from the snapshot that it keeps of its own program.
     loader = ExtensionFileLoader("meshlb.proxy._structs", library.origin)
     spec = spec_from_file_location(loader.name, loader.path, loader=loader)
     assert spec is not None

@@ -228,7 +228,7 @@ class ClientSample(NamedTuple):
     route: str
 
     def pack(self) -> str:
-        """Return the key for `ListenerCounters.samples`; only `route` can contain slashes."""
+        """Return the sample as a key for a counter; only `route` can contain slashes."""
         return "/".join(map(str, self))
 
     @classmethod

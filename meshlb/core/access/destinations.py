@@ -171,6 +171,7 @@ class AllowList:
 
     def has_address(self, ip: Ip, port: int) -> bool:
         """Return whether an entry with an address or a network matches `ip` and `port`."""
+        # `::ffff:a.b.c.d` counts as the IPv4 address `a.b.c.d`.
         ip = unmapped(ip)
         return any(port in ports and networks.has(ip) for ports, networks in self._networks.items())
 
@@ -195,6 +196,7 @@ class AllowList:
         if self.has_address(ip, port):
             return True
         counts_as_public = is_public(ip) or (
+            # Cloud metadata services hand out credentials, so they need an entry of their own.
             self._allows_private and _PRIVATE.has(unmapped(ip)) and not _METADATA.has(unmapped(ip))
         )
         # An address that the client wrote itself, and that has no entry, needs the wildcard.

@@ -87,6 +87,7 @@ class AccessCondition:
         destinations = self.to
         host = request.destination.host
         port = request.destination.port
+        # Name entries decide at once. Only entries with networks depend on the address.
         if destinations is None or destinations.has_name(host, port):
             return True
         if not destinations.has_networks(port):

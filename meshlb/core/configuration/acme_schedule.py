@@ -468,7 +468,8 @@ class IssuedCertificates:
     """The certificates that a node's listeners serve, and their responses to ACME challenges."""
 
     pairs: Mapping[bytes, Sequence[CertificatePair]] = field(default_factory=dict, repr=False)
-    """The certificates of each `acme` table of the configuration, by its `ident`; default first."""
+    """The certificates of each `acme` table of the configuration, by that table's id; default
+    first."""
     answers: Mapping[str, Sequence[ChallengeResponse]] = field(default_factory=dict)
     """The responses by lower-case host name, latest last; empty unless a challenge is pending."""
 

@@ -137,6 +137,8 @@ class KeyBook:
                 )
             ),
             use=self.use,
+            # `held` and `sealing` tell peers which secrets this node has, and which one it encrypts
+            # with.
             held=keyring.key_ids,
             sealing=keyring.key_ids[0],
             hash_key=self.hash_key,

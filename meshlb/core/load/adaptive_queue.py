@@ -66,7 +66,7 @@ class AdaptiveQueue(Generic[T]):
         return self.size
 
     def join(self, client: T, now: float, *, is_preferred: bool = False) -> None:
-        """Add a client."""
+        """Add a client; one that `is_preferred` gets more turns (`PREFERRED_PICKS`)."""
         lane = self._preferred if is_preferred else self._ordinary
         lane.joined_at[client] = now
         self.size += 1

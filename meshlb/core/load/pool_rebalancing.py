@@ -104,11 +104,14 @@ def _longest_ttls_s(rules: Sequence[KeyRule]) -> dict[KeySource, float]:
 
 def _backend_bound_rules(rules: Sequence[KeyRule], *, balances_by_hash: bool) -> Iterator[KeyRule]:
     """Yield the rules of a pool whose keys, or whose clients, may depend on one backend."""
+    # These rules are for the session ids of Socket.IO, SignalR and MCP.
     yield from rules_for_issued_ids(rules)
     issued_names = {rule.name.lower() for rule in rules if rule.kind.is_issued}
     for index, rule in enumerate(rules):
+        # A key in the path may be an id that a backend has issued in a `Location`.
         is_from_location = rule.kind.identifies_resource and not balances_by_hash
         is_session_id = rule.name.lower() in issued_names or is_from_location
+        # A rule with `learn` accepts only issued ids. A shared key is one that many clients use.
         if rule.learn or (is_session_id and not rule.is_shared):
             yield rule
             # The load-balancer cookie of an earlier rule routes the clients of these ids.

@@ -175,7 +175,13 @@ class Limit:
         return before != (requests_per_s, burst)
 
     def apply_sharing(self, *, part: float, processes: int, keys_max: int) -> None:
-        """Compute the buckets' parameters; for `part` and `processes`, see `Limits.set_sharing`."""
+        """Compute the buckets' parameters; call this before the first `admit`.
+
+        Args:
+            part: the fraction of the limit that the processes in touch may use together.
+            processes: how many these are, including this one.
+            keys_max: the most clients to track.
+        """
         self._rate_per_s = self._requests_per_s * part
         capacity = max(1.0, self._burst * part)
         self._admit_level_max = capacity - 1 + _TOLERANCE
@@ -269,7 +275,7 @@ class Limit:
     def snapshot(self, now: float, *, is_exact: bool) -> dict[bytes, float]:
         """Return the bucket levels to send to a process that has just started, by client.
 
-        For `is_exact`, see `Limits.snapshot`.
+        Unless `is_exact`, they are whole numbers, without the requests that may yet be reported.
         """
         level_min = max(0.0 if is_exact else 1.0, self._rate_per_s * SNAPSHOT_DRAIN_S_MIN)
         levels = {
@@ -328,9 +334,9 @@ class Limit:
         return bucket
 
     def age(self, now: float) -> float:
-        """Forget idle clients, even if no new client triggers a rotation; see `Ageing`.
+        """Forget idle clients, even if no new client triggers a rotation.
 
-        Return when to call this again; infinity if no bucket is left.
+        The timer of `budget` calls this. Return when to call again; infinity if no bucket is left.
         """
         if now >= self._rotate_at:
             self._rotate(now)

@@ -87,6 +87,7 @@ class ConnectionKind(enum.StrEnum):
     TCP = enum.auto()
     """TCP tunnels, including TLS passthrough and upgrades to protocols other than WebSocket."""
     FORWARD = enum.auto()
+    """The CONNECT tunnels of a forward proxy."""
     REDIS = enum.auto()
 
 
@@ -187,7 +188,7 @@ class Rebalance:
                 in `counts`.
         """
         total = sum(counts.values())
-        tries = RECONNECTS_PER_NODE * (len(counts) + outsiders)
+        reconnects_to_judge = RECONNECTS_PER_NODE * (len(counts) + outsiders)
         self.ending: Ending | None = None
         self._kind = kind
         self._noun = NOUNS[kind]
@@ -197,10 +198,10 @@ class Rebalance:
         self._stepped_at = now - STEP_S
         self._reachable_nodes = len(counts) + outsiders
         """The number of nodes to which a client may reconnect."""
-        self._closes_max = CLOSES_PER_WEBSOCKET_MAX * total + tries
+        self._closes_max = CLOSES_PER_WEBSOCKET_MAX * total + reconnects_to_judge
         self._round_size = max(ROUND_MIN, round(FIRST_ROUND_FRACTION * total))
         self._round_size_max = max(ROUND_MIN, round(ROUND_FRACTION_MAX * total))
-        self._closes_per_spread_check = max(tries, self._round_size_max)
+        self._closes_per_spread_check = max(reconnects_to_judge, self._round_size_max)
         self._left_to_close: dict[NodeName, int] = {}
         self._close_requested_at = now
         """When `step` last had connections left to close."""
@@ -332,6 +333,7 @@ class RebalanceSchedule:
 
     def __init__(self) -> None:
         self._ready: dict[NodeName, BootId] = {}
+        """The nodes that are ready, each with the random id of its process's start."""
         self._attempts = ATTEMPTS_MAX
         """The failed attempts so far; `ATTEMPTS_MAX` also means that no rebalance is needed."""
         self._waiting_since = 0.0

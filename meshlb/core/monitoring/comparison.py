@@ -161,6 +161,7 @@ def tally_of(outcome: str, clients: int) -> Tally:
     reason = Reason.find(outcome)
     if reason is None or reason.blame is Blame.CLIENT:
         return Tally()
+    # `blame` says whose fault an outcome is; `SERVICE` means the node or a backend.
     if reason.blame is Blame.SERVICE or reason in COUNTED_AS_FAILED:
         return Tally(failed=clients)
     if reason is Reason.STILL_WAITING:

@@ -13,9 +13,9 @@ that is an outage:
   They become an outage if they go on, and are forgotten if clients are served.
 * `_RefusalDetector` watches refusals, such as a 404 or a failed handshake, which scanners get all
   day. They are an outage only if they have replaced clients that were served regularly, or if there
-  is proof that they hit what was served before (see `served_before`). Unusual redirects, waits and
-  brief connections count as refusals. Where nobody was served yet, a steady run of
-  `PROTOCOL_MISMATCHES` clients is a warning.
+  is proof that they hit what was served before, such as a 404 for a page that worked. Unusual
+  redirects, waits and brief connections count as refusals. Where nobody was served yet, a steady
+  run of `PROTOCOL_MISMATCHES` clients is a warning.
 * `_PartialRefusalDetector` watches refusals while other clients are served. They are an outage if
   their share is significantly above the usual one.
 
@@ -119,7 +119,10 @@ CHANCE_MISSES_MAX: Final = 16
 """The most consecutive clients of a service that may miss one backend or node by chance."""
 
 NOT_PROVOKABLE: Final = NOT_FOUND | {Remark.SLOW, Remark.IMAGE}
-"""Outcomes that a client cannot provoke at a page that used to work, unlike a 401 or a 429."""
+"""Outcomes that a client cannot provoke at a page that used to work, unlike a 401 or a 429.
+
+`SLOW` is an unusually slow response, and `IMAGE` a missing image that another page embeds.
+"""
 
 OLD_SETTINGS_LINGER_S: Final = 30.0
 """How long old settings may still serve clients: on open connections, or at other nodes."""
@@ -152,6 +155,7 @@ It has had clients in at least `STEADY_STEPS` steps, lately with no gap above `S
 """
 
 WAITING: Final = Reason.STILL_WAITING.label
+"""The reason for clients that have had no response for some seconds, and are still waiting."""
 
 FORGET_S: Final = 3_900.0
 """A scope without clients is forgotten after this long, which allows for hourly ones."""
@@ -285,6 +289,7 @@ class Episode:
     share: float = 1.0
     """The fraction of the clients that fail, as a moving average."""
     is_outage: bool = False
+    """Whether a detector has judged the run to be an outage; until then it is only a suspicion."""
     reasons: dict[str, float] = field(default_factory=dict)
     """The decaying count of failures for each reason, largest first."""
     places: dict[TrafficScope, float] = field(default_factory=dict)
@@ -594,6 +599,7 @@ class _History:
 
     def __init__(self) -> None:
         self.baselines: dict[TrafficScope, _Baseline] = {}
+        """How each scope usually serves its clients. Refusals are watched only in these scopes."""
         self.reloaded_at = -math.inf
         self.started_at = -math.inf
         self._proofs: dict[tuple[TrafficScope, str], list[float]] = {}
@@ -1017,6 +1023,7 @@ class OutageDetector:
         if reasons <= JUNK_OUTCOMES and scope != service:
             # If one node, route or backend ignores far more clients than the whole service usually
             # has, they are probably a scanner's.
+            # This is how many clients the service would usually serve during the episode.
             usual_clients = rate.served * (episode.last - episode.first) / (rate.period_s or 1.0)
             return usual_clients < min(CHANCE_MISSES_MAX, episode.failed / OVERDUE_GAPS)
         return reasons == {Remark.IMAGE}

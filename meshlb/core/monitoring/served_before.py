@@ -20,7 +20,8 @@ count as one page. Each process samples up to 16 clients a second at each listen
 
 `ServedBefore.add_remarks` is called once for each monitoring interval (step). It judges each
 sample, and then extrapolates the remarks to all clients of the step. A service is a pool or, for
-clients that reach no pool, a route or listener.
+clients that reach no pool, a route or listener. A label set is one combination of listener, route,
+pool and backend.
 """
 
 from collections import Counter, OrderedDict, defaultdict
@@ -79,6 +80,7 @@ SAMPLE_REUSE_S: Final = 5.0
 
 SERVED: Final = Reason.SERVED.label
 REFUSALS: Final = labels(*(each for each in Reason if each.blame is Blame.DOUBTFUL))
+"""The outcomes that may be the fault of either side, such as a 404 or a failed handshake."""
 LOGINS: Final = labels(Reason.STATUS_401, Reason.LOGIN_REFUSED)
 ABOUT_CERTIFICATES: Final = labels(
     *(Reason.OWN_CERT_EXPIRED, Reason.OWN_CERT_REJECTED, Reason.REVOCATION_LIST_MISSING),
@@ -232,6 +234,7 @@ class ServedBefore:
                 elif sample.wants_image and sample.outcome in NOT_FOUND:
                     remarks += (Remark.IMAGE,)
             elif sample.outcome in PROVOKABLE:
+                # An odd request can cause these failures, such as a 500, even at a healthy backend.
                 is_outlier = self._is_outlier(label_set, sample, sample.outcome)
                 remarks = (Remark.STRANGER,) if is_outlier else ()
             else:
@@ -435,7 +438,11 @@ class ServedBefore:
     def _judge_refused(
         self, label_set: TrafficScope, sample: ClientSample, *, is_false_claim: bool
     ) -> Remarks:
-        """Return the remarks on a refused client; for `is_false_claim`, see `add_remarks`."""
+        """Return the remarks on a refused client.
+
+        `is_false_claim` says that it claims what the node knows to be false, such as that the
+        node's valid certificate has expired.
+        """
         outcome = sample.outcome
         has_pages = (label_set.listener, _ANY) in self._pages
         page = self._known_page(label_set, sample.page) if sample.page else None

@@ -180,6 +180,7 @@ class Outbox:
     """The notices that the cluster has posted, and those that wait to be posted at this node."""
 
     def __init__(self, me: str, now: float, queued: Iterable[Notice] = ()) -> None:
+        """Start at the node named `me`, with the notices in `queued` already waiting."""
         self._me = me
         self._started_at = now
         self._retry_at = -math.inf
@@ -190,6 +191,7 @@ class Outbox:
         self.observe_at = now + STARTUP_LISTEN_S
         """When to call `observe` next: a finding's delay, or the wait for a ticket, ends then."""
         self.peers: dict[str, SenderState] = {}
+        """The tickets and failures of the other nodes, by name."""
         self.posted: dict[str, Notice] = {}
         """The latest posted notice of each finding, by its id."""
         self.queue = [(notice, now) for notice in queued]
@@ -199,6 +201,7 @@ class Outbox:
         self._last_found_at: dict[str, float] = {}
         """When each finding with a start notice was last present, to detect flapping."""
         self.deferred: dict[str, DeferredMail] = {}
+        """The mails to send again to recipients that the relay has put off, by the finding's id."""
         self._seen: set[str] = set()
         """The findings that this node has detected during its first `REDETECT_S`."""
         self._rejections: dict[str, int] = {}
