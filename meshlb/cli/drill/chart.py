@@ -145,6 +145,7 @@ class TimelineChart:
         legend = (
             ("served", "served"),
             ("unanswered", "no response, tried again"),
+            # A worse response is a server error, or worse than the session's earlier ones.
             ("worse", "worse response"),
         )
         yield from self._heading("Requests per second", *legend)

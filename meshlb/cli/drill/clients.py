@@ -123,9 +123,10 @@ class RealisticClients:
     def __init__(
         self, options: DrillOptions, nodes: DrillNodes, session_pacer: RequestPacer
     ) -> None:
-        """Prepare the clients; `session_pacer` is the rate limiter of the sessions."""
+        """Prepare the clients; `session_pacer` is the rate limiter of the drill's sessions."""
         self._options = options
         self._nodes = nodes
+        """Knows the cluster's floating addresses, and when the fault has ended."""
         # The clients connect to IP addresses, so they need the site's name for Host and SNI.
         self._attempt = attempt_function_for(replace(options, host=options.site_host))
         self._client_timers = {
@@ -264,7 +265,8 @@ class RealisticClients:
             failure = first_of(failures)
             for timer in timers:
                 timer.begin(trio.current_time(), has_failed=True)
-            # A bad response shows that the address is alive, but the client goes on waiting.
+            # A bad response, such as a 5xx status or unexpected content, shows that the address is
+            # alive, but the client goes on waiting.
             if is_bad_response(failure):
                 self.on_response(url)
         return failure

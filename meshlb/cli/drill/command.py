@@ -180,7 +180,10 @@ def drill(clients: Sequence[AdminClient], as_json: bool, **options: Any) -> None
 def _run_file(
     admin_clients: Sequence[AdminClient], options: dict[str, Any], *, as_json: bool
 ) -> bool:
-    """Run the drills of a file, and return whether all have passed."""
+    """Run the drills of a file, and return whether all have passed.
+
+    An `InstallationDrill` runs one drill for each pair of a fault and a kind of traffic.
+    """
     from meshlb.cli.drill.documents import ReportFiles
     from meshlb.cli.drill.drill_file import ADMIN_KEYS, read
     from meshlb.cli.drill.installation import InstallationDrill
@@ -267,6 +270,7 @@ def _run_one(
         *filter(None, [prepared.coverage_warning]),
         *traffic_report.warnings,
     ]
+    # The last check, "steps", fails if the drill could not do or undo something.
     report = with_steps_check(replace(traffic_report, title=title, warnings=warnings), problem)
     # Print the result even if a report file cannot be written.
     try:

@@ -2,6 +2,8 @@
 
 These files must hold no secret. A report has no cookies, no tokens, and neither the arguments nor
 the output of commands. This module also removes logins and queries from the URLs in its errors.
+
+A `Report` is the result of one drill, and an `InstallationReport` that of all drills of a file.
 """
 
 import os

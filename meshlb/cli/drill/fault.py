@@ -134,6 +134,7 @@ class CommandedFault:
         self._fault = fault
         self._repair = repair
         self._recorder = recorder
+        """The drill's timeline, which is told when the fault begins and ends."""
         self._timeout_s = timeout_s
 
     @property

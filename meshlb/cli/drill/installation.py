@@ -57,6 +57,7 @@ class InstallationDrill:
             for fault, all_traffic in zip(self._faults, self._flags_per_fault, strict=True)
             for traffic in all_traffic
         ]
+        # `with_steps_check` adds the check that a drill has completed its steps; a reason fails it.
         not_run = [with_steps_check(drill, reason) for drill in empty_reports[len(self._reports) :]]
         drills = self._reports + not_run
         return InstallationReport(

@@ -126,6 +126,7 @@ class DrillNodes:
         self.recorder = recorder
         self._nodes = [DrillNode(client) for client in clients]
         self.outages = outages
+        """The periods in which backends were out of service, which excuse a session's move."""
         self._subscribers = [self]
         """The objects that record the results of this object's polls: itself and its children."""
         self._owner_name = DRILL + secrets.token_hex(8)
@@ -272,6 +273,7 @@ class DrillNodes:
                 return
             unanswered.discard((pool, key))
             pin = decode(Explanation, response)
+            # `RANK_OF_COOKIES` marks the answer for a cookie whose pin the node does not have.
             if include_cookies or pin.rank != RANK_OF_COOKIES:
                 found_pins.append((pool, pin))
 
@@ -349,7 +351,8 @@ class DrillNodes:
             progress = unpack_progress(record)
             # `is_running` returns None if it cannot tell, as for a process on another machine.
             if record["owner"].startswith(DRILL) or is_running(progress.process) is False:
-                # `held` lists the overrides that the record's owner has yet to undo.
+                # `held` lists the overrides that the record's owner has yet to undo, and `DRILL`
+                # marks an entry as a drill's.
                 progress.held[backend] = [override_at, DRILL]
                 if not override_at:
                     del progress.held[backend]

@@ -114,8 +114,8 @@ class DrillOptions:
     site: httpx.URL | None = None
     """The URL with the site's DNS name, if that is the only `--url` and the drill resolves it."""
     addresses: Sequence[httpx.URL] = ()
-    """The URLs at which the realistic clients (see `clients`) start: one for each address of
-    `site`, or else `urls`.
+    """The URLs at which the realistic clients start: one for each address of `site`, or else
+    `urls`. Unlike the sessions, these clients retry as browsers or curl do.
     """
     unreachable: Sequence[str] = ()
     """The addresses of the site that are left out, because this machine has no route to them."""
@@ -127,6 +127,7 @@ class DrillOptions:
     rate: float = 20.0
     timeout_s: float = 5.0
     websocket: str = ""
+    """The path to which the sessions open WebSockets; empty for other traffic."""
     host: str = ""
     """The Host header, and the name in the nodes' certificates; by default the URL's host."""
     header: str = ""
@@ -134,9 +135,11 @@ class DrillOptions:
     cookie: str = ""
     """The cookie that carries the session key; if empty, the drill finds it out."""
     backend_header: str = ""
+    """The response header in which backends give their name, if any."""
     max_gap_s: float = Limits().max_gap_s
     """The longest acceptable wait for a good response."""
     max_gap_for: str = "sessions"
+    """The kind of client to which `max_gap_s` applies; the sessions are always checked."""
     max_errors: int = Limits().max_errors
     fault: str = ""
     repair: str = ""
@@ -163,8 +166,10 @@ class DrillOptions:
     connect: httpx.URL | None = None
     """The destination to reach through the forward proxies at `urls`, if any."""
     probe: str = ""
+    """The operator's own client, a shell command that is run for each request; or empty."""
     keep_open: bool = False
     sources: Sequence[str] = ()
+    """The local addresses that the sessions connect from."""
     no_sticky: bool = False
     client_cert: Path | None = None
     client_key: Path | None = None

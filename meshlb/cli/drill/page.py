@@ -50,6 +50,7 @@ def page(report: Report | InstallationReport) -> str:
         passed=report.passed,
         summary=_summary(report),
         warnings=report.warnings,
+        # An address of the site that stayed dead for too long turns a good verdict amber.
         is_doubtful=bool(report.dead_addresses),
     )
 
@@ -196,6 +197,7 @@ def _summary(report: Report) -> list[str]:
     sentences = [f"{clause[0].upper()}{clause[1:]}." for clause in clauses]
     if not report.passed:
         return sentences
+    # A worse response is a server error, or worse than the session's earlier ones.
     worse_count = report.worse_responses
     responses = (
         f"{worse_count:,} responses were"

@@ -88,9 +88,9 @@ def prepare_options(admin_clients: Sequence[AdminClient], flags: Mapping[str, An
             raise click.UsageError(
                 f"these {options.kind} have no pool: leave out --pool and BACKEND"
             )
-        # A forward proxy pins each client to one address of a destination's name, in the
-        # pseudo-pool `FORWARD_PROXY_POOL`. A backend's name in the response is better evidence than
-        # such a pin, and also works through a parent proxy.
+        # A forward proxy pins each client to one address of a destination's name, with a
+        # stick-table entry in the pseudo-pool `FORWARD_PROXY_POOL`. A backend's name in the
+        # response is better evidence than such a pin, and also works through a parent proxy.
         response_names_backend = options.backend_pattern or options.backend_header
         has_pins = (
             options.connect is not None
@@ -112,7 +112,7 @@ def _with_addresses(options: DrillOptions) -> DrillOptions:
     """Return the options with the addresses at which the realistic clients start.
 
     If the only URL has a DNS name, these are its addresses; otherwise they are the URLs themselves.
-    The clients (see `clients`) measure how long real users of each address would wait.
+    The clients retry as browsers or curl do, and so measure how long real users would wait.
     """
     url, *other_urls = options.urls
     # A probe resolves names in its own way, and few nodes listen at both addresses of localhost.

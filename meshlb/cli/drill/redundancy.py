@@ -39,6 +39,7 @@ def lost_redundancy(
     lost_members = sorted(
         {member.name for member in members if member.state == "dead"} | (voters - live)
     )
+    # A voter is lost, and one more loss would leave no majority.
     has_no_spare_voter = voters - live and len(voters & live) <= majority_of(len(voters))
     if has_no_spare_voter or (lost_members and len(live.difference(status.witnesses)) == 1):
         yield f"the cluster cannot spare another node, without {', '.join(lost_members)}"

@@ -34,7 +34,7 @@ CHECKS: Final = {
     "responses": "No response is worse than before",
     "wait": "No session waits too long",
     "client_wait": "No client waits too long",
-    "rooms": "A room's clients end up together",
+    "rooms": "A room's clients end up together",  # A room is the sessions that share a key.
     "effect": "The fault has an effect",
     "steps": "The drill completes its steps",
 }
@@ -54,7 +54,8 @@ CLIENT_KINDS: Final = {
     SAME_ADDRESS: "a client that stays with its address",
 }
 """The descriptions of the realistic clients, by their names in `--max-gap-for` and in the JSON.
-Unlike the drill's sessions, they retry as real clients do; see `clients`.
+Unlike the drill's sessions, which try another node after any failure, they retry as browsers or
+curl do.
 """
 
 

@@ -99,6 +99,8 @@ class Drill:
         self._started_at = datetime.now(UTC).isoformat(timespec="milliseconds")
         self.recorder = TimelineRecorder(trio.current_time())
         pools = [options.backend_pool] if options.backend else []
+        # This object polls the nodes, and sets the backend's state. Each kind of traffic gets a
+        # child, which records those polls for its own pools.
         self._nodes = DrillNodes(admin_clients, pools, Outages(), self.recorder)
         self._groups = [
             SessionGroup(traffic, self._nodes.child_for(traffic.pools))
@@ -224,7 +226,8 @@ class Drill:
             await group.try_nodes()
         for group in self._groups:
             group.start(nursery)
-        # The realistic clients start last, when the sessions of their traffic are open.
+        # The realistic clients, which retry as browsers or curl do to measure real users' waits,
+        # start last, when the sessions of their traffic are open.
         for group in self._groups:
             await group.wait_until_open()
             group.clients.start(nursery)
@@ -267,6 +270,7 @@ class Drill:
                 self.problem = f"the fault was not caused, as the drill fails without it: {failure}"
                 return
         try:
+            # If one more fault would stop a pool or the cluster, the drill would be a real outage.
             lost_redundancy = await self._nodes.lost_redundancy()
         except NodeRefusedError as error:
             lost_redundancy = f"the redundancy is unknown: {error.format_message()}"

@@ -96,7 +96,10 @@ async def poll_until(condition: Callable[[], bool]) -> None:
 
 
 def _agreed_backend(pins: list[ReportedPin] | None) -> str:
-    """Return the backend that all pins name; "" if they differ, or any of them is not agreed."""
+    """Return the backend that all pins name; "" if they differ, or any of them is not agreed.
+
+    A pin is agreed once nodes on the majority's side have settled on it; until then it may change.
+    """
     backends = {pin.backend if pin.is_agreed else "" for pin in pins or ()}
     return backends.pop() if len(backends) == 1 else ""
 
@@ -113,7 +116,9 @@ class SessionGroup:
         self.options = options
         self.nodes = nodes
         self.recorder = nodes.recorder
+        """Collects the timeline of this traffic, for the report."""
         self._attempt = attempt_function_for(options)
+        """Makes one try of a session at one node, in the protocol of this traffic."""
         self._has_pins = not options.no_sticky and bool(options.pools)
         self._key_source = FROM_SESSION if options.header else options.cookie
         """Where the session key is: the name of a cookie, or a constant such as `FROM_SESSION`. If
@@ -123,6 +128,7 @@ class SessionGroup:
         self.clients = RealisticClients(options, nodes, self._pacer)
         self._fingerprint = tls_for(options)[1] if options.client_cert else ""
         self._records: dict[DrillSession, SessionRecord] = {}
+        """The history of each session, by which it is judged."""
         self._rooms: dict[str, DrilledRoom] = {}
         """The rooms by the name that their sessions share. Without `--room-size`, each session has
         a room of its own.

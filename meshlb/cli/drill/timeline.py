@@ -187,6 +187,7 @@ def states_reported(
     """
     node = status.node
     states = {("member", member.name): member.state for member in members}
+    # A member's boot id changes when it restarts.
     states |= {("process", member.name): member.boot_id for member in members}
     states["process", node] = str(status.pid)
     if not status.ready:
@@ -230,6 +231,7 @@ class TimelineRecorder:
         self._changes: dict[Subject, list[StateChange]] = defaultdict(list)
         """The history of `_worst_states`."""
         self._children: list[TimelineRecorder] = []
+        """The recorders of the kinds of traffic, which are told when the fault begins and ends."""
 
     def new_child(self) -> "TimelineRecorder":
         """Return a recorder for one kind of traffic, which shares this one's start and fault."""

@@ -40,6 +40,7 @@ async def attempt_probe(
     except NodeRefusedError as error:
         raise ProbeError(error.format_message()) from None
     try:
+        # The command's process has been started, but waits for this call.
         command.release()
         await command.wait(options.timeout_s)
     finally:

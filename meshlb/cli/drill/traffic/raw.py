@@ -39,6 +39,7 @@ async def attempt_stream(
         )
         backend = "" if is_tunnel_enough else await _exchange(options, stream, session)
         hold_open = partial(_hold_open, options, stream, session)
+        # A connection counts as pinged if holding it ends with a round trip.
         pings = options.keep_open and bool(options.send)
         yield SessionResponse(
             SERVED, backend, hold_open if options.keep_open else trio.sleep, is_pinged=pings

@@ -90,6 +90,7 @@ class SocketIoTraffic:
                 yield SessionResponse(
                     SERVED,
                     backend,
+                    # This function keeps the WebSocket open for a time, and then pings it.
                     lambda seconds: hold_websocket(socket, options.timeout_s, seconds, replies),
                     is_pinged=True,
                 )

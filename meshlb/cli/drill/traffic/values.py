@@ -86,6 +86,8 @@ class RedisTraffic:
                 next_value = tracker.begin_write()
                 await _call(stream, "SET", key, str(next_value), "EX", str(TTL_S))
                 tracker.confirm(next_value)
+        # No backend is named, and there is no connection to keep open, so holding it is a plain
+        # sleep.
         yield SessionResponse(SERVED, "", trio.sleep, loss=tracker.loss)
 
 

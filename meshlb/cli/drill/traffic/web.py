@@ -43,6 +43,7 @@ async def attempt_http(
             backend = check_response(options, session, response.content) or backend
     except WorseResponseError as error:
         raise WorseResponseError(f"{error}, with status {response.status_code}") from None
+    # The connection is not checked afterwards, so holding it open is a plain sleep.
     yield SessionResponse(response.status_code, backend, trio.sleep)
 
 
