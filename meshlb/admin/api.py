@@ -139,6 +139,7 @@ async def _run_route(route: AdminRoute, call: Call) -> Response:
     """Call the route's handler, with the audit entry and the confirmation that it declares."""
     if route.confirm is None:  # A GET, which changes nothing.
         result = await route.handler(call)
+    # `skip_because` is the reason why this route's change needs no confirmation.
     elif route.confirm.skip_because:
         result = await _run_and_audit(route, call)
     else:
@@ -157,6 +158,7 @@ async def _run_and_audit(route: AdminRoute, call: Call) -> object:
     def audit() -> None:
         # A long command sends many requests as its steps, which would flood the log. Steps that
         # need no earlier, logged request are still logged now and then, so that they leave a trace.
+        # So are those that need the highest role, `EVERYTHING`.
         audit_log = call.parts.audit_log
         if not route.is_repeated_step:
             audit_log.log_request(call.request, call.parsed_body, verified_caller)
@@ -166,6 +168,7 @@ async def _run_and_audit(route: AdminRoute, call: Call) -> object:
     try:
         result = await route.handler(call)
     except AdminError as error:
+        # `has_changed` says that the request may have changed something before it failed.
         if error.has_changed:
             audit()
         raise

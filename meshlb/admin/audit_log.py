@@ -38,6 +38,9 @@ class AuditEntry(NamedTuple):
 
 
 AUDIT_ENTRIES: Final = Topic("orders", AuditEntry, in_lockdown=True)
+"""The kind of message that carries entries to the other members.
+It is also sent during a lockdown, the time while stolen cluster secrets are being replaced.
+"""
 
 log = structlog.get_logger()
 
@@ -47,6 +50,7 @@ class AuditLog:
 
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
+        """The node's access to the cluster."""
         self._suppressed_until: dict[tuple[str, str | None], float] = {}
         """When the next step may be logged, by the path and the name of the token."""
         mesh.broadcasts.handle(AUDIT_ENTRIES, _log_entry)

@@ -29,11 +29,15 @@ class Call:
 
     Attributes:
         parts: the node's components; the four that routes use most are also attributes here.
+        monitor: the source of the status, findings and statistics.
+        mesh: the node's access to the cluster.
+        serving: the node's listeners and pools, and its workers.
+        config: the configuration file, and the means to reload or push it.
         path: the parameters in the path, by name.
         parsed_body: the JSON body once it has been parsed, for the audit log.
         status: the HTTP status of the response; a handler may set it.
-        change_query: what the nodes have to confirm after a change. A handler sets it if the pool
-            or split in the path does not say that.
+        change_query: what the nodes have to confirm after a change, such as that a member has left.
+            A handler sets it if the pool or traffic split in the path does not say that.
     """
 
     def __init__(self, parts: AdminParts, request: Request) -> None:

@@ -121,7 +121,9 @@ class ProbeResults(TypedDict):
     nodes: Mapping[NodeName, str]
     """The fault that each node has found, or an empty text."""
     missing: Mapping[NodeName, str]
+    """The nodes that have not answered, each with the reason."""
     older: Sequence[NodeName]
+    """The nodes whose release is too old to be asked."""
 
 
 class Confirmations:
@@ -134,6 +136,9 @@ class Confirmations:
         self._serving = serving
         self._reloader = reloader
         self._addresses = addresses
+        """The node's floating addresses (virtual IPs); their `is_away` says that it is drained."""
+        # An `Inquiry` sends a query to all nodes, each of which answers with the given method.
+        # These two also work in a lockdown, while stolen cluster secrets are being replaced.
         self._change_inquiry = Inquiry(
             mesh, "change", ChangeQuery, ChangeReport, self._check_locally, in_lockdown=True
         )
@@ -159,6 +164,7 @@ class Confirmations:
             ProbeQuery(*backend_id), timeout_s=2 * timeout_s + ROUND_TRIP_S, ignored=ignored
         )
         missing = {name: why for name, why in replies.missing.items() if name not in ignored}
+        # `proxies` are all members except witnesses, which only vote.
         is_live_node_missing = any(
             member.is_live and member.name in missing for member in self._mesh.proxies()
         )

@@ -30,7 +30,11 @@ class AdminParts:
     """The dependencies of the routes, available to them as `call.parts`.
 
     Attributes:
-        mesh: the node's access to the cluster: members, overrides, pins and secrets.
+        monitor: the source of the status, of the problems that it lists, and of statistics.
+        mesh: the node's access to the cluster: its members, the stick table, its secrets, and the
+            overrides (states and weights that commands have set).
+        config: the configuration file, and the means to reload or push it.
+        readiness: says why the node is not ready for clients, if it is not.
         serving: the node's listeners and pools, and its workers.
         stores: what a backup reads, and a restore writes.
         addresses: the floating addresses (virtual IPs).
@@ -38,6 +42,11 @@ class AdminParts:
         member_upgrades: asks other members to check or begin their upgrades.
         upgrade: starts the process that takes this node over.
         leave: makes this node drain, leave the cluster and exit.
+        confirmations: asks all nodes whether they have applied a change.
+        mutes: keeps known problems from raising alarms.
+        rebalance: spreads connections over the nodes.
+        pool_rebalance: spreads a pool's sessions over its backends.
+        splits: changes how routes divide new sessions between pools.
     """
 
     def __init__(
@@ -75,6 +84,8 @@ class AdminParts:
             store,
             monitor.pools.usage.survey,
             clock_ahead_s,
+            # How long a backend may still save the rooms (sessions that many clients share) that
+            # have left it.
             serving.rooms.waits.remaining_wait_s,
         )
         self.find_routes = partial(routes_at_open_listeners, mesh, store, serving)

@@ -17,7 +17,10 @@ def bad_request(message: str) -> AdminError:
 
 @contextmanager
 def after_change() -> Iterator[None]:
-    """Set `has_changed` in each `AdminError` of a block that follows a request's first change."""
+    """Set `has_changed` in each `AdminError` of a block that follows a request's first change.
+
+    The request then goes into the audit log, although it has failed.
+    """
     try:
         yield
     except AdminError as error:

@@ -59,8 +59,8 @@ class AdminRoute(NamedTuple):
 
     def check_role(self, token: AdminToken) -> None:
         """Raise `AdminError` unless `token` may use this route."""
-        # The guard passes no token for its open paths. So if a route without a role gets one, its
-        # path is not open, and it needs the highest role.
+        # The access check passes no token for a path that is open to all. So if a route without a
+        # role gets one, its path is not open, and it needs the highest role.
         needed = self.role or EVERYTHING
         if not token.role.includes(needed):
             message = (
@@ -90,7 +90,7 @@ def route(
     than JSON, and with the statuses of success if they are not just 200.
 
     Args:
-        role: the least role that may use the route; None for the guard's `OPEN_PATHS`.
+        role: the least role that may use the route; None for a path that needs no token.
         confirm: whether and how the nodes confirm that they have applied the route's change;
             required for every method but GET.
         is_repeated_step: whether a long command sends the request many times, such as for each page

@@ -54,7 +54,9 @@ LOG_EVERY_S: Final = 60.0
 
 log = structlog.get_logger()
 
-replace_api_if_needed()  # Releases up to 0.3.1 import this module just before the API.
+# A running witness of release 0.3.0 or 0.3.1 imports this module just before the API, which does
+# not fit the modules that it has loaded. So it gets a minimal API that can upgrade it.
+replace_api_if_needed()
 
 
 class _AdminConnection:
@@ -75,7 +77,9 @@ class _AdminConnection:
         self._stream = stream
         self._app = app
         self._token = token
+        """Returns the main admin token, or None if none is configured."""
         self._unauthenticated = unauthenticated
+        """The port's unauthenticated connections, each as a callback that closes it on eviction."""
         self._operator_requests = 0
         """The number of operators' requests that are in progress on this connection."""
         self._close_callbacks: list[Callable[[], None]] = [self.close]
@@ -188,9 +192,11 @@ async def serve(
 ) -> None:
     """Serve `app` on the listening socket `door` until cancelled; the caller closes that socket.
 
-    `tls` returns the current TLS settings, or None for plain HTTP. `Guard` explains `token` and
-    `named_tokens`. Witnesses of 0.3.0 and 0.3.1 call this function (see `earlier_witness`), so
-    `door` and `token` have to keep their names.
+    `tls` returns the current TLS settings, or None for plain HTTP. `token` returns the main admin
+    token, or None if none is configured, and `named_tokens` returns further ones.
+
+    A running witness (a member that only votes) of release 0.3.0 or 0.3.1 imports this function
+    from the installed release, so `door` and `token` have to keep their names.
     """
     config = Config()
     context = WorkerContext(None)
@@ -218,6 +224,8 @@ async def serve(
         CONNECTION.set(stream.socket)
         try:
             with (
+                # Unlike trio's, this time-out does not count the time in which this process was
+                # stalled.
                 own_time.move_on_after(UNAUTHENTICATED_TIMEOUT_S) as timeout,
                 closing(
                     _AdminConnection(stream, app, unauthenticated, token, timeout)

@@ -70,8 +70,9 @@ async def fetch_missed_pins(mesh: Mesh) -> list[NodeName]:
         The peers that may have pins which this node lacks; empty if its table is complete.
     """
     peers_with_gaps = mesh.pins.replication.gaps  # This node has missed updates from these.
-    # The first member is this node. A sick member, which has resigned from its duties, is sorted
-    # last, since it may use up the time.
+    # `proxies` are the members that serve clients, and the first is this node. A degraded member
+    # that has handed its duties to others (`has_resigned`) is sorted last, since it may use up the
+    # time.
     others = sorted(
         mesh.proxies()[1:], key=lambda member: (member.has_resigned, member.name in peers_with_gaps)
     )
@@ -144,8 +145,9 @@ def read_files_in_force(config_parts: ConfigParts, proofs: Mapping[str, bytes]) 
     `proofs` has a digest of each file's content on disk, by its relative path. Content can be
     guessed, so the caller also needs the role `everything`.
 
-    With the main file, the caller also gets its included files and the node's `own_file`, since an
-    edit may have removed them. This function reads the disk.
+    With the main file, the caller also gets its included files and the node's `own_file` (for the
+    options that differ between nodes), since an edit may have removed them. This function reads the
+    disk.
     """
     main_file = config_parts.file.path.absolute()
     in_force = _contents_in_force(config_parts)
@@ -210,6 +212,8 @@ def adopt_hash_key(stores: BackupParts, saved: SavedCluster, *, is_new: bool) ->
             "this cluster has another hash key, and pins of its own; restore into a new cluster"
             " before it gets clients"
         )
+    # Voters are the members that count towards the majority, and `is_quorate` says that this node
+    # reaches a majority.
     if not mesh.is_quorate or mesh.membership.voters - {mesh.name, *mesh.live_peers()}:
         return "this cluster has another hash key, and an absent member may have pins; start it"
     mesh.keys.replace_hash_key(saved.hash_key)
@@ -269,6 +273,7 @@ async def import_foreign_pins(
                 " what HAProxy's `stick` line names, or choose another pool"
             )
             raise AdminError(409, "no_rule", message)
+        # For each sticky rule, find the session that a client would have if it sent this key.
         for session in pool.chooser.sessions.find_by_text(key, now, may_be_target=False):
             if (rule := session.rule) in fitting_rules:
                 ttl_s = min(remaining_ms / MS_PER_S, rule.ttl_s) if remaining_ms > 0 else rule.ttl_s

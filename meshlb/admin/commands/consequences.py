@@ -5,7 +5,8 @@ no new sessions while web1 has weight 0. A `change` here is the response of the 
 such as `{"pool": "app", "backend": "web1", "state": "up"}`.
 
 An override is a state or weight that a command has set, and that takes precedence over the
-configuration. A split divides a route's new sessions between pools by weight.
+configuration. A split divides a route's new sessions between pools by weight. `plane` has the
+node's listeners, pools and splits as they are now.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -72,6 +73,7 @@ def _warn_of_split(split: Split[Pool], *, is_changed: bool) -> Iterator[str]:
 
 def _why_no_new_sessions(pool: Pool) -> str:
     """Explain why a pool takes no new sessions, naming the cause that is quickest to fix."""
+    # `is_sticky` is false for a backend that is configured to keep no sessions.
     backends = [candidate for candidate in pool.backends.values() if candidate.is_sticky]
     if not backends:
         return "it has no backend that takes sessions; add one"
@@ -84,6 +86,7 @@ def _why_no_new_sessions(pool: Pool) -> str:
 def _blocker(pool: Pool, backend: Backend) -> str:
     """Return the setting that keeps new sessions from `backend`, and how to undo it; or ""."""
     name = f"{pool.name}/{backend.name}"
+    # `admin_state` is the state that has been set for it, whatever its health.
     if backend.admin_state is not BackendState.UP:
         return f"{backend.name} is set to {backend.admin_state}; run `meshlb ready {name}`"
     if backend.asks_for_drain and backend.healthy:

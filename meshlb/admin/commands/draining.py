@@ -7,7 +7,8 @@ backends, and all nodes close the tunnels up to its end, so a session's pin and 
 together. No node remembers the progress, or continues without the command.
 
 A room is a session that many clients share, such as a document. It moves only after its write
-requests have finished, or after a time limit.
+requests have finished, or after a time limit. A tunnel is a connection that is only relayed, such
+as a WebSocket.
 """
 
 import math
@@ -93,6 +94,7 @@ class DrainCommands:
         # Even without a live pin, clients may return: with a cookie that names the backend, or in
         # the grace period of an expired pin. The latter takes a scan, so it is checked last.
         serves_sessions = any(map(_serves_existing_sessions, uses))
+        # Pools may share their sessions (the option `sessions_of`), so their cookies count too.
         sharing_pools = pool.pools_sharing_backend(backend.name) if serves_sessions else ()
         returning_s = max(
             (self._cookies_valid_s(sharing_pool, backend) for sharing_pool in sharing_pools),
@@ -118,7 +120,10 @@ class DrainCommands:
         )
 
     def _override_state(self, pool: Pool, backend: Backend) -> BackendState:
-        """Return the state that an operator has set, ignoring drains that DNS changes cause."""
+        """Return the state that an operator has set, ignoring drains that DNS changes cause.
+
+        The API calls this state `order`.
+        """
         override = self._mesh.overrides.latest(pool.name, backend.name)
         return BackendState.UP if override is None else override.state
 

@@ -38,6 +38,7 @@ class InvitationLog:
             log.info(
                 "sent this member's files, encrypted for an invitation", to=caller(), until=until
             )
+        # `due` returns how many requests have not been logged yet, or 0 if it is too early.
         elif count := self._unproven_throttle.due(now):
             log.info(
                 "sent encrypted files without proof of an invitation; logged at most once a minute",

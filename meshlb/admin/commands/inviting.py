@@ -1,6 +1,7 @@
 """Answers `meshlb join`: checks the token's expiry, and returns this node's files, encrypted.
 
-The module `invitations` explains the tokens.
+A token has an expiry time, and a key that is derived from that time and the node's credentials. So
+the node can derive the key again, and stores no tokens.
 """
 
 import os
@@ -145,6 +146,7 @@ class Inviter:
         else:
             name = os.path.relpath(path, folder)
             if name in files.content and cluster.secrets != secrets:
+                # After a theft, the file also has a comment that says which secret is not stolen.
                 updated = with_secrets(path, secrets, keys.theft_note_for(secrets))
                 mode = files.content[name][0]
                 return files._replace(content={**files.content, name: (mode, updated.content)})

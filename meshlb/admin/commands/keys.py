@@ -116,6 +116,7 @@ class KeyCommands:
         with _as_admin_errors():
             new_id = keys.install(secret, self._expected_members())
         with after_change(), _as_admin_errors():
+            # From now on, each member keeps its `secrets_file` up to date itself.
             keys.take_over_files()
             try:
                 await self._await_step_or_stop(
@@ -180,8 +181,8 @@ class KeyCommands:
     ) -> TheftView:
         """Wait for the replacement of stolen secrets, and return how far it has come.
 
-        The node stays in lockdown until the members have the new secret, and it has dropped the
-        stolen ones.
+        The node stays in lockdown, in which it refuses pushes and key commands, until the members
+        have the new secret, and it has dropped the stolen ones.
 
         Args:
             new_id: the id of the new secret, which the command has written to this node's files.
@@ -205,13 +206,17 @@ class KeyCommands:
             timeout_s=STEP_S_MAX,
             poll_s=ACK_POLL_S,
         )
+        # Wait until the node's pending writes to its disk have ended.
         await self._mesh.disk.wait()
         return TheftView(
             id=new_id.hex(), done=not keys.is_locked_down, waiting_for=waiting_for(), push=push
         )
 
     def _expected_members(self) -> frozenset[NodeName]:
-        """Return the live and dead members and all voters, since any of them may come back."""
+        """Return the live and dead members and all voters, since any of them may come back.
+
+        Voters count towards the majority, and are remembered across restarts.
+        """
         return frozenset(
             (*self._mesh.membership.voters, *self._members_in(*LIVE_STATES, MemberState.DEAD))
         )

@@ -1,7 +1,7 @@
 """The commands that mute findings, which are the problems that `meshlb status` reports.
 
-A mute is replicated to all nodes as an override. As overrides are limited in number, the mutes
-share `MUTES_MAX` numbered slots.
+A mute is replicated to all nodes as an override, like a weight that a command has set. As overrides
+are limited in number, the mutes share `MUTES_MAX` numbered slots.
 """
 
 import math
@@ -58,6 +58,7 @@ class MuteCommands:
         self._overrides = overrides
         self._cluster_findings = cluster_findings
         self._set_override = override
+        """Sets an override on all nodes, and returns which members have acknowledged it."""
 
     def all(self) -> list[MuteView]:
         """Return the mutes in force."""

@@ -39,7 +39,7 @@ def receipt_view(receipt: Receipt) -> ReceiptView:
 async def override_states(
     mesh: Mesh, pool: PoolName, backends: Sequence[BackendName], state: BackendState
 ) -> Receipt:
-    """Set the state of backends, cluster-wide."""
+    """Set the state of backends, cluster-wide; return which members have acknowledged that."""
     try:
         return await mesh.set_backend_states(pool, backends, state)
     except OverrideLimitError as error:

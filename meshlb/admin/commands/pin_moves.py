@@ -74,6 +74,8 @@ async def move_pins(mesh: Mesh, pins: Sequence[tuple[SessionKey, Pin]], redirect
             now = mesh.clock.now()
             if refusal or not pin.is_live(now):
                 continue
+            # Name the pin to leave. Its epoch counts its moves, so the claim loses against a later
+            # one.
             proposal = replace(
                 redirect(proposal_from_pin(key, pin, now=now)),
                 moved_from=pin.backend,

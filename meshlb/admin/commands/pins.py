@@ -5,6 +5,9 @@ cases:
 
 - The clients of forward proxies are pinned to IP addresses, in the pseudo-pool `FORWARD_POOL`.
 - A session with meshlb's own cookie may have no pin yet, because the cookie names its backend.
+
+A pin's epoch counts how often it has moved, and its rank says who has agreed on it. A tombstone is
+the record of a removed pin.
 """
 
 import re
@@ -123,6 +126,7 @@ class PinCommands:
             if backend is None
             else session_pool.connector.endpoints.ip_of_session(session_key, backend)
         )
+        # This says why the backend gets no new sessions although it is up, as for a backup.
         reserve_reason = session_pool.backends_in_reserve().get(backend_name, "")
         return self._explanation(
             session_key, **fields, backend_state=state, reserve=reserve_reason, endpoint=endpoint
@@ -208,6 +212,7 @@ class PinCommands:
         """
         candidates = self._keys_beginning_with(key)
         now = self._mesh.clock.now()
+        # The address is pinned under a key that is derived from the session's key.
         candidates += [endpoint_key(candidate) for candidate in candidates]
         if pool == FORWARD_POOL:
             candidates += forward_keys(key, self._serving.plane.listeners)

@@ -48,6 +48,7 @@ class PoolRebalance:
         self._mesh = mesh
         self._store = store
         self._usage = usage
+        """Asks all nodes about their use of a backend, and announces moves to them."""
 
     async def plan(self, pool: Pool, rate: int) -> PoolBalanceView:
         """Count the sessions of each backend, and work out how many have to move.
@@ -64,6 +65,7 @@ class PoolRebalance:
         issued_count = 0
         async with aclosing(self._live_pins(pool, None)) as pins:
             async for key, pin in pins:
+                # Count only the pins (stick-table entries) whose id no backend can have issued.
                 if not issued_ids.may_include(pin, self._mesh.clock.now()):
                     sessions[pin.backend] += 1
                     sessions_by_hash[pin.backend, backend_by_hash(key)] += 1
@@ -220,6 +222,7 @@ def _target_weights(pool: Pool) -> dict[BackendName, int]:
     if not pool.rules:
         message = f"pool {pool.name} has no `sticky` rule, and so no sessions to move"
         raise AdminError(409, "no_rule", message)
+    # `old_proxy` is for a migration from another proxy.
     if pool.settings.old_proxy is not None:
         message = f"the old proxy would lose the moved sessions; remove pool.{pool.name}.old_proxy"
         raise AdminError(409, "old_proxy", message)

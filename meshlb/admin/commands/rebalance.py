@@ -33,7 +33,11 @@ class RebalanceCommands:
     async def begin(
         self, *, kind: ConnectionKind, rate: int | None, is_forced: bool, is_dry_run: bool
     ) -> RebalanceView:
-        """Begin a rebalance that this node leads; see `Rebalancer.begin`."""
+        """Begin a rebalance that this node leads.
+
+        `rate` is the most connections to close in a second; None uses the configured rate. With
+        `is_forced`, nodes that are not ready are left out, instead of causing a refusal.
+        """
         with _as_admin_errors():
             progress = await self._rebalancer.begin(
                 kind=kind, rate=rate, is_forced=is_forced, is_dry_run=is_dry_run

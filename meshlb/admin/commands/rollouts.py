@@ -51,6 +51,7 @@ class RolloutCommands:
     async def results(self, pool: PoolName) -> PoolResults:
         """Ask all nodes for their counts of the backends of `pool`."""
         answers = await self._survey.ask(pool)
+        # `proxies` are all members except witnesses, which only vote.
         live = [member.name for member in self._mesh.proxies() if member.is_live]
         why_missing = dict.fromkeys(live, f"{NO_ANSWER_REASON}, or its release is too old")
         why_missing |= unreachable_nodes(self._mesh)
@@ -89,7 +90,10 @@ class RolloutCommands:
 
 
 def _tally_by_backend(counters: WorkerCounters, pool: PoolName) -> dict[str, Tally]:
-    """Sum this node's counters over all listeners, for each backend of `pool`."""
+    """Sum this node's counters over all listeners, for each backend of `pool`.
+
+    A `Tally` has the counts by which a release is judged, such as served and failed clients.
+    """
     tallies: dict[str, Tally] = {}
 
     def count(labels: str, increment: Tally) -> None:

@@ -147,6 +147,7 @@ def _explain_tunnel(
     """Explain where a TCP, TLS or UDP client goes; `sni_name` is empty if it sends no SNI."""
     settings = listener.settings
     passthrough_target = listener.pools.passthrough_target(sni_name) if sni_name else None
+    # The target is a pool, or a split that divides new sessions between several pools.
     target = passthrough_target or listener.pools.target
     if settings.protocol == "udp":
         action = "passes datagrams on unchanged"
@@ -214,6 +215,7 @@ def _explain_http_route(
         python_reason=python_reason,
         filters=tuple(filters),
         action=action,
+        # The option, if any, that keeps the route's requests out of the fast path.
         obstacle=plan.python_only_option,
         needs_certificate=route.needs_certificate,
     )

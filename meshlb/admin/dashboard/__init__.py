@@ -27,6 +27,7 @@ def page(*, is_read_only: bool) -> str:
     """Return the HTML of the page; a read-only one has no buttons that change anything."""
 
     def read(name: str) -> str:
+        # This gives the file as it was when the node started.
         return package_file(__name__, name).decode()
 
     script = "\n".join(['"use strict";', *(read(f"{name}.js") for name in SCRIPTS)])

@@ -111,6 +111,7 @@ async def _override_in_each(
     """Call `override` for each pool; only members that acknowledge all count as acknowledged."""
     first_pool, *other_pools = pools
     receipts = [await override(first_pool)]
+    # If a further pool fails, the request still goes into the audit log.
     with after_change():
         receipts += [await override(pool) for pool in other_pools]
     return merge_receipts(receipts)
@@ -217,6 +218,8 @@ async def _move_sessions(call: Call) -> MovedView:
     if body or not ({type(start), type(end)} <= {int, float} and 0 <= start <= end <= 1):
         raise bad_request('the body must be {"from": A, "to": B}, with 0 ≤ A ≤ B ≤ 1')
 
+    # If no other backend takes them, the sessions go to the other pools between which a route
+    # splits its traffic.
     splits = call.serving.plane.route_splits.values()
     return await call.parts.draining.move(*call.backend(), splits, start=start, end=end, onto=onto)
 

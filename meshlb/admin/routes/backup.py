@@ -93,8 +93,9 @@ async def _begin_backup(call: Call) -> MsgpackResponse:
     """
     _refuse_unless_up_to_date(call)
     stores = call.parts.stores
-    # A node without a Redis port cannot read out Redis data. If it holds some as a voter, refuse
-    # rather than omit it. The key of a Redis value begins with the number of its database.
+    # A node without a Redis port (`ports.values`) cannot read out Redis data. If it holds some as a
+    # voter, one of the members that agree on each write, refuse rather than omit it. The key of a
+    # Redis value begins with the number of its database.
     if stores.ports.values is None and stores.voting is not None:
         with suppress(ValuesError):  # This node has no vote, and so holds no values.
             if any(key[0] < backup.DATABASE_COUNT for key in stores.voting.shared.keys(None, 1)):
@@ -224,7 +225,8 @@ async def _begin_restore(call: Call) -> RestoredOrders:
     except WireError as error:
         raise bad_request(f"the overrides are malformed: {error}") from None
 
-    # Unlike a backend's state, an overridden setting such as a weight needs `Feature.SETTINGS`.
+    # Unlike a backend's state, an overridden setting such as a weight needs `Feature.SETTINGS`. An
+    # override that only undoes an earlier one (`is_reset`) does not count.
     has_settings = any(
         isinstance(override, SettingOverride) and not is_reset(override) for override in overrides
     )

@@ -107,6 +107,7 @@ async def _recover_from_theft(call: Call) -> TheftView:
     """Reload the files that `meshlb keys rotate --stolen` has written for the new secret."""
     key_id = _parse_key_id(call.path["key"])
     force = call.flag("force")
+    # The pusher applies one configuration on all nodes, for `meshlb push`.
     pusher = call.config.pusher
     try:
         await call.config.reloader.reload()
@@ -121,7 +122,7 @@ async def _recover_from_theft(call: Call) -> TheftView:
         # A configuration push from before the lockdown could still read the new files.
         await pusher.wait_until_idle()
     last_push_number = None if pusher is None else pusher.participant.running_config.number
-    with after_change():  # The node has reloaded.
+    with after_change():  # The node has reloaded, so even a failure goes into the audit log.
         return await call.parts.keys.recover_from_theft(key_id, force=force, push=last_push_number)
 
 

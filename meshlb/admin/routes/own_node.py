@@ -212,11 +212,13 @@ async def _leave(call: Call) -> Annotated[dict[Literal["leaving"], bool], 202]:
 async def _retire(call: Call) -> Annotated[dict[Literal["forgotten_by"], tuple[str, ...]], 202]:
     """Make this node leave, and the other members end its vote afterwards."""
     mesh = call.mesh
+    # Voters are the members that count towards the majority.
     absent_voters = mesh.membership.voters - {mesh.name, *mesh.live_peers()}
     # `cost_of_leaving` is a warning if the other live voters have no majority without this node.
     if not mesh.is_quorate or (absent_voters and cost_of_leaving(mesh.membership)):
         message = "the others would have no majority; start or forget the missing members first"
         raise AdminError(409, "no_majority", message)
+    # `proxies` are the members that serve clients; `synced` ones have the whole stick table.
     if not any(member.name in mesh.live_peers() and member.synced for member in mesh.proxies()):
         message = "no other node has the sessions; to stop this one anyway, use `meshlb leave`"
         raise AdminError(409, "last_node", message)

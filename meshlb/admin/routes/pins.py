@@ -57,7 +57,7 @@ async def _pins(call: Call) -> dict[Literal["pins"], Sequence[PinView]]:
     pools = [None if pool is None else PoolName(pool)]  # None stands for all pools.
     if pool is not None and pool != FORWARD_POOL:
         configured_pool = pool_named(call.serving, pool)
-        # Its partners share its sessions, so their pins are listed too.
+        # Its partners are the pools that share its sessions, so their pins are listed too.
         pools += [partner.name for partner in configured_pool.partners]
         if backend is not None:
             backend_named(configured_pool, backend)  # This raises for an unknown backend.
@@ -84,7 +84,8 @@ async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
     The error `not_saved` means that the disk has refused the change.
     """
     pool, key = _pool_and_key(call)
-    # Note which pin is removed, so that the other nodes can confirm that theirs is gone.
+    # Note which pin is removed, so that the other nodes can confirm that theirs is gone. The epoch
+    # is its version, which tells it from a later pin of the same key.
     if (pin := call.parts.pins.explain(pool, key)) is not None:
         unpinned = (SessionKey(bytes.fromhex(pin.key)),)
         call.change_query = ChangeQuery(unpinned=unpinned, epoch=pin.epoch)

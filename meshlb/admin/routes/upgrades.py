@@ -70,7 +70,8 @@ async def _query_members(call: Call, upgrade_query: UpgradeQuery) -> MemberUpgra
     mesh = call.mesh
     reports = await parts.member_upgrades.ask(upgrade_query)
 
-    # A voter keeps this entry if it has left, or if this node has not seen it.
+    # A voter (a member that counts towards the majority) keeps this entry if it has left, or if
+    # this node has not seen it.
     voters = mesh.membership.voters
     views = {name: MemberUpgradeView(name=name, not_ready="it is away") for name in voters}
     for member in mesh.members():
@@ -82,6 +83,7 @@ async def _query_members(call: Call, upgrade_query: UpgradeQuery) -> MemberUpgra
         if member.state is not MemberState.ALIVE:
             reason = f"it is {member.state.name.lower()}"
         elif is_older:  # Its release cannot answer the query.
+            # `synced` means that it has the whole stick table. A witness only votes, and has none.
             reason = "" if member.synced or member.is_witness else "it is not in sync"
         else:
             reason = NO_ANSWER_REASON
