@@ -37,12 +37,14 @@ def build_monitor(
     """Return the monitoring of `node`.
 
     Args:
-        member: the parts that every member of the cluster has, even a witness.
+        member: the parts that every member of the cluster has, even a witness (which only votes).
         webhook_file: the file in which the webhook saves its state.
-        notices: what was loaded from that file; the webhook continues with it.
+        notices: the announcements of problems that were loaded from that file; the webhook
+            continues with them.
     """
     mesh = node.mesh
     serving = node.serving
+    # A finding is something that is wrong, as `meshlb status` reports it. `state` outlives `node`.
     cluster_findings, state = node.cluster_findings, node.parts.monitoring
     own = _status_sources(node)  # The sources of this node's own status.
     has_cluster = node.settings.cluster is not None

@@ -89,12 +89,14 @@ async def run(
         StoreError: the store cannot be opened.
         HandOverError: the upgrade that started this process has failed; the old process continues.
     """
+    # Look-ups of host names get threads of their own, so that hung ones hold up no access to files.
     use_own_threads()
     descriptors.raise_limit()
     # The node runs from a copy of its program files, so that an installation does not affect it.
     try_to_copy_program(kept_program.begin)
     freeze_gc()
     handoff = NodeHandoff.from_environment()  # None unless an upgrade has started this process.
+    # A witness is a member that only votes.
     if handoff is not None or (settings.cluster and settings.cluster.witness):
         # No client waits for this process, so there is no need to put off the copying.
         try_to_copy_program(kept_program.complete)
@@ -178,6 +180,8 @@ async def _run(
                     is_handing_over = partial(_is_handing_over, parts)
                     node_tasks.start_soon(keep_running, "watchdog", feed_watchdog, is_handing_over)
                     node_tasks.start_soon(keep_running, "Kubernetes", kubernetes.run)
+                    # If files that the settings name may be replaced without a reload, the settings
+                    # get copies of their contents.
                     successor, lingers = await _run_nodes(with_snapshots_if_needed(settings), parts)
                     node_tasks.cancel_scope.cancel()
                 await _wind_down(parts, successor, lingers=lingers)
@@ -286,7 +290,8 @@ async def _run_nodes(
             node = Node(settings, store, parts)
             try:
                 # Releases up to 0.4.1 could not resume with a store that has a journal, if this
-                # upgrade failed. They are recognised by handing over no `fitness`.
+                # upgrade failed. They are recognised by handing over no `fitness` (the state of
+                # the node's self-checks).
                 if parts.handoff is None or parts.state.fitness is not None:
                     store.allow_journal()
                 successor = await node.run()

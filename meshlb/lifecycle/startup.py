@@ -102,6 +102,7 @@ class _AdminApi:
         if self._waits_for_request:
             await trio.lowlevel.wait_readable(node.parts.listening.admin.sock)
         await _import_in_thread(ADMIN_API_MODULES)
+        # Exempt what was just imported from garbage collection, as it lives as long as the node.
         freeze_gc()
         from meshlb.admin.api import build_app
 

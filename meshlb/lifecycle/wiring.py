@@ -13,6 +13,8 @@ as a `Successor`, and the new process sees the old one through a `NodeHandoff`.
 
 Replicated values are the key-value pairs on which a majority of the voters agrees: Redis data,
 certificates and the pushed configuration. A witness is a member that votes, but serves no clients.
+A push applies one configuration file on all nodes. A pin is an entry of the stick table, and a
+claim asks the cluster to agree on one. A floating address is a virtual IP.
 
 `Contained`, `run_once` and `keep_running` log an exception as a bug in the named part, so that the
 rest of the node keeps running; `keep_running` also restarts that part.
@@ -163,7 +165,9 @@ class ProcessParts:
     directory: StoreDirectory
     listening: ListeningSockets
     reactor: Reactor
+    """The task that waits for the sockets of all connections, and calls their handlers."""
     supervision: Supervision
+    """Receives signals, and keeps the supervisor, such as systemd, watching the right process."""
     nursery: trio.Nursery
     upgrader: Upgrader
     worker_spawner: WorkerSpawner
@@ -193,6 +197,7 @@ class Node:
         parts: the parts of the process, which outlive this object.
         store: the stick table's entries (pins) on disk.
         serving_started: set once clients are accepted.
+        wall_clocks: how far the wall clocks of the other members are from this node's.
         voting: the replicated values, and this node's role as a voter; None if not needed.
         values: the same object if Redis clients can store values; otherwise None.
         config_pusher: applies one configuration file on all nodes; None if this node takes no part.
@@ -227,7 +232,10 @@ class Node:
             on_override=lambda override: self._overrides.apply(override),
             on_keys=self._update_secrets,
         )
+        # A tombstone is the record of an unpinned key. It is prolonged while a member is away,
+        # which may still have the deleted pin.
         store.on_expiring_tombstone = self.mesh.prolong_tombstone
+        # A provisional pin was made without agreement, so the cluster is asked to agree on it.
         store.on_provisional = self.mesh.pins.add_provisional
 
         self._is_first_in_process = parts.serving is None
@@ -262,6 +270,7 @@ class Node:
         self.absent_addresses = AbsentAddresses(lambda: self.reloader.settings)
         self.readiness = self._new_readiness()
         self.dns = self._new_delegated_names()
+        # These are the counts of Redis and DNS clients, by outcome, from before an upgrade.
         earlier_outcomes = parts.state.port_outcomes or {}
         self.ports = BuiltinServices(self.redis, self.values, self.dns, earlier_outcomes)
         self.config_pusher = self._new_config_pusher(values)
@@ -279,7 +288,10 @@ class Node:
         """How many reloads had succeeded when the next process was started."""
 
     def _apply_overrides(self) -> AppliedOverrides:
-        """Apply the operators' overrides now, and later also to newly discovered backends."""
+        """Apply the operators' overrides now, and later also to newly discovered backends.
+
+        An override is a setting that a command has changed, such as a backend's state or weight.
+        """
         applied = AppliedOverrides(self.mesh.overrides, self.serving)
         for override in self.mesh.overrides.all():
             with Contained("overrides"):
@@ -295,6 +307,7 @@ class Node:
             mesh=self.mesh,
             serving=self.serving,
             overrides=self._overrides,
+            # The sites are the routes and certificates that come from Kubernetes Ingress objects.
             add_sites=self.parts.kubernetes.with_ingress_settings,
             site_lifetimes=DynamicCertificateDates(
                 self.serving.plane, self.certificates, self.parts.kubernetes.lifetimes
@@ -314,6 +327,7 @@ class Node:
         cookie_secrets, key_secret = self._secrets()
         self.serving.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         self.mesh.pins.on_moved = self.serving.plane.count_move
+        # If two nodes may pin a key independently, both choose by hash, so that they choose alike.
         self.mesh.pins.choose_by_hash = self.serving.plane.choose_by_hash
         self.serving.rooms.watch_store(self.store)
         # Equal names under different sticky rules become one room (shared session) only once the
@@ -323,6 +337,7 @@ class Node:
                 merges=not self.mesh.members_lacking(Feature.ROOM_NAMES, or_dead=True)
             )
         )
+        # This supplies the reason that is given when a session leaves a backend.
         self.mesh.table.why_unusable = self._why_unusable
 
         # Before a session moves away from a backend, peers are asked whether they can reach it.
@@ -474,6 +489,7 @@ class Node:
         if self.config_pusher is not None:
             self.config_pusher.participant.on_file_changed()
         else:
+            # Record that the node now uses the settings that were loaded last.
             self.parts.config.mark_applied()
 
     def _update_environment_file(self, settings: Settings) -> None:
@@ -485,6 +501,8 @@ class Node:
     def _on_credentials_changed(self, settings: Settings) -> None:
         self.redis.apply_settings(settings.redis_or_pubsub, self.reloader.credentials)
         if self.config_pusher is not None:
+            # Update the digests of the file's tables and of the Redis password, which the nodes
+            # compare.
             self.config_pusher.participant.compare_tables()
             # A rotation or `ca.pem` may be due for the new files.
             self.config_pusher.participant.wake()
@@ -759,6 +777,7 @@ class Node:
             keep("rotation of credentials", self.rotator.run)
         refresh = self.reloader.refresh_sites
         listeners = self.serving.plane.listeners
+        # Only the node with the lowest name writes to the Kubernetes API server.
         keep("Kubernetes", parts.kubernetes.serve, refresh, self._has_lowest_name, listeners)
         keep("DNS server", self.dns.run)
         keep("Redis clients", self.redis.run)
@@ -780,6 +799,7 @@ class Node:
         """Release what this object has opened itself; call it after `run`."""
         self.addresses.close()
         self.absent_addresses.close()
+        # If the wall clock has jumped, this saves its offset from the stick table's clock.
         self.store.note_wall_clock(self.mesh.clock.now(), time.time())
         if self.voting is not None:
             self.voting.close()
@@ -828,6 +848,8 @@ class Node:
         self.redis.open(parts.state.redis)
         with Contained("monitoring"):
             outcomes = parts.state.port_outcomes or {}
+            # Keep only those counts from before an upgrade that the ports' own counters do not
+            # have.
             self.ports.earlier_outcomes = missing_port_outcomes(self.ports, outcomes)
         with Contained("Redis clients"):
             self.redis.adopt(parts.redis_clients)
@@ -976,6 +998,7 @@ class Node:
 
     async def _pause(self, successor: Successor) -> None:
         """Stop all new work for an upgrade, and share all that this node knows with the cluster."""
+        # Keep this node's report on its own health unchanged from now on.
         self.mesh.fitness.freeze_for_upgrade()
         self.dns.stop_answering()
         parts = self.parts
@@ -989,7 +1012,9 @@ class Node:
             await successor.give_up()
             control_sockets = []
         await self.serving.handover.pause(control_sockets)
+        # Without `for_good`, no departure is announced: the next process continues as this member.
         await self.mesh.leave(for_good=False)
+        # The addresses stay on the interfaces, for the next process.
         self.addresses.stop_renewing()
         parts.state = self._collect_state()
 

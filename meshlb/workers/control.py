@@ -81,6 +81,8 @@ def apply_notice(plane: DataPlane, notice: Notice) -> None:
         case KeepConnections():
             address_draining.keep_connections(plane)
         case CloseRooms(room_backends):
+            # A room is a session that many clients share; these rooms have moved to another
+            # backend.
             plane.room_connections.close_rooms(room_backends)
         case CloseSurplusTunnels(tunnel_count, kind):
             plane.surplus_closing.close(tunnel_count, ConnectionKind(kind))
@@ -90,15 +92,17 @@ def apply_notice(plane: DataPlane, notice: Notice) -> None:
             ):
                 plane.backend_closing.close(backend, drain_position, frozenset(keys))
         case EarlierConnections(connections_by_listener):
+            # These are the connections that processes from before an upgrade still have.
             for listener in plane.stream_listeners:
                 listener.context.gate.earlier_process_connections = connections_by_listener.get(
                     listener.name, 0
                 )
-                # The fast path must not accept more clients before the limit is checked again.
+                # The C code must not accept more clients before the limit is checked again.
                 listener.clients.accept_credit = 0
         case MergeRoomNames(merges):
             plane.merge_names(merges=merges)
         case SampleMore(pool_names):
+            # The sticky rules of these pools may be faulty; samples of requests help to find out.
             for suspect_pool in filter(None, map(plane.pools.get, pool_names)):
                 suspect_pool.connector.meter.sample_more()
         case OverrideSplits(overrides):

@@ -107,6 +107,7 @@ class HealthFeed:
             self._serial += 1  # Wait for the supervisor to send the states again.
         serial = self._serial
         try:
+            # This time-out does not count the time in which this process itself is stalled.
             with own_time.move_on_after(ACK_WAIT_S_MAX):
                 while self._lagging_workers(serial):  # noqa: ASYNC110 - many workers answer, one by one
                     await trio.sleep(ACK_POLL_S)
@@ -190,6 +191,8 @@ class FailureReporter:
     def report_failure(self, backend: Backend) -> None:
         """Report a failure to the main process, which checks the backend at once, or pauses it."""
         now = trio.current_time()
+        # `backend` may be one address of a host name; `configured_backend` is the backend as a
+        # whole.
         pool = self._pool_of.get(backend.configured_backend)
         was_just_reported = now < self._reported_at.get(backend, -math.inf) + REPORT_EVERY_S
         # A failure that reaches the threshold of the passive health check is reported, however

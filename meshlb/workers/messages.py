@@ -8,7 +8,8 @@ A batch is a sequence of messages; a message is a msgpack array of its type's nu
 The docstring of `worker` shows the order of the main messages.
 
 The scoreboard is memory that all these processes share. A pin is an entry of the stick table, and a
-claim asks the cluster to agree on a pin. Table time is the stick table's clock.
+claim asks the cluster to agree on a pin. Table time is the stick table's clock. A data plane is the
+part of a process that proxies traffic. A tunnel is a connection whose bytes are relayed unread.
 """
 
 from typing import Any, Final, NamedTuple, get_args
@@ -323,7 +324,7 @@ class ShareLimits(NamedTuple):
 
 
 class ReportRooms(NamedTuple):
-    """A command to report all rooms again, as a `RoomReport` may have been lost."""
+    """A command to report the connections of all rooms again, as a `RoomReport` may be lost."""
 
 
 # From a worker -------------------------------------------------------------------------------
@@ -342,6 +343,7 @@ class Claim(NamedTuple):
 
     token: int
     proposal: Proposal
+    """The session key, and the backend that the worker suggests for it."""
 
 
 class CreateUnclaimed(NamedTuple):
@@ -359,6 +361,7 @@ class Touch(NamedTuple):
     backend: BackendName
     """The pin's backend; if empty, the report applies to whichever pin the key has."""
     epoch: int
+    """The pin's epoch (version); with a `backend`, the report applies only if both match."""
     ttl_s: float
 
 

@@ -134,7 +134,10 @@ class Scoreboard:
 
     @property
     def change_counters(self) -> memoryview:
-        """The counters of moved pins (see `StickTable`); the first is 0 while `is_degraded`."""
+        """The counters of moved pins, which invalidate cached routing decisions.
+
+        The first is the overall count, and 0 while `is_degraded`.
+        """
         return self._change_counters[:]
 
     def is_degraded(self) -> bool:
@@ -346,6 +349,9 @@ class AcceptShare:
         self._forced_accepts_left = 0
         self._forced_accepts_per_pause = 1
         self._least_at_last_pause = 0
+        """The lowest client count among the workers at the last pause; a rise shows that others
+        accept.
+        """
         self.nursery: trio.Nursery | None = None
 
     def share_of(self, connections: int) -> int:

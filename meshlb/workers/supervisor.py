@@ -7,7 +7,7 @@ a growing delay. A worker that sends nothing for too long is killed.
 
 The main process has its own data plane, which holds the sockets and runs the health checks. If
 there are workers, it accepts no TCP clients. It shares counters with them in the scoreboard, a
-piece of shared memory.
+piece of shared memory. A data plane is the part of a process that proxies traffic.
 
 `run` starts `_supervise_slot` for each slot, and `start_accepting` lets the workers accept clients.
 An upgrade calls `pause` and `send_connections`, and then `release` if workers keep some clients, or
@@ -120,6 +120,7 @@ class Supervisor:
             WorkerSlot(n, on_message=self._on_worker_message) for n in range(1, count + 1)
         ]
         self._health_feed = HealthFeed(self.slots)
+        """Sends the backends' states to the workers, and waits for their acknowledgements."""
 
         # The latest message of each of these kinds, which workers that start later also get.
         self._limit_shares = messages.ShareLimits(1.0, count)
@@ -174,6 +175,7 @@ class Supervisor:
         store.environment.on_write = lambda committed: self._scoreboard.publish_write(
             committed, change_counters, changed_indices
         )
+        # A store is degraded while some pins are only in this process's memory.
         store.on_degraded = self._scoreboard.set_degraded
         store.on_degraded(store.degraded_reason is not None)
         self._scoreboard.set_reader_table(store.environment.reader_table_id)
@@ -253,6 +255,7 @@ class Supervisor:
                     self.accepting.set()
             case messages.Admitted():
                 self._relay_admitted(sender, message)
+            # The samples of requests show whether the sticky rules work.
             case messages.SampleReport(sample) if self._plane is not None:
                 self._plane.samples.append(sample)
             case RoomReport():
@@ -319,6 +322,7 @@ class Supervisor:
             return
         self._plane = plane
         self._indices.set_backends(_backend_ids(plane.pools.values()))
+        # Workers get the files that the settings name together with the settings.
         self._file_contents = contents_of(plane.settings)
         self._health_feed.use_plane(plane)
         try:
@@ -708,6 +712,8 @@ class Supervisor:
                 # A reload may have replaced the pool during the wait.
                 pool = self._running_plane.pools.get(query.pool, pool)
                 found = pool.find(query.backend, query.made_at)
+        # The backend is gone for pins made up to this table time; None if it is not known to be
+        # gone.
         gone_before = pool.unknown.gone_before(query.backend) if found is None else None
         slot.send(messages.BackendIdentified(query.pool, query.backend, gone_before))
 

@@ -93,6 +93,7 @@ class WorkerTable:
         self._pending_claims: dict[int, tuple[SessionKey, OnDone]] = {}
         """The key and the callback of each unanswered claim, by its token."""
         self._local_pins = LocalPins()
+        """The pins that the main process has answered with, but that are not in the store."""
         self._next_touch_at: BriefCache[SessionKey, float] = BriefCache()
         """The earliest time of the next touch, for each key that was just touched."""
         self.change_counters = change_counters
@@ -155,7 +156,11 @@ class WorkerTable:
             self._local_pins.add(key, pin, stored, until=self._now() + LOCAL_PIN_S)
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
-        """Pin a key that nobody else can be claiming; the main process stores the pin."""
+        """Pin a key that nobody else can be claiming; the main process stores the pin.
+
+        `epoch` is the version of the pin in the client's cookie; None if the key is newly
+        generated.
+        """
         assert epoch is not None or not self.is_strict
         now = self._now()
         stored = self._read_store(proposal.key)

@@ -1,7 +1,8 @@
 """The main process's end of a worker's stick table: handles the worker's writes to the table.
 
 A pin is an entry of the table. A worker can claim a pin (have the cluster agree on it), create a
-pin without a claim, and touch a pin (postpone its expiry).
+pin without a claim, and touch a pin (postpone its expiry). A pin's epoch counts how often its key
+was pinned again.
 
 Every message is checked. Nothing of a malformed message is used, and its worker is killed. A pin is
 committed to the store before the worker learns of it; see `meshlb.cluster.member_loop`.
@@ -66,8 +67,8 @@ class TableServer:
                 )
             case CreateUnclaimed(proposal, epoch):
                 _check_ranges(epoch or 0)
-                # Without an epoch the key is newly generated, and in strict mode such a key needs a
-                # claim.
+                # Without an epoch the key is newly generated. In strict mode, where a session
+                # starts only with an agreed pin, such a key needs a claim.
                 if epoch is not None or not self._table.is_strict:
                     self._table.create_unclaimed(_checked_proposal(proposal), epoch=epoch)
             case Touch(key, backend, epoch, ttl_s):

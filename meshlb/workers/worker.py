@@ -21,6 +21,9 @@ The main process sends these messages; the worker's answers are indented:
 Backend states, settings and secrets come from the main process. Claims (requests to agree on a
 stick-table entry), failed connections and counters go to the main process. Only the main process
 handles signals, as a terminal sends them to all processes.
+
+A data plane is the part of a process that proxies traffic. A pin is an entry of the stick table,
+and a room is a session that many clients share.
 """
 
 import os
@@ -87,6 +90,7 @@ log = structlog.get_logger()
 
 async def serve(sock: socket.socket) -> None:
     """Run a worker for the main process behind `sock`, until told to end or disconnected."""
+    # Look-ups of host names get threads of their own, so that hung ones hold up no access to files.
     use_own_threads()
     channel = Channel(sock, accepts_fds=True)
     # Cancelling this closes the channel, while the worker keeps running.
@@ -203,6 +207,7 @@ class Worker:
     def _open_reader(self, directory: Path) -> PinReader | None:
         """Open the store for reading; None if that fails."""
         write_count = self._scoreboard.write_count
+        # This is the id of the LMDB reader table that the main process uses.
         reader_table = self._scoreboard.reader_table()
         try:
             return PinReader(directory, changes=write_count, readers=reader_table)
@@ -326,6 +331,7 @@ class Worker:
                 self._apply_states(backends)
                 self._channel.put(messages.Applied(serial))
             case messages.ReportRooms():
+                # The next reports list the connections of all rooms again.
                 self._plane.tunnels.rooms.start_over()
             case messages.StartAccepting():
                 self._is_accept_pending = True
@@ -347,6 +353,7 @@ class Worker:
                 )
             case messages.CountLongLived():
                 self._nursery.start_soon(self._report_long_lived, self._command_number)
+            # The answer to the next command repeats this number.
             case messages.CommandNumber(number):
                 self._command_number = number
             case _ if isinstance(message, control.Notice):
@@ -386,6 +393,7 @@ class Worker:
                 backend.set_admin_state(admin_state, drained_at)
                 backend.override_weight(weight)
                 backend.set_warmth(warmth)
+                # All connections to these IP addresses of the backend have to be closed.
                 self._plane.cut_offs.cut_off(backend, cut_off_ips)
 
     async def _reload(self, message: messages.Reload) -> None:
@@ -393,6 +401,7 @@ class Worker:
         self._received_sockets = dict(zip(message.listeners, sockets, strict=True))
         payload = pickle.loads(message.settings)
         if isinstance(payload, SitesChange):  # Only the Kubernetes routing has changed.
+            # With many Kubernetes objects, a full garbage collection would stall the clients.
             keep_pauses_short()
             self._replace_indices(payload.pools, message.places)
             await self._plane.apply(payload.applied_to(self._plane.settings))

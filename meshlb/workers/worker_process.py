@@ -229,6 +229,7 @@ async def _receive_first_message(
     The time limit starts again if `progress` shows that the child has advanced in the meantime.
     """
     while True:
+        # This time-out does not count the time in which this process itself is stalled.
         with own_time.move_on_after(timeout_s):
             await trio.lowlevel.wait_readable(sock)
             with contextlib.suppress(ConnectionError):

@@ -112,7 +112,7 @@ class WorkerSlot:
             process: a worker that was not set up yet.
             setup: the first message, with its descriptors.
             initial_messages: the messages after that.
-            table: the stick table that handles the worker's claims.
+            table: the stick table that handles the worker's claims (requests for new entries).
             now: reads the stick table's clock.
         """
         channel = Channel(process.sock)
@@ -160,6 +160,8 @@ class WorkerSlot:
         try:
             self._handle(message, table_server)
         except Exception as error:
+            # Without an essential message, the two processes would disagree, as on who accepts
+            # clients.
             if isinstance(error, WorkerError) or isinstance(message, messages.EssentialMessage):
                 raise
             report_bug(messages.BUG_LABEL)

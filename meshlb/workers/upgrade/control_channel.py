@@ -16,7 +16,8 @@ From the earlier process:
                listeners              name: [clients, tunnels]
                backends               [[pool, name, address], exchanges and tunnels] …
                logins                 [listener, fingerprint, [pool, name, address]] … of clients
-                                      with an NTLM-style login; see `LoginTerms`
+                                      with an NTLM-style login; see `LoginTerms`. A fingerprint
+                                      is a digest of the listener's settings
                waiting                pool/backend: queued requests; missing up to 0.2.0.dev0
                websockets             how many of the tunnels are WebSockets; missing up to 0.2.0
                tunnels                pool/backend: tunnels; missing up to 0.2.0
@@ -48,7 +49,8 @@ From the current process:
                cuts                   cut them instead; ignored up to 0.7.1
     surplus    websockets, backends   close so many WebSockets to these backends, for a rebalance
                kind                   or tunnels of this kind, if `holding` has named it
-    close      backend, upto          close tunnels to a drained backend, see `backend_closing`
+    close      backend, upto          close tunnels to a drained backend, if their session key
+                                      maps to a position (0 to 65,535) below `upto`
                keys                   and those of these sessions; ignored up to 0.7.1
     cut_off    backend, ips           reset all connections to it; ignored up to 0.3.2
     close_rooms  places               end the connections of these rooms to these backends

@@ -113,6 +113,7 @@ class EarlierProcess:
         self._plane = plane  # The caller runs it.
         self._counters = counters
         self._staying = StayingConnections(plane)
+        """The connections that stay in this process, with the access decisions on their clients."""
         self._channel = ControlChannel(control_socket)
         self._next_socket: socket.socket | None = None
         """The control channel to use once the present one closes, after a further upgrade."""
@@ -196,6 +197,7 @@ class EarlierProcess:
             connections=handover.count_connections(self._plane),
         )
         self._lingering_since = trio.current_time()
+        # Stop listening and probing; from now on the current process checks access.
         self._staying.stand_down()
         self._staying.forget_access_decisions()
         self._send_hello()
@@ -290,6 +292,8 @@ class EarlierProcess:
         """Report the open connections if they have changed, and the changes of their rooms."""
         listeners = self._staying.connection_counts()
         backends = self._staying.backend_usage()
+        # `holding` lists the connections that this process still has. `kinds` counts the tunnels
+        # other than WebSockets.
         holding: dict[str, Any] = {"listeners": listeners, "backends": backends, "logins": logins}
         holding["waiting"] = self._staying.queue_lengths()
         holding["websockets"] = self._plane.tunnels.websockets
@@ -356,9 +360,9 @@ class EarlierProcess:
                     login = LoginTerms(listener, fingerprint, BackendRef(*ref))
                     for client in logins.get(login, ()):
                         client.dismiss()
-            case "long":
+            case "long":  # Whether a long request is under way at some local addresses.
                 self._nursery.start_soon(run_once, BUG_LABEL, self._report_long_requests, payload)
-            case "leave":
+            case "leave":  # The connections at some local addresses have to end.
                 self._nursery.start_soon(run_once, BUG_LABEL, self._drain_or_cut_addresses, payload)
             case "surplus":  # A rebalance. The key `websockets` is the count for any kind.
                 refs = (BackendRef(*ref) for ref in payload["backends"])
