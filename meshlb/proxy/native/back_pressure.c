@@ -3,7 +3,8 @@
 #include "python_objects.h"
 #include "sockets.h"
 
-/* Changes the events of the backend's socket for a stall. Returns 0, or -1 with an exception set.
+/* Changes the epoll events of the backend's socket for a stall: a wait until a slow client or
+ * backend has accepted the bytes of the previous read. Returns 0, or -1 with an exception set.
  */
 static int
 watch_stalled_backend(FastPath *self, Exchange *exchange)
@@ -26,7 +27,8 @@ begin_stall(FastPath *self, Exchange *exchange, Span unsent)
 {
     assert(unsent.size && is_request_sent(exchange) && !is_stalled(exchange));
     /* Stalling pauses the connection that the bytes come from, which is impossible if HTTP/2
-     * streams share it. A response that has to be buffered is also left to Python.
+     * streams share it. (`stream` is the client's stream, and an id is 0 with HTTP/1.1.) A response
+     * that has to be buffered is also left to Python.
      */
     int may_stall =
         !exchange->backend_http2.stream.id &&

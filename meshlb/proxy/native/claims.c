@@ -1,3 +1,7 @@
+/* Continues exchanges (requests with their responses) that have waited for a claim, that is, for
+ * the cluster to agree on the backend of a new session. `pin_s` adds up the time of such waits.
+ */
+
 #include "claims.h"
 
 #include "backend/connections.h"
@@ -61,6 +65,8 @@ continue_after_claim(FastPath *self, int client_fd, PyObject *claim, PyObject *r
     Exchange *exchange = find_exchange_by_claim(self, client_fd, claim);
     if (exchange == NULL)
         return 0; /* The client has gone. */
+    /* `result` is the routing decision for a held request, the bytes of a held response, or None
+     * if Python has to continue. */
     if (result != Py_None) {
         double earlier_pin_s = exchange->pin_s;
         exchange->pin_s += self->now_s - exchange->claim_started_at;

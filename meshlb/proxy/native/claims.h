@@ -12,8 +12,8 @@
 /* Continues the exchange of the client at `client_fd` whose `claim` has ended. Returns 0, or -1
  * with an exception set.
  *
- * `result` is the `KnownSession` for a request that has waited, or the bytes of a response that has
- * waited. None means that Python has to continue the exchange.
+ * `result` is the routing decision (`KnownSession`) for a request that has waited, or the bytes of
+ * a response that has waited. None means that Python has to continue the exchange.
  */
 int continue_after_claim(FastPath *self, int client_fd, PyObject *claim, PyObject *result);
 

@@ -1,6 +1,10 @@
 /* The C event loop. It waits in epoll, and looks up the handler that Python's reactor has
  * registered for each descriptor. If it knows the handler's class, it tries to handle the event
  * itself; otherwise it calls the handler. The events of one call of epoll are a batch.
+ *
+ * An exchange is a request with its response, and its `upstream` is its backend connection. Its
+ * `claim` is set while it waits for the cluster to agree on the backend of a new session. It is
+ * stalled while a slow client or backend has yet to accept the bytes of the previous read.
  */
 
 #include "event_loop.h"
@@ -205,13 +209,13 @@ try_handle_in_c(FastPath *self, int fd, uint32_t mask, PyObject *handler)
     PyObject *owner = PyMethod_Check(handler) ? PyMethod_GET_SELF(handler) : handler;
     PyObject *owner_class = (PyObject *)Py_TYPE(owner);
 
-    /* A client that exists only as a C struct has a callback of its own. The events of its HTTP/1.1
-     * exchanges are handled further down. */
+    /* A client that exists only as a C struct (`Native`, or its subtype `HttpClient`) has a
+     * callback of its own. The events of its HTTP/1.1 exchanges are handled further down. */
     if (owner_class == (PyObject *)&Native_Type ||
         (owner_class == (PyObject *)&HttpClient_Type &&
          (exchange_at(self, fd) == NULL || speaks_http2(owner))))
         return ((Native *)owner)->kind->on_event(self, (Native *)owner, fd, mask) < 0 ? -1 : 1;
-    if (owner_class == UdpPlan_class)
+    if (owner_class == UdpPlan_class) /* A UDP listener. */
         return receive_datagrams(self, owner);
     if (owner_class == Acceptor_class)
         return on_listening_socket_event(self, fd, owner);
@@ -274,7 +278,8 @@ send_all_frames(FastPath *self)
 }
 
 /* Returns `mask` without the events for which `fd` has not been watched all through this batch. An
- * earlier handler of the batch may have changed them; see `net.reactor`.
+ * earlier handler of the batch may have changed them; `self->changed` then has the events that are
+ * still valid for that descriptor.
  */
 static uint32_t
 still_watched(FastPath *self, PyObject *fd, uint32_t mask)
@@ -422,7 +427,8 @@ FastPath_serve(FastPath *self, PyObject *until_object)
                 return NULL;
         if (send_all_frames(self) < 0)
             return NULL;
-        /* Return if Python code may have used the reactor in this batch, or is waiting to run. */
+        /* Return if Python code may have used the reactor in this batch (`sync_reactor` precedes
+         * such code, to give the reactor the batch's number and time), or is waiting to run. */
         if (self->is_reactor_synced || PyList_GET_SIZE(self->after_batch) ||
             PySet_GET_SIZE(self->ready_tasks))
             break;

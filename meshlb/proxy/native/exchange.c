@@ -6,7 +6,8 @@
 int
 may_add_to_backlog(PyObject *connection)
 {
-    /* A client that is only a C struct has no backlog. */
+    /* The backlog is the bytes that Python has yet to send. A client that is only a C struct has
+     * none. */
     PyObject *backlog =
         native_client_of(&connection) != NULL ? Py_None : GET(stream, backlog, connection);
     return backlog == Py_None || ((PyObject *)Py_TYPE(connection) == http2_class &&

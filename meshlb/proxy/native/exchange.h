@@ -41,7 +41,7 @@ typedef struct {
     Span head;   /* The head as the client has sent it; for HTTP/2, translated to HTTP/1.1. */
     Span unsent; /* The bytes for the backend; after sending, those that it has not accepted. */
     Exchange *exchange; /* Set once the request waits, or the backend has accepted some of it. */
-    const Facts *facts;
+    const Facts *facts; /* Its properties that the route may use, such as the client's address. */
 
     /* The session key of a SOAP request may be in a body that has not begun to arrive. */
     int may_await_body;  /* The caller is able to keep the head until the body begins. */
@@ -53,7 +53,7 @@ typedef struct {
 } OutgoingRequest;
 
 /* Starts the exchange of `outgoing`, without a backend connection, and returns it. `reserved` is
- * the result of `reserve_exchange`.
+ * the memory for it, from `reserve_exchange`. `session` is the routing decision, with the backend.
  */
 Exchange *start_exchange(FastPath *self, Exchange *reserved, const Client *client,
                          PyObject *session, OutgoingRequest *outgoing);

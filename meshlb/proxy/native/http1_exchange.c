@@ -11,9 +11,9 @@
 #include "span.h"
 #include "tls.h"
 
-/* Puts a client's connection into `phase`: FAST when a request begins, or HEAD (waiting for the
- * next request head) after a response. A client that is only a C struct has no phase, and just
- * notes that it has had a response.
+/* Puts a client's connection into `phase`: FAST (C carries the exchange) when a request begins, or
+ * HEAD (waiting for the next request head) after a response. A client that is only a C struct has
+ * no phase, and just notes that it has had a response.
  */
 static void
 enter_phase(FastPath *self, PyObject *connection, PyObject *phase)
@@ -146,7 +146,8 @@ receive_request(FastPath *self, int fd, PyObject *connection)
         return pass_read_to_python(self, connection, size);
     if (size <= 0 && native != NULL) /* The client has gone; after an error, close with a reset. */
         return close_http_client(self, native, size < 0) < 0 ? -1 : 1;
-    /* Python handles the end of its own connections, and bytes that follow the last response. */
+    /* Python handles the end of its own connections, and bytes that follow the last response. A
+     * lingering client has been sent that response and a FIN, and has yet to close. */
     if (size <= 0 || (native != NULL && native->stage == LINGERING))
         return pass_read_to_python(self, connection, size);
 
@@ -218,6 +219,7 @@ deliver_by_http1(FastPath *self, Exchange *exchange, const ResponsePiece *piece)
 
     Span unsent = to_send.size ? send_some(exchange->connection, to_send) : to_send;
     record_forwarded_piece(self, exchange, piece, to_send.size - piece->head.size);
+    /* A stall keeps the unsent bytes, and reads no more until the client has accepted them. */
     if (!piece->state_after.is_complete)
         return unsent.size && begin_stall(self, exchange, unsent) < 0 ? -1 : 1;
 

@@ -13,7 +13,9 @@ HeadLimits head_limits;
 /* The most digits of a Content-Length; a longer one is left to Python. */
 #define CONTENT_LENGTH_DIGITS_MAX 15
 static_assert(CONTENT_LENGTH_DIGITS_MAX <= 18, "a length must fit into a long long");
-/* The most load-balancer cookies in a request; each pool of a host has one or two. */
+/* The most load-balancer cookies, which this proxy sets for sticky sessions, in a request. Each
+ * pool of a host has one or two.
+ */
 #define LB_COOKIES_MAX 16
 
 /* The size of the shortest request: `GET / HTTP/1.1` and an empty line. */
@@ -486,7 +488,7 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
             return 0;
         switch (name.size) {
         case 2:
-            if (NAMED(name, "te")) {
+            if (NAMED(name, "te")) { /* Of its items, only `trailers` is forwarded. */
                 while (next_item(&value, &item))
                     accepts_trailers |= NAMED(item, "trailers");
                 continue;

@@ -151,8 +151,9 @@ int read_request(const char *chunk, size_t size, Writer *out, Request *request);
 /* A parsed response. */
 typedef struct {
     int status;
-    int idle_s;               /* The time-out in its Keep-Alive field; 0 if there is none. */
-    int may_begin_login;      /* It is a redirect, or sets a cookie. */
+    int idle_s; /* The time-out in its Keep-Alive field; 0 if there is none. */
+    /* It is a redirect, or sets a cookie, so the load-balancer cookie may have to be renewed. */
+    int may_begin_login;
     int has_date;             /* It has a Date field. */
     int has_content_encoding; /* It has a Content-Encoding field. */
     int is_event_stream;      /* It is a stream of Server-Sent Events. */

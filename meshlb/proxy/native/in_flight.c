@@ -6,6 +6,9 @@
  * singly linked by `next_on_upstream`. An exchange is in its client's list, and once it has an
  * `upstream` also in that connection's list. Released exchanges go to the free list
  * `self->free_exchanges`, which is linked by `next`.
+ *
+ * An exchange is stalled while it keeps bytes that a slow client or backend has yet to accept. Its
+ * `stream` is the client's HTTP/2 stream, whose id is 0 with HTTP/1.1.
  */
 
 #include "in_flight.h"
@@ -28,6 +31,7 @@ make_buffers(FastPath *self)
         PyErr_NoMemory();
         return -1;
     }
+    /* The space before `in` is for an incomplete HTTP/2 frame of an earlier read. */
     self->in = self->frames.at + self->frames.size - READ_BYTES;
     return 0;
 }
@@ -257,6 +261,7 @@ call_python_with_bytes(FastPath *self, PyObject *object, const char *method, Spa
 double
 idle_s_max(const Response *response)
 {
+    /* `idle_s` is the time-out in the backend's Keep-Alive field, or 0 if it states none. */
     return response->idle_s ? response->idle_s - IDLE_MARGIN_S : Py_HUGE_VAL;
 }
 

@@ -14,7 +14,8 @@
 #include <sys/epoll.h>
 
 /* The id and the flow-control state of an HTTP/2 stream. The fields are those of
- * `core.protocols.http2.session.StreamState`.
+ * `core.protocols.http2.session.StreamState`. `window_bytes` is the full size of the receive
+ * window, and `unacknowledged_bytes` were consumed but not yet returned by a WINDOW_UPDATE.
  */
 typedef struct {
     uint32_t id; /* 0 if the peer speaks HTTP/1.1. */
@@ -51,7 +52,8 @@ typedef struct {
 /* A socket that C has opened to a backend for a WebSocket, and for which Python has no `Upstream`
  * object; see `backend/bare_connections.h`. */
 typedef struct {
-    TunnelPlan *plan; /* A `WebSocketPlan`; NULL if the exchange has no such connection. */
+    /* How to connect, and the tunnel's settings; NULL if the exchange has no such connection. */
+    TunnelPlan *plan;
     int fd;
 } BareConnection;
 
@@ -223,7 +225,7 @@ int call_python_with_bytes(FastPath *self, PyObject *object, const char *method,
  */
 double idle_s_max(const Response *response);
 
-/* Returns whether the request has gone to a backend, at least in part. */
+/* Returns whether the request has gone to a backend, at least in part, and so is not pending. */
 static inline int
 is_request_sent(const Exchange *exchange)
 {

@@ -271,7 +271,9 @@ int set_integer(PyObject *object, Py_ssize_t offset, long long value);
 #define ADD_INTEGER(owner, name, object, by) \
     SET_INTEGER(owner, name, object, INTEGER(owner, name, object) + (by))
 
-/* The next three functions return parts of `context`, the `ListenerContext` of a listener. */
+/* The next three functions return parts of `context`, the `ListenerContext` of a listener: its
+ * clients, its cached routing decisions, and its request counters with the access log.
+ */
 static inline ListenerClients *
 clients_of(PyObject *context)
 {

@@ -11,7 +11,8 @@
  * GET use; the name of the class; and its module below `meshlb`.
  *
  * `connection` and `http2` are connections of clients. `upstream` is an HTTP/1.1 connection to a
- * backend, `shared` an HTTP/2 connection to one, and `place` a stream slot on such a connection.
+ * backend, `shared` an HTTP/2 connection to one, and `place` one request's share of such a
+ * connection. `pipe` links a client's WebSocket over HTTP/2 to its tunnel.
  */
 #define CLASSES(CLASS) \
     CLASS(stream, ReactorStream, "net.stream") \

@@ -1,3 +1,7 @@
+/* Checks the time-outs of the exchanges (requests with their responses) that C carries. When one is
+ * due, Python takes the exchange over, and decides what that means.
+ */
+
 #include "timeouts.h"
 
 #include "plan/steps.h"
@@ -37,7 +41,9 @@ exchange_due_at(const Exchange *exchange)
     double pause_s_max = exchange->response_started || !exchange->request_body_state.is_complete
                              ? plan->idle_timeout_s
                              : plan->response_timeout_s;
-    /* For a stalled upload, Python asks the kernel whether the backend is still taking bytes. */
+    /* For an upload that waits for a slow backend, Python asks the kernel whether that backend is
+     * still taking bytes.
+     */
     if (is_stalled(exchange) && !exchange->response_started)
         pause_s_max = Py_MIN(pause_s_max, STILL_WAITING_AFTER_S);
     return Py_MIN(latest_progress(exchange) + pause_s_max,
@@ -51,6 +57,7 @@ exchange_due_at(const Exchange *exchange)
 static int
 renew_session_if_due(Exchange *exchange, double now, double next_check_at)
 {
+    /* This is the routing decision, a tuple; its item UNTIL says when it expires. */
     PyObject *session = exchange->session;
     if (next_check_at < exchange->renew_at ||
         next_check_at < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)))

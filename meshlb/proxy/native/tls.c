@@ -37,8 +37,10 @@ static_assert(TLS_PIGGYBACK_BYTES_MAX + TLS_TURN_BYTES + TLS_TURN_BYTES / 16 <= 
               "a turn in the shortest records must fit behind a ticket");
 static_assert(TLS_OUTGOING_BYTES <= INT_MAX, "OpenSSL takes sizes as int");
 
-/* The state of the in-memory BIO, through which OpenSSL reads and writes ciphertext. Only the
- * reactor's thread uses it, for one read or write at a time, so all connections share it. */
+/* The state of the in-memory BIO (OpenSSL's I/O object), through which OpenSSL reads and writes
+ * ciphertext. Only the event loop's thread uses it, for one read or write at a time, so all
+ * connections share it.
+ */
 static struct {
     Span unread;          /* The part of `incoming_ciphertext` that OpenSSL has yet to read. */
     int wants_more;       /* OpenSSL has asked for bytes, and none were left. */
@@ -183,7 +185,7 @@ receive_decrypted(TlsRecords *self, char *to, size_t wanted_bytes)
     /* Leave space in `to` for one more record, which an earlier read may have begun. */
     ssize_t received = recv(self->fd, incoming_ciphertext,
                             Py_MIN(wanted_bytes, (size_t)(READ_BYTES - RECORD_BYTES)), 0);
-    self->was_cut |= received == 0;
+    self->was_cut |= received == 0; /* The TCP stream has ended without close_notify. */
     if (received <= 0)
         return received;
     memory_bio.unread = (Span){incoming_ciphertext, received};
@@ -195,7 +197,8 @@ receive_decrypted(TlsRecords *self, char *to, size_t wanted_bytes)
     if (memory_bio.written_bytes && send_outgoing(self) < 0)
         self->error = ECONNABORTED;
     else if (memory_bio.written_bytes && self->unsent != NULL && !self->has_unreported_byte)
-        send_unsent(self); /* It may only have been queued behind a ticket that was held back. */
+        /* It may only have been queued behind a session ticket that `shake_hands` held back. */
+        send_unsent(self);
     if (!(self->error || self->has_received_close_notify))
         return size ? (ssize_t)size : fail_with_errno(EAGAIN); /* 0 would mean the stream's end. */
 

@@ -23,6 +23,7 @@ relay_read(FastPath *self, PyObject *end)
         return call_python(self, end, size < 0 ? "_on_lost" : "_on_eof", NULL) < 0 ? -1 : 1;
 
     SET(stream, progress_at, end, self->now);
+    /* A large read counts as bulk data for the test above, at the next event. */
     SET(tunnel_end, is_bulky, end, boolean(size >= BULKY_BYTES_MIN));
     /* Python notes whether the tunnel carries TLS, and below, a WebSocket's Close frame. */
     if (is_tls_hello((Span){self->in, size}) && call_python(self, end, "_note_tls", NULL) < 0)

@@ -1,3 +1,10 @@
+/* Forwards the 101 response that accepts a WebSocket over HTTP/1.1, and starts the tunnel.
+ *
+ * A bare connection is a socket to the backend that C has opened without a Python object; its
+ * `plan` has the tunnel's settings and counters. A `Relay` is a tunnel that C serves. The `session`
+ * of an exchange is its routing decision, a tuple.
+ */
+
 #include "websocket.h"
 
 #include "backend/bare_connections.h"
@@ -110,7 +117,7 @@ begin_bare_tunnel(FastPath *self, Exchange *exchange, size_t early_bytes)
     relay->ends[CLIENT_END] = (RelayEnd){.channel = Py_XNewRef(client->channel), .fd = client->fd};
     relay->ends[BACKEND_END].fd = exchange->bare_connection.fd;
     relay->outcome_bits = early_bytes ? BACKEND_SENT : 0; /* Frames may have come with the 101. */
-    relay->needs_keepalive = 1;
+    relay->needs_keepalive = 1; /* The relay enables TCP keepalive at the backend's socket later. */
     plan->connects++;
     release_exchange(self, exchange);
     release_http_client(client);
@@ -153,7 +160,7 @@ begin_tunnel(FastPath *self, Exchange *exchange, Span unsent, size_t early_bytes
 int
 switch_to_websocket(FastPath *self, Exchange *exchange, size_t size)
 {
-    PyObject *counts = counts_if_c_may_finish(exchange);
+    PyObject *counts = counts_if_c_may_finish(exchange); /* The backend's request counters. */
     if (!size || counts == NULL)
         return 0; /* The backend has closed, or the exchange may not end in C. */
 

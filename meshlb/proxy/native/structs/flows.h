@@ -28,10 +28,10 @@
     F(bool, is_split) /* A pool has to be chosen for each flow. */ \
     F(bool, checks_address) \
     F(dict, admitted_addresses) /* The addresses that the access rules have let in. */ \
-    F(object, rate) \
+    F(object, rate) /* The rate limit on new flows, or None. */ \
     F(object, picks) /* The next backends, if the pool is not sticky. */ \
     F(object, spare_sockets) /* The sockets that wait for a new flow. */ \
-    F(object, pause_timers) \
+    F(object, pause_timers) /* The timer that ends a pause between two reads, if any. */ \
     F(bool, may_pause_reads) /* The socket has a large queue, and has never replied. */ \
     F(float, reads_per_s) \
     F(float, window_at) /* When the counting of `window_reads` began. */ \
@@ -41,9 +41,9 @@
     F(int, kernel_drops) /* The kernel's count of datagrams dropped at `fd`. */ \
     F(int, up_bytes) \
     F(int, down_bytes) \
-    F(int, unsent) \
-    F(int, evicted) \
-    F(int, pins_hit)
+    F(int, unsent) /* The datagrams that could not be sent. */ \
+    F(int, evicted) /* The flows that were ended because of a limit on flows. */ \
+    F(int, pins_hit) /* The new flows whose backend was in the stick table. */
 STRUCT(UdpPlan);
 
 /* The flows of one listener at one backend. */
@@ -52,10 +52,10 @@ STRUCT(UdpPlan);
     F(object, backend) \
     F(bytes, address) \
     F(bool, is_sticky) \
-    F(bool, is_transparent) \
+    F(bool, is_transparent) /* Datagrams keep the client's address as their source. */ \
     F(int, flows) \
     F(int, received_bytes) \
     F(int, sent_bytes) \
-    F(int, served) \
-    F(int, unanswered)
+    F(int, served) /* How often a flow got a reply. */ \
+    F(int, unanswered) /* How often a flow waited for one in vain. */
 STRUCT(FlowPlan);

@@ -23,14 +23,14 @@
     F(int, _local_streams_max) /* The concurrent streams that this side allows. */ \
     F(int, streams_max) /* The concurrent streams that the peer allows. */ \
     F(int, completed_reads) /* It grows with each read that completes a frame. */ \
-    F(int, resets) \
-    F(int, useless_frames) \
+    F(int, resets) /* The requests that the peer has reset, minus those answered. */ \
+    F(int, useless_frames) /* The frames that advanced no request, such as PING. */ \
     F(int, _send_window) \
     F(int, _initial_send_window) /* The peer's SETTINGS_INITIAL_WINDOW_SIZE. */ \
     F(int, _peak_send_window) /* The peak of `_send_window`. */ \
     F(int, _receive_window) \
     F(int, _unacknowledged_bytes) \
-    F(int, _window_bytes) \
+    F(int, _window_bytes) /* The receive window with which each stream starts. */ \
     F(int, _window_bytes_max) \
     F(int, _spare_window_bytes) /* By how much the streams' windows may still grow. */ \
     F(float, fields_bytes_max) \
@@ -60,7 +60,7 @@ STRUCT(StreamState);
     F(int, _list_bytes_max)
 STRUCT(Decoder);
 
-/* Who uses a connection to a backend. */
+/* Who uses a connection to a backend. Each request on it takes a stream slot. */
 #define Occupancy_FIELDS(F) \
     F(set, stream_slots) /* The stream slots of the current exchanges, or the idle one. */ \
     F(list, spare_slots) /* Stream slots that are kept for further exchanges. */ \

@@ -13,12 +13,12 @@
     F(dict, sessions) /* The decisions on the backends of sessions. */ \
     F(dict, callback_results) /* All other decisions, with their expiry times. */ \
     F(memoryview, change_counters) /* They show that a stick-table entry has changed. */ \
-    F(memoryview, counts) \
+    F(memoryview, counts) /* How requests got their backend, or why they went to Python. */ \
     F(object, sole_route) /* The route that takes all requests, or None. */ \
     F(object, not_found_route) /* The route of the requests that match no other. */ \
-    F(dict, hosts) \
+    F(dict, hosts) /* The routes to search for each Host field. */ \
     F(bool, restricts_access) /* Some routes refuse requests, or require a login. */ \
-    F(object, cookie_names) \
+    F(object, cookie_names) /* The names of this proxy's cookies, for all hosts or by host. */ \
     F(bool, has_trusted_proxies) /* Some clients are trusted proxies. */ \
     F(int, head_bytes_max)
 STRUCT(Decisions);

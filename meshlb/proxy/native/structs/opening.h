@@ -11,8 +11,8 @@
 #define HttpOpening_FIELDS(F) \
     F(object, context) \
     F(object, native) /* The clients that exist only as C structs. */ \
-    F(object, scheduler) \
-    F(object, overload_queue) \
+    F(object, scheduler) /* It spreads the steps of handshakes over the event loop. */ \
+    F(object, overload_queue) /* Where new clients wait while the process is overloaded. */ \
     F(bool, has_tls) \
     F(float, idle_s) \
     F(float, recheck_s) /* How often a connection is checked for time-outs. */ \

@@ -20,12 +20,12 @@ STRUCT(OwnedTunnels);
 /* A group of tunnels with the same backend and settings. The last four fields are set if C also
  * connects to the backend. */
 #define TunnelPlan_FIELDS(F) \
-    F(object, owner) \
+    F(object, owner) /* The `OwnedTunnels` of this process. */ \
     F(object, listener) \
     F(object, backend) \
     F(object, tunnels) \
     F(float, idle_s) \
-    F(float, renew_every_s) \
+    F(float, renew_every_s) /* How often a tunnel renews its session in the stick table. */ \
     F(bool, is_websocket) \
     F(bool, is_logged) \
     F(bool, is_shared) /* All of the tunnels belong to rooms. */ \
@@ -38,7 +38,7 @@ STRUCT(OwnedTunnels);
     F(bytes, address) \
     F(float, connect_s) \
     F(float, short_of_ports_until) /* Local ports have run out; until then, Python connects. */ \
-    F(object, take_back)
+    F(object, take_back) /* The Python function that gets the client if C cannot connect. */
 STRUCT(TunnelPlan);
 
 /* How C finds the `TunnelPlan` for a client of a TCP listener. */
