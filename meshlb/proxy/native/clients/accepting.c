@@ -30,6 +30,7 @@ begin_connection(FastPath *self, PyObject *plan, int fd, PyObject *peer, PyObjec
 PyObject *
 FastPath_begin(FastPath *self, PyObject *args)
 {
+    /* `address_pair` has the addresses in the client's PROXY header, if it has sent one. */
     PyObject *plan, *peer, *address_pair = Py_None;
     int fd;
     if (!PyArg_ParseTuple(args, "OiS|O", &plan, &fd, &peer, &address_pair) ||
@@ -87,7 +88,7 @@ on_listening_socket_event(FastPath *self, int listening_fd, PyObject *acceptor_o
 {
     Acceptor *acceptor = AS(Acceptor, acceptor_object);
     ListenerClients *clients = AS(ListenerClients, acceptor->_clients);
-    /* If the socket was also ready in the previous epoll batch, clients are queueing up. */
+    /* If the socket was also ready at the previous call of epoll, clients are queueing up. */
     int has_backlog_of_clients = (unsigned long)acceptor->_ready_in_batch + 1 == self->batch;
     acceptor->_ready_in_batch = (long long)self->batch;
     /* Python decides when the process is busy, when the credit is used up, and while the listener

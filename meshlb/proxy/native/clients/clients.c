@@ -31,7 +31,8 @@ sift(NativeClients *client_set, Py_ssize_t index, Native *client)
     put_in_heap(client_set, index, client);
 }
 
-/* Makes sure that the reactor's timer wheel checks this set by `due_at`. */
+/* Makes sure that the timer wheel of the reactor (Python's event loop) checks this set by `due_at`.
+ */
 static int
 schedule_by(NativeClients *client_set, double due_at)
 {
@@ -167,8 +168,9 @@ copy_reactor_time(FastPath *self)
 int
 report_failure(PyObject *subject)
 {
-    /* `abort_after_bug` expects to be called in an `except` block, so turn the raised exception
-     * into the one that is being handled.
+    /* Python's `abort_after_bug` logs the exception as a bug, and calls `subject.abort()`. It
+     * expects to be called in an `except` block, so turn the raised exception into the one that is
+     * being handled.
      */
     PyObject *error_type, *error, *traceback, *outer_error = PyErr_GetHandledException();
     PyErr_Fetch(&error_type, &error, &traceback);

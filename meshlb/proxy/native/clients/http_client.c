@@ -19,14 +19,15 @@ release_http_client(HttpClient *client)
 }
 
 /* Removes `client` from its set, and returns the new Python object that serves it from now on; or
- * NULL with an exception set.
+ * NULL with an exception set. `opening`, which has the settings and callbacks of the client's
+ * listener, makes that object.
  */
 static PyObject *
 make_python_object(HttpClient *client)
 {
     PyObject *opening = (PyObject *)client->opening, *channel = or_none(client->channel);
     release_http_client(client);
-    if (client->session != NULL)
+    if (client->session != NULL) /* Only an HTTP/2 client has a session. */
         return call_method(opening, "make_http2", "OOOOddd", channel, client->address,
                            client->address_pair, client->session, client->native.began_at,
                            client->progress_at, client->check_at);
@@ -74,6 +75,8 @@ int
 http_client_to_python(FastPath *self, Native *native)
 {
     HttpClient *client = (HttpClient *)native;
+    /* A backend socket that C has opened for the client's WebSocket gets its Python object first.
+     */
     if (wrap_bare_connection(self, exchange_at(self, client->fd)) < 0 || sync_reactor(self) < 0)
         return -1;
     if ((client->native.python_object = make_python_object(client)) == NULL) {
@@ -84,7 +87,7 @@ http_client_to_python(FastPath *self, Native *native)
     /* The exchanges in flight stay in C, but refer to the new Python object from now on. */
     for (Exchange *exchange = exchange_at(self, client->fd); exchange != NULL;
          exchange = exchange->next) {
-        if (client->session == NULL)
+        if (client->session == NULL) /* The HTTP/1.1 phase FAST says that C carries an exchange. */
             SET(connection, phase, client->native.python_object, FAST_OBJECT);
         Py_SETREF(exchange->connection, Py_NewRef(client->native.python_object));
         if (is_stalled(exchange) && watch_stalled_client(self, exchange) < 0)

@@ -3,6 +3,9 @@
  * Calling a method that the struct lacks, such as `advance`, hands the client off: Python makes a
  * `TlsHandshake` or a connection object, and the call goes to that. See `HttpClient_getattro`.
  *
+ * A client's `opening` has the settings and callbacks of its listener. Its `scheduler` spreads the
+ * expensive steps of handshakes over the event loop.
+ *
  * Unless they say otherwise, functions that return an int return 0, or -1 with an exception set.
  */
 #include "http_opening.h"
@@ -214,7 +217,8 @@ begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
                   PyObject *address_pair)
 {
     const ListenerClients *clients = clients_of(opening->context);
-    /* Python serves the clients of a closing listener. */
+    /* Python serves new clients while the listener drains, or hands its clients to another process.
+     */
     if (clients->draining || clients->parking)
         return 0;
     double check_at =

@@ -2,8 +2,11 @@
  *
  * `side` is CLIENT_END or BACKEND_END, and `!side` the opposite one. A tunnel has no status code,
  * so it collects bits such as BACKEND_SENT, from which Python judges whether it was served or has
- * failed. Unless they say otherwise, functions that return an int return 0, or -1 with an exception
- * set.
+ * failed. Its `plan` has the settings and counters that it shares with similar tunnels. Its
+ * `origin` (what the access rules know of the client) and `tally` (earlier figures for the access
+ * log) are only kept for Python.
+ *
+ * Unless they say otherwise, functions that return an int return 0, or -1 with an exception set.
  */
 #include "relay.h"
 
@@ -124,7 +127,7 @@ note_close_frame(Relay *relay, int side, const uint8_t *frame, ssize_t size)
     relay->outcome_bits |= side == BACKEND_END ? BACKEND_SENT_CLOSE : CLIENT_SENT_CLOSE;
     int close_code = side == BACKEND_END && size >= 4 ? frame[2] << 8 | frame[3] : 0;
     /* With these codes an application asks for a login, which does not count as a dropped
-     * WebSocket.
+     * WebSocket. DROP_DECIDED keeps `count_if_dropped` from counting it.
      */
     if (close_code == POLICY_VIOLATION || close_code >= APPLICATION_CODE_MIN)
         relay->outcome_bits |= DROP_DECIDED;
@@ -353,6 +356,7 @@ on_relay_event(FastPath *self, Native *client, int fd, uint32_t Py_UNUSED(mask))
 
     /* Python takes over a bulk transfer without TLS, so that the kernel can splice it. */
     int is_bulk = size >= BULKY_BYTES_MIN && from->read_bytes >= SPLICED_FROM_BYTES;
+    /* Without a `client_set`, `forward_bytes` has handed the tunnel off already. */
     if (!is_bulk || !client->client_set || from->channel || relay->ends[!side].channel)
         return 0;
     return relay_to_python(self, client);

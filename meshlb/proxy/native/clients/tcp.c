@@ -1,8 +1,11 @@
 /* Makes the first attempt to connect a TCP client to its backend; Python makes any further ones.
  *
  * While it connects, the client is a `Relay` of the kind CONNECTING; `start_relay` then turns it
- * into a tunnel. Unless they say otherwise, functions that return an int return 0, or -1 with an
- * exception set.
+ * into a tunnel. A `TunnelPlan` has the settings and counters of the tunnels to one backend. The
+ * relay's `origin` is what the access rules know of the client, and its `attempt` is the routing
+ * decision, or a `ConnectAttempt` if the client began in Python.
+ *
+ * Unless they say otherwise, functions that return an int return 0, or -1 with an exception set.
  */
 #include "tcp.h"
 
@@ -73,7 +76,7 @@ on_connecting_event(FastPath *self, Native *client, int fd, uint32_t mask)
         return hand_off_for_retry(self, relay);
 
     relay->plan->connects++;
-    relay->needs_keepalive = 1;
+    relay->needs_keepalive = 1; /* The relay enables TCP keepalive at the backend's socket later. */
     if (watch_native(self, client, fd, EPOLLIN) < 0 ||
         watch_native(self, client, relay->ends[CLIENT_END].fd, EPOLLIN) < 0 ||
         start_relay(self, relay) < 0)
@@ -206,7 +209,9 @@ begin_tcp(FastPath *self, PyObject *listener_plan, int fd, PyObject *peer)
     TcpPlan *tcp = AS(TcpPlan, listener_plan);
     RelayEnd client_end = {.fd = fd};
 
-    /* A client whose address has a cached session needs no call of Python. */
+    /* A client whose address has a cached session, that is, a decision on its backend, needs no
+     * call of Python.
+     */
     PyObject *session = find_cached_session(self, tcp->context, peer), *plan, *key, *decision;
     if (session && (plan = PyDict_GetItem(tcp->pinned_plans, PyTuple_GET_ITEM(session, BACKEND)))) {
         count_request(&(Facts){.context = tcp->context}, COUNT_PINS_HIT);

@@ -46,7 +46,7 @@ typedef struct {
     double progress_at;
     double asked_at;  /* When the oldest unanswered datagram arrived; 0 if there is none. */
     double served_at; /* When a reply last made the flow count as served. */
-    double recheck_s;
+    double recheck_s; /* The longest time between two checks in `on_flow_deadline`. */
     long long received, received_bytes; /* The datagrams from the client. */
     long long sent, sent_bytes;         /* The replies to the client. */
     long long unread; /* The replies that the kernel has dropped at `fd`, as far as counted. */
@@ -104,8 +104,9 @@ end_flow(FastPath *self, Flow *flow, int has_timed_out)
     /* A late reply must not reach another client, so the local port gets a cooldown before it is
      * reused. A single query that has got its answer needs none. */
     int cooldown_port = flow->received == 1 && flow->sent == 1 ? 0 : local_port(flow->fd);
-    /* Keep the socket for reuse only if it has dropped nothing: its next flow would inherit the
-     * kernel's count of drops. */
+    /* Keep the socket as a spare for a later flow only if it has dropped nothing: that flow would
+     * inherit the kernel's count of drops.
+     */
     int result = has_timed_out && !flow->unread ? keep_as_spare(self, udp->spare_sockets, flow->fd)
                                                 : unwatch_and_close(self, flow->fd);
     if (result < 0 || PyObject_DelItem(udp->flows, flow->address_pair) < 0)
@@ -198,6 +199,7 @@ on_flow_deadline(FastPath *self, Native *client, double now)
 
     /* Python renews the pin. It may also end the flow, if an operator has moved sessions out of its
      * pool, or if its client can return to a better backend. */
+    /* A split listener divides its flows between several pools. */
     if (udp->is_split || !flow->plan->is_sticky || may_need_renewal(self, flow)) {
         PyObject *may_continue = call_method((PyObject *)udp, "renew", "OOO", flow->plan,
                                              flow->decision, flow->address_pair);
@@ -517,9 +519,9 @@ admit_known_address(FastPath *self, const UdpPlan *udp, PyObject *client)
     return try_admit(udp->rate, rate_limit_key, self->now, &(int){0});
 }
 
-/* Returns a `KnownSession` for a new flow of `client`, as a borrowed reference; or NULL if Python
- * has to decide. It is the balancer's next prepared pick if the pool is not sticky, and otherwise
- * the client's cached session.
+/* Returns a routing decision (`KnownSession`) for a new flow of `client`, as a borrowed reference;
+ * or NULL if Python has to decide. It is the next of the picks that the balancer has made in
+ * advance if the pool is not sticky, and otherwise the client's cached session.
  */
 static PyObject *
 find_ready_decision(FastPath *self, const UdpPlan *udp, PyObject *client)
@@ -772,5 +774,6 @@ receive_datagrams(FastPath *self, PyObject *plan)
     /* The kernel rarely drops datagrams from a short queue, and `UdpListener.sum_up` checks too. */
     if (total_count >= DATAGRAMS_PER_EVENT_MAX && report_kernel_drops(self, udp) < 0)
         return -1;
+    /* A busy listener that has never replied may now pause briefly, which saves wake-ups. */
     return coalesce_reads(self, udp, total_count, receive_datagrams) < 0 ? -1 : 1;
 }

@@ -13,8 +13,10 @@ static const double WINDOW_S = 0.1;
 /* A timer is closed after this time, so that a quiet listener has none. */
 static const double TIMER_LIFE_S = 5.0;
 
-/* A timerfd that ends the pauses of one listener. It is a `Native`, so that it gets events and a
- * deadline like a client. */
+/* A timerfd that ends the pauses of one listener. It is a `Native`, the base of the clients that C
+ * serves, so that it gets events and a deadline. At that deadline `to_python` is called, which
+ * closes it.
+ */
 typedef struct {
     Native native;
     UdpPlan *udp;

@@ -6,8 +6,8 @@
 #include <linux/sock_diag.h>
 #include <sys/socket.h>
 
-/* A socket that waits for a new flow. It is a `Native`, so that it gets events and a deadline like
- * a client; either one closes it.
+/* A socket that waits for a new flow, that is, the datagrams of a new client. It is a `Native`, the
+ * base of the clients that C serves, so that it gets events and a deadline; either one closes it.
  */
 typedef struct {
     Native native;

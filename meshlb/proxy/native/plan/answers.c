@@ -34,6 +34,7 @@ log_summary(FastPath *self, Facts *facts, ExchangeSummary summary, double ago_s)
     if (facts->trace.is_sampled)
         return end_sampled(self, facts, &summary);
 
+    /* The format of the line, whose placeholders are filled from `facts` and `summary`. */
     PyObject *template = AS(Plan, GET(route, plan, facts->route))->log;
     PyObject *log = recorder_of(facts->context)->access_log;
     /* The log may be off, or limited to requests that have a high status or were slow. */
@@ -107,6 +108,8 @@ prepare_local_response(FastPath *self, const Client *client, Facts *facts,
     /* Python responds to requests that have a body, and to WebSocket handshakes. */
     if (!request->body_state.is_complete || request->body.size || request->opens_websocket)
         return count_request(facts, reason);
+    /* Python renders the response as a template, and caches it in a tuple with the REPEATED_ items.
+     * None leaves the request to Python; `count_request` counts the `reason`, and returns 0. */
     PyObject *cached_response = get_decision(self, facts, callback);
     if (cached_response == NULL || cached_response == Py_None)
         return discard_result(cached_response) < 0 ? -1 : count_request(facts, reason);

@@ -68,7 +68,10 @@ choose_compression(FastPath *self, const Exchange *exchange, EditedHead *head, P
          response->body_bytes + response->body_state.left_bytes < (size_t)COMPRESS_BYTES_MIN))
         return 1;
 
-    /* `names` has two tuples: the fields that the decision depends on, and those to remove. */
+    /* `step` is the route's instruction to compress. Its first argument is the cache of decisions.
+     * The second, `names`, has two tuples: the fields that the decision depends on, and those to
+     * remove.
+     */
     PyObject *names = PyTuple_GET_ITEM(step, STEP_SECOND);
     PyObject *coding = find_coding(self, exchange, head, PyTuple_GET_ITEM(step, STEP_FIRST),
                                    PyTuple_GET_ITEM(names, 0));
@@ -79,7 +82,9 @@ choose_compression(FastPath *self, const Exchange *exchange, EditedHead *head, P
 
     Py_XSETREF(head->coding, coding);
     Span added_lines = span_at(coding, CODING_LINES);
-    /* Apart from those lines, the head needs space for a weak ETag and for the framing line. */
+    /* Apart from those lines, the head needs space for a weak ETag and for the framing line. With
+     * `needs_python`, Python writes the whole head instead.
+     */
     head->needs_python |= exchange->is_head_request ||
                           !may_grow(head, added_lines.size + 2 * (size_t)SHORT_LINE_BYTES, 0);
     if (head->needs_python)

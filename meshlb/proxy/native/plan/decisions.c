@@ -2,7 +2,7 @@
  *
  * A `callback` is a `PlanCallback`: a Python function, and the template for its cache key. A
  * `session` is a `KnownSession`, the decision on the backend of a request. A plan is a route
- * compiled into steps.
+ * compiled into steps, and `facts` are the properties of a request that fill such a template.
  */
 #include "decisions.h"
 
@@ -133,7 +133,8 @@ int
 is_session_valid(FastPath *self, const Facts *facts, PyObject *session)
 {
     /* A counter changes when a pin (stick-table entry) moves to another backend. The first counter
-     * is for changes that affect all pins, and is 0 if moves are not tracked.
+     * is for changes that affect all pins, and is 0 if moves are not tracked. PLACE has the index
+     * of the counter for the session's pin, and OTHER_PLACE that for a second pin, or 0.
      */
     uint64_t *change_counters = counters_in(decisions_of(facts)->change_counters);
     uint64_t global_changes = __atomic_load_n(change_counters, __ATOMIC_ACQUIRE);
@@ -143,6 +144,8 @@ is_session_valid(FastPath *self, const Facts *facts, PyObject *session)
     if (other_counter_index)
         key_changes += __atomic_load_n(change_counters + other_counter_index, __ATOMIC_ACQUIRE);
 
+    /* The backend must also still accept its sessions. And once its host name has had several
+     * addresses (`has_many_endpoints`), each session is pinned to one, so that must not change. */
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     return self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)) && global_changes &&
            global_changes + key_changes == (uint64_t)integer_at(session, CHANGE_COUNT) &&
@@ -178,7 +181,9 @@ PyObject *
 peek_next_pick(FastPath *self, const Facts *facts, PyObject *picks)
 {
     PyObject *prepared = AS(PreparedPicks, picks)->prepared, *secure = boolean(is_secure(facts));
-    /* Prepared picks expire, and their cookies are made for clients either with or without TLS. */
+    /* Picks are the backends that the balancer has chosen in advance, for requests without a
+     * session key. They expire, and their cookies are made for clients either with or without TLS.
+     */
     int has_usable_pick = PyList_GET_SIZE(prepared) &&
                           self->now_s < AS(PreparedPicks, picks)->until &&
                           boolean(AS(PreparedPicks, picks)->secure) == secure;

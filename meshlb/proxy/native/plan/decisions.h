@@ -52,7 +52,10 @@ meter_of(PyObject *session)
     return AS(SessionMeter, PyTuple_GET_ITEM(session, METER));
 }
 
-/* Counts a request in its pool's session counters, as `SessionMeter.count` does in Python. */
+/* Counts a request in its pool's session counters: as one that has followed its session's
+ * stick-table entry (pin), as one without a session key, or as the start of a session. Python's
+ * version is `SessionMeter.count`.
+ */
 static inline void
 count_session(PyObject *session)
 {
@@ -95,7 +98,8 @@ PyObject *find_plan(FastPath *self, Facts *facts, Span authority);
  */
 PyObject *find_cached_session(FastPath *self, PyObject *context, PyObject *key);
 
-/* Returns whether a cached `session` is still valid, by the checks of `Decisions.look_up_session`.
+/* Returns whether a cached `session` is still valid: for example, it has not expired or moved, and
+ * its backend accepts it. Python's version is `Decisions.look_up_session`.
  */
 int is_session_valid(FastPath *self, const Facts *facts, PyObject *session);
 

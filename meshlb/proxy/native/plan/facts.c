@@ -1,7 +1,8 @@
 /* Reads facts (properties of a request or of its response), and fills templates with them.
  *
  * Functions that read a fact return 1; 0 if only Python can determine it; or -1 with an exception
- * set. A fact that the request lacks is not a failure: its value is an absent span.
+ * set. A fact that the request lacks is not a failure: its value is an absent span, whose `at` is
+ * NULL. A template is a tuple of pieces, each a literal text or a fact.
  */
 #include "facts.h"
 
@@ -213,7 +214,7 @@ read_summary_fact(Scratch *scratch, Writer *writer, const ExchangeSummary *summa
             llrint(1000 * (fact == FACT_TOTAL_MS ? summary->total_s : summary->first_byte_s)), 1,
             writer);
         return 1;
-    case FACT_PIN_MS:
+    case FACT_PIN_MS: /* The wait for the cluster to agree on the session's backend. */
         *value = format_decimal(llrint(1000 * summary->pin_s), 1, writer);
         return 1;
     case FACT_QUEUE_MS:
@@ -258,7 +259,7 @@ read_fact(Scratch *scratch, Writer *writer, Facts *facts, const ExchangeSummary 
     case FACT_USER:
         *value = user_of(facts);
         return 1;
-    case FACT_CERTIFICATE:
+    case FACT_CERTIFICATE: /* `argument` is the index of an item of the client's TLS identity. */
         return read_tls_fact(facts, IDENTITY_OBJECT, PyLong_AsSsize_t(argument), value);
     case FACT_SERVER_NAME:
         return read_tls_fact(facts, SERVER_NAME_OBJECT, -1, value);
@@ -289,7 +290,7 @@ read_fact(Scratch *scratch, Writer *writer, Facts *facts, const ExchangeSummary 
             return 0; /* The request has several Cookie fields. */
         *value = cookie_values(*value, span_of(argument), writer);
         return 1;
-    case FACT_LB_COOKIES:
+    case FACT_LB_COOKIES: /* The values of this proxy's cookies for sticky sessions. */
         *value = facts->lb_cookies.size ? facts->lb_cookies : NO_SPAN;
         return 1;
     case FACT_SOAP_ELEMENTS:
@@ -297,7 +298,7 @@ read_fact(Scratch *scratch, Writer *writer, Facts *facts, const ExchangeSummary 
             *value = span_of(facts->soap_elements);
         return 1;
     case FACT_PARAMETER:
-    case FACT_ESCAPED_PARAMETERS:
+    case FACT_ESCAPED_PARAMETERS: /* Those with an escape in the name, which may be any name. */
         *value = query_parameters(target_of(head),
                                   fact == FACT_PARAMETER ? span_of(argument) : NO_SPAN, writer);
         return 1;

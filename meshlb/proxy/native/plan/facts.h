@@ -35,8 +35,9 @@ typedef struct {
     Span head;         /* The head of the request, as HTTP/1.1. */
     PyObject *context; /* The `ListenerContext` of its listener. */
     PyObject *route;
-    PyObject *peer;          /* The IP address at the other end of the connection. */
-    PyObject *client;        /* A `ClientFacts`; NULL if the listener has no trusted proxies. */
+    PyObject *peer; /* The IP address at the other end of the connection. */
+    /* The client behind any trusted proxy, a `ClientFacts`; NULL if the listener trusts none. */
+    PyObject *client;
     PyObject *user;          /* The user's name; NULL if the route has no login. */
     PyObject *soap_elements; /* NULL if the request is not SOAP, or no sticky rule reads SOAP. */
     int is_peer_secure, is_http10, is_http2;

@@ -118,6 +118,7 @@ cut_cookie_prefix(EditedHead *head, Span name)
 int
 run_head_step(Scratch *scratch, Facts *facts, EditedHead *head, PyObject *step)
 {
+    /* A step is one of a route's instructions: a tuple of an operation and two arguments. */
     PyObject *argument = PyTuple_GET_ITEM(step, STEP_FIRST);
     if (head->needs_python)
         return 0;
@@ -130,6 +131,7 @@ run_head_step(Scratch *scratch, Facts *facts, EditedHead *head, PyObject *step)
     case DO_PREPEND:
         return replace_with_template(scratch, facts, head, (Span){lines_of(head).at, 0}, argument);
     case DO_ADD_IF_MISSING: /* The second argument has the name of the field. */
+        /* All of these steps search the lines as the first one has found them. */
         if (head->searched_lines.at == NULL)
             head->searched_lines = lines_of(head);
         if (has_field(head->searched_lines, PyTuple_GET_ITEM(step, STEP_SECOND), head->is_request))
@@ -149,7 +151,7 @@ run_head_step(Scratch *scratch, Facts *facts, EditedHead *head, PyObject *step)
     case DO_CUT_COOKIE_PREFIX:
         cut_cookie_prefix(head, span_of(argument));
         return 0;
-    case DO_ASK_IF_FIELD:
+    case DO_ASK_IF_FIELD: /* To ASK is to have Python write the head. */
         head->needs_python = has_field(lines_of(head), argument, 0);
         return 0;
     default: /* The step ASK, and any step that this function does not implement. */

@@ -16,10 +16,12 @@ typedef struct {
     Writer text;
     size_t reserved_bytes; /* The space to keep free for what is appended after the steps. */
     int is_request;
-    /* The field lines as the first ADD_IF_MISSING found them; absent until then. */
+    /* The field lines as the first step that adds a missing field has found them; absent until
+     * then.
+     */
     Span searched_lines;
     int needs_python; /* Python will write the head, so the remaining edits are skipped. */
-    PyObject *coding; /* A reference to the `ResponseCoding` that COMPRESS has chosen; or NULL. */
+    PyObject *coding; /* A reference to Python's decision on how to compress; or NULL. */
 } EditedHead;
 
 /* Returns the head so far. The steps write whole lines, so it is valid even after an overflow. */

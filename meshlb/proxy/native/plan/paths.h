@@ -13,7 +13,7 @@
 int matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *capture);
 
 /* Returns the worst-case cost of the regular expressions in the routes of `paths` for one request,
- * in the units of `RegexBudget`.
+ * in the units of `RegexBudget`. Above WORK_MAX, the caller leaves the routing to Python.
  */
 size_t worst_regex_cost(PyObject *paths, Span path, Span head);
 

@@ -6,6 +6,7 @@
  *
  * A `callback` is a `PlanCallback`, a Python function whose result may be cached. A `session` is a
  * `KnownSession`, the decision on a request's backend. A pin is the stick-table entry of a session.
+ * A plan is a route compiled into steps, and `facts` are the request's properties that they read.
  */
 #include "request.h"
 
@@ -255,6 +256,7 @@ choose_and_send(FastPath *self, PlanRun *run, PyObject *template, PyObject *pick
         return -1;
 
     int result = 0;
+    /* The item COUNTED of a session is a counter, which also says how the backend was chosen. */
     if (session == Py_None) /* No backend can be chosen without Python. */
         count_request(facts, has_id ? COUNT_ISSUED_ID : COUNT_NEW_PIN);
     else if (integer_at(session, COUNTED) == COUNT_PINS_CLAIMED) /* The session key is new. */
@@ -320,7 +322,7 @@ run_request_step(FastPath *self, PlanRun *run, PyObject *step)
         facts->body_bytes_max = Py_MIN(facts->body_bytes_max, PyLong_AsSize_t(first));
         result = request->body.size + request->body_state.left_bytes <= facts->body_bytes_max;
         return result ? 1 : count_request(facts, COUNT_LIMIT);
-    case DO_LEAVE_UNLESS_WHOLE:
+    case DO_LEAVE_UNLESS_WHOLE: /* All of the body must have come with the head, without chunks. */
         return request->body_state.is_complete && !request->body_state.is_chunked
                    ? 1
                    : count_request(facts, COUNT_BUFFER);
@@ -335,12 +337,12 @@ run_request_step(FastPath *self, PlanRun *run, PyObject *step)
          */
         result = request->opens_websocket || !request_line_contains(facts->head, first);
         return result ? 1 : count_request(facts, integer_of(second));
-    case DO_ASK_IF_COOKIES_REPEAT:
+    case DO_ASK_IF_COOKIES_REPEAT: /* To ASK is to have Python write the head, and continue in C. */
         run->head.needs_python |= may_repeat_cookie(facts->head);
         return 1;
     case DO_LIMIT_RATE:
         return limit_rate(self, run, first, second);
-    case DO_READ_SOAP:
+    case DO_READ_SOAP: /* `first` names the Header elements; `second` allows waiting for them. */
         return read_soap_header(self, facts, run->outgoing, first, second == Py_True);
     case DO_LOOK_FOR_ID:
         return find_issued_id(self, run, first, second);
@@ -395,7 +397,9 @@ route_and_run_plan(FastPath *self, PlanRun *run)
         result = run_request_step(self, run, PyTuple_GET_ITEM(steps, i));
 
     if (result > 0 && !run->responds_locally && run->outgoing->request.drops_upgrade) {
-        /* Log the dropped Upgrade field. The cached result keeps these calls of Python rare. */
+        /* The request has asked for h2c, and its Upgrade field is dropped; log that. The cached
+         * result keeps these calls of Python rare.
+         */
         result =
             discard_result(get_decision(self, run->facts, LOG_DROPPED_UPGRADE_OBJECT)) < 0 ? -1 : 1;
     }

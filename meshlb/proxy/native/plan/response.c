@@ -3,6 +3,9 @@
  * Unless they say otherwise, functions return 1 to continue, 0 to leave the response to Python, or
  * -1 with an exception set. They may leave through `count_request`, which counts the reason, and
  * returns 0.
+ *
+ * A plan is a route compiled into steps. An ASK step has Python write the head, and C then
+ * continues. A claim asks the cluster to agree on the backend of a new session.
  */
 #include "response.h"
 
@@ -68,7 +71,9 @@ run_response_steps(FastPath *self, Exchange *exchange, EditedHead *head, PyObjec
             head->needs_python |= may_set_cookie(lines_of(head), span_of(first));
             break;
         case DO_ASK_IF_LOGIN:
-            /* From a certain time on, a possible login has to renew the load-balancer cookie. */
+            /* From a certain time on, a possible login (a redirect, or a response that sets a
+             * cookie) has to renew the load-balancer cookie.
+             */
             head->needs_python |=
                 response->may_begin_login &&
                 self->now_s >
@@ -163,6 +168,7 @@ read_first_piece(FastPath *self, Exchange *exchange, size_t size, ResponsePiece 
     Span received_head = {self->in, size - response->body_bytes};
     piece->body = (Span){self->in + received_head.size, response->body_bytes};
 
+    /* The plan's `learning` steps find out whether the response may begin a sticky session. */
     PyObject *plan = GET(route, plan, exchange->facts.route);
     int result = run_response_steps(self, exchange, &head, AS(Plan, plan)->response);
     /* A response that has waited for its session's claim is parsed again, and not claimed twice. */

@@ -2,7 +2,8 @@
  *
  * The checks of a response only have to rule out a new key cheaply; if in doubt, Python is called.
  * A pin is the stick-table entry that binds a key to its backend, and a claim asks the cluster to
- * agree on a new pin.
+ * agree on a new pin. The `session` of an exchange is its routing decision, a tuple; the item
+ * PINNED_NAME is the field, SOAP element or rule whose key is known to have a pin.
  */
 #include "session_keys.h"
 
@@ -206,6 +207,7 @@ may_begin_session(FastPath *self, const Exchange *exchange, Span received, PyObj
             may_begin = has_new_key_field(self, exchange, head, span_of(argument));
             break;
         case DO_LEARN_IF_COOKIE_SET:
+            /* Every response with a Set-Cookie field has this flag. */
             may_begin = exchange->response.may_begin_login &&
                         may_set_cookie(field_lines(head), span_of(argument));
             break;
@@ -252,6 +254,7 @@ learn_session(FastPath *self, Exchange *exchange, Span received, PyObject *steps
         return discard_result(claim) < 0 ? -1 : may_forward;
     }
 
+    /* With a claim set, the result 0 makes the response wait in C instead of going to Python. */
     exchange->claim = claim;
     exchange->claim_started_at = self->now_s;
     exchange->has_claimed_new_session = 1;

@@ -85,15 +85,15 @@ enum {
     METER,     /* The session counters of that pool. */
     DECISION,
     SESSION_KEY,
-    COUNTED,           /* The `Count` to which a request with this decision adds. */
-    COOKIE_LINES,      /* The lines that set the load-balancer cookie. */
-    CHECK_LOGINS_FROM, /* From this time on, a possible login has to renew that cookie. */
-    UNTIL,             /* When the decision expires. */
-    PLACE,             /* The index of the counter that changes when the session's pin moves. */
-    CHANGE_COUNT,      /* The sum of the change counters when the decision was cached. */
-    HAS_MANY_ENDPOINTS,
-    OTHER_PLACE, /* The index of the change counter of a second pin; or 0. */
-    PINNED_NAME  /* The field, SOAP element or rule whose key is known to have a pin. */
+    COUNTED,            /* The `Count` to which a request with this decision adds. */
+    COOKIE_LINES,       /* The lines that set the load-balancer cookie. */
+    CHECK_LOGINS_FROM,  /* From this time on, a possible login has to renew that cookie. */
+    UNTIL,              /* When the decision expires. */
+    PLACE,              /* The index of the counter that changes when the session's pin moves. */
+    CHANGE_COUNT,       /* The sum of the change counters when the decision was cached. */
+    HAS_MANY_ENDPOINTS, /* Whether the backend's host name had had several addresses by then. */
+    OTHER_PLACE,        /* The index of the change counter of a second pin; or 0. */
+    PINNED_NAME         /* The field, SOAP element or rule whose key is known to have a pin. */
 };
 
 /* Checks that Python's enums have the same members as those above, in the same order. Returns 0, or

@@ -94,6 +94,7 @@ begin_trace(Scratch *scratch, Facts *facts, PyObject *sampling)
 void
 write_traceparent(EditedHead *head, const Trace *trace)
 {
+    /* A new trace also drops the client's `tracestate`. */
     remove_fields(head, trace->is_continued ? PARENT_FIELD_OBJECT : TRACE_FIELDS_OBJECT);
     APPEND(&head->text, TRACEPARENT_LINE_START);
     append(&head->text, (Span){trace->traceparent, TRACEPARENT_BYTES});
