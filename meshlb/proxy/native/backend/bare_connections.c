@@ -1,3 +1,8 @@
+/* Opens backend connections for WebSockets. Such a bare connection is only a socket, without a
+ * Python object; the client's C struct receives its events. A `session` is the routing decision
+ * for a request, a tuple.
+ */
+
 #include "bare_connections.h"
 
 #include "../clients/http_client.h"

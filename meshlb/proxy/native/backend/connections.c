@@ -1,3 +1,9 @@
+/* Counts the requests that use a backend, and takes and returns its HTTP/1.1 connections.
+ *
+ * A configured backend is one as the configuration names it. Each address of its host name is a
+ * `Backend` of its own, but they share its count and its `capacity`: the limit, with its queue.
+ */
+
 #include "connections.h"
 
 #include "../plan/steps.h"
@@ -16,7 +22,8 @@ add_to_connection_count(PyObject *backend, int delta)
 }
 
 /* Returns whether queued requests wait for a free connection slot at `configured_backend`, and no
- * wake-up of the queue is scheduled yet.
+ * wake-up of the queue is scheduled yet. The `redispatchable` ones are the pool's queued requests
+ * that may go to another backend.
  */
 static int
 has_queue_to_wake(PyObject *configured_backend)
@@ -50,7 +57,9 @@ int
 end_backend_use(FastPath *self, PyObject *backend, int status)
 {
     /* After a good response from a backend without recent failures, its health does not change. So
-     * Python is needed only if queued requests have to be woken. */
+     * Python's `leave`, which also lowers the count, is needed only if queued requests have to be
+     * woken.
+     */
     if (status < FAILURE_STATUS_MIN && !INTEGER(backend, failures, backend))
         return has_queue_to_wake(GET(backend, configured_backend, backend))
                    ? call_python(self, backend, "leave", NULL)
@@ -86,7 +95,7 @@ proxy_header_upstreams_of(PyObject *connection)
 }
 
 /* Returns whether the idle connection `upstream` can carry a request without further checks in
- * Python; see rules 7 to 11 in `reuse.py`.
+ * Python. `has_waited` says that the request was held, for example in a queue.
  *
  * A backend may close an idle connection just as a request is sent on it. So the test is stricter
  * for a request that cannot be sent again.

@@ -22,7 +22,8 @@ int add_to_connection_count(PyObject *backend, int delta);
  */
 int backend_has_capacity(FastPath *self, PyObject *configured_backend);
 
-/* Ends a request's use of `backend`, whose response had the HTTP `status`. Returns 0, or -1 with an
+/* Ends a request's use of `backend`, whose response had the HTTP `status`, or 0 for none. This
+ * lowers its count, and informs its queue and its passive health check. Returns 0, or -1 with an
  * exception set.
  */
 int end_backend_use(FastPath *self, PyObject *backend, int status);

@@ -1,3 +1,10 @@
+/* Sends requests to backends that speak HTTP/2.
+ *
+ * Each exchange takes a stream slot on a shared connection; `place` is the slot's class in `GET`.
+ * While a connection has requests, it is reserved for their client. After they have ended, its last
+ * slot represents it in the backend's idle list. `lent_streams` counts the streams that C carries.
+ */
+
 #include "http2_requests.h"
 
 #include "../http1_syntax.h"
@@ -153,8 +160,9 @@ release_stream_slot(FastPath *self, PyObject *backend, PyObject *slot, const Str
         return PyList_Append(occupancy_of(shared_connection)->spare_slots, slot);
     }
 
-    /* This is the last slot, so the connection closes or becomes idle with it. After a reset, no
-     * other client should get the connection; see rule 14 in `reuse.py`. */
+    /* This is the last slot, so the connection closes or becomes idle with it. After a stream on it
+     * was reset, no other client should get the connection.
+     */
     if (occupancy_of(shared_connection)->has_had_reset || session->has_received_goaway)
         return call_python(self, slot, "close", NULL);
     if (end_reservation(backend, shared_connection) < 0)

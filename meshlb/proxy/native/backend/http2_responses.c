@@ -1,3 +1,10 @@
+/* Reads the frames of an HTTP/2 backend. Those of a response are rewritten as HTTP/1.1 in the read
+ * buffer `self->in`, and then parsed like the response of any other backend.
+ *
+ * `exchange->backend_http2.stream` is the backend's stream. `exchange->stream` is the client's,
+ * whose id is 0 if that speaks HTTP/1.1.
+ */
+
 #include "http2_responses.h"
 
 #include "../exchange.h"
@@ -62,7 +69,7 @@ gather_response(FastPath *self, const Exchange *exchange, Span *frames, Response
     const Stream *stream = &exchange->backend_http2.stream;
     DecodedBlock *block = &gathered->block;
     begin_decoding(decoder, self->backend_hpack_strings, block);
-    block->is_from_backend = 1;
+    block->is_from_backend = 1; /* This lets connections share the objects for its table entries. */
     gathered->body = (BodyPiece){.http1_bytes = TEXT("")};
 
     /* An earlier head has either been forwarded, or is held back with the last piece. */

@@ -1,3 +1,10 @@
+/* Sends a request to its backend, at once or after a wait.
+ *
+ * A `session` is the routing decision for a request: a tuple with its backend, and with the
+ * connector that opens connections for its pool. An `upstream` is a backend connection. The `pin_s`
+ * of an exchange is how long it has waited for the cluster to agree on its backend.
+ */
+
 #include "requests.h"
 
 #include "../back_pressure.h"
@@ -282,5 +289,6 @@ forward_request_body(FastPath *self, Exchange *exchange, Span piece)
         return done < 0 ? -1 : 0;
     }
     Span unsent = piece.size ? send_some(exchange->upstream, piece) : piece;
+    /* A stall keeps the unsent bytes, and reads no more until the backend has accepted them. */
     return unsent.size ? begin_stall(self, exchange, unsent) : 0;
 }

@@ -26,12 +26,15 @@ Exchange *find_queued_exchange(FastPath *self, PyObject *queue_entry);
 /* Sends the held request of `exchange`, now that its backend has capacity for it. */
 int send_waiting_request(FastPath *self, Exchange *exchange);
 
-/* Sends a request to the backend of `session`, or queues it if that backend is full. */
+/* Sends a request to the backend of `session`, its routing decision, or queues it if that backend
+ * is full.
+ */
 int send_to_backend(FastPath *self, const Client *client, PyObject *session,
                     OutgoingRequest *outgoing);
 
 /* Sends a piece of the request body to the backend. If the backend does not accept all of it, the
- * exchange stalls, or Python takes it over. Returns 0, or -1 with an exception set.
+ * exchange stalls (reads no more until that is sent), or Python takes it over. Returns 0, or -1
+ * with an exception set.
  */
 int forward_request_body(FastPath *self, Exchange *exchange, Span piece);
 

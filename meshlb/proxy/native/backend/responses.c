@@ -1,3 +1,9 @@
+/* Parses a backend's response piece by piece, and counts and ends the exchange when it is complete.
+ *
+ * A piece is what one read has brought. `counts` is a `PendingCounts`, in which a backend's recent
+ * requests are collected before they are added to the metrics.
+ */
+
 #include "responses.h"
 
 #include "../http1_syntax.h"
@@ -28,8 +34,10 @@ counts_if_c_may_finish(const Exchange *exchange)
     }
 
     /* Python finishes the exchange if the list of finished requests is full, if the listener is
-     * draining or parking its clients for an upgrade, or if the backend connection has to be closed
-     * instead of becoming idle. (C can close an HTTP/1.1 connection when too many are idle.) */
+     * draining or handing its clients to another process (parking), or if the backend connection
+     * has to be closed instead of becoming idle. (C can close an HTTP/1.1 connection when too many
+     * are idle.)
+     */
     int may_finish = counts != NULL &&
                      PyList_GET_SIZE(AS(PendingCounts, counts)->finished) < FINISHED_MAX &&
                      !clients_of(context)->draining && !clients_of(context)->parking &&

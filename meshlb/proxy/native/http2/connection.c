@@ -1,3 +1,9 @@
+/* Reads the frames of an HTTP/2 client, and handles the common ones in C; Python gets the others.
+ *
+ * The client's connection is a Python object or, until Python is needed, only a C struct
+ * (`HttpClient`). An exchange is a request with its response that C carries.
+ */
+
 #include "connection.h"
 
 #include "../exchange.h"
@@ -86,8 +92,9 @@ on_stream_window_update(PyObject *connection, Exchange *exchange, const Frame *f
     long long window = (long long)increment + exchange->stream.send_window;
     if (!increment || window > WINDOW_MAX)
         return 0; /* Python reports the protocol error. */
-    /* An update beyond the initial window counts towards the flood limit. It is still common:
-     * Firefox enlarges the window of each request at once. */
+    /* An update beyond the initial window counts towards the flood limit on frames that advance no
+     * request. It is still common: Firefox enlarges the window of each request at once.
+     */
     int done = window > session->_initial_send_window ? count_useless_frame(session) : 1;
     if (done > 0)
         exchange->stream.send_window = window;
@@ -296,6 +303,7 @@ receive_native_frames(FastPath *self, HttpClient *client)
     if (!client->session->has_settings &&
         PyList_Append(self->unflushed_connections, (PyObject *)client) < 0)
         return -1;
+    /* The frames may begin requests, whose time-outs have to be checked. */
     if (check_http_client_by(client, self->now_s + client->opening->recheck_s) < 0)
         return -1;
     return receive_frames(self, client->fd, (PyObject *)client);

@@ -14,6 +14,8 @@ find_python_stream(const Http2Session *session, uint32_t stream_id)
 int
 count_useless_frame(Http2Session *session)
 {
+    /* Such a frame advances no request. At the limit Python gets it, and decides whether it is part
+     * of a flood. */
     if (session->useless_frames >= USELESS_FRAMES_MAX)
         return 0;
     session->useless_frames++;

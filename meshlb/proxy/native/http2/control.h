@@ -9,7 +9,7 @@
 #include "../structs/http2.h"
 #include "syntax.h"
 
-/* Returns whether any stream is open, in C or in Python. */
+/* Returns whether any stream is open, in C (a lent stream) or in Python. */
 static inline int
 has_streams(const Http2Session *session)
 {

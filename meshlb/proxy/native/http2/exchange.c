@@ -1,5 +1,12 @@
-#include "exchange.h"
+/* Reads requests from the streams of an HTTP/2 client, and sends it their responses.
+ *
+ * The `session` is the connection's HTTP/2 state. Its `lent_streams` counts the streams that C
+ * carries, and its `resets` the requests that the client has reset, of which too many are a flood.
+ * An exchange is stalled while it keeps bytes that the client cannot accept yet. A backlog is the
+ * bytes that Python has yet to write to the socket.
+ */
 
+#include "exchange.h"
 #include "../back_pressure.h"
 #include "../backend/http2_requests.h"
 #include "../backend/requests.h"
@@ -307,7 +314,7 @@ next_stalled_stream(FastPath *self, int fd)
 static int
 continue_stream(FastPath *self, Exchange *exchange)
 {
-    PyObject *counts = counts_if_c_may_finish(exchange);
+    PyObject *counts = counts_if_c_may_finish(exchange); /* The backend's request counters. */
     if (counts == NULL)
         return PyErr_Occurred() ? -1 : hand_off_to_python(self, exchange);
     Span *unsent = &exchange->stall.unsent;

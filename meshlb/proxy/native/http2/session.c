@@ -33,8 +33,8 @@ reserve_frame_bytes(FastPath *self, PyObject *connection, size_t size, Writer *t
 {
     PyObject *frames = session_of(connection)->_out;
     Py_ssize_t queued_bytes = PyByteArray_GET_SIZE(frames);
-    /* The first frame schedules a flush after this batch. If frames are queued already, the code
-     * that has added them has done so.
+    /* The first frame schedules a flush after the current batch of epoll events. If frames are
+     * queued already, the code that has added them has done so.
      */
     if ((!queued_bytes && PyList_Append(self->unflushed_connections, connection) < 0) ||
         grow_frame_queue(frames, queued_bytes + size) < 0)
@@ -81,6 +81,7 @@ flush_frames(FastPath *self, PyObject *connection)
 void
 begin_header_block(const Http2Session *session, Writer *to)
 {
+    /* The first block on a connection announces that this side uses no dynamic HPACK table. */
     if (session->_owes_table_size)
         append(to, span_of(NO_TABLE_OBJECT));
 }
@@ -148,6 +149,7 @@ charge_receive_windows(PyObject *connection, Stream *stream, long size)
 int
 reopen_stream_window(FastPath *self, PyObject *connection, Stream *stream)
 {
+    /* Consumed bytes are returned to the peer only once they fill half of the window. */
     if (stream->unacknowledged_bytes < stream->window_bytes / 2)
         return 0;
 

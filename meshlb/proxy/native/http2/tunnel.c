@@ -1,3 +1,7 @@
+/* Relays the bytes of a WebSocket that a client has opened on an HTTP/2 stream (RFC 8441). A tunnel
+ * needs a socket of its own, so a loopback connection, the pipe, links it to the stream.
+ */
+
 #include "tunnel.h"
 
 #include "../python_objects.h"
