@@ -27,6 +27,7 @@ from meshlb.kubernetes.kinds import Name
 from meshlb.records import dataclass
 
 ANY_HOST: Final = "**"
+"""The host that matches every name; it stands for a missing `hostname`."""
 
 _is_hostname: Final = re.compile(r"(?=.{1,253}$)(?:\*\.)?[a-z0-9-]+(?:\.[a-z0-9-]+)*").fullmatch
 
@@ -190,6 +191,8 @@ def attach(
     """Attach a route to the listeners that its `parentRefs` select and that allow it.
 
     Parents that are not among `gateways`, such as those of other controllers, are left out.
+    `lookup` reads other objects, and records them as dependencies, so that the route is attached
+    again if one changes.
     """
     hostnames = manifest["spec"].get("hostnames")
     if hostnames:

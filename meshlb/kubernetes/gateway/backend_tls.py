@@ -69,6 +69,7 @@ def backend_tls(service: Name, port: int, lookup: Lookup, files: SecretFiles) ->
             " meshlb allows `list` and `watch` for backendtlspolicies"
         )
 
+    # The ports of the cached Service are pairs of (name, number).
     ports = (lookup.get("Service", service) or {}).get("ports", ())
     port_name = next((name for name, number in ports if number == port), "")
     # The key is a `sectionName`: the name of a port, or "" for the whole Service.

@@ -71,6 +71,11 @@ def backends_of(
 ) -> RuleBackends:
     """Return where a rule sends its requests.
 
+    Args:
+        manifest: the route's Kubernetes object, trimmed to the fields that meshlb reads.
+        lookup: reads other objects, and records them as dependencies of this translation.
+        translator: makes the pools for Services, and writes CA certificates to files.
+
     Raises:
         OSError: a file with CA certificates cannot be written.
     """
@@ -125,6 +130,7 @@ def backends_of(
         weights[name] = invalid_weight or 1
         edits_by_pool[name] = {}
 
+    # With `FixedShares`, a pool keeps its share of the requests even if it has no backends.
     target: Options = {"split": FixedShares(weights.items())}
     if not pools:
         target = {"refuse": 503 if is_grpc else 500}
@@ -189,6 +195,7 @@ def _resolve_reference(
             f" but found {port_number or 'none'}"
         )
         return Fault("BackendNotFound", message)
+    # The last field has the TLS settings that BackendTLSPolicies give this port.
     return _ServicePort(
         name, service, port_number, backend_tls(name, port_number, lookup, translator.files)
     )

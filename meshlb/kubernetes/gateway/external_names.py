@@ -22,6 +22,7 @@ ALIASES_MAX: Final = 8
 def fault_of_external_name(route: ObjectId, service: Name, lookup: Lookup) -> Fault | None:
     """Return why `route` may not follow the ExternalName of a Service; None if it may."""
     for _ in range(ALIASES_MAX):
+        # In a cached Service, "external" is its `externalName`; empty for other types.
         dns_name = (lookup.get("Service", service) or {}).get("external")
         target = _service_of_dns_name(dns_name, lookup) if dns_name else None
         subject = f"the ExternalName of the Service {service}"

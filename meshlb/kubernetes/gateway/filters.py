@@ -42,6 +42,7 @@ validation.
 
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _NEVER_REMOVED: Final = PROXY_MANAGED_HEADERS - {"cookie", "set-cookie"} | {"host"}
+"""The headers that a filter may not remove, in lower case."""
 
 _is_host = re.compile(r"[a-z0-9.-]{1,253}").fullmatch
 _find_placeholder = re.compile(r"\{[a-z_][a-z0-9_]*\}|\{\}").search
@@ -124,7 +125,11 @@ def translate_filters(entries: list[Any], field_path: str, *, only_headers: bool
 def combine_header_edits(
     rule_edits: Options, edits_by_pool: Mapping[PoolName, Options]
 ) -> HeaderSettings:
-    """Combine a rule's header edits with those of each of its backends."""
+    """Combine a rule's header edits with those of each of its backends.
+
+    If the backends end up with different edits, the result has them by pool, and `request_by_pool`
+    says whether any backend edits requests.
+    """
     combined = {
         pool: _merge_header_edits(rule_edits, edits) for pool, edits in edits_by_pool.items()
     }

@@ -77,6 +77,7 @@ class GatewayIndex:
         """Begin without objects; without `settings`, no Gateway is served."""
         self._settings = settings
         self._node_namespace = ""
+        """The namespace in which meshlb's nodes run; empty if it is not known."""
         if settings is not None:
             own_object = (
                 settings.gateway_service or settings.status_service or settings.gateway or ""
@@ -102,6 +103,7 @@ class GatewayIndex:
         self._stale_attachments = set[ObjectId]()
         self._stale_translations = set[ObjectId]()
         self._stale_findings = set[ObjectId]()
+        """The routes whose outcome `findings` has to compute again."""
 
         self._oldest_by_site: dict[str, tuple[str, Name]] = {}
         """The cached results of `oldest_at`, by site key."""
@@ -181,7 +183,10 @@ class GatewayIndex:
     def read_gateways(
         self, namespace: str, files: SecretFiles, checks: CertificateChecks
     ) -> set[str]:
-        """Read the Gateways of a namespace, and return the keys of the sites that this changes."""
+        """Read the Gateways of a namespace, and return the keys of the sites that this changes.
+
+        Their certificates are written to `files`, and queued in `checks` for validation.
+        """
         lookup = Lookup(self._objects)
         new_gateways = {}
         if self._settings is not None and ("Gateway", namespace) in self._objects:
@@ -254,6 +259,7 @@ class GatewayIndex:
     ) -> set[str]:
         """Translate a route, or refuse it with `fault`; return the keys of its changed sites."""
         lookup = Lookup(self._objects, node_namespace=self._node_namespace)
+        # A `Lookup` reads objects, and collects their ids in its `dependencies`.
         translation = None
         if (attachment := self.attachments.get(route_id)) is not None:
             if attachment.parents and fault is None:
@@ -408,6 +414,7 @@ class GatewayIndex:
                 for pattern in (host, *covering_wildcards(host))
                 if covers(widest, pattern)
             )
+            # Each item has the ports of one route's listeners, keyed by whether they have TLS.
             ports_of_routes = (
                 self.routes[route_id].sites[covering_key]
                 for covering_key in covering_keys

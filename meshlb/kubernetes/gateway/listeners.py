@@ -56,6 +56,10 @@ def gateways_of(
 ) -> dict[Name, Gateway]:
     """Read the Gateways of a namespace whose class belongs to this controller.
 
+    Args:
+        lookup: reads objects, and records them, so that this is repeated if one changes.
+        files: writes the certificates in Secrets to files.
+
     Raises:
         OSError: the file for a Secret cannot be written.
     """
@@ -137,6 +141,7 @@ class _GatewayReader:
                 self._manifest, unserved, {"Accepted": refusal, "Programmed": not_programmed}
             )
 
+        # The shared Gateway needs no target ports, as the configured listeners serve it.
         ports = {} if self.is_shared else self._target_ports(accepted)
         scoped = tuple(self._with_scope(listener, ports) for listener in listeners)
         addresses = self._addresses()
@@ -287,6 +292,7 @@ class _GatewayReader:
 
     @property
     def _pending_fault(self) -> Fault:
+        """The fault while the Gateway's Service lacks a usable target port for a listener."""
         advice = "if this lasts, see `meshlb status`"
         return Fault("Pending", f"waiting for a port in the Service {self._service_name}; {advice}")
 

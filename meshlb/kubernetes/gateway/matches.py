@@ -105,6 +105,7 @@ def translate_match(raw: Any, field_path: str, *, is_grpc: bool) -> Match:
 
 def is_exact_or_grpc_match(precedence: Precedence) -> bool:
     """Return whether a match is for an exact path, or names a gRPC service or method."""
+    # A gRPC match that names either begins with a negated length, which is never above `_EXACT`.
     return precedence[0] <= _EXACT
 
 

@@ -40,6 +40,7 @@ FEATURES: Final = (
 """The supported features of session persistence, as the status of a GatewayClass names them."""
 
 ANNOTATION: Final = "meshlb.io/session-persistence"
+"""The annotation of a route that gives session persistence to its rules that have none."""
 
 ANNOTATION_CHARACTERS_MAX: Final = 800
 """The longest annotation: enough for all fields, too short to overflow the JSON parser's stack."""
@@ -144,6 +145,7 @@ def sticky_rules(raw: object, field_path: str) -> StickyRules:
         )
     name = nested.get("name") or persistence.get("sessionName", "")
     timeouts = _timeout_options(persistence, field_path)
+    # This is the syntax of a cookie's name; it applies to the name of a header here too.
     name_syntax = KINDS[StickyBy.COOKIE].name_syntax
     assert name_syntax is not None
     if name and (

@@ -13,7 +13,10 @@ POLICY_KINDS: Final = ("BackendTLSPolicy", "XBackendTrafficPolicy")
 
 
 def target_services(policy: Name, manifest: Object | None) -> set[str]:
-    """Return `NAMESPACE/SERVICE` for each target of a policy; `Lookup` lists it under these."""
+    """Return `NAMESPACE/SERVICE` for each target of a policy.
+
+    The cache of objects (`Lookup`) lists the policy under each of these, as if it were a namespace.
+    """
     targets = _targets(manifest) if manifest else []
     return {f"{policy.namespace}/{target.get('name')}" for target in targets}
 

@@ -69,6 +69,12 @@ def translate_route(
 ) -> GatewayRoute:
     """Translate an HTTPRoute or a GRPCRoute for the listeners to which it is attached.
 
+    Args:
+        attachment: the route's Kubernetes object, its parent Gateways, and its listeners' ports at
+            each host.
+        lookup: reads other objects, and records them as dependencies of this translation.
+        translator: makes the pools for Services.
+
     Raises:
         OSError: a file with CA certificates cannot be written.
     """
@@ -136,6 +142,7 @@ def fail_closed_route(name: ObjectId, attachment: Attachment, fault: Fault) -> G
     routes = [
         RankedRoute(precedence, RouteSettings.model_validate(options | {"refuse": 503}))
         for rule in translate_rules({"rules": match_only_rules}, is_grpc=name.kind == "GRPCRoute")
+        # The scheme and port matter only for redirects, which a faulty rule does not make.
         for precedence, options in replace(rule, fault=fault).routes({}, scheme="http", port=80)
     ]
     return GatewayRoute(

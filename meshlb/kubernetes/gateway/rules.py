@@ -166,6 +166,7 @@ def _check_prefixes(matches: list[Match], field_path: str) -> None:
             raise UnsupportedError(
                 field_path, "ReplacePrefixMatch needs paths of the type PathPrefix"
             )
+        # Replacing a prefix needs a route for the paths below it, which must be valid too.
         for option, value in match_below(match.prefix).items():
             validate_option(option, value, field_path)
 

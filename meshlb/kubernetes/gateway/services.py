@@ -53,6 +53,7 @@ of a Service. After a failure, the back-off doubles up to this time.
 
 _UID_LABEL: Final = "meshlb.io/gateway-uid"
 _CLASS_ANNOTATION: Final = "meshlb.io/gateway-class"
+"""The annotation with the `gatewayClassName` that the Gateway had when its Service was written."""
 _COPIED_ANNOTATION: Final = "meshlb.io/copied-annotations"
 """The annotation that lists the annotations copied from the template, for their later removal."""
 _COPIED_SPEC: Final = (
@@ -169,6 +170,7 @@ class GatewayServices:
         self._reconcile_errors: list[str] = []
         """The errors that the reconciliation in progress has met so far."""
         self.fault = ""
+        # A `permanent` watch stays for as long as the node runs.
         mirror.permanent.add((SERVICES, self._template.namespace))
         mirror.follow([(SERVICES, self._template.namespace)])
 
@@ -305,7 +307,11 @@ class GatewayServices:
 
     @contextmanager
     def _isolate_errors(self, gateway: Name) -> Iterator[None]:
-        """Record and swallow an error that concerns only `gateway`, so that the others go on."""
+        """Record and swallow an error that concerns only `gateway`, so that the others go on.
+
+        An error without an HTTP status is raised again, which is why this class gives its own
+        errors about one Gateway the status 403.
+        """
         try:
             yield
         except ApiError as error:
@@ -429,6 +435,8 @@ def _service_from_template(
                 _CLASS_ANNOTATION: gateway.manifest["spec"]["gatewayClassName"],
                 _COPIED_ANNOTATION: " ".join(sorted(copied_annotations)),
             },
+            # With the template as its owner, Kubernetes deletes this Service when the template is
+            # deleted.
             "ownerReferences": [
                 {
                     "apiVersion": "v1",

@@ -173,6 +173,7 @@ def tables_of(
         fallback_hosts.append(tuple(filter(may_fall_through, wildcards)))
 
     if host == ANY_HOST and routes:
+        # The flag True marks the warning as important, so that it is shown first.
         note = "a rule without a host gets no requests for hosts that routes or listeners name"
         for entry in ingress_tables[0]:
             notes.setdefault(ObjectId("Ingress", entry.owner), {})[note] = True
@@ -203,6 +204,7 @@ def https_notes(
     """Yield (route, warning) for each way in which a route's HTTPS still depends on `ingress`.
 
     These tell a user who migrates a host to the Gateway API what deleting the Ingress would break.
+    `shared` is the site with the host's merged routing tables and its listener's certificates.
     """
     from meshlb.config.certificates.loading import leaf_names_in
 
@@ -350,6 +352,8 @@ def with_certificates(shared: Site, ingress_site: Site) -> Site:
     """Return `shared` with the certificates of its Ingress objects before those of the listener.
 
     The listener's certificates are left out if it excludes the namespace of one of these objects.
+    `named_certificates` counts the leading files that may be used even if they do not fit the name
+    that a client asks for.
     """
     ingress_files = ingress_site.certificates
     listener_files = () if ingress_site.is_excluded else shared.certificates

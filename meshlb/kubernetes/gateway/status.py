@@ -38,6 +38,7 @@ FEATURES: Final = (
     *rules.FEATURES,
     *persistence.FEATURES,
 )
+"""The supported features, which the status of a GatewayClass lists."""
 
 _BAD_IF_TRUE: Final = ("Conflicted", "PartiallyInvalid", "OverlappingTLSConfig")
 """The types of conditions for which "True" reports a fault."""

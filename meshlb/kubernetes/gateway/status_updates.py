@@ -54,7 +54,9 @@ class StatusUpdates:
         self._mirror = mirror
         self._controller = settings.gateway_controller or ""
         self._findings = GatewayFindings()
+        """The outcome of the translation for each object, as last passed to `compare`."""
         self._policies: PolicyUses = {}
+        """The outcome for each policy, at each Gateway whose routes lead to one of its Services."""
         self._to_compare: set[ObjectId] = set()
         """The objects that have changed, or whose findings have, since they were last compared."""
         self._last_writes: dict[ObjectId, tuple[int, tuple[str, str]]] = {}

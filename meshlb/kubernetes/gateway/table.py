@@ -55,7 +55,8 @@ def merge_tables(
 ) -> tuple[RouteSettings, ...]:
     """Merge the `paths` of Ingress objects and `routes` into one table, for HTTP or for HTTPS.
 
-    For each overlap, a warning in `notes` says which object gets the requests.
+    Both are given in the order in which they are tried. For each overlap, a warning is added to
+    `notes` that says which object gets the requests.
     """
     # A row is (position, is an Ingress path, settings). So a route sorts directly before the
     # Ingress path with the same position, and goes last with the position `len(paths)`.
@@ -131,6 +132,7 @@ def _why_ingress_wins(entry: IngressEntry, route: RouteEntry) -> str:
         return "it is in another namespace"
     if entry.is_restricted:
         return "it restricts access there"
+    # An entry without an Ingress path is for the whole host, or redirects to HTTPS.
     if (path := entry.path) is None:
         return "it redirects these requests"
     is_longer = len(route.literal_prefix.rstrip("/")) > len(path.text.rstrip("/*"))

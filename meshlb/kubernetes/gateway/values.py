@@ -76,6 +76,7 @@ def validate_option(option: str, value: T, field_path: str) -> T:
 
     If the option is a list, `value` is checked as one of its entries.
     """
+    # This is the schema's parser for the option; its `allowed` describes the valid values.
     value_kind = option_kind(RouteSettings, option)
     try:
         value_kind.read(value, Path())
