@@ -82,7 +82,7 @@ class NeedsTask(NamedTuple):
 _Divisible: TypeAlias = Elements[Any] | ListItems | EntryStream
 """The kinds of content that can be divided among parts."""
 _AnyPartList: TypeAlias = PartList | ItemParts | ChunkList
-"""The list of a key's parts, for each kind of content."""
+"""The list of a key's parts, for each kind of content; the parts of a stream are called chunks."""
 _NewParts: TypeAlias = PartRewrite | ItemMove | NewChunks
 """Newly built parts and their contents, for each kind of content."""
 
@@ -129,7 +129,15 @@ class ChangeAttempt:
     )
 
     def __init__(self, key: bytes, change: KeyChange, parts: Parts, now_ms: int) -> None:
-        """Set up the change. `key` begins with its database's number; `now_ms` is the time now."""
+        """Set up the change.
+
+        Args:
+            key: the stored key, which begins with its database's number.
+            change: the command, as a function from the key's `Document` (its content and expiry)
+                and the time to a `KeyOutcome`: the new document, the reply and the keyspace events.
+            parts: reads, stores and caches the parts of large keys.
+            now_ms: the time now.
+        """
         self.key = key
         self._change = change
         self._parts = parts
@@ -207,6 +215,8 @@ class ChangeAttempt:
         is_first_try = self._part_contents is None  # No task has prepared this change yet.
         document = None
         if current is not None:
+            # With `blocks_loop`, a command that loads many parts raises `MissingError` to get a
+            # task.
             document = decode(
                 current, self._find_part, self._find_ranking, blocks_loop=is_first_try
             )
@@ -235,7 +245,8 @@ class ChangeAttempt:
         keeps_content = value is not None and current is not None and value.data == current.data
         # A split needs a task. A change of only the expiry must not need one, because a client's
         # pipelined requests do not wait for such a change. But a transaction stores the old and the
-        # new value together, and may need the space that a split frees.
+        # new value together, and may need the space that a split frees. `may_divide` says that the
+        # releases of all members can read parts.
         may_split = self._parts.may_divide and (self._parts.is_in_transaction or not keeps_content)
         if may_split and _needs_split(value, content, current):
             yield _NeedsSplit(content)
@@ -250,6 +261,7 @@ class ChangeAttempt:
         return self._parts.find(part_name) if content is None else content
 
     def _find_ranking(self) -> Ranking:
+        """Return the node's cached order of this key's elements, for a sorted set with parts."""
         return self._parts.cache.ranking(self.key)
 
     # Outside consensus -------------------------------------------------------------------

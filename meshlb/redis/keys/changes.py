@@ -39,8 +39,8 @@ class SeveralKeysError(CommandError):
 DELETED_BY_NAME: Final = "deleted by name"
 """An internal event, which `DEL` emits even if the key had no value. Subscribers do not get it.
 
-It makes the store delete a value that is only hidden because it seems to have expired; see
-`SharedValues.delete_hidden`.
+It makes the store delete a value that is only hidden because it seems to have expired. Until the
+cluster's clock is set, such a value could come back.
 """
 
 
@@ -104,7 +104,10 @@ class CommandPlan(NamedTuple):
     If a client pipelines such requests, they run concurrently.
     """
     reads_all_elements: bool = False
-    """Whether the command iterates over all elements of its key, as HGETALL does."""
+    """Whether the command iterates over all elements of its key, as HGETALL does.
+
+    A Lua script that calls it is charged with those elements, against its limit.
+    """
     publications: Sequence[Publication] = ()
     """Messages that are published once all steps are done."""
     transaction: MultiKeyChange | None = None
@@ -196,7 +199,7 @@ class SteppedChange(ABC):
 
         Yields:
             None where the work may be paused; a `MissingError` if parts of the key have to be
-                loaded first; or an `ExternalWait` that has to be waited for.
+                loaded first; or an `ExternalWait`, such as for the process that runs a script.
         """
 
     def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
@@ -307,7 +310,7 @@ def write_plan(
         if elements is None:
             elements = kind()
         elements.load(preload)
-        elements.verify_count()
+        elements.verify_count()  # Releases up to 0.8.0 could store too low a count.
         is_changed, reply = change(elements)
         if not is_changed:
             return KeyOutcome(document, reply)

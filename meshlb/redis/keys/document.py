@@ -102,6 +102,7 @@ def encode(document: Document) -> Value:
 
     # The value of a divided key has only the list of its parts, and whatever is not in them.
     if isinstance(content, Elements) and content.division is not None:
+        # `inline` has the elements that differ from the parts; `deleted` names those that are gone.
         inline, deleted = content.diff_from_parts()
         longest_length = max(len(inline), len(deleted))
         packed = [
@@ -258,6 +259,7 @@ def _unpack_items(packed: Any) -> ListItems:
 
 
 def _pack_stream(stream: EntryStream) -> list[Any]:
+    # A stream's older entries are in chunks, which are separate values; `tail` has the newest.
     chunks = [[*chunk.first, chunk.entries, chunk.expires_at_s] for chunk in stream.chunks]
     tail = [[*entry.id, list(entry.fields)] for entry in stream.tail]
     deleted_ids = [half for entry_id in stream.deleted_ids for half in entry_id]

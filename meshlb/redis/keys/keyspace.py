@@ -14,6 +14,11 @@ to run steps are:
 - `Keyspace.begin` starts an optimistic transaction, and returns a `Keyspace` on a snapshot. There,
   `Keyspace.read_and_check_watched` reads the keys, and steps run as usual until `commit` or
   `abort`.
+
+A step is a function from a key's `Document` (its content and expiry) to a `KeyOutcome`: the new
+document, the reply, and events for subscribers. A large key keeps most of its elements in parts,
+separate stored values that are loaded on demand. A `ChangeAttempt` applies one step through
+consensus, and answers `NeedsTask` if the step has to wait or takes long.
 """
 
 from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
@@ -524,6 +529,8 @@ class Keyspace:
         internal event `DELETED_BY_NAME` goes to the store instead.
         """
         if DELETED_BY_NAME in events:
+            # A value that only seems expired is merely hidden until the cluster's clock is set. A
+            # DEL has to remove it for good.
             self.values.delete_hidden(self._key_prefix + key)
             events = [event for event in events if event != DELETED_BY_NAME]
         if not self._hub.has_subscribers:

@@ -3,6 +3,10 @@
 A large hash, set, list or stream is divided into parts, each of which is stored as a separate value
 (see `elements`). The parts of a stream are called chunks. The Redis key that refers to a part is
 its owner. Parts never change, so a cached one is valid for as long as its owner refers to it.
+
+The store is read and written with changes: functions from a key's value to (its new value, an
+answer). A change that returns the very object that it was given is a read. The store's `is_final`
+is False while this node is cut off from the majority.
 """
 
 import math
@@ -113,7 +117,7 @@ class PartCache:
         return ranking
 
     def age(self, now: float) -> float:
-        """Drop the orders that were not used since the last call; see `Ageing`.
+        """Drop the orders that were not used since the last call; `budget` calls this.
 
         Return when to call again, or infinity if no order is left.
         """
@@ -132,6 +136,7 @@ class PartCache:
             content = cached[1].content
             if isinstance(content, Elements) and content.loaded_count <= LOADED_ELEMENTS_MAX:
                 return cached[1]
+        # With `blocks_loop`, a command that would load many parts raises an error instead.
         document = decode(value, self.contents.get, partial(self.ranking, key), blocks_loop=True)
         if isinstance(document.content, Elements) and document.content.division is not None:
             self._decoded.put(key, (value, document))

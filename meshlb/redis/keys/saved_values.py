@@ -154,7 +154,7 @@ async def _read_saved_value(
 
 
 async def write_page(keyspace: Keyspace, writes: Sequence[ValueWrite]) -> list[str]:
-    """Execute `writes`, and return for each its `CopyOutcome`, or the message of its error.
+    """Execute `writes`, and return for each its outcome, such as "copied", or its error message.
 
     Raises:
         ValuesError: the cluster accepts no writes now; some of `writes` may have been made.
@@ -200,6 +200,7 @@ async def _write_batch(keyspace: Keyspace, writes: Sequence[ValueWrite]) -> list
         if isinstance(answer, Exception):
             record_error(index, answer)
         elif isinstance(answer, NeedsTask):
+            # Nothing was changed: the write takes long, or has to load or store parts.
             large_indexes.append(index)
         else:
             database.publish_events(step.key, answer.events)
@@ -217,7 +218,7 @@ def _restore_step(write: ValueWrite) -> KeyStep:
     The step changes the key only if its content has the digest that `write` expects.
     """
     value = write.value
-    stream_uid = os.urandom(16)
+    stream_uid = os.urandom(16)  # If the value is a stream, this id names its parts.
     unpacked = unpack_content(value.content) if value.content else None
 
     def put(document: Document | None, now_ms: int) -> KeyOutcome:
@@ -225,6 +226,7 @@ def _restore_step(write: ValueWrite) -> KeyStep:
         if outcome not in WRITING_OUTCOMES:
             return KeyOutcome(document, outcome.encode())
         if unpacked is None:  # A write without content asks for the deletion of the key.
+            # `DELETED_BY_NAME` also removes a value that is hidden because it seems expired.
             return KeyOutcome(None, outcome.encode(), ("del", DELETED_BY_NAME))
         new_document = Document(
             _content_from_backup(*unpacked, stream_uid), min(value.expires_at_ms, 2**63 - 1)

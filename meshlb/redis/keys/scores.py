@@ -4,6 +4,9 @@ A large set is divided into parts, which are separate stored values, by the hash
 names (see `elements`). So its order is not stored anywhere. A node sorts the set once and caches
 the result as a `Ranking`. For each later command it moves only the few elements whose score has
 changed since.
+
+Parts never change. The key's own value has the differences from them: added, changed and deleted
+elements. A set's `division` describes its parts, and is None if it has none.
 """
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
@@ -149,6 +152,7 @@ class Ranking:
 
         # If the previous command changed an element after it last used the order, the order still
         # has the score from before that change.
+        # `peek` reads scores without loading the elements, and gives None for a missing one.
         old_scores = {**self._latest_set.peek(changed_names), **(self._latest_set.old_scores or {})}
         self._move(old_scores, scores.peek(old_scores))
 

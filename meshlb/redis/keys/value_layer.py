@@ -52,7 +52,10 @@ class ValueLayer(SharedValues, Generic[Wrapped]):
         return self._values.may_divide
 
     def delete_hidden(self, key: bytes) -> None:
-        """Permanently delete the value of `key` if it is hidden because it seems expired."""
+        """Permanently delete the value of `key` if it is hidden because it seems expired.
+
+        Until the cluster's clock is set, such a value could come back.
+        """
         self._values.delete_hidden(key)
 
     @property

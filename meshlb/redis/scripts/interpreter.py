@@ -74,6 +74,7 @@ class Interpreter:
         )
         self._call: RedisCall = lambda words: None
         self._defer: RedisCall = self._call
+        """The current run's function for commands whose reply is unused; they may run later."""
         self._call_count = 0
         self._limit_memory = partial(self._lua.set_max_memory, MEMORY_BYTES_MAX)
         self._lift_memory_limit = partial(self._lua.set_max_memory, 0)
@@ -95,6 +96,7 @@ class Interpreter:
             _sha1,
             bits.compute,
         )
+        # The sandbox returns two Lua functions: one compiles a script, and the other runs it.
         self._compile, self._start = self._lua.execute(
             sandbox,
             formats.null,

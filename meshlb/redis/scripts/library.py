@@ -51,8 +51,8 @@ class ScriptCache:
     Attributes:
         using_undeclared_keys: the hashes of the scripts that have used keys which were not in their
             KEYS. These scripts run as transactions.
-        slow: the hashes of the scripts whose last run took too long to be made inside consensus,
-            where it blocks the event loop. These scripts start in a task.
+        slow: the hashes of the scripts whose last run took too long for the callback that computes
+            a key's new value, where it blocks the event loop. These scripts start in a task.
     """
 
     def __init__(self) -> None:

@@ -7,9 +7,9 @@ together.
 
 `run` takes a process from the pool `_ProcessPool`, and a `_Conversation` answers the script's
 commands until it ends. These are generators (`Pausable`) instead of coroutines, because scripts
-also run inside a consensus callback, which cannot await. They yield None where other tasks may run,
-or an `ExternalWait`, on which the caller either awaits `wait` or calls `block`. Closing a generator
-abandons the script.
+also run inside the callback that computes a key's new value for consensus, which cannot await. They
+yield None where other tasks may run, or an `ExternalWait`, on which the caller either awaits `wait`
+or calls `block`. Closing a generator abandons the script.
 """
 
 import atexit
@@ -219,6 +219,7 @@ class _Process:
         self._sock, child_sock = socket.socketpair()
         paths = [str(Path(meshlb.__file__).parents[1]), *filter(None, sys.path)]
         # The options: keep the working directory off the path, skip `site`, write no bytecode.
+        # The child may need `inherited_fds` to read the node's saved copy of its program files.
         python, inherited_fds = child_python("-P", "-S", "-B")
         devnull_fd = os.open(os.devnull, os.O_RDWR)
         try:
@@ -485,6 +486,7 @@ class _ProcessPool:
         exit_code = process.kill()
         timed_out = exit_code in (-signal.SIGPROF, -signal.SIGALRM)
         reason = "takes too long" if timed_out else "needs too much memory, or crashed Lua"
+        # `due` is 0 if it is too early for another line, else the number of unlogged deaths.
         if times := self._death_log_throttle.due(time.monotonic(), (script.name, reason)):
             log.warning(
                 "the process of a Redis client's Lua script died; the client gets an error",

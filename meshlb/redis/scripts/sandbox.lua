@@ -7,6 +7,9 @@
 -- The Python functions never raise, because a script could use a Python exception to escape from
 -- the sandbox. They return `{err = ...}` instead. If that table also has `ends`, the script is
 -- aborted, whatever it does with the error.
+--
+-- `call` executes a Redis command, and `call_list` does so with the arguments in a table. `defer`
+-- queues a command whose reply is not needed.
 
 local null, limit_memory, lift_memory_limit, call, call_list, defer,
   json_encode, json_decode, msgpack_pack, msgpack_unpack, sha1, bit_operation = ...
