@@ -87,6 +87,7 @@ class DiskQueue:
         self, key: Hashable, job: Callable[[], T], on_result: Callable[[T], object]
     ) -> Iterator[None]:
         """Report an exception in the block as a bug, and keep the job for another try."""
+        # `Contained` reports the exception, and suppresses it.
         with Contained(_COMPONENT) as attempt:
             yield
             self._retry_batch.jobs.pop(key, None)
@@ -145,6 +146,8 @@ class DiskQueue:
         with trio.CancelScope(shield=True):
             for key, (job, on_result) in (self._retry_batch.jobs | batch.jobs).items():
                 async with trio.open_nursery() as nursery:
+                    # `run_once` reports an exception in the watchdog as a bug, in place of raising
+                    # it.
                     nursery.start_soon(run_once, _COMPONENT, self._watchdog, batch)
                     with self._retry_on_failure(key, job, on_result):
                         result_callbacks.append(partial(on_result, await in_own_thread(job)))

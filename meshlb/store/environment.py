@@ -1,5 +1,6 @@
 """Wraps the LMDB environment (the database files) of a store of pins or of values.
 
+Pins are the entries of the stick table, and values are the replicated key-value data.
 `Environment` locks the directory, grows the memory map, and turns LMDB's errors into `StoreError`.
 
 Durability: the stores of a node are opened with `is_durable`. LMDB then flushes new pages before it
@@ -118,6 +119,8 @@ class Environment:
 
         If it fails both checks, the error about the other cluster is the one that is raised.
         """
+        # This is False if the pages could not be checked; `close` then leaves no mark of a clean
+        # shutdown.
         try:
             self._is_known_intact = integrity.check_pages(self.directory, contents=self._contents)
         except DamagedStoreError:

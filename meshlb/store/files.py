@@ -188,6 +188,8 @@ class ClusterFile(Generic[T]):
         Unlike `load`, this changes no file. It is meant for commands, which may run as root.
         """
         if self._path is not None:
+            # `open_to_read` refuses a path by which another user could lead root to a file that
+            # this user may not read.
             with suppress(OSError, WireError, ValueError), open_to_read(self._path) as file:
                 if file.read(len(self._magic + self._label)) == self._magic + self._label:
                     return self._unpack(file.read())
@@ -315,6 +317,7 @@ class KeyringFile(ClusterFile[KeyringState]):
 
     def _write_markers(self, state: KeyringState) -> None:
         """Update the marker files to match the removed and the installed secrets of `state`."""
+        # `held` has the ids of all secrets that this node holds, including configured ones.
         installed = [*(key_id_of(key.secret) for key in state.installed), *state.held]
         try:
             if self._markers_folder is not None and write_removal_markers(

@@ -179,7 +179,7 @@ class RunTranslator:
 
     Attributes:
         counts: the number of pins received, by the name numbers of pool and backend. Tombstones
-            and pins that are flagged as expired are left out.
+            (records of unpinned keys) and pins that are flagged as expired are left out.
         checksums: the checksums of all buckets (key ranges), for the records received so far.
     """
 
@@ -211,6 +211,7 @@ class RunTranslator:
         Raises:
             WireError: a part of the run violates the specification.
         """
+        # Each run brings only the next names of the sender, and later runs may refer to them.
         for name in run.names:
             self._sent_names.append(name)
             self._is_node_name.append(is_node_name(name))

@@ -47,6 +47,7 @@ def needed_shift_ms(metadata: Mapping[bytes, bytes], wall_ms: int) -> int:
         and _OFFSET_RECORD.unpack(offset_record)[0] == contact_ms
     ):
         _, last_ms, offset_ms = _OFFSET_RECORD.unpack(offset_record)
+    # `resumed_ms` is where table time would stand now, but never before its last saved value.
     by_ms = round(wall_ms - resumed_ms(wall_ms, last_ms=last_ms, offset_ms=offset_ms))
     return by_ms if abs(by_ms) > DRIFT_MS else 0  # A small difference is only drift.
 

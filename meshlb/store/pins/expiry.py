@@ -62,7 +62,7 @@ def find_expired(
     Args:
         stored: the keys with their packed pins.
         prolongs: called for each tombstone that expires soon; returns True if it has extended the
-            tombstone's life.
+            tombstone's life, lest an absent member bring the old pin back.
         now: table time, the clock by which pins expire.
     """
     now_ms = round(now * MS_PER_S)

@@ -45,6 +45,8 @@ A periodic sweep flags expired pins, which are then no longer counted, and remov
 round of the sweep also frees the name numbers that no record uses. A commit that finds all numbers
 taken frees them at once.
 
+Methods marked `@fatal` must not be left half done: any exception becomes a `FatalError`.
+
 Use a store from one thread only, except for `sync` and `prepare_journal`.
 """
 
@@ -206,7 +208,7 @@ class LmdbPins:
         degraded_reason: why pins cannot be written at present; None while writing works.
         dropped_pins: the number of pins dropped from memory because they could not be written.
         on_expiring_tombstone: called with each tombstone that expires soon; returns True if it has
-            prolonged the tombstone.
+            prolonged the tombstone, lest an absent member bring the old pin back.
         on_provisional: called with the key of each live pin that a sweep finds to be provisional,
             that is, not yet agreed on by the cluster.
         names: the numbers that stand for names in records.
@@ -413,8 +415,8 @@ class LmdbPins:
     def shift_to_wall_clock(self, wall_s: float) -> None:
         """Shift the times of all pins to a table time that starts at `wall_s`.
 
-        That keeps their remaining lifetimes if the wall clock has jumped; see `clock_steps`. Call
-        it before any pin is read.
+        Table time starts from the wall clock, and then ignores its jumps. The shift keeps the pins'
+        remaining lifetimes if there was such a jump. Call it before any pin is read.
         """
         if not self._end_journal():
             return  # The disk refuses writes, and pins in the journal would not be shifted.
@@ -616,8 +618,8 @@ class LmdbPins:
         self._uncommitted.put(key, pin)
         self._cache.put(key, pin)
 
-        # A tombstone has no backend, and a provisional pin no rank. The sweep has to see both
-        # before they expire.
+        # A tombstone has no backend, and a provisional pin no rank (level of agreement). The sweep
+        # has to see both before they expire.
         if not (pin.backend and pin.rank):
             self._next_sweep_at = 0.0
         elif pin.expires_at < self._next_sweep_at:
@@ -650,9 +652,11 @@ class LmdbPins:
 
         evicted_key = quota.add(key, pin)
         if evicted_key is not None:  # The memory for such pins is full, too.
-            # The short-lived trial pins of possibly made-up keys do not count as lost.
+            # `quota.waiting` has the pins that wait for disk space. The others, in `quota.trial`,
+            # are short-lived pins of possibly made-up keys, and do not count as lost.
             if evicted_key in quota.waiting:
                 self.dropped_pins += 1
+            # `toggle` is an XOR, which here takes the evicted pin out of the checksums.
             self.buckets.toggle(evicted_key, quota.pop(evicted_key))
         return False
 
@@ -1028,6 +1032,7 @@ class LmdbPins:
         counts.mark_saved()
         buckets.unsaved_buckets.clear()
         self._unsaved_metadata.clear()
+        # This tells the workers that there is a new commit to read.
         self.environment.on_write(True)
         return True
 
@@ -1167,7 +1172,7 @@ class LmdbPins:
     # Copying the table between nodes -----------------------------------------------------
 
     def pack_run(self, after: SessionKey | None) -> PackedRun:
-        """Return the next run of records after the key `after`, packed to be sent to a peer."""
+        """Return the next run (batch) of records after the key `after`, packed for a peer."""
         page, last_key = self._page(after, RUN_PINS_MAX)
         return make_run(page, is_end=last_key is None)
 
@@ -1369,6 +1374,8 @@ class IncomingTable:
             StoreError: the disk is full or fails.
         """
         self._store = store
+        # The translator converts a peer's records to this node's name numbers and clock, and
+        # collects their counts and checksums.
         self._translator = RunTranslator(store.names)
         self._uncommitted: list[StoredRecord] = []
         """The received records that are not committed yet."""

@@ -9,7 +9,8 @@
 
 All numbers are little-endian, and `NameNumbers` maps name numbers to names. Using a pin postpones
 its expiry, but not beyond the deadline, which comes from the option `max_age`. Both are in table
-time, the clock by which pins expire. See `Pin` for the other fields.
+time, the clock by which pins expire. The stamp is when the pin was made, the epoch counts how often
+its key was pinned again, and the rank says how firmly the cluster has agreed on it.
 """
 
 import struct

@@ -84,7 +84,7 @@ class PinReader:
         self._names_version: bytes | None = None
         """The version of the name numbers to which `_names` and the cached pins belong."""
         self._pin_tables: dict[int, Any] = {}
-        """LMDB's handles for the table of pins, by the number of their `tables.TableSet`."""
+        """LMDB's handles for the table of pins, by its number: 0 or 1, as a store may have two."""
         self._journaled: PinRows = {}
         self._journaled_names: Rows = {}
         self._journal_read_at_count = -1
@@ -124,7 +124,7 @@ class PinReader:
         self._names_table = self._lmdb.open_db(b"names", create=False)
 
     def get(self, key: SessionKey) -> Pin | None:
-        """Return the record of `key`, which may be a pin, an expired one or a tombstone.
+        """Return the record of `key`: a pin, an expired one, or a tombstone (an unpinned key).
 
         Raises:
             StoreError: the store cannot be read.

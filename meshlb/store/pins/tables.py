@@ -42,7 +42,7 @@ class PinCounts:
 
     @classmethod
     def load(cls, rows: Iterable[tuple[bytes, bytes]], names: NameNumbers) -> Self:
-        """Read the counts that `unsaved_rows` has packed.
+        """Read the counts that `unsaved_rows` has packed; `names` maps their numbers to names.
 
         Raises:
             ValueError: a row is damaged.
@@ -259,6 +259,7 @@ class TableSet:
     def put_journaled_counts(self, transaction: Any, counts: Mapping[bytes, bytes]) -> None:
         """Write the `counts` from the journal, and make the next `save` write all checksums."""
         transaction.cursor(self._counts_table).putmulti(counts.items())
+        # A count above the limit forces a snapshot.
         self._since_snapshot = _SinceSnapshot(commits=0, checksums=CHECKSUM_CHANGES_MAX + 1)
 
     def put(self, transaction: Any, rows: Mapping[bytes, bytes | None]) -> None:

@@ -80,8 +80,8 @@ def _cipher(secret: bytes, salt: bytes) -> AESGCM:
 class KeptValues:
     """A few values in one encrypted file.
 
-    It has methods like those of `SharedValues`, so that a node without a cluster can use it in
-    place of the replicated values.
+    It has methods like those of the cluster's replicated key-value store (`SharedValues`), so that
+    a node without a cluster can use it in place of that.
     """
 
     def __init__(

@@ -1,8 +1,9 @@
 """Stores this node's replicated values in LMDB, so that its Paxos promises survive a restart.
 
 Each key has the record of a Paxos acceptor: the promised ballot, the accepted ballot, and the
-encrypted value (see `value_key`). The same commit saves the number and the size of the live values,
-and the member's consensus state. `meshlb.core.consensus` decides which record wins.
+encrypted value (see `value_key`). A ballot is the number that orders attempts to change a value.
+The same commit saves the number and the size of the live values, and the member's consensus state.
+`meshlb.core.consensus` decides which record wins.
 
 A read sees every `put` at once. A commit writes everything that was put before it began, and none
 of that may be acknowledged before it ends. `begin_commit` leaves the part that waits for the disk
@@ -186,7 +187,7 @@ def open_values(
         keyring: the secrets of the node, one of which decrypts the store.
         on_unusable: `empty` sets aside a store that is damaged or belongs to another cluster, and
             starts with an empty one.
-        is_durable: see `LmdbValues`.
+        is_durable: whether the store survives a power cut.
 
     Raises:
         UnusableStoreError: the store is unusable, and `on_unusable` is `stop`; the message says
@@ -336,10 +337,13 @@ class LmdbValues:
         """The changes that are not committed yet, which are a part of `_not_in_lmdb`."""
         self.uncommitted_bytes = self.committed_records = 0
         self._journal: Journal | None = None
+        # The end mark lets a start detect an emptied or truncated journal. A journal is lost if
+        # `sync` has found its file removed or emptied.
         self._journal_has_end_mark = self._is_journal_lost = False
         self._journaled: _Rows = {}
         """The packed records that are in the journal, but not in LMDB yet."""
         self._journaled_state: bytes | None = None
+        """The latest consensus state in the journal; None if the journal has none."""
         self._running_commit: _ChangeSet | None = None  # The commit that is under way.
         self._keyring = keyring
         self._given_up_store: LmdbValues | None = None
@@ -865,6 +869,7 @@ class LmdbValues:
 
     def _pack(self, key: bytes, record: Record) -> bytes:
         """Return `record` as it is stored: header, ballots, and the encrypted value, if any."""
+        # `earlier` has the ballots of the attempts that the value builds on.
         promised, accepted, value, earlier = record
         ballots: bytes = _packer.pack((promised, accepted, earlier))
         if value is None:
