@@ -17,7 +17,8 @@ from meshlb.views import EventView, iso_time
 REPLAY_AFTER_S: Final = 2.0
 """An override that is logged this long after it was set is a replay, as after a restart.
 
-An override is a backend state, weight, split or mute that an operator has set at run time.
+An override is what an operator has set at run time: a backend's state or weight, the weights that
+split new sessions among pools, or a mute, which silences a finding (a reported problem).
 """
 
 REJOIN_EVENTS: Final = ("node started", "member changed", "this node is in the majority")
@@ -183,7 +184,11 @@ WORDINGS: Final = {
     ),
     "node started": EventWording("node", "Node {node} started"),
 }
-"""The wording of each known event, by its log message."""
+"""The wording of each known event, by its log message.
+
+A pin is an entry of the stick table, and a push is a configuration sent to all nodes. Duties are
+work that a degraded member leaves to others, such as holding floating addresses.
+"""
 
 SUBJECT_BY_KEYWORD: Final = {
     "operator": "operator",

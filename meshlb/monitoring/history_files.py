@@ -21,6 +21,7 @@ from meshlb.store.files import read_private, write_private
 
 EVENTS_FILE: Final = "events"
 WEBHOOK_FILE: Final = "webhook"
+"""The name of the history file of the webhook, which posts problems to operators."""
 
 SAVE_EVERY_S: Final = 1.0
 """How often new events are saved; a killed node loses the unsaved ones."""
@@ -80,7 +81,7 @@ def restore_events(data_dir: Path) -> None:
 async def keep_saving_events(data_dir: Path) -> None:
     """Save the recent events when there are new ones, and when cancelled."""
     file = HistoryFile(data_dir / EVENTS_FILE)
-    added_at_last_save = 0  # The value of `recent.added`, a running count, at the last save.
+    added_at_last_save = 0  # The value of `recent.added_count` at the last save.
     allowed_bytes = float(BURST_BYTES)  # A token bucket, which each poll of `may_save` refills.
 
     def may_save() -> bool:
@@ -90,6 +91,7 @@ async def keep_saving_events(data_dir: Path) -> None:
 
     try:
         while True:
+            # This calls `may_save` every `SAVE_EVERY_S`, until it returns True.
             await alarms.until(may_save, SAVE_EVERY_S)
             added_at_last_save = recent.added_count
             allowed_bytes -= await file.save(recent.all())

@@ -50,16 +50,21 @@ class Monitor:
     started_serving: trio.Event
     """An event that is set once the node accepts clients."""
     cluster_findings: ClusterFindings
+    """Merges this node's findings with the other members', and passes them to subscribers."""
     health: Health
     """The component that applies the monitoring rules to this node."""
     webhook: Webhook
     outages: OutageWatch
+    """Detects outages from the numbers of served and failed clients."""
     traffic: Traffic
+    """This node's recent requests, errors and response times; `cluster_traffic` sums all nodes'."""
     cluster_traffic: ClusterTraffic
     member_details: MemberDetails
+    """Asks the other members for their load and condition."""
     rooms: RoomSurvey
     """The query for where the clients of a room (a shared session key) are connected."""
     sessions: SessionStatistics
+    """The cluster's recent counts of known, new and moved sessions."""
     rule_checks: RuleChecks
     """The checks that look for faulty sticky rules, such as a wrong cookie name."""
     pools: PoolViews
@@ -89,6 +94,7 @@ class Monitor:
         while True:
             with self._catching_bugs():
                 states = PoolStates()
+                # `serving.plane` is the data plane: the listeners and pools that serve clients.
                 # There may be thousands of pools, so clients are served between batches.
                 for batch in pool_batches(self.status_sources.serving.plane.pools.values()):
                     self.pools.scan(batch, states)
@@ -98,7 +104,7 @@ class Monitor:
                 with Contained("checks of stickiness"):
                     self._check_stickiness()
                 self._evaluate(states)
-            self.cluster_findings.publish()
+            self.cluster_findings.publish()  # This calls the subscribers.
 
             # Sleep until the next evaluation, which is aligned with the process's other timers, or
             # until the webhook has a finding to post.
@@ -134,6 +140,7 @@ class Monitor:
         if states is None:
             states = PoolStates()
             self.pools.scan(self.status_sources.serving.plane.pools.values(), states)
+        # These say why clients do not reach their pools; `states` has why a pool cannot serve them.
         unserved_at_node = unserved_findings(self.status_sources, self.traffic)
         status = status_view(self.status_sources, states, unserved_at_node)
         with self._catching_bugs():
@@ -156,6 +163,7 @@ class Monitor:
             muted=tuple(
                 finding.view() for finding in limited_per_kind(f for f in findings if f.is_muted)
             ),
+            # These are the live members whose findings have not arrived.
             unreported=self.cluster_findings.unreported(),
             internal_errors=tuple(map(_bug_view, bugs.all())),
         )

@@ -55,6 +55,15 @@ class PoolViews:
         outages: OutageWatch,
         sessions: SessionStatistics,
     ) -> None:
+        """Keep the parts of the node from which the views are read.
+
+        Args:
+            mesh: the node's part in the cluster, with the states and weights set by operators.
+            store: the stick table, whose entries (pins) tie sessions to backends.
+            serving: serves the clients; its `plane` has the pools and the settings in force.
+            usage: the load of each backend, at this node and at the others.
+            cluster_findings: the problems (findings) that the nodes report.
+        """
         self._mesh = mesh
         self._store = store
         self._serving = serving
@@ -140,9 +149,10 @@ class PoolViews:
                 backends=backends,
                 max_connections=pool.settings.max_connections,
                 discovery=discovery,
-                # An unavailable pool is harmless if other pools of its split serve its clients.
+                # An unavailable pool is harmless if its routes split their clients among several
+                # pools, and the others serve them.
                 unserved=fault.sentence if fault and pool.name not in with_fallback else "",
-                has_rooms=pool.has_rooms,
+                has_rooms=pool.has_rooms,  # A room is a session whose key many clients share.
                 cookie_ttl_s=next((r.ttl_s for r in pool.rules if r.by is StickyBy.COOKIE), None),
             )
 
@@ -211,7 +221,8 @@ def _state_reason(pool: Pool, backend: Backend) -> str:
     """Return why `backend` is in its current state, in words for operators; it may be empty."""
     if backend.is_standby:
         return "a healthy standby"
-    # Without discovery, a leaving backend is one that only another node's configuration lists.
+    # A leaving backend gets no new sessions, and is removed once it is down. Without discovery, it
+    # is one that only another node's configuration lists.
     if backend.presence is DnsPresence.LEAVING and pool.settings.discover is None:
         return (
             "configured on another node, but not yet on this one: update and reload this node too"

@@ -1,6 +1,7 @@
 """Holds the monitoring state that is handed to the next process in a hot upgrade.
 
-Without it, each open incident would seem to end, and then to begin again.
+An incident is a finding (a detected problem) that has lasted long enough to be reported. Without
+this state, each open incident would seem to end, and then to begin again.
 """
 
 from collections.abc import Sequence
@@ -24,7 +25,7 @@ class MonitoringState:
         self.onsets: dict[str, str] = {}
         """When each open incident began, by the id of its finding."""
         self.rule_faults: Sequence[Sequence[str]] = ()
-        """The sticky rules that do not work, as `RuleChecks.pack` returns them."""
+        """The sticky rules that do not work, as (pool, flaw, cookie) rows."""
 
     def pack(self) -> _PackedState:
         """Return the fields for `NodeState`."""

@@ -70,13 +70,17 @@ class StatusSources:
 
     mesh: Mesh
     store: LmdbPins
+    """The stick table, whose entries (pins) tie sessions to backends."""
     serving: Serving
+    """Serves the clients; its `plane` has the listeners and pools."""
     ports: BuiltinServices
     """The Redis port and the name server."""
     config: ConfigParts
+    """The components that change the configuration, such as by a reload."""
     readiness: Readiness
     limits: ReachedLimits
     addresses: FloatingAddresses
+    """The floating IP addresses, which move between the members."""
     address_watch: AddressWatch
     upgrader: Upgrader
     is_taking_over: Callable[[], bool]
@@ -126,9 +130,11 @@ def status_view(
         unmet=tuple(sorted(map(str, sources.mesh.membership.unmet_seeds))),
         minority=why_minority(sources.mesh.membership),
         voters=tuple(sorted(sources.mesh.membership.voters)),
+        # A witness votes, but serves no clients.
         witnesses=tuple(
             sorted(member.name for member in sources.mesh.members() if member.is_witness)
         ),
+        # This is a warning if the others would lose the majority without this node.
         cost_of_leaving=cost_of_leaving(sources.mesh.membership),
         duties_given_up={
             member.name: duties
@@ -168,6 +174,7 @@ def _discovery_views(plane: DataPlane, settings: Settings) -> dict[str, Discover
 
 def _kubernetes_view(kubernetes: NodeKubernetes) -> KubernetesView | None:
     """Return the state of the Kubernetes integration; None if the node does not watch its API."""
+    # `mirror` is the node's copy of the objects in the Kubernetes API.
     if kubernetes.mirror is None:
         return None
     # Without an Ingress controller, there is only the connection to the API to report.
@@ -220,6 +227,7 @@ def unserved_findings(sources: StatusSources, traffic: Traffic) -> tuple[Finding
                 for address, view in addresses.items()
                 if not sources.addresses.is_held_by_silent_member(address)
             },
+            # These are the listeners at which no request since the reload has matched a route.
             unrouted=traffic.unrouted(sources.config.reloader.loaded_at),
             full=full_listeners(listeners, processes=processes, descriptors=fd_limit()),
         ),
@@ -276,6 +284,7 @@ def member_views(
     Args:
         programs: the release that each member runs.
         zones: the zone that each member has announced.
+        wall_clocks: how far each other member's wall clock is ahead of this node's.
         has_cluster: False for a node without `[cluster]`, for which no address is shown.
     """
     sync = sync_views(mesh)

@@ -103,6 +103,7 @@ def _redis_port_counters(services: BuiltinServices) -> ListenerCounters:
     outcomes = ListenerCounters()
     redis = services.redis
     outcomes.count(Reason.SERVED, times=redis.counters.published)
+    # `cut_off` counts the subscribers that were disconnected for not reading their messages.
     outcomes.count(Reason.CLIENT_SLOW, times=redis.counters.cut_off)
     outcomes.count(Reason.CONNECTION_LIMIT, times=redis.refused)
     outcomes.count(Reason.LOGIN_REFUSED, times=redis.logins_refused)

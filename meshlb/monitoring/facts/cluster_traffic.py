@@ -50,7 +50,7 @@ class ClusterTraffic:
     """Asks the other nodes for their traffic figures, and answers their requests."""
 
     def __init__(self, mesh: Mesh, periods: Callable[[float], tuple[Period, ...]]) -> None:
-        """Prepare to answer with `periods`, which is `Traffic.periods`."""
+        """Prepare to answer with `periods`, which returns this node's periods, newest first."""
         self._mesh = mesh
         self._periods = periods
         self._inquiry = Inquiry(
@@ -86,6 +86,8 @@ class ClusterTraffic:
 
     async def _query_nodes(self) -> ClusterTrafficView:
         now = time.time()
+        # `missing` has the reason for each silent node; `too_old` names those whose release cannot
+        # answer.
         answers, missing, too_old = await self._inquiry.ask(POINTS_MAX, timeout_s=ANSWER_S_MAX)
         for name, periods in answers.items():
             if len(periods) > POINTS_MAX or not all(period.is_valid for period in periods):
@@ -124,10 +126,12 @@ class MemberReport(NamedTuple):
     """A member's answer to a query for its details; `MemberView` explains the fields."""
 
     condition: str
+    """Either "drained" or "unready"; empty if the member is neither."""
     connections: int
     latest: Period | None
     """The traffic of its latest finished period; None if it has none yet."""
     client_hosts: tuple[str, ...]
+    """The member's own IP addresses at which it serves clients, without floating ones."""
     admin_url: str
 
 
@@ -250,6 +254,7 @@ def local_member_report(sources: StatusSources, traffic: Traffic) -> MemberRepor
 
     condition = "unready" if sources.readiness.why_not_ready() else ""
     return MemberReport(
+        # `is_away` says that this node leaves its floating addresses to the others.
         condition="drained" if sources.addresses.is_away else condition,
         connections=open_connections(sources.serving.counters()),
         latest=next(iter(traffic.periods(trio.current_time())), None),

@@ -1,7 +1,8 @@
 """Collects early warnings for a running node: limits that are near, and lost redundancy.
 
 This module gathers the inputs; the rules that turn them into warnings (findings) are in
-`meshlb.monitoring.rules.outlook`.
+`meshlb.monitoring.rules.outlook`. Voters are the members that count towards the majority. A witness
+is a member that votes, but serves no clients.
 """
 
 from collections.abc import Iterator
@@ -53,7 +54,9 @@ class EarlyWarnings:
         stopped_voters = voters - live - dead  # They do not run, but have not crashed either.
         delay_s = RESTART_GRACE_S if stopped_voters else outlook.REDUNDANCY_DELAY_S
         voting = self._voting
+        # An abstainer has stopped voting on changes, as when its disk fails.
         abstainers = voting.shared.consensus.abstainers if voting else ()
+        # `related_peers` has the peers that have sent their consensus state to this node.
         connected = voting.shared.consensus.related_peers() if voting else live
         unconnected = live.difference(connected, [self._mesh.name])
         yield from outlook.voter_findings(voters, live, proven, delay_s, abstainers, unconnected)

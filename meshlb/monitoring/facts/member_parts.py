@@ -31,6 +31,7 @@ class MemberParts:
     reloader: Reloader
     upgrader: Upgrader
     certificate_watch: CertificateWatch
+    """Watches the certificate files, and has the warnings about them."""
     absent: AbsentAddresses
     """The addresses that the node should listen on, but that the machine does not have."""
     directory: StoreDirectory
@@ -40,6 +41,8 @@ class MemberParts:
         return bool(
             (self.voting and self.voting.shared.degraded) or self.directory.unusable_stores
         ) or any(
+            # `fitness` knows which members are degraded; a diagnosis names the failed check and the
+            # members.
             diagnosis.check is Check.DISK_HUNG and self.mesh.name in diagnosis.members
             for diagnosis in self.mesh.fitness.diagnoses()
         )

@@ -2,7 +2,8 @@
 
 A 404 may come from a scanner, or from a deployment that has lost a page. To tell them apart, the
 node remembers which pages it has served before, and keeps that history in a file across restarts.
-Clients are counted by label set: a combination of node, listener, route, pool and backend.
+Clients are counted by label set: a combination of node, listener, route, pool and backend. A
+service is a pool or, for clients that reach no pool, a route or listener.
 """
 
 import time
@@ -63,7 +64,8 @@ class OutageWatch:
     """Polls the outcomes of this node's clients, and passes them on to outage detection.
 
     Attributes:
-        clients: the numbers of served and failed clients in the last minutes, at all nodes.
+        clients: the numbers of served and failed clients in the last minutes, at all nodes. Its
+            `step` shares this node's counts, and feeds those of all nodes to the detector.
     """
 
     def __init__(
@@ -80,6 +82,8 @@ class OutageWatch:
         """Prepare the detection, which `run` starts.
 
         Args:
+            serving: serves the clients; its `plane` has the pools and the settings in force.
+            ports: the Redis port and the name server, whose clients are counted too.
             folder: the directory for the history file.
             may_jump: returns True while an upgrade may still add the old process's counts to ours,
                 which would look like a burst of clients.
@@ -128,7 +132,8 @@ class OutageWatch:
     def _pack_history(self) -> list[object]:
         """Return the content of the history file: pages, baselines, and the settings' checksum."""
         detector = self._detector
-        # Settings that are not known to work get no checksum, so a restart treats them as changed.
+        # Settings are proven if there is no outage, and each listener that had clients has served
+        # some since the last reload. Others get no checksum, so a restart treats them as changed.
         are_proven = (
             self._serving.plane.settings is self._last_settings and detector.are_settings_proven()
         )

@@ -19,7 +19,8 @@ class PoolStates:
         down: by pool, the backends that are down, if the pool's clients are still served. Standbys,
             which fail their checks on purpose, are left out.
         degraded_pools: the pools with a backend that is not up.
-        unserved: by pool, the finding that says why its requests fail or are queued.
+        unserved: by pool, the finding (reported problem) that says why its requests fail or are
+            queued. The caller of `add` fills this in.
     """
 
     backends: Counter[BackendState] = field(default_factory=Counter)
@@ -31,8 +32,8 @@ class PoolStates:
         """Add the backends of `pools` to the summary.
 
         Args:
-            pools_with_fallback: the unavailable pools whose clients can use another pool of their
-                split.
+            pools_with_fallback: the unavailable pools whose clients can use another pool, because
+                their routes split the traffic among several.
         """
         all_states: list[BackendState] = []
         for pool in pools:

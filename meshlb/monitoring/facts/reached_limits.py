@@ -75,7 +75,10 @@ FLOW_REMEDIES: Final = {
     FlowLimitCause.PORT_RANGE: "widen net.ipv4.ip_local_port_range and reload",
     FlowLimitCause.FREE_PORTS: "widen net.ipv4.ip_local_port_range",
 }
-"""The advice for each kind of limit on the UDP flows of a listener."""
+"""The advice for each kind of limit on the UDP flows of a listener.
+
+A flow is the traffic of one client address and port, with its own socket to a backend.
+"""
 
 log = structlog.get_logger()
 
@@ -105,7 +108,9 @@ class LimitedParts:
 
     mesh: Mesh
     store: LmdbPins
+    """The stick table, whose entries (pins) tie sessions to backends."""
     serving: Serving
+    """Serves the clients; its `plane` has the listeners and pools."""
     ports: BuiltinServices
     """The Redis port and the name server."""
     reloader: Reloader
@@ -266,6 +271,7 @@ def gradual_usages(parts: LimitedParts) -> Iterator[ResourceUsage]:
         "bytes of buffered bodies on the disk", "", used, capacity, "raise `node.buffers.disk`"
     )
 
+    # `values` is the replicated data of Redis clients; None if they cannot store any.
     if parts.ports.values is not None:
         redis_data = parts.ports.values.shared
         remedy = "delete keys, or writes will be refused"

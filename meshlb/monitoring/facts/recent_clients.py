@@ -36,6 +36,7 @@ class OutcomeRow(NamedTuple):
 
 
 OUTCOMES: Final = Topic("outcomes", tuple[OutcomeRow, ...], in_lockdown=True)
+"""The broadcasts of rows; `in_lockdown` keeps them working while stolen secrets are replaced."""
 
 ROWS_PER_STEP: Final = 500
 """The cluster-wide budget of rows per step, once for healthy services and once for failing ones.
@@ -114,7 +115,9 @@ class RecentClients:
                 window[key] += row.clients
         # The first four fields of a row are its labels; the others are its outcome and its count.
         self._detector.step(
-            (classify_clients(TrafficScope(node, *row[:4]), *row[4:]) for node, row in arrived), now
+            # `classify_clients` counts each row's clients as served, failed or refused.
+            (classify_clients(TrafficScope(node, *row[:4]), *row[4:]) for node, row in arrived),
+            now,
         )
 
     def _take_rows_to_send(self) -> Iterator[OutcomeRow]:

@@ -32,6 +32,7 @@ class StatisticsReport(NamedTuple):
 
 
 STATISTICS_TOPIC: Final = Topic("answers", StatisticsReport, in_lockdown=True)
+"""The broadcasts of reports; `in_lockdown` keeps them working while stolen secrets are replaced."""
 
 WINDOW_S: Final = 300.0
 """The minimum period that the totals cover, in seconds; they cover at most twice as much."""
@@ -123,6 +124,7 @@ class ClusterResponseStatistics:
         if rows or self._last_report_had_rows:
             for page_number, page in enumerate(paginate(rows)):
                 report = StatisticsReport(page_number == 0, page)
+                # With a time-out of 0, this does not wait for the members' acknowledgements.
                 await self._mesh.broadcasts.broadcast(STATISTICS_TOPIC, report, timeout_s=0.0)
         self._last_report_had_rows = bool(rows)
 

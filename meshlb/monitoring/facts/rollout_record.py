@@ -38,9 +38,9 @@ class RolloutProgress:
     plan: str = ""
     """A checksum of the rollout's options, to recognise a repetition; empty once it has ended."""
     process: str = ""
-    """The running `meshlb rollout` or `meshlb drill`, as a globally unique `process_name`."""
+    """The running `meshlb rollout` or `meshlb drill`, by a globally unique name of its process."""
     script: str = ""
-    """The running `--deploy` or `--rollback` command, as a globally unique `process_name`."""
+    """The running `--deploy` or `--rollback` command, by a globally unique name of its process."""
     done: list[str] = field(default_factory=list)
     """The backends that have the new release, or the finished steps of a canary."""
     current: str = ""
@@ -55,7 +55,7 @@ class RolloutProgress:
     failure: list[str] = field(default_factory=list)
     """The outcome and the reason, while a release is rolled back; a canary may add a flag."""
     weights: dict[str, int] = field(default_factory=dict)
-    """The initial weights of the other pools in the canary's split."""
+    """The initial weights of the other pools with which the canary's pool shares new sessions."""
 
     def pack(self) -> str:
         """Return the progress as compressed text, for `RolloutRecord.progress`."""

@@ -52,6 +52,7 @@ class SessionsReport(NamedTuple):
 
 
 SESSIONS: Final = Topic("sessions", SessionsReport, in_lockdown=True)
+"""The broadcasts of counts; `in_lockdown` keeps them working while stolen secrets are replaced."""
 
 
 class SessionStatistics:
@@ -68,6 +69,7 @@ class SessionStatistics:
         self._reports = BackendReports[int](
             mesh, SESSIONS, self._on_report, Until.GONE, on_reconnected=self._on_member_connected
         )
+        """The latest counts of each other member, kept until that member is dead or has left."""
 
     def step(self, now: float) -> None:
         """Take a snapshot if one is due, and broadcast this node's counts if they have changed."""

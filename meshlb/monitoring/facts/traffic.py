@@ -180,6 +180,8 @@ class Traffic:
         while True:
             now = trio.current_time()
             self.sample(now)
+            # The statistics by backend share this timer: renew their time window, and send them to
+            # peers.
             self.backend_stats.rotate(now)
             await self.backend_stats.broadcast()
             await trio.sleep(STEP_S)
@@ -242,7 +244,7 @@ def quantile(share: float, counts: Sequence[int]) -> float | None:
 
     Args:
         share: a number between 0 and 1.
-        counts: see `Histogram.counts`.
+        counts: a cumulative histogram with the bounds `BUCKETS_S`; the last count is the total.
     """
     if not counts[-1]:
         return None

@@ -1,7 +1,8 @@
 """Combines the findings (detected problems) of this node with those that the others report.
 
 Every node has a `ClusterFindings` from its start. That includes a witness, which only votes, and
-may not have loaded its admin API.
+may not have loaded its admin API. A mute is an operator's request to silence a finding for a time;
+it is replicated in `mesh.overrides`.
 """
 
 import time
@@ -57,7 +58,10 @@ class ClusterFindings:
         self._absent_member_findings: dict[str, list[Finding]] = {}
         """The last findings in `MACHINE_KINDS` of each absent member that is expected back."""
         self._sick_addresses: dict[tuple[str, str], Address | None] = {}
-        """The member's address for each "sick" finding, by (reporter, id); None once outdated."""
+        """The member's address for each "sick" (degraded) finding, by (reporter, id).
+
+        It is None once the finding is outdated.
+        """
         self._subscribers: list[Callable[[list[Finding]], None]] = []
 
     def report(self, findings: Iterable[Finding]) -> None:
@@ -71,6 +75,7 @@ class ClusterFindings:
             for finding in limited_per_kind(findings, LISTED_PER_KIND_MAX)
         ]
 
+        # Each member gets an equal share of the cluster-wide limit.
         per_kind_max = SHARED_PER_KIND_MAX // (1 + len(self._reports.by_member()))
         if shared := list(filter(_should_share, self._local_findings)):
             # Releases up to 0.4.1 need a muted finding to carry the id by which they know it.

@@ -40,7 +40,8 @@ def pool_summaries(findings: Iterable[Finding]) -> Iterator[tuple[Finding, list[
             names=[finding.about["backend"] for finding in covered],
             example=worst.sentence,
         )
-        # With the number of backends as its grade, the summary counts as worse when more fail.
+        # A grade ranks findings of the same severity. With the number of backends as its grade, the
+        # summary counts as worse when more fail.
         yield summary._replace(grade=len(covered), incident=joint_incident(covered)), covered
 
 

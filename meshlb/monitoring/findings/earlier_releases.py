@@ -74,7 +74,10 @@ def with_muted_legacy_ids(
 def without_legacy_posted(
     findings: Sequence[Finding], open_alerts: Mapping[str, Notice]
 ) -> list[Finding]:
-    """Drop the findings already posted under a legacy id; `open_alerts` is keyed by id."""
+    """Drop the findings already posted under a legacy id.
+
+    `open_alerts` has the messages that announced the start of a finding, by that finding's id.
+    """
     legacy_by_id = legacy_ids(findings)
 
     def is_posted(finding: Finding) -> bool:
@@ -122,7 +125,10 @@ def _legacy_texts(findings: Sequence[Finding]) -> dict[str, str]:
 
 
 def with_legacy_flags(backend: BackendView) -> BackendView:
-    """Fill in `in_panic` and `is_idle_backup`, which releases up to 0.4.1 report only as text."""
+    """Fill in `in_panic` and `is_idle_backup`, which releases up to 0.4.1 report only as text.
+
+    A backend in panic serves although its health check fails. An idle backup gets no new sessions.
+    """
     from meshlb.monitoring.decoded_views import decode  # Only commands need it.
 
     from_text = {

@@ -173,7 +173,10 @@ class Finding(NamedTuple):
 
     @property
     def extent(self) -> int:
-        """A number that grows when the problem worsens at the same severity; 0 if there is none."""
+        """A number that grows when the problem worsens at the same severity; 0 if there is none.
+
+        A mute, by which an operator silences the finding, may stop applying once this has grown.
+        """
         return len(self.backends) or self.grade
 
     @property

@@ -50,11 +50,13 @@ class ReportedFinding(NamedTuple):
     detail: str
     age_ms: int
     stands_for: int
+    """How many findings this one represents; more than 1 only for a summary."""
     about: dict[str, str]
     causes: tuple[str, ...]
     nodes: tuple[str, ...]
     backends: tuple[tuple[str, str], ...]
     grade: int = 0
+    """The rank among stages of a problem that have the same severity; higher is worse."""
 
 
 class FindingsPage(NamedTuple):
@@ -66,6 +68,7 @@ class FindingsPage(NamedTuple):
 
 
 FINDINGS: Final = Topic("findings", FindingsPage, in_lockdown=True)
+"""The broadcasts of reports; `in_lockdown` keeps them working while stolen secrets are replaced."""
 
 
 class FindingReports:
@@ -82,6 +85,7 @@ class FindingReports:
             mesh,
             FINDINGS,
             self._on_page,
+            # A report expires when its sender is dead, has left, or stays disconnected.
             Until.GONE | Until.DISCONNECTED,
             grace_s=STALE_S,
             on_reconnected=self._send_to,  # A member that connects may have missed the last report.

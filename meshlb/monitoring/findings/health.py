@@ -31,8 +31,9 @@ class Health:
         """Prepare to judge one node.
 
         Args:
-            start_times: the start times of the open incidents, by id; this dict is updated in
-                place.
+            sources: the parts of the running node that the rules read.
+            start_times: the start times of the open incidents, which are the findings that are
+                being reported, by id. This dict is updated in place.
         """
         self._sources = sources
         self._member = sources.member
@@ -40,6 +41,7 @@ class Health:
         self._outage_watch = outage_watch
         self._incidents = Incidents(start_times, open_findings_from_events())
         self._rule_results = RuleResults()
+        """The latest findings of each rule; they stay if the rule raises an exception."""
 
     def findings(
         self,
@@ -111,12 +113,14 @@ class Health:
             tls_files=self._outage_watch.tls_files,
             changes=recent_changes() if outages else (),  # They may explain an outage.
             vote_storage_error=None if consensus is None else consensus.degraded,
+            # These are the absent voters from which this node must catch up before it serves.
             awaited_voters=() if consensus is None else consensus.consensus.awaited_voters,
             unusable_stores=[str(store) for store in member.directory.unusable_stores],
             diagnoses=[
                 self._with_effective_duties(diagnosis) for diagnosis in mesh.fitness.diagnoses()
             ],
-            # A tie is a partial partition. It is broken once one of its two sides stands aside.
+            # A tie is a partial partition in which both sides have a majority. It is broken once
+            # one of them stands aside, by acting as a minority.
             tie=mesh.membership.ties.tie,
             is_tie_broken=bool(mesh.membership.ownership.other_side),
         )
@@ -129,6 +133,7 @@ class Health:
         member, so these duties are not reported as given up.
         """
         ownership = self._member.mesh.membership.ownership
+        # Each is a degraded member that has resigned from its slots, or None.
         resigned_members = {ownership.excused, ownership.resigned_owner}
         if Duty.SLOTS in diagnosis.given_up and resigned_members.isdisjoint(diagnosis.members):
             return diagnosis._replace(given_up=diagnosis.given_up & ~MEMBER_DUTIES)

@@ -37,6 +37,7 @@ def _merge_reports(by_node: Mapping[str, Finding], reader_node: str) -> Finding:
     It has the texts of the worst report, the earliest start, and the nodes, backends and causes of
     all of them.
     """
+    # The worst is an error rather than a warning, and then the one with the highest grade.
     reporter, worst = min(
         by_node.items(), key=lambda item: (item[1].severity != ERROR, -item[1].grade)
     )

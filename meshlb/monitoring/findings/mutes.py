@@ -40,7 +40,7 @@ def mutes_in_force(overrides: Overrides, now: float) -> dict[str, Mute]:
 
 
 def free_slot(target: str, taken: Collection[str]) -> str | None:
-    """Return a slot for a mute of `target`; None if all slots are taken.
+    """Return a slot for a mute of `target`, a finding's id or kind; None if all slots are taken.
 
     The search begins at the hash of `target`, so that two nodes rarely pick the same slot at once.
     """
@@ -77,6 +77,7 @@ def with_mutes(findings: Sequence[Finding], mutes: Iterable[Mute]) -> list[Findi
 
 def _covers(mute: Mute, finding: Finding) -> bool:
     """Return whether `finding` is no worse than what the operator has muted."""
-    # `mute.backends` is the finding's extent when it was muted, or 0 for no limit.
+    # A finding's extent is the number of its failing backends, or else its rank within its
+    # severity. `mute.backends` is the extent when it was muted, or 0 for no limit.
     has_spread = 0 < mute.backends < finding.extent
     return not has_spread and (mute.covers_errors or finding.severity != ERROR)
