@@ -61,7 +61,8 @@ class DnsRecords:
         if faults := await self._change_all(digests, adds=True):
             raise AuthorityError(
                 "; ".join(dict.fromkeys(faults.values())),
-                # Only if some records could be added are the failing names split off.
+                # If some records could be added, `was_reached` lets the failing names get a
+                # certificate of their own at once.
                 was_reached=len(faults) < len(digests),
                 ends_order=True,
                 blamed=[*faults],

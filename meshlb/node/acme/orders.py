@@ -84,7 +84,8 @@ class ExpectedChallenge(NamedTuple):
 
 
 CERTIFICATES: Final = Topic("certificates", ExpectedChallenge)
-# A running release up to 0.3.1 may load this module, and its `Topic` lacks the argument.
+# The topic stays in use during a lockdown, while the cluster replaces stolen secrets. A running
+# release up to 0.3.1 may load this module, and its `Topic` lacks the argument for that.
 vars(CERTIFICATES).update(is_allowed_in_lockdown=True)
 
 CERTIFICATE_KEYS: Final = OWN_KEYS + b"certificate "
@@ -640,6 +641,7 @@ class CertificateIssuer:
 
     async def _run_with_lease(self, wanted: WantedCertificate, task: IssuanceTask) -> bool:
         """Take the lease, and perform `task`; return False if another node holds the lease."""
+        # `held` returns the state with the lease taken by this node, or None if another has it.
         issuance = await self._update_state(
             wanted, lambda state, at_ms: acme_schedule.held(state, self._name, at_ms)
         )
@@ -804,6 +806,7 @@ class CertificateIssuer:
                 )
             if order.status == "pending" and trio.current_time() > validation_deadline:
                 validation_deadline = math.inf  # This is checked only once.
+                # `refusal` also returns the names that the CA has not decided on yet.
                 _, pending_names = await _in_thread(partial(client.refusal, order))
                 if len(pending_names) < len(order.names):
                     reason = f"the authority has not finished validating {', '.join(pending_names)}"
@@ -942,7 +945,9 @@ class CertificateIssuer:
         issuance = self._issuances.get(wanted.ident, Issuance())
         names, *_ = acme_schedule.shares(wanted.hosts, issuance)
         split_off: tuple[str, ...] = ()
-        # An error of the CA's own counts as a refusal of names only if it persists.
+        # An error of the CA's own counts as a refusal of names only if it persists. `blamed` has
+        # the names that the CA refuses: empty if it does not say which, and None if the error is
+        # not about names. `outcasts` returns these names, or half of all if none is blamed.
         is_refusal = error.was_reached or issuance.failures >= acme_schedule.PERSISTENT_FAILURES
         if error.blamed is not None and is_refusal:
             split_off = acme_schedule.outcasts(names, error.blamed)
@@ -965,6 +970,7 @@ class CertificateIssuer:
 
         if split_off:
             # The split-off names get a state of their own, and the failure is recorded there.
+            # `inherited` lets the present certificate serve them until they have another one.
             split_certificate = replace(wanted, hosts=split_off)
             after = await self._update_state(
                 split_certificate,

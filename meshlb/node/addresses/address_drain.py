@@ -48,6 +48,7 @@ class AddressDrain:
             # A process reports a long request as the command's error.
             if await self._planes.carry_out(command, timeout_s=FIND_S_MAX):
                 return True
+            # "long" asks whether a request at `hosts` has lasted `for_s` seconds.
             return await self._earlier_processes.ask(
                 "long", timeout_s=0, hosts=[*hosts], for_s=age_s
             )
@@ -68,6 +69,7 @@ class AddressDrain:
             self._earlier_processes.ask, timeout_s=timeout_s, hosts=[*hosts], within_s=timeout_s
         )
         async with trio.open_nursery() as nursery:
+            # "leave" makes them drain their connections at `hosts`.
             nursery.start_soon(query_earlier_processes, "leave")
             await self._planes.carry_out(DrainAddresses((*hosts,), timeout_s), timeout_s=timeout_s)
 

@@ -88,6 +88,7 @@ class AddressWatch:
         """Return the state of each address, for operators."""
         now = datetime.now(UTC)
         held_for_s = self._floating.held_for_s()
+        # These addresses must not move, because the machine of a member has them permanently.
         permanent_owners = self._floating.permanent_owners()
 
         def view_of(address: str, holding: Holding | None) -> FloatingAddressView:
@@ -111,6 +112,8 @@ class AddressWatch:
 
     def _why_not_held(self, address: str) -> str:
         """Return why this node does not hold `address`; empty if nothing prevents it."""
+        # `blocker` says why this process may hold no addresses at all, such as a missing
+        # capability.
         return (
             self._floating.blocker
             or self._obstacles.get(address, "")
@@ -281,6 +284,7 @@ def new_address_watch(floating: FloatingAddresses, mesh: Mesh, serving: Serving)
             return "an operator has drained the node"
         if not (mesh.is_quorate or floating.may_hold_in_minority()):
             return "this node is in a minority"
+        # A node that is alive but degraded leaves its addresses to healthier nodes.
         return why_unfit(mesh, Duty.ADDRESS)
 
     return AddressWatch(

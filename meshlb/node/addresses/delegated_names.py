@@ -1,6 +1,7 @@
 """Answers DNS queries for names that are delegated to the cluster, so clients avoid dead nodes.
 
-A name resolves to the floating addresses that have a holder, or else to the nodes' own addresses.
+A name resolves to the floating addresses (virtual IPs) that some node holds, or else to the nodes'
+own addresses.
 """
 
 import random
@@ -128,6 +129,7 @@ class DelegatedNames:
         """Return how well this node can serve clients, and at which addresses."""
         if self._is_leaving or self._why_closed():
             return MemberAddresses(NodeStanding.CLOSED, ())
+        # `is_away` says that an operator has drained this node.
         is_ready = self._mesh.is_quorate and not self._floating.is_away and not self._why_degraded()
         standing = NodeStanding.READY if is_ready else NodeStanding.DEGRADED
         configured = self._settings().dns_answer_addresses

@@ -94,7 +94,8 @@ def floating_addresses(
 
     def may_serve() -> bool:
         # After a partial partition, a node may stand aside, that is, leave the majority to others.
-        # It would still get its leases, through the witness.
+        # It would still get its leases (the voters' permissions to hold addresses), through the
+        # witness, a member that only votes.
         return serving.accepting and not mesh.membership.me.stands_aside
 
     addresses = () if cluster is None else cluster.addresses
@@ -109,15 +110,19 @@ def floating_addresses(
         voters=voters,
         may_serve=may_serve,
         clients=_NodeClients(serving, redis, leave_timeout_s, is_taking_over),
+        # This removes the addresses if the process is killed.
         cleanup=AddressCleanup(mesh, folder),
+        # The members tell each other which networks they are on.
         sites=SiteReports(mesh, folder, refuses_clients, time.monotonic()),
+        # They also tell each other which of the addresses a machine has permanently.
         permanent=PermanentAddresses(mesh, addresses, interfaces, folder),
     )
 
 
 def has_lost_pool(pools: Iterable[Pool], since: float) -> bool:
     """Return whether all pools are down, or one has lost its last backend after `since`."""
-    # A backend that is not sticky is a sorry server, which does not count.
+    # A backend that is not sticky is a sorry server (it only shows an error page), which does not
+    # count.
     backends_by_pool = [
         [backend for backend in pool.backends.values() if backend.is_sticky] for pool in pools
     ]

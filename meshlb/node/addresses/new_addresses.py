@@ -1,5 +1,7 @@
 """Keeps a configuration push from adding a floating address that another machine uses.
 
+A push gives all nodes the same configuration file, and a floating address is a virtual IP.
+
 An example is a typo that names the router. A member's own machine may have the address, as after a
 migration from keepalived, unless it is permanent there: the machine needs it to stay in its
 network.

@@ -62,6 +62,7 @@ def _backend_dates(pool: Pool) -> Iterator[Expiry]:
     tls = pool.probe_tls(pool.settings.health.scheme) or pool.tls
     # The validity periods of such chains, by the address of the backend.
     expiring = {} if tls is None else tls.expiring_chains
+    # A target is a backend, or one address of a backend that is configured by host name.
     for target in probe_targets(pool.backends.values()) if expiring else ():
         if period := expiring.get(target.address):
             description = (

@@ -157,7 +157,7 @@ class CertificateWatch:
         unreadable = {path: version.fault for path, version in versions.items() if version.fault}
         for path in versions.keys() - unreadable.keys():
             try:
-                with open(path, "rb") as file:  # A `KeptPath` would open its old content.
+                with open(path, "rb") as file:  # `path.open` may give the old content.
                     content = file.read(CRL_FILE_BYTES_MAX + 1)
             except OSError as error:
                 unreadable[path] = error.strerror or str(error)
@@ -172,6 +172,7 @@ class CertificateWatch:
         replacements = Replacements(
             contents, renamed=self._renamed, now=utc_now(), former_roots=self._former_roots
         )
+        # This moves the files that cannot be used from `accepted` to `refused`.
         replacements.judge(settings)
         self._former_roots = replacements.former_roots
         return replacements.accepted, replacements.refused | unreadable
@@ -201,7 +202,10 @@ class CertificateWatch:
 
 
 def _watched_files(settings: Settings) -> dict[Path, bytes | None]:
-    """Map the path of each TLS file to its content in use; None if that is unknown."""
+    """Map the path of each TLS file to its content in use; None if that is unknown.
+
+    The content is known for a `KeptPath`, a path that keeps its file's content in memory.
+    """
     return {
         Path(str(path)): path.content if isinstance(path, KeptPath) else None
         for table in tables_of(settings)

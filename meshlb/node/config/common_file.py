@@ -155,6 +155,7 @@ class RunningConfig(NamedTuple):
     """
 
 
+# With `in_lockdown`, a topic is still sent and handled during a lockdown.
 RUNNING_CONFIG: Final = Topic("configuration", RunningConfig, in_lockdown=True)
 TOKEN_FINGERPRINT: Final = Topic("admin-token", bytes, in_lockdown=True)
 PROPOSAL: Final = Topic("configuration-proposed", FileProposal)
@@ -266,6 +267,9 @@ class PushParticipant:
         self._effects = PushEffects()
         """What the proposal that was loaded last would change at this node."""
         self._drafts_lock = trio.Lock()
+        """Held while drafts exist: the new contents of files, written next to them before the
+        decision.
+        """
         self._pushes_on_trial: set[bytes] = set()
         """The ids of the pushes that this node is trying out."""
         self._wakeup = trio.Event()
@@ -583,6 +587,8 @@ class PushParticipant:
             def load_pushed_settings() -> Settings:
                 self._refuse_in_lockdown()  # A reload that ran first may have begun a lockdown.
                 settings = self.file.load(file.content, has_drafts=bool(file_changes))
+                # A push must not change which program the node runs (`dns_command`), or what that
+                # does.
                 check_push(self._reloader.settings, settings, self.file.path, file_changes)
                 self._effects = effects_of(file, self.file, self._reloader, settings, file_changes)
                 return settings
@@ -683,6 +689,7 @@ class PushParticipant:
     def _is_from_push(self, agreed: AgreedFile, digest: bytes, file: PushedFile | None) -> bool:
         """Return whether `digest` is that of `file`, or of the last or an earlier push."""
         digests = [push.digest for push in (agreed.file, file) if push is not None]
+        # `earlier` has the digests of the files that were in force before the last push.
         return digest in (*digests, self._handled_push[1], *agreed.earlier)
 
     async def _wait_for_decision(self, file: PushedFile) -> AgreedFile | None:
@@ -698,7 +705,7 @@ class PushParticipant:
                 if agreed.proposed is not None and agreed.proposed.ident == file.ident:
                     remaining_s = (agreed.until_ms - self.now_ms()) / 1_000
                     give_up_at = trio.current_time() + max(remaining_s, 0) + HOLD_S_MAX
-                    # Drop a proposal that has expired, or whose coordinator is gone.
+                    # Drop a proposal that has expired, or whose coordinator (`asked`) is gone.
                     if remaining_s <= 0 or file.asked not in (*self._mesh.live_peers(), self.name):
                         await self.update_agreed(
                             lambda current: common_file.abort_push(current, file.ident)
@@ -727,7 +734,7 @@ class PushParticipant:
 
     @property
     def _lacks_reports(self) -> bool:
-        """Whether a live member, other than a witness, has not reported its configuration."""
+        """Whether a live member that serves clients has not reported its configuration."""
         live = {member.name for member in self._mesh.proxies() if member.is_live}
         return not live <= {self.name, *self.peer_configs}
 
@@ -740,8 +747,7 @@ class PushParticipant:
         """Decide whether to skip a missed push, because reloads have replaced it since.
 
         The members that once applied the push decide, by the files that they run now. If none of
-        them is live, this node keeps its own file if that has changed since the push. See "A node
-        that has missed a push" in protocol/guarantees.md.
+        them is live, this node keeps its own file if that has changed since the push.
 
         Returns:
             True if this node keeps its file; False if it should apply the push.

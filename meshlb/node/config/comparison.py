@@ -42,6 +42,7 @@ class TablesPage(NamedTuple):
     rows: tuple[tuple[str, bytes], ...]
 
 
+# With `in_lockdown`, a topic stays in use while the cluster replaces stolen secrets.
 TABLES: Final = Topic("configuration-tables", TablesPage, in_lockdown=True)
 
 
@@ -67,6 +68,7 @@ class TableComparison:
         self._reports = Reports[_MemberTables](
             mesh, TABLES, self._receive, Until.GONE, on_reconnected=self._send
         )
+        """The latest report of each other member, kept until that member is dead or has left."""
 
     def set_own_digests(self, own_digests: Digests) -> None:
         """Replace this node's digests, and tell the members if they have changed."""

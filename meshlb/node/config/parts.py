@@ -25,4 +25,6 @@ class ConfigParts:
     kubernetes: NodeKubernetes
     certificates: NodeCertificates
     pusher: "ConfigPusher | None"
+    """Gives all nodes the same file; None without a cluster, or on a member that only votes."""
     rotator: "CredentialRotator | None"
+    """Replaces tokens, the Redis password and the CA on all nodes; None without `pusher`."""

@@ -73,6 +73,8 @@ def effects_of(
 
     needs = "reload" if changes else "nothing"
     upgrade_obstacles = []
+    # `needs_restart` marks what a reload cannot apply; with `restart_steps`, an upgrade cannot
+    # either.
     if not_reloadable := [difference for difference in differences if difference.needs_restart]:
         needs = (
             "restart"

@@ -1,5 +1,7 @@
 """Decides which attachments of a push, such as certificates, a node writes to its disk.
 
+A push gives all nodes the same configuration; its attachments are the files that come with it.
+
 Files that the push does not change stay as they are on this node, whoever wrote them. A file that
 was edited by hand since the previous push is overwritten only with `--force`. A credential that
 `meshlb keys rotate` has replaced never comes back, not even with `--force`. The files are moved

@@ -1,5 +1,7 @@
 """Makes the TOML files that a node's configuration includes the same as those of a push.
 
+A push (`meshlb push`) gives all nodes the same configuration.
+
 Unlike certificates, included files are part of the configuration, so a node never keeps its own
 version. A file that the push lacks is set aside (renamed), as it would otherwise still be included.
 """
@@ -94,6 +96,7 @@ def _refuse_unrelated_files(config_path: Path, content: bytes, names: list[str])
         names: the files that the push would replace or remove.
     """
     current_content = read_content(config_path)
+    # An `own_file` holds the settings that differ between nodes.
     own_files = [
         config_path.parent / str(name)
         for main_content in (current_content, content)

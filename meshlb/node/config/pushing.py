@@ -122,6 +122,9 @@ class ConfigPusher:
         """The id of the current push; empty if there is none."""
         self._proposal_options = {"is_forced": False, "is_for_upgrade": False}
         self._waiter = Waiter()
+        """Lets a push wait for a condition, which is checked again at each reply or report of a
+        member.
+        """
         self.waiting_for: tuple[NodeName, ...] | None = None
         participant.on_reply = self._on_reply
         participant.on_running_config = self._waiter.wake
@@ -129,6 +132,7 @@ class ConfigPusher:
 
     def _live_members(self) -> Mapping[NodeName, BootId]:
         """Return the live members with their boot ids, including this node."""
+        # A boot id identifies one start of a member's process. `proxies` leaves out the witnesses.
         return {member.name: member.boot_id for member in self._mesh.proxies() if member.is_live}
 
     async def push(
@@ -186,6 +190,7 @@ class ConfigPusher:
             changed_names = tuple(
                 name
                 for fingerprint, name in changed_by_fingerprint.items()
+                # `replaced` has the fingerprints of the files that pushes have replaced or removed.
                 if fingerprint in agreed.replaced or not self._is_unchanged_everywhere(name)
             )
             view = await self._await_applied(agreed, tuple(sorted(removed_includes)), changed_names)
@@ -363,7 +368,8 @@ class ConfigPusher:
         secret = None
         if self._mesh.keys is not None:
             self._mesh.keys.refuse_in_lockdown()
-            # Read the secret now: a lockdown may begin and end before the push is signed.
+            # Read the secret now: a lockdown (while stolen cluster secrets are replaced) may begin
+            # and end before the push is signed.
             secret = self._mesh.keys.keyring.secrets[0]
         if minority_reason := why_minority(self._mesh.membership):
             raise _no_majority_error(minority_reason)
@@ -384,6 +390,7 @@ class ConfigPusher:
                     ident,
                     content,
                     by=by,
+                    # This is the node that coordinates the push.
                     asked=own_name,
                     attachments=all_attachments,
                     included=included,
@@ -428,7 +435,7 @@ class ConfigPusher:
             files |= {
                 name: previous[name] for name in referenced if name in previous.keys() - attached
             }
-        # A file whose content is unchanged keeps its earlier timestamp.
+        # A file whose content (`[0]`) is unchanged keeps its earlier timestamp.
         unchanged = {
             name for name in files.keys() & previous if files[name][0] == previous[name][0]
         }
@@ -729,6 +736,7 @@ class ConfigPusher:
             for member in self._live_members()
             if release_of(member) == release_of(self.participant.name)
         }
+        # A difference is settled once the table has not changed for a while.
         differences = tables.settled_differences(comparable)
         if agreed.file is None or self._is_replaced(agreed.file):
             return {

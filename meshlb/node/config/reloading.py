@@ -13,6 +13,9 @@ takes a pushed file, `refresh_sites` follows Kubernetes, `apply_file_contents` f
 certificates or credentials, and `rebind_listeners` moves listeners after an upgrade. Each runs
 `DataPlane.prepare` and `_commit_or_undo`. If files were read, `_publish_settings` then passes the
 settings to the rest of the node.
+
+A push gives all nodes the same file. The data plane is the part of a process that proxies traffic.
+Sites are the routes and pools that come from Kubernetes.
 """
 
 import time
@@ -137,7 +140,8 @@ class Reloader:
             overrides: applies the states, weights and splits that operators have set by commands.
             add_sites: adds the routes and pools that come from Kubernetes instead of the file.
             site_lifetimes: returns the expiry dates of certificates that are not from the file.
-            revoked: the credentials that the node knew to be revoked before an upgrade.
+            revoked: the (kind, digest) of each credential that the node knew to be revoked before
+                an upgrade.
 
         Raises:
             ListenError: the token or the password cannot be read.
@@ -259,8 +263,8 @@ class Reloader:
                 settings = _for_full_reload(settings)
             change = await self._serving.plane.prepare(settings)
             if self._serving.handover.is_paused:
-                # A hot upgrade is under way. The next membership, if there is one, applies the
-                # settings.
+                # A hot upgrade is under way. If it fails, this process joins the cluster again, and
+                # applies the settings then.
                 change.close()
                 return
             await self._commit_or_undo(change)
@@ -323,6 +327,7 @@ class Reloader:
                 )
                 await self._serving.wait_for_workers()
             if self._is_partly_applied:
+                # The commit cannot be undone, so make the node's other processes follow it.
                 self._serving.finish_commit()
                 raise PartlyAppliedError from error
             raise

@@ -6,8 +6,8 @@ down catches up from it. That value is separate from the pushed file, so a rotat
 and pushes through releases up to 0.4.1 cannot drop it.
 
 Each new credential is encrypted with the one that it replaces. So a node with a token of its own
-keeps it, and neither that node nor a witness learns the token of the others. A member that has
-stolen the old credential could read the new one. After
+keeps it, and neither that node nor a witness (a member that only votes) learns the token of the
+others. A member that has stolen the old credential could read the new one. After
 `credential_changes.replacements_after_theft`, no node applies the thief's rotations, even if it
 gets the stolen credential back.
 
@@ -373,7 +373,8 @@ class CredentialRotator:
             (the reports, the errors of live members, the members that are not live and so have not
             answered).
         """
-        # During a lockdown, a thief who learnt the new digest could forge a predecessor.
+        # During a lockdown (while stolen secrets are being replaced), a thief who learnt the new
+        # digest could forge a predecessor.
         if keys := self._mesh.keys:
             keys.refuse_in_lockdown()
         query = RotationQuery(rotation, is_trial)
@@ -411,6 +412,7 @@ class CredentialRotator:
 
     def _receive_rotated(self, sender: NodeName, replaced: tuple[bytes, ...]) -> None:
         """Catch up if this node still accepts a credential that a peer knows to be replaced."""
+        # `overlapping_digest` is that of the previous credential, as long as that still works.
         if any(
             {file.digest, file.overlapping_digest}.intersection(replaced)
             for file in self._files.values()
@@ -546,9 +548,12 @@ def write_rotated(
                     f"{file.path} was edited, but is not in force: undo that, or send the node a"
                     " SIGHUP"
                 )
+            # As with a push, these files must not change which program the node runs
+            # (`dns_command`).
             check_push(settings, settings, config_path, files)
             # Check that the node could load the new credential.
             NodeSecrets.read(with_contents(settings, {file.path: rotated_file.content}))
+            # The new contents are first written as drafts; `commit` puts them in place.
             with drafts(file.path, files) as written_drafts:
                 if not is_trial:
                     written_drafts.commit()

@@ -7,7 +7,8 @@ system may still get through. So the new connections of each listener are also c
 just before the fault.
 
 Suppose a listener accepted 20 connections a second, and only 2 since the other members find its
-port closed. Then `percent_missing` is 90, and `demand` lets the floating addresses move.
+port closed. Then `percent_missing` is 90, and the module `demand` lets the floating addresses
+(virtual IPs) move to another node.
 
 Moving an address cuts its open connections, so these count too. They prove less than new ones,
 because most firewalls keep established connections: they outweigh a failed probe only if new
@@ -179,6 +180,7 @@ class ClientArrivals:
     def percent_missing(self, failing_check: Diagnosis) -> int:
         """Estimate the percentage of new clients that `failing_check` keeps away; 0 if few."""
         subject = failing_check.subject
+        # For each network on which no pings pass: whether each TCP probe there has succeeded.
         tcp_probe_results = self._client_network.tcp_results_without_pings
         listeners = self._serving.counters().proxy.listeners  # These counters outlast upgrades.
         used_listeners = {
@@ -201,6 +203,7 @@ class ClientArrivals:
             )
 
         if failing_check.check is Check.GATEWAY:
+            # A silent router has stopped answering pings, but is still a neighbour.
             if subject in self._gateways.silent_routers and any(
                 map(any, tcp_probe_results.values())
             ):

@@ -63,6 +63,7 @@ class BackendNetworkSensor:
     def _choose_hosts(self) -> list[str]:
         """Return the IP address of one backend in each of a few networks."""
         by_network: dict[object, str] = {}
+        # A target is a backend, or one address of a backend that is configured by host name.
         targets = probe_targets(backend for _, backend in self._serving.backends())
         for _, target in zip(range(CANDIDATES_MAX), targets, strict=False):
             # Skip host names, Unix sockets and backends in other zones (`precedence[1]`).
@@ -88,7 +89,10 @@ class BackendNetworkSensor:
         return sorted(filter(is_ip, ips))[:HOSTS_MAX]
 
     def readings(self) -> Iterator[Reading]:
-        """Yield failing readings for bad paths, and passing ones for paths that fail elsewhere."""
+        """Yield failing readings for bad paths, and passing ones for paths that fail elsewhere.
+
+        A reading is the result of one check, which this node shares with the other members.
+        """
         for ip in {*self._hosts, *self.failing_elsewhere()}:
             state = self._pings.state(ip)
             if state in _CHECK_BY_STATE and ip in self._hosts and ip in self._pings.ever_worked:

@@ -10,6 +10,8 @@ The members also probe each other's TCP ports, which a firewall may have closed.
 in both directions, the gateway again shows at which end. A port that has never answered is reported
 separately, as its firewall rule may have been forgotten; see `unopened_ports`.
 
+A floating address is a virtual IP that moves between nodes. A `Reading` is the result of one check,
+which this node shares with the other members.
 Spec: protocol/spec/addresses.md, A17 and A18.
 """
 
@@ -63,6 +65,7 @@ class NetworkReport(NamedTuple):
     """(member, port) for each port of a peer that was probed, and has never answered."""
 
 
+# With `in_lockdown`, a topic stays in use while the cluster replaces stolen secrets.
 NETWORKS: Final = Topic("address-networks", dict[str, NetworkReport], in_lockdown=True)
 
 
@@ -102,6 +105,9 @@ class ClientNetworkSensor:
             Until.GONE | Until.DISCONNECTED,
             on_reconnected=self._send_reports,
         )
+        """The latest reports of each other member by network, until it is dead, has left or is
+        disconnected.
+        """
 
     def _receive(self, sender: NodeName, reports: Mapping[str, NetworkReport]) -> None:
         if len(reports) > NETWORKS_MAX:

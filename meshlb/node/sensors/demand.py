@@ -7,7 +7,8 @@ module has set the reading's `amount`: the percentage of new clients that fail b
 
 The outcomes of clients are counted only while another member passes such a check, so a healthy node
 pays nothing, and no client can make it look sick. `arrivals` estimates the clients that do not even
-reach the node. A round is one call of `update`, about once a second.
+reach the node. A round is one call of `update`, about once a second. A reading is the result of
+one check. A sick node is alive, but degraded.
 
 Spec: protocol/spec/fitness.md, F15.
 """
@@ -66,7 +67,7 @@ class _Counts(NamedTuple):
     total: Counter[str]
     """All clients that needed the service."""
     failed: Counter[str]
-    """Those with an outcome in `_FAILED`, or that got a sorry server."""
+    """Those with an outcome in `_FAILED`, or that got a sorry server (an error page)."""
     refused: Counter[str]
     """Those with an outcome in `_REFUSED`."""
     served: Counter[tuple[str, str]]
@@ -120,6 +121,7 @@ class Demand:
             for failing_check in failing
             if failing_check in self._percent_at_failover
         }
+        # These are the failing checks for which this node has handed work to other nodes.
         for cause in self._fitness.own_reasons():
             if (
                 RULES[cause.check].needs_demand

@@ -51,6 +51,7 @@ class GatewaySensor:
         for subject, fault in self._faults.items():
             if not fault:
                 self._pings.note_working(subject)
+        # `scoped_gateway` includes the zone of a link-local address, as in `fe80::1%2`.
         return [route.scoped_gateway for route in routes.values() if route and route.gateway]
 
     def _route_fault(self, subject: str, route: DefaultRoute | None) -> str:
