@@ -29,6 +29,7 @@ class AcmeChallenge(Action):
 
     never_skips = False
     fallback_reason = Count.OWN_ANSWER
+    """The C fast path leaves these requests to Python, and counts them under this reason."""
 
     def key_authorisation(self, request: RequestHead) -> bytes:
         """Return the key authorisation that answers an ACME challenge; empty: it is not ours.

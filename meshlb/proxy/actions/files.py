@@ -69,6 +69,7 @@ class FilesFirst(Action):
         return FilesFirst(self.folder, ToPool(pool))
 
     def plan(self, draft: PlanDraft) -> None:
+        """Have the C fast path leave a request to Python, unless there is certainly no file."""
         draft.admission_steps.append(Step(Do.LOOK_FOR_FILE))
 
     def explain(self) -> str:

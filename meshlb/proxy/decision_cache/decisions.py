@@ -80,7 +80,9 @@ class KnownSession(NamedTuple):
     backend: Backend
     """The backend that gets the request; for a host name, the address behind it."""
     connector: Connector
+    """Finds the connections to the backends of the pool."""
     meter: SessionMeter
+    """The pool's counts of known, new and missing sessions."""
     decision: Decision[Backend]
     """The decision, which several exchanges share. Copy it before changing it."""
     key: bytes
@@ -98,7 +100,7 @@ class KnownSession(NamedTuple):
     change_count: int = 0
     """The result of `change_count_of` when this was cached; it changes when the pin moves."""
     has_many_endpoints: bool = False
-    """The value of `Backend.has_many_endpoints` when this was cached."""
+    """Whether the backend had ever had several addresses when this was cached."""
     other_counter_index: int = 0
     """The counter index of a second pin that the decision depends on; 0 if there is none.
 
@@ -343,6 +345,7 @@ class Decisions:
         self.has_trusted_proxies = has_proxies
         self.head_bytes_max = head_bytes_max
         self.change_counters = change_counters
+        # Reads through this view stay in order, even on a processor that reorders them.
         self._ordered_counters = ordered(change_counters)
         self.sessions = RandomEvictionCache(attrgetter("until"), KNOWN_SESSION_BYTES)
         self.callback_results = RandomEvictionCache(itemgetter(0), ENTRY_BYTES)
@@ -375,6 +378,8 @@ class Decisions:
             or session.change_count
             != (counters[0] and counters[0] + counters[session.counter_index])
             or not session.backend.accepts_pinned
+            # `configured_backend` is the backend itself, where `session.backend` may be one of its
+            # addresses. A change means that the session now needs a pin to an address too.
             or session.backend.configured_backend.has_many_endpoints
             is not session.has_many_endpoints
         ):
@@ -397,7 +402,7 @@ class Decisions:
         Args:
             backend: the backend that gets the request; for a host name, the address behind it.
             table_ahead_s: by how much the stick table's clock is ahead of `now`, the reactor's.
-            with_id: `key` is from `SessionFacts.template_with_ids`.
+            with_id: `key` includes a session id that a backend has issued.
         """
         validity = pool.chooser.cache_policy.validity(
             decision, now + table_ahead_s, with_id=with_id

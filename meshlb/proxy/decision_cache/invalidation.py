@@ -73,6 +73,7 @@ class DecisionCache:
         """Return whether `apply` would keep the cached decisions: only a few sites have changed."""
         return (
             self._pools is not None
+            # `lineage` is a token that stays the same while only sites change.
             and self._pools.lineage is pools.lineage
             and self._outdated_route_count + pools.outdated_route_count <= OUTDATED_ROUTES_MAX
         )

@@ -30,6 +30,8 @@ _UNPINNED: Final = Count.UNPINNED
 class PreparedPicks:
     """A batch of backends that are picked in advance from one pool or split, for one listener.
 
+    A split divides new sessions between several pools, which it draws by weight.
+
     Attributes:
         prepared: the picks, each for one request. The C code takes them from the end.
         until: when they become too old, on the reactor's clock.
@@ -107,6 +109,8 @@ class PreparedPicks:
             decision = chooser.route_keyless(table_now, url)
             if decision is None or (configured_backend := decision.backend) is None:
                 break
+            # A backend with a host name has endpoints, its addresses, of which one has to be
+            # chosen.
             backend = (
                 connector.endpoints.find_now(decision)
                 if configured_backend.endpoints

@@ -8,7 +8,8 @@ Each result comes from the code that Python uses when it serves a request itself
 calls has a side effect that would be repeated if the exchange falls back to Python after all.
 
 The C code passes a request as `head`, in HTTP/1.1 syntax, with the address at the other end of its
-connection (`peer`), and whether that connection has TLS (`secure`).
+connection (`peer`), and whether that connection has TLS (`secure`). `user` is the logged-in user,
+if any, and `session` the decision on the request's backend.
 """
 
 import time
@@ -70,10 +71,12 @@ class CallbackRequest:
 
     @property
     def table_now(self) -> float:
+        """The time on the stick table's clock."""
         return self.context.table_now
 
     @property
     def has_session_key(self) -> bool:
+        """Whether the request has anything in which a sticky rule could find a session key."""
         facts = self.context.cache.decisions.facts[self.route.split or self.route.pools[0]]
         return bool(facts.key_of(self.request, self.client.address))
 
@@ -93,6 +96,7 @@ class CallbackRequest:
             # The body's length is fixed, but a request id from a trusted proxy may have another
             # length, or need escapes.
             return expires_at, None
+        # `limit` names the limit, such as a rate limit, that has refused the request, if any.
         refusal = response if response.limit else None
         sent_counter = context.recorder.counter_for(
             self.route, response.status, len(body), refusal, self.client.address
@@ -193,6 +197,7 @@ def log_dropped_upgrade(plan_request: CallbackRequest) -> CallbackResult:
     request = plan_request.request
     client = plan_request.client
     now = plan_request.now
+    # `upgrade_fault` says why the field is not forwarded.
     if request.upgrade_fault:
         context.failure_log.log_ignored_upgrade(
             client.address.decode(), request.upgrade_fault, now=now
@@ -234,7 +239,10 @@ def request_head(
     request_id: bytes,
     user: bytes,
 ) -> bytes:
-    """Return the edited head for the backend, without the final empty line, for a `Do.ASK` step."""
+    """Return the edited head for the backend, without the final empty line.
+
+    The C code calls this if a step such as `Do.ASK` has Python edit the request.
+    """
     state = RequestState(context, peer, secure=secure)
     request = context.heads.parser.parse(head)
     state.take_over(request, route, request_id=request_id, user=user)
@@ -290,6 +298,8 @@ def take_sample(
     response_lines: bytes,
 ) -> None:
     """Add an exchange that the C code forwards to the samples of how requests use sessions.
+
+    The samples show whether the pool's sticky rules work.
 
     `status` and `response_lines` are the status and the header lines of its response.
     """

@@ -40,7 +40,7 @@ def enable_fast_path(reactor: Reactor) -> None:
 
 
 def enable_fast_path_for_tls(channel: TlsChannel) -> None:
-    """Let the fast path read and write the records of `channel`; see `TlsChannel.records`."""
+    """Let the fast path read and write the TLS records of `channel`, in place of `ssl`."""
     c_module = _c_module_with_openssl()
     if c_module is not None:
         channel.records = c_module.TlsRecords(channel.tls, channel.fileno())

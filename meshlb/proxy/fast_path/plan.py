@@ -115,6 +115,7 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
         handoff_after_s=_handoff_after_s(route),
         # After the shorter time-out Python takes over, and may find that the longer one applies.
         idle_timeout_s=min(idle_s, pool.settings.stream_timeout_s or idle_s),
+        # A periodic check enforces the time-outs, and renews the session's stick-table entry.
         recheck_s=min(context.recheck_s, pool_check_interval_s(pool.summary)),
         log=log_template,
     )
@@ -143,6 +144,7 @@ def _draft_plan(context: ListenerContext, route: Route) -> PlanDraft:
     """Return the steps of the route's filters and of its action."""
     destination = route.split or route.pool
     tracer = context.recorder.tracer
+    # These are the request fields on which the filters' edits of this node's responses depend.
     response_depends_on = [
         name for route_filter in route.filters.all for name in route_filter.own_response_inputs
     ]
@@ -194,7 +196,7 @@ def _python_only_option(context: ListenerContext, route: Route) -> str:
 
 
 def _skip_decision_facts(route: Route) -> list[Piece] | None:
-    """Return the facts that decide whether a request skips `route`; see `skip_reason`.
+    """Return the facts that decide whether a request skips `route` for the next one.
 
     Return None if they are unknown, so that the result is not cached.
     """
@@ -273,8 +275,10 @@ def _issued_id_checker(pools: Sequence[Pool]) -> Callable[[bytes], bool]:
 
 def _response_inspection_steps(pool: Pool) -> Iterator[Step]:
     """Yield the steps that involve Python in the responses which may affect their session."""
+    # Protocols such as Socket.IO and MCP issue session ids, which may come in an event stream.
     if pool.chooser.issued_keys.has_protocol_ids:
         yield Step(Do.WATCH_EVENTS, ISSUING_STATUS)
+    # A response that may begin a login has to renew the load-balancer cookie.
     if any(rule.by is StickyBy.COOKIE for rule in pool.rules):
         yield Step(Do.ASK_IF_LOGIN)
     yield from _old_proxy_cookie_steps(pool)
@@ -300,6 +304,8 @@ def _learning_steps(pool: Pool) -> Iterator[Step]:
             Step(Do.LEARN_IF_TARGET_HAS, protocol.target_hint, protocol.continuation_parameter)
             for protocol in PROTOCOLS
         )
+    # These rules look for a new id in the `Location` of a 201 or 202, and `learning_rules` in the
+    # JSON that answers a POST.
     if issued_keys.creation_rules:
         yield Step(Do.LEARN_IF_CREATED)
     yield from (Step(Do.LEARN_IF_POST, rule.label.encode()) for rule in issued_keys.learning_rules)

@@ -134,6 +134,7 @@ def resolve_session(
 
     # Find the pool. If a backend-issued id has no pin here, another node may have pinned it; Python
     # then has to ask the cluster (an inquiry). A route that splits has no `pool` so far.
+    # A rule with the option `learn` accepts only ids that a backend has issued.
     has_learning_rules = bool(route.pools[0].chooser.issued_keys.learning_rules)
     may_need_inquiry = has_issued_id or has_learning_rules
     if split is not None and not (may_need_inquiry and split.inquiry(request, now)):
@@ -141,6 +142,7 @@ def resolve_session(
     if pool is None or (may_need_inquiry and pool.chooser.inquiry(request, now)):
         return None
 
+    # With `may_begin`, a key without a pin is balanced too, and gets a proposal to claim.
     decision = pool.chooser.route_if_pinned(request, client, now, may_begin=split is None)
     if decision is None:  # No pin leads to a backend.
         may_have_only_unissued_ids = (
@@ -263,10 +265,11 @@ def claim_for_response(
     head_bytes: int,
     is_body_complete: bool,
 ) -> AwaitedClaim | bool:
-    """Pin the session that a response begins, if it begins one; see `SessionLearner`.
+    """Pin the session that a response begins, if it begins one, to the responding backend.
 
     Args:
         head: the head of the request.
+        fd: the descriptor of the client's connection.
         after_claim: resumes the exchange in C when the claim has ended; None if this response
             cannot wait in C.
         received: the response's head of `head_bytes`, and as much of its body as has arrived.
@@ -309,6 +312,8 @@ def claim_for_response(
     # Look for a new id in the `Location`, as the client will see it.
     if issued_keys.reads_locations and field_value(received[:head_bytes], b"location"):
         response = parse_response()
+        # `Prefix` maps the backend's URLs to the route's prefix. Despite its name, this method does
+        # so for any response.
         if (prefix := route.filters.find(Prefix)) is not None:
             response = prefix.edit_upgrade_response(request, response, session.backend.address)
         new_ids = {

@@ -37,6 +37,7 @@ class Fact(IntEnum):
     SCHEME = auto()
     """Present if the client uses TLS."""
     USER = auto()
+    """The name of the logged-in user."""
     CERTIFICATE = auto()
     """The `ClientIdentity` field with the given index; absent without a client certificate."""
     SERVER_NAME = auto()
@@ -103,12 +104,16 @@ class Fact(IntEnum):
     MILLISECOND = auto()
     """The milliseconds that belong to `SECOND`, as three digits."""
     PIN_MS = auto()
+    """The wait for the cluster to agree on the session's backend."""
     QUEUE_MS = auto()
+    """The wait in a backend's queue."""
     CONNECT_MS = auto()
+    """The wait for a connection to the backend."""
     PIN = auto()
     """A label for how the stick table was used; absent if this node has responded itself.
 
-    The argument has a label for each `Count`, such as `PINS_HIT`; `KnownSession.counter` picks one.
+    The argument has a label for each way (`Count`) in which a request can get its backend, such as
+    `PINS_HIT` for a known session.
     """
 
 
@@ -185,6 +190,8 @@ def fact_of_rule(rule: KeyRule) -> Piece | None:
 
     Return None if the key is in the body, so that the request's head does not determine it.
     """
+    # The carrier is the part of the request that has the key; `rule.token` is the name to look for
+    # there.
     carrier = KeyCarrier.FIELD if rule.cookie.is_in_header else rule.kind.carrier
     carrier_fact = {
         KeyCarrier.LB_COOKIE: Piece(Fact.LB_COOKIES),

@@ -4,6 +4,9 @@ For example, `max_body` becomes `Step(Do.LIMIT_BODY, 1_000_000)`. The C code can
 two ways. A `LEAVE…` step falls back: it hands the exchange over to Python. An `ASK…` or `LEARN…`
 step calls Python for one result, and the exchange continues in C.
 
+A pin is the stick-table entry that binds a session to a backend. A template is text into which the
+C code fills facts (properties of the exchange). A split divides sessions between several pools.
+
 The C code has the same enums in `native/plan/steps.h`, and is not imported if they differ.
 """
 
@@ -83,7 +86,8 @@ class Do(IntEnum):
     ASK_IF_LOGIN = auto()
     """Have Python write the head if the response may begin a login, which renews our cookie.
 
-    This applies from the time `KnownSession.check_logins_from` on.
+    This applies once the load-balancer cookie is no longer fresh, which is from the time
+    `KnownSession.check_logins_from` on.
     """
     COMPRESS = auto()
     """Compress the response, with the `ResponseCodings` in `first`.
@@ -151,7 +155,8 @@ class Do(IntEnum):
     SEND = auto()
     """Send the request to its session's backend, which is cached under the key template `first`.
 
-    A request without a session key gets the next backend of the `PreparedPicks` in `second`.
+    A request without a session key gets the next of the backends that Python has picked in advance,
+    the `PreparedPicks` in `second`.
     """
     ANSWER = auto()
     """Send the client the `PrerenderedResponse` that the `PlanCallback` in `first` returns.

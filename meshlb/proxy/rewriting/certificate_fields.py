@@ -14,12 +14,14 @@ from meshlb.core.protocols.http.placeholders import find_certificate_placeholder
 from meshlb.model import PoolName
 
 IdentityFields = Mapping[PoolName, Collection[str]]
-"""The certificate headers of each pool, in `hyphenated` form: `{"api": {"client-cert"}}`."""
+"""The certificate headers of each pool, in lower case with hyphens: `{"api": {"client-cert"}}`."""
 
 
 def identity_fields_of(settings: Settings) -> IdentityFields:
     """Return, by pool, the header fields that a listener or site fills from client certificates."""
     fields_by_pool: dict[PoolName, set[str]] = {}
+    # A site has the routes that Kubernetes objects give one host; `secure` are those for TLS. Any
+    # site that checks client certificates is in `non_simple`.
     sites = (site for site in settings.sites.non_simple.values() if site.client_check)
     routes = (
         *(listener.routes for listener in settings.listeners),

@@ -147,6 +147,7 @@ class HeaderEdits:
 
     def removes_field(self, name: bytes) -> bool:
         """Return whether `edit_request` removes a request's fields with the lower-case `name`."""
+        # `hyphenated` turns `x_user` into `x-user`, since applications may not tell them apart.
         return name in self.removed_names or hyphenated(name) in self.removed_names
 
     def edit_for_client(

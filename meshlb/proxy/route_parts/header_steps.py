@@ -55,6 +55,7 @@ def header_steps(edits: HeaderEdits | None, *, is_request: bool) -> Iterator[Ste
         yield Step(Do.BY_STATUS, _StepsByStatus(edits))
         return
 
+    # Each line is split into `parts`: literal text and placeholders in alternation.
     per_request_lines = [
         template_from_parts(parts, _PLACEHOLDER_FACTS) for parts in edits.varying_lines
     ]
@@ -90,6 +91,7 @@ def header_steps(edits: HeaderEdits | None, *, is_request: bool) -> Iterator[Ste
             Do.ADD_IF_CERTIFICATE,
             tuple(piece for line in certificate_lines for piece in line or ()),
         )
+    # A default is a line that is added only if the message has no field of its name.
     for name, line in defaults.items():
         # In a request, other spellings of the name count too, such as `X_User` for `X-User`.
         yield Step(Do.ADD_IF_MISSING, line, (hyphenated(name) if is_request else name,))

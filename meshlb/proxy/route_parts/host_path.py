@@ -76,6 +76,7 @@ class HostPath:
     def url_parts_of(self, target: bytes, authority: bytes = b"") -> UrlParts:
         """Return the host, the query and the path captures of a request, for placeholders."""
         path, question_mark, query = target.partition(b"?")
+        # `compared_path` resolves dot segments, repeated slashes and needless escapes.
         if self.expression is not None:
             captures = self.expression.groups_in(compared_path(path))
         else:

@@ -91,7 +91,10 @@ class FieldConditions:
                 yield matcher, _parse_query(request.target).get(parameter, [])
 
     def are_met_by(self, request: RequestHead, client: bytes) -> bool:
-        """Return whether `request` of `client` meets all conditions."""
+        """Return whether `request` meets all conditions.
+
+        `client` is the client's address; with TLS, that object also carries its certificate.
+        """
         for index, matcher in self.certificate:
             if not (text := identity_of(client)[index]) or not _matches(matcher, text):
                 return False
@@ -294,7 +297,7 @@ class RouteConditions:
         """Return the name of the option that excludes `request`; empty if all conditions hold.
 
         Args:
-            path: the request's path, after `compared_path`.
+            path: the request's path, normalised by `compared_path`.
             client: the client's address.
             secure: the client speaks TLS.
         """

@@ -96,6 +96,7 @@ def regex_work_per_byte(route: Route) -> tuple[int, int]:
     """Return the worst-case regex work of `route` per byte of the path, and of the head."""
     expression = route.host_path.expression
     conditions = route.conditions
+    # An expression's `size` is its number of RE2 instructions, the most that one byte can cost.
     own_path_work = 0 if expression is None else expression.size
     if conditions is None:
         return own_path_work, 0

@@ -56,7 +56,7 @@ class Route:
         pools: the action's pool, or all pools of its split; never the static files of `files`.
         files: the action, if it tries static files before a pool; otherwise None.
         split_routes: for each pool of `split`, a copy of this route that leads to just that pool.
-            The keys are the connectors of the pools.
+            The keys are the pools' connectors, which find the connections to their backends.
         time_limit: the `TimeLimit` among the filters, if any, for quick access.
         is_unconditional: a matching host and path suffice, so the search for a route can stop here.
         plan: the steps for the C fast path; None until `fast_path.plan` has compiled them.
@@ -188,6 +188,7 @@ class Route:
 
         Args:
             request: None if there is no valid request.
+            variables: returns the request's values for placeholders such as `{client}`.
             extra_lines: header lines that the filters do not edit, each with its CRLF.
         """
         page = response.page

@@ -256,7 +256,7 @@ class RouteTable:
     def host_patterns_of(self, authority: bytes) -> set[bytes]:
         """Return the hosts and host patterns in routes that match the `Host` field `authority`.
 
-        See `public_host.HostPatterns`.
+        They tell whether two host names belong to the same site.
         """
         if self._named_hosts is None:
             self._named_hosts = NamedHosts(self._routes)
@@ -327,7 +327,7 @@ class RouteTable:
 
         Args:
             target: the name of the pool that is serving the request; empty: none is.
-            login: the proof of the client's login; see `RouteLogin.recheck`.
+            login: the proof of the client's login, which the route's present login checks again.
         """
         route = self.select_route(request, client=client, secure=secure)
         if route.action.refuses or self.is_misdirected(request, client):
@@ -426,6 +426,8 @@ class RouteTable:
                 and not route.action.refuses
                 and is_ambiguous(path) is not None
             ):
+                # `plain_path` keeps repeated slashes. `lenient_path` also takes backslashes and
+                # escaped slashes for separators, and drops parameters such as `;v=1`.
                 other_routes = (first(normalise(path)) for normalise in (plain_path, lenient_path))
                 strictest = _strictest_route([route, *other_routes], is_decided=accepts is not None)
                 route = strictest or self.refusal_route(403)
@@ -445,6 +447,7 @@ class RouteTable:
                         accepts is None and not literal_route.is_unconditional
                     ):
                         return literal_route
+                    # Logins with the same `key` admit the same requests.
                     if literal_route.login and literal_route.login.key != (
                         route.login and route.login.key
                     ):
@@ -458,6 +461,7 @@ class RouteTable:
         certificate_filter = route.filters.find(ClientCertificate)
         if certificate_filter is None or (refusal := certificate_filter.refusal_of(client)) is None:
             return route
+        # Keep only the filters that apply to a refusal by the search itself, such as error pages.
         filters = route.filters.for_responder(Responder.ROUTE_TABLE)
         return self._as_built_in(
             Route(name=route.name, id=route.id, filters=filters, action=refusal)

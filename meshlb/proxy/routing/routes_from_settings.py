@@ -78,7 +78,7 @@ class ListenerPools:
         routes: the routes for HTTP requests.
         by_name: all pools that the listener or its sites use, by name.
         cookie_names: the load-balancer cookies of the pools that the listener itself names.
-        splits: the splits of the routes; those with the same weights share one.
+        splits: the routes' divisions of sessions between pools; equal weights share one split.
         forward_proxy_routes: the routes of a forward proxy, which has no pools; otherwise None.
         connection_limit: limits the rate at which each client opens connections; None: there is no
             limit.
@@ -109,15 +109,17 @@ class ListenerPools:
         Args:
             pools: all configured pools.
             forward_proxy_routes: the ready-made routes of a forward proxy.
-            challenges: the responses to ACME challenges by host name; see `acme_schedule`.
+            challenges: the responses to pending ACME challenges, by host name.
             make_internal_pool: creates the pools for static files and status pages; None: such
                 routes have no pool.
             limits: the rate limits of this process; None: the listener has limits of its own.
+            users: the users in each `users_file`, for logins.
             admin: the settings of the admin API, which has the dashboard.
             splits: the state of this process's splits; None: the listener serves no clients.
             sites: the sites from Kubernetes, which are served if the listener has `ingress`.
             before: the listener's current `ListenerPools`, and the change of sites since then. The
                 routes that this change does not affect are reused. None: all routes are built.
+            identity_fields: the header fields by which each pool is told about client certificates.
         """
         self.forward_proxy_routes = forward_proxy_routes
         self.connection_limit = (
@@ -140,6 +142,7 @@ class ListenerPools:
         )
         self.lineage: object = object() if old is None else old.lineage
 
+        # `ClosedTable` is a stick table that knows no session, and makes none.
         self._make_splits(settings, pools, splits or SplitRegistry(ClosedTable()), old, stale_pools)
         source = RouteSource(
             listener=settings,
@@ -172,7 +175,8 @@ class ListenerPools:
         self.by_name = {name: pools[name] for name in (*settings.pools, *sites.pools)}
         self.has_sites = bool(sites.hosts)
         self.cookie_names = self._cookie_names_of(settings.pools)
-        # Only the few sites in `non_simple` can have TLS passthrough.
+        # Only the few sites in `non_simple` can have TLS passthrough, logins, splits or client
+        # certificates.
         passthrough_pools = (
             site.passthrough for site in sites.non_simple.values() if settings.tls is not None
         )
@@ -192,6 +196,7 @@ class ListenerPools:
         # A new host may escape a wildcard's certificate check, and a removed one fall under it. So
         # if a wildcard has a check, the old and the new set of hosts are compared too.
         wildcard_has_check = any(not host or "*" in host for host in new_checks)
+        # A regular site is one that serves more than ACME challenges.
         host_sets = (
             {*filter(sites.has_regular_site, sites.hosts)} for sites in (old._sites, self._sites)
         )
@@ -488,6 +493,7 @@ def _login_pools(listener: ListenerSettings, sites: Sites) -> frozenset[PoolName
 
 def _build_route(settings: RouteSettings, number: int, source: RouteSource) -> Route:
     """Build one route; `number` becomes its id."""
+    # A route with a split may have other header edits for each of its pools.
     by_pool = settings.headers.by_pool if isinstance(settings.headers, SplitHeaderSettings) else ()
     return Route(
         name=route_name_of(settings),
