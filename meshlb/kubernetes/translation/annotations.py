@@ -409,7 +409,8 @@ class Annotations:
         ):
             self.findings.append(finding)
         elif finding.is_access_rule and (first_rule := self.unenforceable_rule):
-            # This access rule is dropped, so widen the first one to cover all requests.
+            # This access rule is dropped, so widen the first one to cover all requests: "[{}]" is
+            # one empty condition, which every request meets.
             self.findings[self.findings.index(first_rule)] = first_rule._replace(
                 conditions_json="[{}]"
             )

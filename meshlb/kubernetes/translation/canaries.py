@@ -64,6 +64,7 @@ class CanaryRules(NamedTuple):
             }
             if has_non_cookie_affinity:
                 target = {"pool": canary_pool if is_for_canary else primary_pool}
+            # `also` has further conditions of a route, all of which a request must meet.
             yield {**common, "also": [*common.get("also", ()), condition], **target}
         yield {**common, "split": _split_weights(primary_pool, canary_pool, self.share)}
 

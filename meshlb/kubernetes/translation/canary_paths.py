@@ -22,6 +22,7 @@ from meshlb.kubernetes.translation.objects import (
 
 def add_canaries(host: HostState) -> None:
     """Attach each canary to its primary's paths; reject a canary that has no usable path."""
+    # A location is one path of an Ingress (its `owner`); its `target` says what answers there.
     served = [
         location
         for location in host.locations
@@ -31,6 +32,7 @@ def add_canaries(host: HostState) -> None:
     location_by_path = {
         (location.path.text, location.path.kind == EXACT): location for location in reversed(served)
     }
+    # Both dicts below are keyed by `service_key`: a location's namespace, Service and port.
     locations_by_service: dict[object, list[Location]] = {}
     if host.canaries:
         for location in served:

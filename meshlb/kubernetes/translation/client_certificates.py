@@ -48,7 +48,10 @@ class ClientCertificates:
     def __init__(
         self, ingress: HostIngress, annotations: Annotations, context: TranslationContext
     ) -> None:
-        """Read the annotations; raise `RejectedError` if they cannot be enforced."""
+        """Read the annotations; raise `RejectedError` if they cannot be enforced.
+
+        `context` provides the files with the CAs in the Secret that `auth-tls-secret` names.
+        """
         self.owner = ingress.name
         mode = annotations.text(_MODE_ANNOTATION)
         if mode == "optional_no_ca":

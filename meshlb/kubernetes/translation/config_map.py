@@ -33,7 +33,7 @@ _EFFECTS: Final = {
 }
 """The source of `APPLIED_KEYS`. Each key is a list of ConfigMap keys, separated by white space."""
 APPLIED_KEYS: Final = {key: effect for keys, effect in _EFFECTS.items() for key in keys.split()}
-"""The keys that are applied, with their effects for docs/annotations.md."""
+"""The keys that are applied, with their effects as the manual describes them."""
 
 UNENFORCEABLE_KEYS: Final = frozenset(
     (
@@ -123,7 +123,8 @@ def _finding_of(key: str, value: str) -> Finding | None:
         return Finding(key, "meshlb cannot enforce it; remove it", is_access_rule=True)
     if key in REPLACEMENT_OPTIONS:
         return Finding(key, f"has no effect here; use {REPLACEMENT_OPTIONS[key]}")
-    # Many keys are named like an annotation, and are harmless in the same cases.
+    # Many keys are named like an annotation, and are harmless in the same cases. `TABLE` says how
+    # meshlb treats each annotation of ingress-nginx.
     rule = TABLE.get(key.removeprefix("global-"))
     if rule is not None and (
         rule.treatment is Treatment.NOT_NEEDED or text in rule.harmless_values

@@ -41,6 +41,7 @@ def cors_options(annotations: Annotations) -> Options:
         if (values := _valid_items(annotations, annotation, option, default))
     }
     max_age_s = annotations.number("cors-max-age")
+    # This is the largest `max_age` that a route accepts.
     limit_s = option_kind(RouteSettings, "cors.max_age").value_range[1]
     cors["max_age"] = show_duration(
         min(DEFAULT_MAX_AGE_S if max_age_s is None else max_age_s, limit_s)

@@ -80,6 +80,7 @@ class IngressState:
     Attributes:
         manifest: the input, which is the part of the Ingress for this host.
         rejection: why the Ingress is rejected, so that its paths answer 503; None if it is not.
+        policy: the redirects, address lists, limits, headers and login for each of its paths.
         login_service: the external service that authenticates its clients (`auth-url`), if any.
         snippets: the routes that its raw nginx snippets translate to, by annotation name.
         inherited_affinity: the options for sticky sessions that it inherits from other Ingresses,
@@ -96,7 +97,10 @@ class IngressState:
         *,
         is_import: bool = False,
     ) -> None:
-        """Wrap `ingress`; `rejected` is the reason if it is already known to be faulty."""
+        """Wrap `ingress`; `rejected` is the reason if it is already known to be faulty.
+
+        `is_import` is true for `meshlb import`, and false for a running node.
+        """
         self.manifest = ingress
         self.name = ingress.name
         self.annotations = annotations
@@ -183,8 +187,12 @@ class HostState:
 
     Attributes:
         name: the host name; empty for the catch-all host.
+        context: creates pools and files for the caller, a running node or `meshlb import`.
+        config: the settings in the controller's ConfigMap.
         draft: the result so far.
         ingresses: the host's Ingresses other than canaries, the oldest one first.
+        canaries: the Ingresses with the annotation `canary`, which take a share of the traffic at
+            the paths of the others.
         passthrough_owner: the Ingress whose Service gets the host's TLS connections
             (`ssl-passthrough`).
         has_regex_paths: whether all paths are regular expressions, because one Ingress asks for it.
@@ -245,6 +253,7 @@ def port_spellings(service: Mapping[str, Any], port: str) -> list[str]:
 
     An example is ["80", "http", "8080"]. If the Service has no such port, return just `port`.
     """
+    # `ports` has pairs of (name, number), and `targets` maps each number to its `targetPort`.
     ports = service.get("ports", ())
     target_ports = service.get("targets", {})
     number_by_spelling: dict[str, str] = {}

@@ -64,15 +64,19 @@ def translate_host(
 
     Args:
         manifests: the Ingresses that have this host, the oldest one first.
+        context: creates pools and files for the caller, a running node or `meshlb import`.
+        config: the settings in the controller's ConfigMap.
         rejected: the Ingresses that are already known to be faulty, each with the reason.
     """
     host = HostState(name, context, config)
     for manifest in manifests:
         _add_ingress(host, manifest, rejected.get(manifest.name))
     if not host.ingresses:
+        # A canary takes a share of the traffic of an ordinary Ingress, which is its primary.
         add_canaries(host)  # Any canaries have no primary, which this reports.
         return host.draft
 
+    # A `rewrite` in a snippet may lead around an access rule that meshlb cannot enforce.
     location_rewrites.reject_if_bypassable(host)
     _read_tls(host)
     _read_client_certificates(host)
@@ -83,6 +87,7 @@ def translate_host(
         ingress.wants_regex(path.text) for ingress in host.ingresses for path in ingress.paths
     )
 
+    # Ingresses with the same pods share their sticky sessions; then each path gets its pool.
     share_affinity(host)
     add_locations(host)
     resolve_login_services(host)
@@ -127,7 +132,11 @@ def _add_ingress(host: HostState, manifest: HostIngress, rejection: Finding | No
 
 
 def _read_annotations(host: HostState, ingress: IngressState) -> None:
-    """Fill in the policy, the login and the snippets of an Ingress, or raise `RejectedError`."""
+    """Fill in the policy, the login and the snippets of an Ingress, or raise `RejectedError`.
+
+    The policy has the rules for each of its paths, such as redirects, address lists and limits.
+    Snippets are annotations with raw nginx directives.
+    """
     manifest = ingress.manifest
     annotations = ingress.annotations
     context = host.context
@@ -266,7 +275,7 @@ def _enforce_size_limits(host: HostState) -> None:
             ingress.rejection = Finding("paths", advice)
             # Even a 503 route for each of its paths would exceed the limit.
             ingress.paths = []
-            ingress.has_unrouted_paths = True
+            ingress.has_unrouted_paths = True  # The host's unmatched requests then get 503.
             continue
 
         counts[ingress.name.namespace] = path_count, regex_count

@@ -30,6 +30,7 @@ def ingress_nginx_headers(
     """Return the `headers` option that makes a listener add the headers of ingress-nginx.
 
     Args:
+        config: the settings in the ConfigMap of ingress-nginx.
         is_behind_proxy: whether the listener is behind another proxy, at which clients may have
             used a different scheme and port.
     """
@@ -48,6 +49,7 @@ def ingress_nginx_headers(
         added["X-Forwarded-Port"] = "443" if has_tls else "80"
         headers = {"set_request": added, "remove_request": [*removed]}
     if config.flag("generate-request-id", default=True):
+        # A `default_…` header is added only to a message that lacks it.
         headers["default_request"] = {"X-Request-ID": "{request_id}"}
 
     if has_tls and config.flag("hsts", default=True):

@@ -5,6 +5,8 @@ access rules of the new path. In meshlb, a request takes only one route. So thos
 to the old path: if `/old/` is rewritten to `/`, a refusal of `/metrics` is repeated for
 `/old/metrics`.
 
+A location is one path of an Ingress (its `owner`), and its `target` says what answers there.
+
 If the old paths cannot be determined exactly, the Ingress gets a warning instead. It also gets only
 a warning for the rules of another namespace, which must not be able to block this Ingress's paths.
 """
@@ -46,6 +48,7 @@ def reject_if_bypassable(host: HostState) -> None:
     If such a rule applies only to certain paths, it is normally enough to refuse those paths. That
     is not relied on if an Ingress has a rewrite that may lead to rules outside its own snippet.
     """
+    # `path_scoped_rule` is the warning about such a rule, and serves as the reason for a rejection.
     if not any(ingress.annotations.path_scoped_rule for ingress in host.ingresses):
         return
     # Only the first `server-snippet` of a host is applied, so a later one refuses no path.
@@ -174,6 +177,7 @@ def _copied_rules(
             old_match = {"path": old_path, "exact": route.get("exact", False)}
             if schema_error(RouteSettings, "path", old_match["path"]):
                 old_match = None
+        # `FURTHER_CONDITIONS` are a route's conditions other than its host and path.
         conditions = {key: route[key] for key in ("host", *FURTHER_CONDITIONS) if route.get(key)}
 
         # A login is bypassed only if the rewriting route does not have the same one.

@@ -25,6 +25,7 @@ PATH_CHARACTERS_MAX: Final = 1_024
 """The longest path that a route accepts. An Ingress with a longer one is rejected."""
 
 _UNESCAPED_CHARACTERS: Final = "!\"$%&'()*+,/:;<=@[\\]^`{|}"
+"""The characters that `plain_match` does not percent-encode, besides letters, digits and `_.-~`."""
 _LITERAL_PREFIX: Final = re.compile(r"/(?:[\w/-](?![*?{]))*", re.ASCII)
 """Matches the literal start of a regex, without a character that `*`, `?` or `{` makes optional."""
 _GROUP_REFERENCE: Final = re.compile(r"\$([1-9])")

@@ -75,6 +75,8 @@ def password_login(
     auth_type = annotations.text("auth-type")
     if auth_type != "basic":
         if auth_type:
+            # With `is_access_rule`, a running node rejects the Ingress rather than serve it without
+            # a login.
             annotations.warn("auth-type", "expected basic", is_access_rule=True)
         return {}
     secret_type = annotations.text("auth-secret-type")

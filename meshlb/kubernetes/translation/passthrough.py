@@ -28,6 +28,7 @@ from meshlb.kubernetes.translation.policy import blocked_networks
 
 def add_passthrough(host: HostState) -> None:
     """Pass TLS to the Service of the path `/`, if an Ingress of its namespace asks for that."""
+    # A location is one path of an Ingress (its `owner`), and its `target` says what answers there.
     # The location for `/` is the one with an empty `match`.
     root = next(
         (
@@ -83,6 +84,7 @@ def _passthrough_blocker(host: HostState, namespace: str) -> str:
     if blocked_networks(host.config):
         return "clients could bypass `block-cidrs` of the ConfigMap"
 
+    # `restricts_access` is about an Ingress's own paths, and `restricts_host` about the whole host.
     in_namespace = (ingress for ingress in host.ingresses if ingress.name.namespace == namespace)
     restricting = (
         ingress for ingress in in_namespace if ingress.restricts_access or ingress.restricts_host

@@ -66,6 +66,8 @@ def _locations_of(host: HostState, ingress: IngressState) -> Iterator[Location]:
     pool_names: dict[tuple[str, str], str] = {}
     for path in ingress.paths:
         try:
+            # `WILDCARDS` is the type that `meshlb import` gives a cloud load balancer's path, such
+            # as `/api/*`.
             if host.has_regex_paths and path.kind != locations.WILDCARDS:
                 wants_regex = ingress.wants_regex(path.text)
                 if not wants_regex and path.kind != EXACT and path.text in exact_paths:
@@ -78,6 +80,7 @@ def _locations_of(host: HostState, ingress: IngressState) -> Iterator[Location]:
             ingress.rejection = ingress.rejection or error.finding
             # No route can match this path, so answer 503 below its literal prefix, if it has one.
             prefix = locations.literal_prefix(path.text)
+            # With `has_unrouted_paths`, the host answers 503 to requests that match no route.
             ingress.has_unrouted_paths |= prefix == "/"
             if prefix != "/":
                 yield Location(ingress, path, {"path": f"{prefix}**"})  # `**` ignores case.
@@ -261,6 +264,7 @@ def _auth_option(host: HostState, ingress: IngressState, service: LoginService) 
         location = next(
             (other for other in host.locations if locations.matches(other.match, path)), None
         )
+        # The ConfigMap's `no-auth-locations` lists the paths that need no login.
         is_exempt = location is not None and host.is_exempt(location, "no-auth-locations")
         if (
             location is None

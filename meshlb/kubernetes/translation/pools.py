@@ -59,6 +59,7 @@ def pool_options_of(annotations: Annotations, *, is_import: bool = False) -> Opt
             "service-upstream", "sticky sessions need the addresses of the pods; ignored"
         )
     elif annotations.flag("service-upstream"):
+        # This is not an option of the schema: it asks the caller to use the Service's cluster IP.
         pool[SERVICE_UPSTREAM] = True
     return pool
 
@@ -178,6 +179,7 @@ def _hash_options(annotations: Annotations, *, is_import: bool) -> Options:
     # The nginx importer converts the variables to session keys, such as a header or a cookie.
     keys = RequestVariables({}).keys_of(expression) if is_supported else ()
 
+    # A key's `note` is the importer's warning; the prefix `NOT_STICKY` says that affinity is lost.
     if not keys or any(
         key.note.startswith(NOT_STICKY) or (key.name and not _is_valid_name(key.by, key.name))
         for key in keys

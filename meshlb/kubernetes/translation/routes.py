@@ -1,7 +1,8 @@
 """Turns the paths of a host (its locations) into ordered routes, for HTTP and for HTTPS.
 
 The paths of a rejected Ingress answer 503. If its `/admin` were simply left out, another Ingress's
-`/` could lead to the same application without its login.
+`/` could lead to the same application without its login. A snippet is an annotation with raw nginx
+directives, and the `owner` of a location is its Ingress.
 
 If the rejected Ingress restricted the whole host, the host's other Ingresses are rejected too,
 except older ones of other namespaces. Paths below `/.well-known/acme-challenge` need no login or
@@ -57,6 +58,7 @@ def add_routes(host: HostState) -> bool:
     redirected_count = 0
     location_count = 0
     route_groups = [*_route_groups(host, served)]
+    # After a snippet's `rewrite`, nginx applies the access rules of the new path, so copy them.
     location_rewrites.copy_bypassed_rules(host, [routes for _, routes in route_groups])
     for location, routes in route_groups:
         https_routes += routes
@@ -157,8 +159,8 @@ def _route_groups(
             yield location, [RouteDraft(owner.name, path_text, route, location) for route in routes]
     yield None, pending
 
-    # If a rejected Ingress has paths without a route, all unmatched requests get 503. One that only
-    # answers ACME challenges does not count.
+    # If a rejected Ingress has paths without a route, as when it has too many, all unmatched
+    # requests get 503. One that only answers ACME challenges does not count.
     unrouted = (ingress for ingress in host.ingresses if ingress.has_unrouted_paths)
     cause = next(
         (ingress for ingress in unrouted if not is_solver(host.name, ingress.manifest)), None
@@ -350,7 +352,10 @@ def _reject_bypassing_ingresses(host: HostState) -> None:
 
 
 def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]:
-    """Yield a location's routes; each route to its pool is replaced by the canary's routes."""
+    """Yield a location's routes; each route to its pool is replaced by the canary's routes.
+
+    The canary, if there is one, is another Ingress that takes a share of the location's traffic.
+    """
     for route in routes:
         if location.canary is None or route.get("pool") != location.target["pool"]:
             yield route

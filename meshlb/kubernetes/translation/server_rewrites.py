@@ -2,7 +2,8 @@
 
 nginx applies them before it chooses a location, so the access rules and the Service are those of
 the new path. meshlb chooses a route by the original path. So each rewrite becomes a copy of the
-location that gets the new path, changed to match the old path.
+location (a path of an Ingress, with its backend) that gets the new path, changed to match the old
+path.
 """
 
 from collections.abc import Iterator, Sequence
@@ -56,6 +57,8 @@ def _location_for(
 
     # Give up if a later rewrite or one of the snippet's own routes may catch the new path.
     new_path = options["rewrite"].partition("?")[0]
+    # The leading routes come before the snippet's first route to the pods. The wrapping routes are
+    # the others, which are merged into each location.
     leading_routes, wrapping_routes = snippets.split_at_pods(
         snippet_owner.snippets[snippets.SERVER_SNIPPET]
     )

@@ -36,6 +36,7 @@ def share_affinity(host: HostState) -> None:
             if "sticky" in ingress.pool_options:
                 for pods_key in _pods_keys(ingress).values():
                     sticky_owner_by_pods.setdefault(pods_key, ingress)
+            # A pool that uses the Service's cluster IP, or hashes requests, inherits nothing.
             elif not ingress.pool_options.keys() & {SERVICE_UPSTREAM, "hash_by"}:
                 non_sticky.append(ingress)
                 ingress.inherited_affinity.update((ingress.manifest.affinity or {}).items())

@@ -50,6 +50,7 @@ def shared_key_pool_options(annotations: Annotations) -> Options | None:
 
 def _fault_in(rule: Options) -> str:
     """Return what is wrong with a sticky rule; empty if it is valid."""
+    # `by` says where a request has its key.
     if rule.get("by") not in ("url-path", "query", "header") or rule.keys() - {
         "by",
         *_RULE_OPTIONS,

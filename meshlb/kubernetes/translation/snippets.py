@@ -79,6 +79,7 @@ _LISTEN: Final = {
     "http": "listen 80; ",
     "https": "listen 443 ssl; ssl_certificate /none; ssl_certificate_key /none; ",
 }
+"""For each scheme, the `listen` directive of the `server` block around a snippet."""
 _depends_on_scheme = re.compile(r"\$\{?(?:scheme|https|server_port|ssl_protocol)\b").search
 
 _FORBIDDEN_OPTIONS: Final = frozenset(
@@ -144,6 +145,7 @@ def _routes_for_scheme(
         if name == SERVER_SNIPPET
         else ()
     )
+    # `draft.lost` has the access rules that the reader could not convert.
     draft.lost = [rule for rule in draft.lost if not f"{rule.what}: ".startswith(dropped_prefixes)]
     for finding in _findings(name, draft, annotations, is_import=context.is_import):
         if not finding.advice.startswith(dropped_prefixes):
@@ -309,6 +311,7 @@ def _read(name: str, text: str, scheme: str, variables: Mapping[str, str]) -> Dr
     if "proxy_pass" not in text:  # Otherwise `$proxy_host` would be the name of the placeholder.
         text = re.sub(r"(\$\{?)proxy_host\b", r"\1proxy_upstream_name", text)
 
+    # The reader collects its result in a `Draft`; `is_part` says that this is not a whole file.
     draft = Draft(is_part=True)
     start = SourceLine(name, 1)
     # Parse the snippet alone first, so that its braces cannot close the blocks around it.
@@ -470,7 +473,10 @@ def limit_to_paths(match: Options, route: Options) -> Options | None:
 
 
 def with_condition(route: Options, condition: Options) -> Options:
-    """Return `route` for only those requests that also meet `condition`."""
+    """Return `route` for only those requests that also meet `condition`.
+
+    The option `also` lists further conditions, all of which a request has to meet.
+    """
     return {**route, "also": [*route.get("also", ()), condition]}
 
 
