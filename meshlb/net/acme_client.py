@@ -339,7 +339,10 @@ class AuthorityClient:
         return pending
 
     def refusal(self, order: Order) -> tuple[AuthorityError, Sequence[str]]:
-        """Return why an order has failed, and the names whose authorization is still pending."""
+        """Return why an order has failed, and the names whose authorization is still pending.
+
+        The error's `blamed` has the names that the authority refuses, if it says which.
+        """
         error_by_name = dict[str, str]()
         pending_names = []
         remedies = _REMEDIES
@@ -453,6 +456,9 @@ class AuthorityClient:
         self, names: Sequence[str] = (), *, fetches_order: bool = False
     ) -> Iterator[None]:
         """Convert errors into an `AuthorityError` that says whether the order can continue.
+
+        Its `ends_order` means that the order has failed for good. `was_reached` is false if the
+        authority gave no usable response, or is itself at fault. `blamed` are the refused names.
 
         Args:
             names: the names in the request, some of which the authority may reject.

@@ -55,6 +55,7 @@ class Alarm:
 
     def fire(self, now: float) -> None:
         """Call the alarm's function; if it raises, wake `run`, which raises that exception."""
+        # Report the delay as the lag of this process's event loop.
         own_lag.note(now - self.at)
         self.at = math.inf
         try:
@@ -148,7 +149,7 @@ def current_alarms() -> Alarms:
 
 
 async def repeat(step: Callable[[], float | None], first_s: float | None = None) -> None:
-    """Call `step` repeatedly, at times that are aligned with other periodic work (see `ticks`).
+    """Call `step` repeatedly, at multiples of its period, so that periodic work wakes together.
 
     Args:
         step: returns the period for its next call in seconds, or None to stop.

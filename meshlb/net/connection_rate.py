@@ -45,7 +45,11 @@ def connection_limit_of(settings: ListenerSettings, limits: Limits | LimitPlan) 
 def connection_limit_for_port(
     name: str, limit: ConnectionLimitSettings | None, limits: Limits | LimitPlan
 ) -> Limit | None:
-    """Return the cluster-wide connection rate limit of the port called `name`, if it has one."""
+    """Return the cluster-wide connection rate limit of the port called `name`, if it has one.
+
+    `limits` holds all rate limits of this process; a `LimitPlan` collects those of a configuration
+    that is not in force yet.
+    """
     if limit is None:
         return None
     return limits.of(

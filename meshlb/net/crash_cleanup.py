@@ -4,8 +4,8 @@ The helper is a small process that waits at a socket whose other end this proces
 closes that end when the process ends, whatever the cause; none of the process's own threads could
 do anything by then. The helper first removes the addresses that the dead process had on the network
 interfaces, then notifies the other cluster members with a datagram that was prepared in advance.
-Last, it writes a file for the next process of the node. There is no clean-up while the process is
-merely stopped (SIGSTOP), or if the whole machine fails.
+Last, it writes a file that tells the node's next process about the leases on these addresses. There
+is no clean-up while the process is merely stopped (SIGSTOP), or if the whole machine fails.
 
 This file is also the helper's program: it runs without any other part of meshlb, so that it takes
 little memory and starts at once.
@@ -66,8 +66,7 @@ class CrashCleanup:
         """Replace the instructions for the clean-up.
 
         Args:
-            removals: netlink requests to the kernel, see
-                `meshlb.net.addresses.interfaces.removal_request`.
+            removals: packed netlink requests, each of which removes one floating (virtual) IP.
             datagram: the message for the receivers, sent once the addresses have been removed.
             members: the address family and the address of each receiver.
             handoff_content: the content of the file for the next process.

@@ -7,8 +7,8 @@ with each request. A connection that closes earlier is taken out of its bucket, 
 can be reused while it is still in the processor's caches.
 
 If the wheel is late, this process was stalled or overloaded, so a peer may only just have received
-what it should answer. The wheel then postpones the checks by `GRACE_S`. Tasks use `own_time` for
-the same purpose.
+what it should answer. The wheel then postpones the checks by `GRACE_S`. Trio tasks have time-outs
+that likewise leave out stalls, in `net/own_time.py`.
 """
 
 import math
@@ -59,7 +59,9 @@ class Deadlines:
     def __init__(self) -> None:
         self._buckets: _Buckets = {}
         self._exact_buckets: _Buckets = {}
+        """The objects from `add_exact`, whose ticks are not whole numbers."""
         self._grace_until = -math.inf
+        """The end of the grace period, before which only exact checks are made."""
         self._may_give_grace = True
         self.next_at = math.inf
 

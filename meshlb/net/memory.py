@@ -83,7 +83,7 @@ class ReleaseTrigger:
 
 
 class _CpuReading(NamedTuple):
-    """The CPU time that the process had used (`cpu_s`) at the time `at`."""
+    """The CPU time that the process had used (`cpu_s`) at the time `at`, on trio's clock."""
 
     at: float
     cpu_s: float
@@ -104,6 +104,8 @@ async def manage_memory(processes: int) -> None:
         """Evict cache entries, and release memory if that is due; return the next period."""
         nonlocal trigger, check_reading, step_reading
         now = trio.current_time()
+        # `budget` is the memory allowance that all caches of this process share. `tidy` drops their
+        # expired entries.
         has_more_to_evict = budget.tidy(now)
         if has_more_to_evict:
             return EVICT_AGAIN_S

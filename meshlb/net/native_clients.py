@@ -1,7 +1,7 @@
 """Python's handle on native clients: those that exist only as structs in the C fast path.
 
-Python can count them, or take them over. See `proxy/native/clients/clients.h` and decision 76 in
-docs/adr/.
+The fast path is the event loop in C, which serves clients without calling Python. Python can count
+these clients, or take them over. The structs are in `proxy/native/clients/clients.h`.
 """
 
 from collections.abc import Sequence

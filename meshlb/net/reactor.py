@@ -108,7 +108,8 @@ class FastPath(Protocol):
     """The C event loop, which dispatches events and handles some without calling Python.
 
     A native client is one that exists only as a C struct. A `plan` is routing that has been
-    compiled for the C code. An exchange is one request with its response.
+    compiled for the C code. An exchange is one request with its response. A flow is the datagrams
+    between one UDP client and its backend. A tunnel relays bytes between a client and a backend.
     """
 
     @property
@@ -158,7 +159,7 @@ class FastPath(Protocol):
         """Serve the new connection `fd` in C; return False if Python has to keep it.
 
         Args:
-            plan: the listener's `opening_plan`.
+            plan: the listener's plan for new connections, for HTTP or for plain TCP.
             peer: the client's IP address, as text.
             address_pair: the addresses from the client's PROXY header, if any.
         """
@@ -167,17 +168,24 @@ class FastPath(Protocol):
     def connect(
         self, plan: object, sock: object, key: object, origin: object, attempt: object, at: float, /
     ) -> None:
-        """Connect a client that arrived at the time `at` to a backend; see `listeners.tcp_plan`."""
+        """Connect a TCP client that arrived at the time `at` to the backend that `plan` is for.
+
+        Args:
+            sock: the client's descriptor or TLS channel.
+            key: the session key, if any.
+            origin: the client's credentials, and how many bytes it has sent so far.
+            attempt: the first bytes for the backend, and the callback for a failure to connect.
+        """
         ...
 
     def own_flow(
         self, plan: object, address_pair: object, client: bytes | None, state: object, /
     ) -> None:
-        """Take over a UDP flow; see `udp_plan`.
+        """Take over a UDP flow, including its socket to the backend.
 
         Args:
             address_pair: the packed addresses that identify the flow.
-            client: None if the flow has no session key.
+            client: the client's address; None if the flow has no session key.
         """
         ...
 
@@ -201,9 +209,9 @@ class FastPath(Protocol):
             upstream: the backend's descriptor or TLS channel.
             key: the session key, if any.
             credentials: the client's credentials, for later access checks.
-            tally: the tunnel's `TunnelTally`, if any.
-            event_flags: flags for the bytes that were sent before the start; see
-                `tunnel.outcome_flags`.
+            tally: the tunnel's data for the access log, such as its byte counts, if any.
+            event_flags: bits that say which sides have sent bytes already. They help to decide
+                whether the tunnel counts as served or as failed.
         """
         ...
 

@@ -24,6 +24,7 @@ class PolicyAdapter(HTTPAdapter):
         super().__init__()
 
     def _new_context(self) -> ssl.SSLContext:
+        """Return a context with only the ciphers and versions that meshlb and the machine allow."""
         return restricted(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
 
     def init_poolmanager(self, *args: Any, **options: Any) -> None:

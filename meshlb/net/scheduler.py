@@ -1,8 +1,7 @@
 """Rations expensive work, such as TLS handshakes, so that connected clients are still served.
 
 Suppose 10,000 clients connect at once. Doing all their handshakes first would stall every open
-connection. So such steps are queued, and the most advanced `Stage` goes first (decision 58 in
-docs/adr/).
+connection. So such steps are queued, and the most advanced `Stage` goes first.
 
 The reactor handles epoll events in batches. For as long as work is queued, each batch is followed
 by a round of queued steps. A round is limited by time, because one signature may cost as much as a
@@ -72,8 +71,11 @@ class SchedulerReactor(Protocol):
     """The part of the reactor that a scheduler uses."""
 
     batch: int
+    """The number of the current batch of events."""
     events: int
+    """How many events that batch had."""
     now: float
+    """Trio's clock, read once for each batch."""
 
     def call_after_batch(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, after the events of this batch or the next."""
@@ -98,6 +100,7 @@ class Scheduler:
         self._steps_left = 0
 
         self._busy_since = 0.0
+        """When the queues last stopped being empty."""
         self._expected_events = 0
         """How many events are still expected from the first steps of new clients."""
         self._hang_up_epoll = select.epoll()
@@ -150,7 +153,8 @@ class Scheduler:
     async def run(self, work: Callable[[], T], stage: Stage) -> T:
         """Call `work` now or in a later round, and return its result.
 
-        It is not called after a cancellation. The time-outs of `own_time` do not count the wait.
+        It is not called after a cancellation. The task's time-outs from `own_time`, which are meant
+        to measure a peer's delay, do not count the wait.
         """
         call = _TaskCall(work)
         if not self.try_now(call.step, stage):

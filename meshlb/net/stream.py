@@ -6,8 +6,9 @@ keeps the backlog below one read plus one HTTP head. A `ReactorStream` knows nei
 is at its other end.
 
 The base class also has the hooks by which a node manages any client: `drain` and `cut` when it
-stops, and `park` and `detach` in a hot upgrade. A detached stream ends with `abandon` if the new
-process has taken its socket, and resumes with `attach` if not.
+stops, and `park` and `detach` in a hot upgrade, where a new process takes over the connections. A
+detached stream ends with `abandon` if that process has taken its socket, and resumes with `attach`
+if not.
 """
 
 import contextlib
@@ -131,7 +132,9 @@ class ReactorStream:
         self.muted = False
         self.progress_at = reactor.now
         self._acked_bytes = 0
+        """The kernel's count of acknowledged bytes at the last `poll_last_delivery`."""
         self._interest = 0
+        """The epoll events for which the socket is watched, unless it is muted or detached."""
         self._check_tick = 0
 
     def on_event(self, event: int) -> None:
@@ -188,7 +191,8 @@ class ReactorStream:
     def check_by(self, at: float) -> None:
         """Make sure that the time-outs are checked by `at`, moving a later check forward.
 
-        This is for streams whose `check_deadline` calls `cancel_check`.
+        This is for streams whose `check_deadline` calls `cancel_check`. In others, a check that has
+        already taken place would seem to be pending.
         """
         # A tick is the end of its bucket, so this compares `at` with the bucket's beginning.
         if not self._check_tick or (self._check_tick - 1) * TICK_S > at:
@@ -225,8 +229,8 @@ class ReactorStream:
 
     @property
     def can_leave_to_c(self) -> bool:
-        """Whether the C fast path could take over the socket now."""
-        # C can use a TLS channel only if that has a `RecordLayer`.
+        """Whether the fast path, the event loop in C, could take over the socket now."""
+        # C can use a TLS channel only if its TLS records are already read and written in C.
         is_supported = self.is_plain or getattr(self._sock, "records", None) is not None
         return is_supported and self.backlog is None and not (self.closed or self.muted)
 

@@ -64,6 +64,8 @@ class JobThreadPool:
         """
         # The kernel gives out the lowest free number, which shows how many are in use.
         with socket.socket(socket.AF_UNIX) as probe:
+            # The count includes the new thread. `left_to_requests` is the limit up to which
+            # connections to backends may be opened.
             return self._thread_count == 1 or probe.fileno() < left_to_requests()
 
     async def _add_thread(self) -> None:

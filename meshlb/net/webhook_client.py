@@ -44,6 +44,7 @@ def post(
         if (settings.url is None) == (settings.url_file is None):
             return PostFailure("set either `webhook.url` or `webhook.url_file`")
         url = _url(settings)
+        # Some options, such as `format`, cannot be combined with a mail URL.
         if conflict := settings.mail_conflict(url):
             return PostFailure(conflict)
         if file := settings.authorization_file:
@@ -99,6 +100,7 @@ def _send_mail(
     reason = f"the relay refuses {len(refused)} of the recipients; check `to`"
     # An SMTP reply of 4xx is a temporary refusal.
     deferred = tuple(name for name, code in refused.items() if code // 100 == 4)
+    # `is_partial` keeps the mail from being sent again to those who have got it.
     return PostFailure(reason, is_partial=True, deferred=deferred) if refused else None
 
 

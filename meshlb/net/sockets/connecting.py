@@ -40,7 +40,8 @@ async def connect_tcp(
     A host name is looked up each time; of several addresses the first one that answers is used.
 
     Args:
-        timeout_s: the limit for the look-up and the connection together; see `own_time`.
+        timeout_s: the limit for the look-up and the connection together. Time in which this process
+            itself is stalled does not count.
         preamble: sent before anything else, such as a PROXY header.
 
     Raises:
@@ -127,7 +128,7 @@ def pack_sockaddr(sockaddr: SocketAddress | UnixSocketAddress) -> bytes:
 
 
 def begin_connecting(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
-    """Return a non-blocking stream socket that is being connected; see `local_ports`.
+    """Return a non-blocking stream socket that is being connected, from any free local port.
 
     The first write shows the outcome: it raises `BlockingIOError` while the connection is pending.
 

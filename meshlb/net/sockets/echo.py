@@ -129,6 +129,7 @@ async def is_port_open(
         if_refused: the result if the machine answers, but refuses the connection.
     """
     try:
+        # This time-out leaves out stalls of this process, which are not the peer's fault.
         with trio.socket.socket(family_of(ip)) as sock, own_time.move_on_after(timeout_s):
             # The first option holds back the handshake's ACK, and the second makes `close` reset.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)

@@ -73,7 +73,7 @@ def connect_from_free_port(family: socket.AddressFamily, target: Target) -> sock
     except OSError as error:
         if error.errno != errno.EADDRNOTAVAIL:
             raise
-        # The kernel has found no free port, so choose one here.
+        # The kernel has found no free port, so draw some here, and keep them for later calls.
         cache(_drawn_ports, target, _draw_ports(), TARGETS_MAX)
         if (sock := _connect_from_drawn_port(family, target)) is None:
             raise

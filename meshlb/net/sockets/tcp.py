@@ -150,7 +150,7 @@ def _bind(
     """Return a non-blocking socket that is bound and does not listen yet; the caller owns it.
 
     With `may_be_absent` the machine need not have the address yet. With `shares_port` the socket
-    may share its port with others, see `meshlb.net.sockets.shared_ports`.
+    may be bound beside one at an overlapping address, such as `0.0.0.0:80` and `10.0.0.1:80`.
 
     Raises:
         ListenError: the address cannot be bound; the message says why.

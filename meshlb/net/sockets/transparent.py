@@ -32,7 +32,7 @@ _HEADER: Final = struct.Struct("!4H")
 
 
 class TransparentHeaders(NamedTuple):
-    """The parts of the headers that are the same for all datagrams of a flow."""
+    """The parts of the headers that are the same for all datagrams of a client to its backend."""
 
     backend: Source
     """The backend's address with port 0, as a raw socket expects it."""
@@ -45,7 +45,7 @@ class TransparentHeaders(NamedTuple):
 
 
 def transparent_headers_for(client: Source, backend: Source) -> TransparentHeaders | None:
-    """Return the headers for the datagrams from `client` to `backend`.
+    """Return the headers for the datagrams from `client` to `backend`, both tuples of `socket`.
 
     The result is None if no packet with the client's address can reach the backend.
     """
