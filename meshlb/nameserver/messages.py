@@ -1,9 +1,10 @@
 """Parses DNS queries, and builds the answers of the authoritative name server.
 
-Each delegated name is a zone of its own, with addresses, a SOA record and NS records at its apex
-and nothing below, apart from the TXT records of ACME challenges. So queries for other types get an
-empty answer, and other names below do not exist. Everything else is refused. A message that is
-itself a response gets no answer, so two servers never answer each other.
+Each name that is delegated to this server is a zone of its own, with the addresses of the cluster's
+nodes, a SOA record and NS records at its apex. There is nothing below, apart from the TXT records
+of ACME challenges. So queries for other types get an empty answer, and other names below do not
+exist. Everything else is refused. A message that is itself a response gets no answer, so two
+servers never answer each other.
 
 Anybody can send queries, so the parser reads only the question and EDNS, and uses dnspython only
 for names.

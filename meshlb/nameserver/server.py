@@ -100,6 +100,7 @@ class NameServer:
         async with trio.open_nursery() as nursery:
             for sock in sockets:
                 if sock.type is socket.SOCK_STREAM:
+                    # `keep_running` reports an exception as a bug, and starts the task again.
                     nursery.start_soon(keep_running, COMPONENT, self._serve_streams, sock, nursery)
                 else:
                     nursery.start_soon(keep_running, COMPONENT, self._serve_datagrams, sock)
@@ -202,6 +203,7 @@ class NameServer:
         """Answer the queries of one TCP connection in order, also if the client pipelines them."""
         received = bytearray()
         while True:
+            # This time-out leaves out stalls of this process, which are not the client's fault.
             with own_time.move_on_after(IDLE_TIMEOUT_S) as timeout:
                 while not _has_message(received):
                     chunk = await stream.receive_some(_READ_BYTES)

@@ -35,6 +35,8 @@ async def machines_using(addresses: Sequence[IpInterface]) -> dict[str, str]:
         for _ in range(PROBES):
             with suppress(OSError):
                 other = await neighbours.probe(ip_address(host), interface_index, PROBE_INTERVAL_S)
+                # A machine that answers without `has_address` is itself only probing for the
+                # address.
                 if other is not None and other.has_address:
                     mac_by_ip[host] = other.hardware_address
                     return

@@ -308,7 +308,10 @@ class Interfaces:
     """The interfaces in the network namespace of this process, and their addresses."""
 
     def __init__(self) -> None:
-        """Open the netlink socket only when it is needed, since a sandbox may forbid it."""
+        """Open the netlink socket only when it is needed, since a sandbox may forbid it.
+
+        Methods take an interface by its `index`, the kernel's number for it.
+        """
         self._socket: socket.socket | None = None
         self._sequence = 0
         """The netlink sequence number of the latest request."""

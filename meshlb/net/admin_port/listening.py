@@ -62,7 +62,7 @@ class AdminSocket:
 
 
 def open_local_socket(bind: Address | UnixPath) -> AdminSocket | None:
-    """Open the additional Unix socket for local commands; see the module `own_socket`.
+    """Open the additional Unix socket by which root and the node's own user run local commands.
 
     Return None if the admin API's address `bind` is not the default one, or if none of the socket's
     paths can be used.
@@ -79,6 +79,7 @@ def open_local_socket(bind: Address | UnixPath) -> AdminSocket | None:
 
 
 def _listen_tcp(bind: Address) -> socket.socket:
+    # `may_be_absent` allows an IP address that the machine does not have yet.
     sock = bind_tcp(bind, may_be_absent=True)
     try:
         sock.listen(BACKLOG_CONNECTIONS)

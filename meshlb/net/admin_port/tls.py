@@ -21,8 +21,8 @@ from meshlb.net.tls.port_stream import PortStream, begins_tls, discard_until_clo
 from meshlb.net.tls.to_clients import ServerTls
 
 PLAIN_PATHS: Final = frozenset({"/healthz", "/readyz", "/v1/invitation"})
-"""The paths that need no TLS: those of health probes, and one whose response has its own
-encryption.
+"""The paths that need no TLS: those of health probes, and the one with the files for a joining
+node, which are encrypted for that node.
 """
 
 LOG_EVERY_S: Final = 60.0
@@ -96,6 +96,7 @@ class AdminTls:
         if path in PLAIN_PATHS:
             return None
         if isinstance(stream, TlsStream):
+            # `proof` has the TLS version and the client's certificates from the handshake.
             if self._server.accepts(stream.proof):
                 return None
             return "tls_refused", (

@@ -105,6 +105,7 @@ class _Resolver(trio.abc.HostnameResolver):
         if pending is None:
             pending = self._pending[call] = _PendingLookup()
             # A system task, so that the look-up goes on for the others if this task is cancelled.
+            # `keep_running` reports an exception as a bug, which would otherwise end trio.
             trio.lowlevel.spawn_system_task(
                 keep_running, "name look-ups", self._run_lookup, call, pending
             )

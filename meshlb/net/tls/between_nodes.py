@@ -46,6 +46,7 @@ class MutualTls:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_REQUIRED
             try:
+                # Allow only the ciphers that both meshlb and the machine's policy accept.
                 restricted(context, "1.3", to_node=True)
                 authorities = Authorities(ca)
                 authorities.load(context)
@@ -74,6 +75,7 @@ class MutualTls:
 
         # The handshake's CA is unknown or not among ours, but another CA may verify the chain.
         verification = verify_again(stream.chain, self.server, ignores_dates=True)
+        # None means that the chain is unknown, or that this Python cannot verify it.
         return verification is not None and not verification.error
 
 
@@ -171,7 +173,7 @@ class TlsStream(trio.abc.Stream):
 
     @property
     def chain(self) -> bytes:
-        """The certificates that the peer has sent, as concatenated DER; see `client_chains`."""
+        """The peer's certificate and intermediates, as concatenated DER; empty if unknown."""
         return chain_of(self._tls)
 
     def peer_names(self) -> tuple[str, ...]:

@@ -73,7 +73,7 @@ def direct_openssl() -> openssl.OpenSsl | None:
 class RecordLayer(Protocol):
     """Reads and writes the TLS records of a `TlsChannel`, many in one system call.
 
-    The C fast path implements this.
+    The fast path implements this: the optional C code that serves clients without calling Python.
     """
 
     @property

@@ -6,8 +6,8 @@ inherits: the time of the verification, the time until which its result holds, a
 certificates.
 
 A `chain` here is the peer's certificate followed by the intermediates that it has sent, as
-concatenated DER. If OpenSSL cannot be called directly (see `openssl`), every chain is empty, and
-none is verified.
+concatenated DER. If this Python does not let `ctypes` call OpenSSL directly, every chain is empty,
+and none is verified.
 """
 
 import ctypes
@@ -114,7 +114,10 @@ def pop_refused_certificate(tls: Any) -> bytes:
 
 
 def verify_in_handshakes(context: ssl.SSLContext) -> None:
-    """Make `context` verify clients with `Verifier`, and resume only while the result holds."""
+    """Make `context` verify clients with `Verifier`, and resume only while the result holds.
+
+    Unlike OpenSSL alone, `Verifier` searches every CRL of every CA above the client.
+    """
     if (library := _library()) is not None:
         library.set_callbacks(context)
 

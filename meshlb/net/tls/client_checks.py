@@ -51,6 +51,7 @@ def _digest_of(settings: ClientCheckSettings) -> bytes:
     if settings.client_verify_depth < VERIFY_DEPTH_MAX:
         options += b"depth %d" % settings.client_verify_depth
     if settings.client_ca is not None:
+        # Releases that store other data in a session must not resume each other's sessions.
         options += SESSION_FORMAT
     contents = b"".join(hashlib.sha256(path.read_bytes()).digest() for path in files)
     return hashlib.sha256(contents + options).digest()
@@ -133,6 +134,7 @@ class ClientCertPolicy:
         """Apply this policy to all clients of `context`."""
         if self._trusted_cas is None:
             return
+        # `direct_openssl` is None if this Python does not let `ctypes` call OpenSSL.
         if direct_openssl() is None:
             self._trusted_cas.load(context)
         else:  # A large revocation list takes tens of megabytes, so all contexts share it.

@@ -1,7 +1,7 @@
 """Functions of OpenSSL that Python's `ssl` does not offer: ticket keys, strict ALPN, close_notify.
 
 They are called by `ctypes`, in the library that `_ssl` is linked with, through pointers in Python's
-TLS objects. The layout of these objects is checked before a pointer is followed (ADR 11). If
+TLS objects. The layout of these objects is checked before a pointer is followed. If
 anything is not as expected, `find` raises, and the caller has to manage without these functions.
 
 Python cannot set the keys with which a server encrypts session tickets. It cannot close one
@@ -68,7 +68,7 @@ class UnavailableError(Exception):
 
 
 class NativeTlsCallbacks(NamedTuple):
-    """The addresses of the C fast path's versions of this module's callbacks."""
+    """The addresses of the versions of this module's callbacks in meshlb's C code."""
 
     tickets: int
     """The ticket callback. It gets its keys from `_TicketKeyCallback.find`, whose address is stored
@@ -87,6 +87,7 @@ class ClientHelloFields(NamedTuple):
     protocols: bytes
     """The content of the ALPN extension."""
     offer: ClientOffer
+    """The ciphers, versions, signature schemes and curves that the client supports."""
 
 
 KeyParts = tuple[bytes, bytes, bytes]

@@ -1,6 +1,7 @@
 """Sets up TLS for the admin API and the Redis port, with the same `ServerTls` as listeners.
 
-With `issuer_file`, the node issues itself a certificate for its own names and addresses.
+With `issuer_file`, which holds a CA's certificate and key, the node issues itself a certificate for
+its own names and addresses.
 """
 
 import re
@@ -56,6 +57,7 @@ def port_tls(
 def _own_names(settings: Settings, bind: Address | UnixPath) -> list[str]:
     """Return the names and addresses of this node, as far as its configuration has them."""
     hosts = [settings.node.name, socket.gethostname(), "localhost", "127.0.0.1", "::1"]
+    # These are the addresses that the built-in name server gives out for this node.
     hosts += settings.dns_answer_addresses
     if isinstance(bind, Address):
         hosts.append(bind.host)

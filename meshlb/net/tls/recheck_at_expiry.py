@@ -1,7 +1,7 @@
 """Rechecks a listener's connected clients when a client certificate or a CRL expires.
 
 A connection may outlive its certificate. Only the earliest expiry is stored, so a client that
-leaves needs no clean-up. That is enough because each recheck (see `access_policy`) reports the
+leaves needs no clean-up. That is enough because each recheck reports the
 expiry of every remaining client again.
 """
 

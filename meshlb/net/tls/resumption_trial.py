@@ -1,8 +1,8 @@
 """Tests in memory whether a session of one TLS context can be resumed with another one.
 
 Nodes share their session ticket keys, so that a client can resume its session at any of them. That
-depends on details that Python does not guarantee (see `openssl`), so it is tested before it is
-used. No socket is opened.
+depends on the memory layout of Python's TLS objects, which Python does not guarantee, so it is
+tested before it is used. No socket is opened.
 """
 
 import ssl

@@ -19,7 +19,10 @@ log = structlog.get_logger()
 
 
 class SiteContexts(Generic[T]):
-    """The certificates of sites that clients have asked for so far."""
+    """The certificates of sites that clients have asked for so far.
+
+    Each is a `Candidate`: a TLS context, with the names and dates by which it is chosen.
+    """
 
     def __init__(self, sites: Sites, load: Callable[[Path], Candidate[T]]) -> None:
         """Read no file yet; `load` reads one when it is needed, or raises `ValueError`."""
@@ -62,6 +65,7 @@ class SiteContexts(Generic[T]):
         if (
             site is None
             or not site.certificates
+            # A Gateway's wildcard must not serve a more specific site that its listener excludes.
             or not self._sites.may_offer_certificates(host, name)
         ):
             return None

@@ -137,6 +137,7 @@ class UpstreamTls:
             ServerNameError: the backend has no certificate for `host`.
         """
         address_and_name = address, host or self.server_name_for(address)
+        # This clock stands still while the process is stalled, which is not the backend's fault.
         deadline = own_time.current_time() + timeout_s
         sock = await connect_tcp(address, timeout_s=timeout_s, preamble=first)
         remaining_s = deadline - own_time.current_time()
@@ -263,10 +264,11 @@ async def connect(
         scheduler: spreads the expensive steps over time; waiting for it is not part of
             `timeout_s`. None is for health probes, whose number does not grow with load, and which
             must not be delayed.
-        host: the SNI name, if the request has chosen it; see `ServerNameError`. If it is empty,
-            the pool's server name is used.
+        host: the SNI name, if it is taken from the client's request. If it is empty, the pool's
+            server name is used.
     """
     if scheduler is not None:
+        # At this stage, a connection waits behind handshakes in progress, but ahead of new clients.
         await scheduler.wait_turn(Stage.ADMITTED)
     if tls is None:
         return await connect_tcp(address, timeout_s=timeout_s, preamble=first)
@@ -359,7 +361,8 @@ def _new_context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContex
     context.options |= ssl.OP_NO_RENEGOTIATION
     # Python 3.11.2 sets this option itself: a truncated response would pass as complete.
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 1.1.1 lacks it.
-    # With `alt_names`, `_check_alt_names` takes the place of OpenSSL's check of the name.
+    # With the option `alt_names`, the certificate needs one of those names instead of the server
+    # name. `_check_alt_names` checks that.
     context.check_hostname = settings.verify and not settings.alt_names
     if not settings.verify:
         context.verify_mode = ssl.CERT_NONE

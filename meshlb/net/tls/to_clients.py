@@ -4,7 +4,7 @@ A listener's contexts are built all together or not at all, so a broken file lea
 alone. The contexts of sites, which are hosts from Kubernetes objects, are built on demand.
 
 The defaults: TLS 1.3, and 1.2 with forward secrecy and authenticated encryption; no renegotiation,
-no compression, no early data. The machine's policy may allow less, see `tls_policy`.
+no compression, no early data. The machine's policy in `openssl.cnf` may allow less.
 
 `ServerTls` has one SSL context for each certificate. A handshake begins in the default context. If
 there is a choice, OpenSSL calls back: `_on_client_hello` stores what the ClientHello offers, and
@@ -14,6 +14,9 @@ which applies these too.
 
 A `TlsProof` records what a client has proved in its handshake, so that `accepts` can recheck it
 after a reload.
+
+A `pair` is the settings of one certificate and its key. `direct_openssl()` gives access to the
+functions of OpenSSL that Python's `ssl` lacks; it is None if this Python cannot call them.
 """
 
 import functools
@@ -116,7 +119,7 @@ class TlsProof(NamedTuple):
     trusted ones if the session was resumed. Empty if the client has presented no certificate.
     """
     chain: bytes = b""
-    """The client's certificates as concatenated DER, see `client_chains`. Releases up to 0.2.0.dev0
+    """The client's certificate and intermediates as concatenated DER. Releases up to 0.2.0.dev0
     do not keep them.
     """
     server_name: bytes = b""
@@ -293,6 +296,8 @@ class ServerTls:
                 )
                 if self._lacks_default:
                     managed_pairs = [_self_signed_pair(files)]
+                # Tickets are shared with other nodes only if a self-test with one certificate
+                # succeeds.
                 self._shares_tickets = settings.resumption and _can_share_tickets(
                     next(iter([*settings.pairs, *managed_pairs])), c_callbacks
                 )
@@ -324,6 +329,7 @@ class ServerTls:
             settings.resumption,
             self._protocols,
         )
+        """All settings that go into a context; contexts are reused only while these are equal."""
         self._contexts: dict[tuple[bytes, ...], ListenerContext] = {}
         """The contexts other than the default one, by the content of their files."""
         if previous is None or previous._context_params != self._context_params:
@@ -477,6 +483,7 @@ class ServerTls:
 
     def _set_sni_callback(self, callback: Callable[..., int | None]) -> None:
         alert = ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
+        # `with_owner` passes the `TlsChannel`, and `fail_closed` turns an exception into the alert.
         self._default_context.sni_callback = fail_closed(with_owner(callback), alert)
 
     def _enable_host_policies(self) -> None:
@@ -532,6 +539,7 @@ class ServerTls:
             return ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
         self._choose_certificate(channel, name, context)
         channel.sni_and_cas = server_name, policy.authorities
+        # The CA that validates an ACME challenge is not asked for a client certificate.
         if not self.is_acme_challenge(channel):
             policy.apply_to_connection(connection)
             if policy.authorities:
@@ -676,6 +684,7 @@ def _candidate(context: ListenerContext, pair: CertificateSettings) -> Candidate
         key_type=loading.key_type_of(leaf),
         not_before=leaf.not_valid_before_utc.timestamp(),
         not_after=loading.usable_until(context.chain).timestamp(),
+        # Most clients would refuse such a certificate; `is_made_here` is meshlb's self-signed one.
         is_last_resort=not served_names or not loading.is_for_servers(leaf) or is_made_here(leaf),
     )
 
@@ -693,6 +702,7 @@ def _acme_pairs(
     from meshlb.config.certificates.loading import read_certificates, served_names
     from meshlb.net.tls.made_certificates import as_file, self_signed
 
+    # `ident` is a hash of the CA and the names in these ACME settings.
     paths = [files.enter_context(as_file(pair)) for pair in issued.pairs.get(acme.ident, ())]
     covered_names = {name for path in paths for name in served_names(read_certificates(path)[0])}
     if uncovered_hosts := [host for host in acme.hosts if host not in covered_names]:

@@ -200,6 +200,7 @@ class Verifier:
             return Verification(self._error_of(store_ctx) or _UNSPECIFIED)
 
         chain = self.path_of(store_ctx)
+        # Routes match on the names in a client's certificate, so these have to be readable.
         if not has_readable_names(self.der_of(chain[0])):
             return Verification(_UNREADABLE_NAME)
 
