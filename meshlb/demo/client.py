@@ -50,8 +50,10 @@ class SharedByClients:
     nodes: Mapping[str, str]
     """The address of each node."""
     outages: Outages
+    """The periods in which backends were out of service, which excuse a client's move."""
     story: EventLog
     score: Score
+    """The counters of all clients' results, which the demo shows."""
     http: httpx.AsyncClient
     message_interval_s: tuple[float, float] = (0.4, 1.2)
     """The time between two messages of a client."""
@@ -136,6 +138,7 @@ class DemoClient:
             self._check_session(message["session"])
         if message.get("who") != self._visitor:
             return False
+        # `said` is the backend's count of this client's messages.
         self._sent_count = max(self._sent_count, message["said"])
         self._shared.score.messages += 1
         return True
@@ -179,6 +182,7 @@ class DemoClient:
 
         back = f"{self.name} is back through {node}"
         if previous.boot_id == self._last_backend.boot_id:  # It is the same backend process.
+            # `remembered` is how many of this client's messages the backend has counted.
             if welcome["remembered"] < self._sent_count:
                 self._record_loss(
                     f"{backend} forgot {self._sent_count - welcome['remembered']} messages"

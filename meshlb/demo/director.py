@@ -71,7 +71,10 @@ class DemoOptions:
 
 
 def run_demo(options: DemoOptions) -> int:
-    """Run the demo; return the exit code, which is 0 only if no client had an unexcused loss."""
+    """Run the demo; return the exit code, which is 0 only if no client had an unexcused loss.
+
+    That is a lost session or basket, or a change of backend that no outage explains.
+    """
     console = Console(highlight=False, soft_wrap=not sys.stdout.isatty())
     with tempfile.TemporaryDirectory(prefix="meshlb-demo-") as directory, Ports() as ports:
         try:
@@ -97,7 +100,9 @@ class Director:
         self._console = console
         self._started_at = time.monotonic()
         self._outages = Outages()
+        """The periods in which backends were out of service, which excuse a client's move."""
         self._score = Score()
+        """The counters of all clients' results."""
         self._story = EventLog(lambda: time.monotonic() - self._started_at, self._on_event)
         self._is_stopping = False
         self._has_come_up = False
@@ -265,6 +270,7 @@ class Director:
         """Log a status line at intervals, for output that is not a terminal."""
         while True:
             await trio.sleep(REPORT_INTERVAL_S)
+            # A backend's pins are the sessions that the stick table binds to it.
             pins = ", ".join(
                 f"{name} {backend['pins']}" for name, backend in watch.backends.items()
             )
@@ -280,6 +286,7 @@ class Director:
             self._console.print(format_event(event))
 
     async def _count_conflicts(self, watch: MeshWatch) -> int | None:
+        """Return how many session keys were confirmed for two backends; None if unknown."""
         with trio.move_on_after(3.0):
             return await watch.count_conflicts()
         return None

@@ -25,7 +25,7 @@ PAUSE_BEFORE_FAILURE_S: Final = 2.0
 def start(folder: Path, output: int) -> "subprocess.Popen[bytes]":
     """Start this module as a subprocess that writes to the descriptor `output`, and close that.
 
-    Call this in the main thread; see `Child.start`.
+    Call this in the main thread: the kernel kills the subprocess when the calling thread ends.
     """
     try:
         return subprocess.Popen(

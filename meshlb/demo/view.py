@@ -1,6 +1,8 @@
 """The terminal view of the demo: nodes, backends, clients, events, and suggestions.
 
-It draws the state of `stage`, `mesh_watch` and `story`, and writes the summary at the end.
+It draws the demo's processes (`stage`), what the nodes report (`watch`), the clients' results
+(`score`) and the event log (`story`), and writes the summary at the end. A pin binds a session to a
+backend.
 """
 
 from collections.abc import Callable, Sequence
@@ -171,7 +173,10 @@ def _grid(*columns: str) -> Table:
 
 
 def summary(score: Score, *, title: str, conflicts: int | None) -> Sequence[str]:
-    """Return the results of the clients, in lines for the end of the demo."""
+    """Return the results of the clients, in lines for the end of the demo.
+
+    `conflicts` is the number of session keys that were confirmed for two backends; None if unknown.
+    """
     conflict_count = "unknown" if conflicts is None else str(conflicts)
     return (
         title,

@@ -93,6 +93,7 @@ class ProgramSnapshot:
                 sys.path_importer_cache.update(
                     {folder: _SnapshotFolderFinder(folder, self) for folder in self.folders}
                 )
+                # This comes last, because a non-empty `parent_folders` marks the index as loaded.
                 self.parent_folders = index["homes"]
         return bool(self.parent_folders)
 

@@ -89,6 +89,7 @@ class _WritableSnapshot(ProgramSnapshot):
         try:
             with open(self.descriptor, "wb", closefd=False) as file:
                 file.write(self._header)
+            # `_write_all` compares this, to notice an installation that runs in between.
             self._stat_at_start = os.stat(__file__)
             for package in PACKAGES:
                 self._list_package(package)

@@ -1,4 +1,4 @@
-"""Runs the subprocesses of a demo or a drill, and makes sure that none is left behind.
+"""Runs the subprocesses of a demo or a drill (a failure test), and leaves none of them behind.
 
 An orderly stop sends SIGTERM first. If the parent dies, the kernel kills the child.
 """

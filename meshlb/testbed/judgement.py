@@ -4,7 +4,7 @@ A session may leave its backend only during an outage of that backend, as report
 then, its user must get neither a worse response than before nor a long wait. The checks rely on the
 session's pin, the stick-table entry that binds it to a backend.
 
-This module does no I/O. Times are passed in, as seconds on one clock.
+A drill is a failure test. This module does no I/O. Times are passed in, as seconds on one clock.
 """
 
 from collections import defaultdict, deque
@@ -299,6 +299,7 @@ class SessionRecord:
     def _adopt_pin(self, pin: ReportedPin, now: float, has_new_key: bool) -> BackendChange | None:
         """Adopt `pin` unless it is older than the known one; return any change of backend."""
         previous = self.pin
+        # The node that reports this pin has not learnt of the latest move yet.
         if previous is not None and pin.pool == previous.pool and pin.epoch < previous.epoch:
             return None
         self.pin = pin

@@ -4,9 +4,9 @@ This module defines batches, and limits what the MessagePack may contain. `schem
 layout of each message from the annotations in `messages`, so the code has no second description of
 it.
 
-A batch is an array of messages. A message is an array `[type id, field, ...]`, in the order of the
-fields of its dataclass. A nested record is an array of its fields without an id. Enums are sent by
-value.
+A batch is an array of messages, and is sent in a datagram or in a frame, the encrypted unit of a
+TCP stream. A message is an array `[type id, field, ...]`, in the order of the fields of its
+dataclass. A nested record is an array of its fields without an id. Enums are sent by value.
 
 `decode` ignores additional fields and messages with an unknown type id, so that a later version can
 add some. For any other deviation it raises `WireError`, and it never raises anything else.
@@ -109,7 +109,7 @@ def decode(
 
 
 def encode_large(message: Message) -> bytes:
-    """Encode one message of any size, outside a batch, for `parts` to split it up."""
+    """Encode one message of any size, outside a batch; the caller splits it over frames."""
     message_class: Any = type(message)
     return _pack(_generate_writer(message_class)(message))
 

@@ -11,7 +11,7 @@ caller passes in a fresh X25519 key, and decides whether to admit a peer that ha
                                                         identity, public key, proof
         PROVE  ────────────────────────────▶            proof
                ◀──────────────────────────── ACCEPT     or, at any point, REFUSE with a reason
-        sealed frames ◀────────────────────▶ sealed frames
+        sealed frames ◀────────────────────▶ sealed frames, which are encrypted and authenticated
 
 Keys and proofs come from HKDF over the X25519 result, the chosen secret and the transcript, which
 is a hash of HELLO and WELCOME. So a stolen secret does not decrypt recorded streams, and an
@@ -82,8 +82,8 @@ class Identity:
     clusters: tuple[int, ...] = ()
     """The id of the node's cluster, followed by the ids of the clusters from which that descends.
 
-    A cluster's id is the `origin` of its list of voters. The tuple is empty if the node would join
-    any cluster.
+    An id is a random number. A cluster draws a new one when it has lost its majority for good, and
+    then descends from its former self. The tuple is empty if the node would join any cluster.
     """
 
 
@@ -96,9 +96,11 @@ class Hello:
     key_ids: tuple[KeyId, ...]
     """The ids of the secrets that the initiator holds."""
     label: ClusterLabel
+    """A hash of the cluster's name."""
     identity: Identity
     public_key: PublicKey
     features: int = 0
+    """The initiator's optional capabilities, as `Feature` bits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,6 +270,8 @@ class _Side:
         """Prepare one handshake.
 
         Args:
+            keyring: the cluster secrets that this node holds.
+            label: the hash of the cluster's name, which the peer has to have too.
             ephemeral: fresh random bytes, which become this side's X25519 private key.
             is_synced: whether this node has finished joining its cluster; sent in a REFUSE.
         """

@@ -4,6 +4,10 @@ Each limit is checked before anything of that size is allocated, and a peer that
 violates the protocol. The limits of a node's queues and tables are not here, but next to the code
 that holds them.
 
+A pin is an entry of the stick table, which binds a session key to a backend. A replicated value,
+such as a Redis key, is agreed on by Paxos, and its ballot serves as its version. A boot id is a
+random number that a node draws at each start.
+
 Spec: protocol/messages.toml, `[limit]`; protocol/spec/sealing.md and protocol/spec/messages.md.
 """
 
@@ -47,7 +51,7 @@ MESSAGES_PER_FRAME_MAX = 4_096
 """The number of messages in one batch."""
 
 MEMBERS_PER_MESSAGE_MAX = 512
-"""The number of member updates in one PushPull."""
+"""The number of member updates in one PushPull, the message that lists all known members."""
 
 PINS_PER_MESSAGE_MAX = 512
 """The number of pins in one message. They take at most about 150 kB, so they fit into a frame."""
@@ -56,10 +60,10 @@ BUCKETS = 4_096
 """The number of key ranges into which the stick table is divided, to compare it by checksums."""
 
 POSITIONS_PER_MESSAGE_MAX = 512
-"""The number of positions in replication logs that one Digest reports."""
+"""The number of positions in replication logs that one Digest, a table's summary, reports."""
 
 KEYS_PER_MESSAGE_MAX = 512
-"""The number of session keys in one BucketKeys or BucketPins."""
+"""The number of session keys in one BucketKeys or BucketPins, which compare stick tables."""
 
 PACKED_PIN_BYTES = 39
 """The size of one pin in a TableRun, the message that transfers the stick table in bulk."""
@@ -103,7 +107,10 @@ KEYRING_SECRETS_MAX = VALUES_PER_FIELD_MAX
 """The most cluster secrets that a node holds at the same time."""
 
 KEY_OVERRIDES_MAX = 32
-"""The number of removed secrets in one KeyringState, and also the number of its cookie keys."""
+"""The number of removed secrets in one KeyringState, and also the number of its cookie keys.
+
+A cookie key is kept after a secret is replaced, to decrypt the cookies of that secret.
+"""
 
 REPLAY_WINDOW_BITS = 2_048
 """The size of the anti-replay window: how far a datagram may be behind its sender's newest one."""

@@ -9,6 +9,8 @@ Some field names recur. `request` is a number that the requester chooses and the
 orders conflicting changes. Lifetimes are sent as durations, not as clock readings, except where a
 field says otherwise. No message shows a secret in its repr.
 
+A message travels in a UDP datagram, or on a stream, the TCP connection between two members.
+
 Spec: protocol/messages.toml; protocol/spec/messages.md.
 """
 
@@ -48,6 +50,7 @@ class MemberUpdate:
     address: Address
     boot_id: BootId
     incarnation: int
+    """A number that the member raises to refute a suspicion that it is dead."""
     state: MemberState
     synced: bool
     """Whether the member holds the whole stick table, and so may own slots (ranges of its keys)."""
@@ -56,7 +59,11 @@ class MemberUpdate:
     """The lowest protocol version that the member speaks; see protocol/spec/messages.md."""
     version_max: int = 0
     features: int = 0
-    """The member's `Feature` bits. The highest bits carry other state; see `TERM_SHIFT`."""
+    """The member's `Feature` bits.
+
+    The highest 16 bits are a counter that rises, for example, when it gives up its slots or takes
+    them back.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +202,7 @@ class Verdict(enum.IntEnum):
     EXISTS = 1
     """There is a live pin already, which is in the answer."""
     FENCED = 2
-    """The answering member is not the primary or backup to ask, according to its own view."""
+    """The answering member is not the primary or backup to ask, by the members that it knows."""
     NOT_READY = 3
     """The answering member cannot decide yet; ask again."""
 
@@ -231,6 +238,8 @@ class ReplicateAnswer:
 @dataclass(frozen=True, slots=True)
 class ViewMarker:
     """Announces that the sender now assigns primaries and backups by the view `view_id`.
+
+    A view is the set of members that own slots, and its id is a hash of them.
 
     The sender has already sent all pins that it confirmed under earlier views. A primary waits for
     the markers of the other slot owners before it makes new pins, so that it overlooks no existing
@@ -295,7 +304,7 @@ class PullChunk:
 
 
 Hash64 = NewType("Hash64", int)
-"""The hash of one record, or the XOR of the hashes of many; see protocol/spec/replication.md."""
+"""The hash of one record (a pin or a tombstone), or the XOR of the hashes of many."""
 
 RunName = NewType("RunName", str)
 """The name of a pool, a backend or a node in a TableRun. Packed pins refer to it by its index."""

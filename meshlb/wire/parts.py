@@ -1,6 +1,7 @@
 """Splits messages with large values into parts that fit into a frame, and joins them again.
 
-A value may have 1 MiB, but a frame only 256 KiB, so its message travels in parts of 128 KiB.
+A replicated value, such as a Redis key, may have 1 MiB. A frame, the encrypted unit of a stream
+between members, has only 256 KiB, so such a value's message travels in parts of 128 KiB.
 
 Spec: protocol/spec/values.md, "Parts and common answers".
 """

@@ -81,7 +81,7 @@ def key_id_of(secret: bytes) -> KeyId:
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The cluster's secrets, one to `KEYRING_SECRETS_MAX`: the first one seals, all can open."""
+    """The cluster's one or more secrets: the first one seals, and all can open."""
 
     secrets: tuple[bytes, ...] = field(repr=False)
     key_ids: tuple[KeyId, ...] = field(init=False)
@@ -227,7 +227,8 @@ class DatagramOpener:
 
     Datagrams from the sender's current boot can be replays too, if this node started later than the
     sender. So opened datagrams are marked as unproven until the sender has answered a challenge,
-    which the caller reports with `mark_proven`.
+    which the caller reports with `mark_proven`. A challenge is a nonce that the sender has to send
+    back in a sealed datagram.
     """
 
     def __init__(self, keyring: Keyring, *, label: ClusterLabel) -> None:

@@ -1,7 +1,7 @@
 """Defines topics: the named, typed channels on which members broadcast to each other.
 
 A topic lets a feature send its own data without a new message type in the protocol.
-`Topic("fitness", WireReport)`, for example, names a kind of broadcast and the type of its payload.
+`Topic("name", SomeTuple)`, for example, names a kind of broadcast and the type of its payload.
 A payload is MessagePack, in which a named tuple or a dataclass is an array of its fields. A payload
 of the wrong type is refused here, so handlers need not check types.
 

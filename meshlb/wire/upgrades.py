@@ -22,7 +22,7 @@ class UpgradeQuery(NamedTuple):
 
 
 class UpgradeReport(NamedTuple):
-    """A member's answer to an `UpgradeQuery`. The admin API shows it as a `MemberUpgradeView`."""
+    """A member's answer to an `UpgradeQuery`, which the admin API shows."""
 
     pid: int = 0
     not_ready: str = ""

@@ -147,7 +147,7 @@ class Accept:
     ballot: Ballot
     value: Value | None
     earlier: tuple[Ballot, ...]
-    """The ballots of the earlier writes that `value` builds on; see `Record.earlier`.
+    """The ballots of the earlier writes that `value` builds on.
 
     They show a proposer whose answers were lost whether its write took effect.
     """
@@ -276,7 +276,7 @@ class Records:
 class DeletionsCheck:
     """Asks a voter which of these deletions it knows as the latest change of their keys.
 
-    A deletion is kept as a tombstone until all voters know it; see Forget.
+    A deletion is kept as a tombstone until all voters know it. A Forget then removes it.
     """
 
     request: int
@@ -344,7 +344,7 @@ class Abstention:
 
 @dataclass(frozen=True, slots=True)
 class DelegateAsk:
-    """Asks a voter to read or to replace a value on behalf of the sender, which abstains."""
+    """Asks a voter to read or to replace a value for the sender, which has stopped voting."""
 
     request: int
     key: ValueKey
@@ -386,7 +386,7 @@ class DelegateAnswer:
 
 
 AbstentionMessage = Abstention | DelegateAsk | DelegateAnswer
-"""The messages of the feature ABSTENTION."""
+"""The messages that are sent only to members that announce the feature ABSTENTION."""
 
 ValuesMessage = (
     Prepare

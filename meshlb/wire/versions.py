@@ -4,6 +4,10 @@ During a rolling upgrade, a node must send only what its peer understands. So th
 `Dialect`: their highest common version, and the optional features that both have.
 `SettingOverride`, for example, is sent only to a peer with `Feature.SETTINGS`.
 
+A pin binds a session key to a backend. A replicated value, such as a Redis key, is agreed on by
+Paxos among the voters. A witness is a member that only votes. An override is a state or setting
+that an operator changes at run time. A push gives all members the same configuration file.
+
 Spec: protocol/spec/messages.md, "Versions and features".
 """
 
@@ -69,7 +73,7 @@ class Feature(enum.IntFlag):
     ROOMS = 1073741824
     """This member reports its connections in rooms (sessions that clients share) on request."""
     PACKED_BALLOTS = 2147483648
-    """This member answers a RecordsPull whose ballots are packed."""
+    """This member answers a request for newer replicated values whose Paxos ballots are packed."""
     ROOM_NAMES = 536870912
     """This member can map a room's name to one session key, whichever rule of a pool finds it."""
     SITES = 4294967296
