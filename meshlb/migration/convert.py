@@ -154,7 +154,9 @@ def convert_text(
     except RecursionError:
         raise UnreadableError(f"{name}: its blocks are nested too deeply") from None
 
+    # This repairs or leaves out whatever would be invalid, with a note for each omission.
     draft.finish(directory)
+    # Pools in which the old proxy kept a client at the same machine get common sessions.
     share_sessions(draft)
     # Fail closed: refuse clients wherever an access rule could not be converted.
     add_refusals_for_lost_rules(draft, leave_open=leave_open)
@@ -175,6 +177,7 @@ def _write_and_validate(draft: Draft, text: str, name: str, directory: Path) -> 
                 f"proxy, or add them to [cluster] of each node: {options}{reasons}"
             )
         raise UnreadableError(f"{name}: found nothing in it that meshlb can serve{hint}{reasons}")
+    # `waits_for` names what a listener lacks in order to start.
     if all(listener.waits_for for listener in draft.listeners):
         reasons = "".join(f"\n{line}" for line in draft.notes.lines())
         raise UnreadableError(f"{name}: no listener can start without its certificates{reasons}")

@@ -54,6 +54,7 @@ def share_sessions(draft: Draft) -> None:
                     pool.place, pool.title, NOT_STICKY + _NOT_SHARED_ADVICE % other.title
                 )
                 break
+        # `tables` are the names of the HAProxy stick tables that a pool uses.
         owner.tables |= pool.tables
         for clue in clues:
             owners.setdefault(clue, {})[owner.name] = owner
@@ -81,6 +82,7 @@ def _try_to_share(pool: PoolDraft, owner: PoolDraft) -> bool:
     all_names = {row.options["name"] for row in pool.backends}
     non_sticky_names = all_names - {backend["name"] for backend in backends}
     common_keys = {*_session_keys(pool)} & {*_session_keys(owner)}
+    # The option `old_proxy` says how the replaced proxy found a client's backend.
     hashes_key = pool.options.get("old_proxy", {}).get("hash_of") == "key"
     # Without a common stick table, such pools chose the same machine only if their hashes agreed.
     relied_on_hash = (

@@ -153,6 +153,7 @@ def _note_mixed_classes(ingresses: Sequence[YamlNode], notes: Notes) -> None:
         first_line, *_ = classes.values()
         names = " and ".join(classes)
         advice = "they share the same listeners now: import each class on its own to part them"
+        # `exposes` marks a note about requests that the old proxy refused, and meshlb lets through.
         notes.add(first_line, f"the classes {names}", advice, exposes=True)
 
 
@@ -228,6 +229,7 @@ class _Reader:
         for ingress in ingresses:
             self._read_ingress(ingress)
 
+        # ingress-nginx buffers requests by default, whereas meshlb does not.
         config = ControllerConfig({"proxy-request-buffering": "on"})
         source_line = ingresses[0].place
         drafts = {
@@ -238,6 +240,7 @@ class _Reader:
         for host, host_draft in drafts.items():
             self._add_host_notes(host, host_draft)
 
+        # Routes are then tried in the order of the file, instead of the most specific one first.
         options: Options = {"first_route_wins": True}
         http_listener = self.draft.add_listener(
             source_line, "http", Address("0.0.0.0", HTTP_PORT), "port 80 of the Ingress", **options
@@ -302,6 +305,7 @@ class _Reader:
             has_tls = not tls_hosts.isdisjoint(("", host, f"*.{host.partition('.')[2]}"))
             host_spec = {**common_spec, "rules": host_rules, "tls": [{}] if has_tls else []}
             host_spec[HAS_OTHER_TLS] = bool(tls_hosts) and not has_tls
+            # The empty mappings are the Services and Secrets, which only a running node fills in.
             part = HostIngress(name, annotations, host_spec, {}, {})
             self.hosts.setdefault(host, []).append(
                 self._register_passthrough(host, part) if is_passthrough else part
@@ -612,6 +616,7 @@ class _Reader:
                     )
                     yield Requests(listener, conditions, row.position)
 
+        # By default, the import later adds routes that refuse the requests of each `lost` rule.
         self.draft.lost.append(LostRule(source_line, setting, advice, affected_requests))
 
     @cached_property

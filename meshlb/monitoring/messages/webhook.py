@@ -111,6 +111,7 @@ class WebhookUpdate(NamedTuple):
     posted: tuple[Notice, ...]
 
 
+# `in_lockdown` keeps this broadcast working while stolen cluster secrets are being replaced.
 WEBHOOK: Final = Topic("webhook", WebhookUpdate, in_lockdown=True)
 
 UNDELIVERED: Final = FindingType(
@@ -150,11 +151,15 @@ class Webhook:
         self._mail_started_at = math.inf
         """When the mail in progress was started; infinity if there is none."""
         self._heartbeat = Schedule()
+        """The timer and the recent failures of the heartbeat."""
         self._alert_resend = Schedule()
         """The timer for sending the open alerts to Alertmanager again."""
         self._muted_ids: set[str] = set()
+        """The ids of the findings that an operator has silenced."""
         self._announced_state = SenderState()
+        """This node's place in the election and its failures, as the peers were last told."""
         self._observed_ids: set[str] = set()
+        """The ids of the findings that `_on_findings` has last seen."""
         self._checked_settings: WebhookSettings | None = None
         """The settings that were last validated; None before that, or without a webhook."""
         self._settings_error = ""
@@ -162,6 +167,7 @@ class Webhook:
         self._last_failure = ""
         self._failing_since = math.inf
         self._mesh.broadcasts.handle(WEBHOOK, self._on_peer_update, on_gone=self._on_peer_lost)
+        # A peer gets all posted notices whenever it becomes reachable.
         self._mesh.best_effort.watch(opened=self._share_posted_notices, closed=self._on_peer_lost)
         cluster_findings.subscribe(self._on_findings)
 
@@ -210,6 +216,7 @@ class Webhook:
         await alarms.until(self._has_new_findings, FINDINGS_POLL_S)
 
     def _has_new_findings(self) -> bool:
+        # At `observe_at`, a wait ends, such as the delay before a finding is posted.
         return trio.current_time() >= self._outbox.observe_at or any(
             finding.id not in self._observed_ids for finding in self._cluster_findings.current()
         )
@@ -365,6 +372,7 @@ class Webhook:
         if self._is_mail and self._settings != self._checked_settings:
             self._mail_scope.cancel()  # A relay that hangs must not delay its replacement.
         if (settings := self._settings) is None:
+            # Leave the election of the sender, and drop the queued notices.
             self._outbox.withdraw()
             self._checked_settings = None
             self._announce()
@@ -398,6 +406,7 @@ class Webhook:
             self._muted_ids
             | (open_legacy_ids(findings, open_alerts) - {finding.id for finding in condensed}),
             trio.current_time(),
+            # A node in a minority reports no improvements, and ends only findings about itself.
             is_cut_off=any(
                 self._mesh.name in finding.incident.nodes for finding in minority_findings
             ),

@@ -1,9 +1,12 @@
 """Every metric of a node: its name, its labels, its help text, and the source of its value.
 
 `DEFINITIONS` defines the metrics, and `make reference` lists them for operators in
-docs/monitoring/metrics.md. The functions below return their current values by name. Each is a plain
+the manual. The functions below return their current values by name. Each is a plain
 number, a mapping from the values of the metric's only label, or pairs of a tuple of label values
 and a number.
+
+A finding is a problem that monitoring reports. A rebalance closes long-lived connections, to spread
+them over the nodes. A duty is work that a node with a fault leaves to healthier ones.
 """
 
 import re
@@ -284,7 +287,14 @@ def current_metrics(
     rebalancer: rebalancing.Rebalancer,
     lost_clients: LostClients,
 ) -> Iterator[Metric]:
-    """Return all metrics with their current values."""
+    """Return all metrics with their current values.
+
+    Args:
+        sources: the parts of the running node; its `ports` are the built-in services, such as the
+            Redis port and the name server.
+        lost_clients: tracks the clients of other nodes' floating addresses, to notify them if their
+            node fails.
+    """
     return collect(
         FAMILIES,
         _main_metrics(sources, cluster_findings)
@@ -321,6 +331,8 @@ def _main_metrics(
                 (listener_name, row.route, row.pool, row.backend, row.reason, reason.blame.value),
                 row.clients,
             )
+            # `earlier_outcomes` are counts from before an upgrade, which the built-in services' own
+            # counters lack.
             for listener_name, row in client_outcomes(
                 sources.ports, counters.proxy, sources.ports.earlier_outcomes
             )

@@ -53,11 +53,17 @@ class LiveSources(NamedTuple):
     """The parts of a running node that rules read in addition to the `Evidence` snapshot."""
 
     member: "MemberParts"
+    """The components that every member has, including a witness."""
     serving: "Serving"
+    """The components that serve clients, such as the listeners."""
     outlook: "EarlyWarnings"
+    """Finds early warnings about voters, floating addresses and limits."""
     left_behind: "LeftoverOverrides"
+    """Finds backend states and weights that a rollout, for example, has failed to undo."""
     rule_checks: "RuleChecks"
+    """Looks for sticky rules that do not work, in samples of each pool's traffic."""
     sessions: "SessionStatistics"
+    """The recent counts of known, new and moved sessions of all nodes."""
     webhook: "Webhook"
 
 
@@ -112,6 +118,7 @@ RULES: Final = (
             sources.serving.plane.listeners.transparency_faults()
         )
     ),
+    # These are configured IP addresses that the machine does not have.
     Rule(
         from_live_node=lambda sources, _: absent_address_findings(
             sources.member.absent.hosts(), sources.member.reloader.settings
@@ -120,6 +127,7 @@ RULES: Final = (
     ),
     Rule(from_live_node=lambda sources, _: stickiness_findings(sources.rule_checks.failing())),
     Rule(from_live_node=lambda sources, _: duplicate_id_findings(sources.sessions.duplicate_ids())),
+    # A room is a session that many clients share. It is split if they are at several backends.
     Rule(
         from_live_node=lambda sources, _: split_room_findings(
             sources.serving.rooms.misplaced_counts()
@@ -151,7 +159,7 @@ class RuleResults:
         return self._latest.get(rule, [])
 
     def with_sick_members(self, evidence: Evidence, other_findings: list[Finding]) -> list[Finding]:
-        """Return `other_findings` with the findings about sick members added; see `fitness`.
+        """Return `other_findings`, with those about members that run but have a fault added.
 
         That rule also rewrites the findings of other rules, so `run` cannot run it.
         """

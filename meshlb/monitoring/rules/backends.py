@@ -1,6 +1,8 @@
 """The monitoring rules for failing backends, traffic splits and service discovery.
 
-A finding with `after_s=ONLY_IF_OPEN` raises no new alert, but keeps an open one from ending.
+A finding with `after_s=ONLY_IF_OPEN` raises no new alert, but keeps an open one from ending. Any
+other `after_s` is how long it must last to be reported, which makes it an incident. A `stage` is
+another wording of the same problem, whose findings keep their id.
 """
 
 from collections.abc import Iterable, Iterator
@@ -112,6 +114,7 @@ def backend_findings(evidence: Evidence) -> Iterator[Finding]:
     """Yield findings for backends that are down or flap, and pools that ignore health checks."""
     for pool, backends in evidence.pools.items():
         # If no backend of the pool serves, a single finding about the pool names them all.
+        # `backends_down` lists only pools in which other backends serve.
         pool_still_serves = pool in evidence.status.backends_down
         for backend in (backend for backend in backends if backend.has_failed):
             if not backend.is_in_service:

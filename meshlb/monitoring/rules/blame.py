@@ -42,7 +42,10 @@ def is_failure(outcome: str) -> bool:
 
 
 def classify_clients(label_set: TrafficScope, outcome: str, clients: int) -> ClientCounts:
-    """Count a number of `clients` with the same outcome as served, failed or refused."""
+    """Count a number of `clients` with the same outcome as served, failed or refused.
+
+    `label_set` says where they were: at which node, listener, route, pool and backend.
+    """
     label, *remarks = outcome.split(":")
     if Remark.STRANGER in remarks:  # The client itself is at fault, so it is not counted.
         return ClientCounts(label_set, 0, {}, {})
@@ -60,6 +63,7 @@ def classify_clients(label_set: TrafficScope, outcome: str, clients: int) -> Cli
         label_set,
         served=clients if label == SERVED else 0,
         failed={label: clients} if is_failure(label) else {},
+        # `REFUSALS` are the outcomes that may be the fault of either side.
         refused={label: clients} if label in REFUSALS else {},
         proofs=proofs,
     )

@@ -1,4 +1,8 @@
-"""The monitoring rules for certificates, CAs, revocation lists and ACME orders."""
+"""The monitoring rules for certificates, CAs, revocation lists and ACME orders.
+
+A finding is an alert, made by calling its `FindingType`; a `stage` is another wording of the same
+problem. A `TrustWarning` is about a CA, a revocation list, a token or a backend's certificate.
+"""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime

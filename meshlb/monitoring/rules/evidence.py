@@ -86,6 +86,7 @@ class Evidence(NamedTuple):
     trust_warnings: Sequence["TrustWarning"] = ()
     """The warnings about CAs, revocation lists, tokens and backends' certificates."""
     outages: Sequence[Outage] = ()
+    """The detected outages of pools and listeners, in which clients keep failing."""
     tls_files: Callable[[TrafficScope], Iterable[object]] = lambda label_set: ()
     """A function that returns the certificates, CAs and CRLs of a failing pool or listener."""
     changes: Sequence[RecentChange] = ()
@@ -107,7 +108,7 @@ class Evidence(NamedTuple):
     refused_credentials: Sequence["CredentialFile"] = ()
     """The files in which the node has found a revoked credential."""
     awaited_voters: Sequence[str] = ()
-    """The absent voters that hold writes which this node has missed."""
+    """The absent voters that hold writes of replicated data which this node has missed."""
     tie: Tie = NO_TIE
     """The two sides of a failed network link, which both still reach a third member."""
     is_tie_broken: bool = False

@@ -2,7 +2,8 @@
 
 A member is called sick if it runs, but has a fault. It may then give up duties, that is, leave work
 such as holding floating addresses to healthier members. A `Diagnosis` is one failing check, either
-of one member or of the network path between two.
+of one member or of the network path between two. Its `given_up` are the duties that the fault has
+cost, and `is_over` means that the check passes again, but these duties have not yet returned.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -203,6 +204,7 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
 
     A diagnosis becomes the cause of a related finding, or else a finding of its own.
     """
+    # A tie is a failed link between two sides that both still reach a third member.
     findings = (
         [*others, _partial_partition_finding(evidence)] if evidence.tie.losers else list(others)
     )
@@ -279,6 +281,7 @@ def _partial_partition_finding(evidence: Evidence) -> Finding:
     ):
         side_names = [f"{zone} ({names})" for (zone,), names in zip(zones, side_names, strict=True)]
 
+    # A tie is broken once its losing side has left the majority.
     if evidence.is_tie_broken:
         effect = f"the majority goes on without {side_names[1]}"
     else:

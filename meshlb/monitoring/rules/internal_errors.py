@@ -1,4 +1,4 @@
-"""The monitoring rule for bugs that the node has survived; see `logs.bugs`."""
+"""The monitoring rule for bugs: unexpected exceptions that the node has survived."""
 
 import time
 from collections.abc import Iterable, Iterator

@@ -73,6 +73,8 @@ class LeftoverOverrides:
             revision = (pool, stored_record.stamp_ms)
             progress = unpack_progress(record._asdict())
             self._first_seen_at[revision] = previously_seen_at.get(revision, now)
+            # `process` names the command while it runs, and `held` has the overrides that it has
+            # set, by backend. After `LEASE_S` without a new revision, it counts as dead.
             is_running = progress.process and now - self._first_seen_at[revision] < LEASE_S
             if is_running:
                 accounted_for.update((pool, name) for name in progress.held)
@@ -96,6 +98,8 @@ class LeftoverOverrides:
 
             # A command that was killed may have set the weights just after its last record.
             until = iso_time(stored_record.stamp_ms / 1000 + LEASE_S * bool(progress.process))
+            # `plan` is empty once a rollout has ended. `weights` are those that the other pools of
+            # a canary's split had at first.
             is_unfinished_canary = progress.plan and progress.weights
             if is_unfinished_canary and _has_split_weight(evidence, pool, set_before=until):
                 yield UNWATCHED_CANARY(pool=pool)

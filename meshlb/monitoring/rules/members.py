@@ -1,6 +1,8 @@
 """The monitoring rules for missing cluster members, address conflicts and clock skew.
 
-A finding with `after_s=ONLY_IF_OPEN` raises no new alert, but keeps an open one from ending.
+A finding with `after_s=ONLY_IF_OPEN` raises no new alert, but keeps an open one from ending. A
+`stage` is another wording of the same problem, whose findings keep their id. A voter is a member
+that counts towards the majority.
 """
 
 import statistics

@@ -2,7 +2,8 @@
 
 If clients of the pool `app` get errors, a cause may be a dead backend there, or a reload just
 before. An outage has `label_sets`: the combinations of node, listener, route, pool and backend at
-which most of its clients fail.
+which most of its clients fail. Its `service` is the pool, route or listener that it is counted for,
+and its `scopes` locate it best, such as two backends of that pool.
 """
 
 import re
@@ -61,6 +62,7 @@ def outage_findings(evidence: Evidence, others: Sequence[Finding]) -> Iterator[F
         where = f"; listener {common.listener}" if common.listener and not scope.listener else ""
         where += f"; backend {common.backend}" if common.backend and not scope.backend else ""
         yield CLIENTS_FAIL(
+            # In a minor outage, the usual clients may still get what they came for.
             severity=WARNING if outage.is_minor else ERROR,
             service="\n".join(outage.service),
             scope=_describe_scopes(outage.scopes),
@@ -89,6 +91,7 @@ def _describe_scopes(scopes: Sequence[TrafficScope]) -> str:
 
     def describe_label(label: str, values: Sequence[str]) -> str:
         """Return words such as "backends s1, s2"; empty if no scope names a value."""
+        # `EVERY_ROUTE` is a pseudo-route that stands for a whole listener.
         names = sorted({*values} - {"", EVERY_ROUTE})
         if label == "listener" and names and names[0] in BUILT_IN_LISTENERS:
             return BUILT_IN_LISTENERS[names[0]]

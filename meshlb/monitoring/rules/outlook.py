@@ -3,7 +3,9 @@
 Redundancy is reported only if failures have removed it. A design without any, or an operator's
 drain, is not reported.
 
-A finding with `after_s=ONLY_IF_OPEN` raises no new alert, but keeps an open one from ending.
+A finding with `after_s=ONLY_IF_OPEN` raises no new alert, but keeps an open one from ending. A
+`stage` is another wording of the same problem, whose findings keep their id. Among stages of the
+same severity, a higher `grade` is worse.
 """
 
 import os
@@ -182,7 +184,7 @@ def pool_redundancy_findings(evidence: Evidence) -> Iterator[Finding]:
         ]
         failed_names = sorted(backend.name for backend in failed)
         if not any(backend.is_healthy for backend in remaining):
-            # A pool that serves nobody has its own finding; see `rules.unserved`.
+            # Another rule reports a pool that serves nobody.
             yield NO_BACKEND_LEFT(pool=pool, failed=failed_names, after_s=ONLY_IF_OPEN)
             continue
 
@@ -191,6 +193,7 @@ def pool_redundancy_findings(evidence: Evidence) -> Iterator[Finding]:
         failed_preferred = [backend for backend in failed if backend.backup_tier < active_tier]
         lost = failed if len(remaining) == 1 else failed_preferred
         if lost:
+            # A failure is expected of a backend that is starting or out of service.
             is_routine = all(backend.is_failure_expected for backend in lost)
             after_s = (
                 ONLY_IF_OPEN if is_routine else max(REDUNDANCY_DELAY_S, lost[0].standby_detection_s)

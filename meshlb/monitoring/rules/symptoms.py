@@ -36,6 +36,7 @@ def client_findings(evidence: Evidence) -> Iterator[Finding]:
     """Yield findings for unserved clients, a node that is not ready, and limits reached."""
     status = evidence.status
     failing_listeners = {outage.service.listener for outage in evidence.outages}
+    # These findings say which clients are not served, such as those of a pool without backends.
     for finding in evidence.unserved:
         finding_type = finding.wording.finding_type
         pool = finding.about.get("pool")
@@ -65,4 +66,5 @@ def client_findings(evidence: Evidence) -> Iterator[Finding]:
             PIN_LIMIT_REACHED if limit_name in (PIN_SOFT_LIMIT, PIN_HARD_LIMIT) else LIMIT_REACHED
         )
         about: Fields = limit.about
+        # `most` is the limit's value, and `beyond` says what happens to whatever exceeds it.
         yield finding_type(limit=limit_name, most=limit.most, beyond=limit.beyond, **about)

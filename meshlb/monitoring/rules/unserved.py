@@ -1,6 +1,9 @@
 """Explains which clients are not served, and why: what an operator has to see first.
 
 The sentences of these findings also appear in the `unserved` fields of the status and of pools.
+
+A finding is an alert, made by calling its `FindingType`. A `stage` is another wording of the same
+problem, whose findings keep their id. Among stages of the same severity, a higher `grade` is worse.
 """
 
 import time
