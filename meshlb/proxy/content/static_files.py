@@ -83,7 +83,9 @@ _OPEN_FLAGS: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 """These flags prevent waiting for a device or a pipe."""
 
 _thread_pools: Final = WeakValueDictionary[int, JobThreadPool]()
-"""The thread pool that all folders of a data plane share, by the `id` of the plane's nursery."""
+"""The thread pool that all folders of a data plane (the part of a process that serves clients)
+share, by the `id` of the plane's nursery.
+"""
 
 _NOT_FOUND_ERRNOS: Final = frozenset(
     (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ELOOP, errno.ENXIO)
@@ -138,7 +140,8 @@ class FileFolder:
         """Serve the files of `route`; `pages` are the operator's error pages."""
         assert route.files is not None
         self._path = route.files
-        # Format the path first: `os.fsencode` of a `DraftPath` object would access the disk.
+        # Format the path first. During a change of the configuration it may be a `DraftPath`, which
+        # accesses the disk if `os.fsencode` converts it.
         self._prefix = os.fsencode(f"{route.files}/")
         self._fallback = (route.fallback or "").encode().split(b"/")
         """The path segments of the file that replaces a missing one; `[b""]` if there is none."""
@@ -444,6 +447,7 @@ class FileServer:
     def use_reactor(self, reactor: Reactor) -> None:
         """Let `reactor` deliver the results of the threads."""
         new = JobThreadPool(reactor, self._nursery, THREADS_MAX)
+        # Use the new pool only if no other folder has made one for this nursery.
         self.threads = _thread_pools.setdefault(id(self._nursery), new)
 
     async def has(self, target: bytes) -> bool:
@@ -452,6 +456,7 @@ class FileServer:
 
             def ask(on_result: Callable[[bool | Exception], None]) -> None:
                 self.threads.submit(partial(self.folder.has, target), on_result)
+                # If the wait is cancelled, drop the job unless a thread has started it.
                 on_exit.callback(self.threads.withdraw, on_result)
 
             return await answer_of(ask)
@@ -497,7 +502,7 @@ class FileUpstream(Upstream):
         self._reply: FileReply | None = None
 
     def send_request(self, client: ResponseReceiver, head: bytes) -> bool:
-        """Let a thread look for the file."""
+        """Let a thread look for the file, and wait for the response on behalf of `client`."""
         # There is no socket, so the request belongs to no batch of socket events, hence -1.
         self.resume(client, begun_in=-1)
         self._read_in_thread(partial(self.server.folder.answer, head.removesuffix(b"\r\n")))

@@ -37,7 +37,11 @@ class BodyLimit(Filter):
     def readmit(
         self, state: FilteredRequest, request: RequestHead, previous: Filter | None
     ) -> AdmissionResult:
-        """Apply a new or lower limit, also to the part of the body that has already been read."""
+        """Apply a new or lower limit, also to the part of the body that has already been read.
+
+        A reload has moved the request to this route; `previous` is its former route's limit, if
+        any.
+        """
         if isinstance(previous, BodyLimit) and previous.max_body_bytes <= self.max_body_bytes:
             # The request has passed a limit that was at least as strict. Another check could refuse
             # a buffered body that has used the allowance for chunk headers.

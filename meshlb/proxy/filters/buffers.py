@@ -62,9 +62,10 @@ class Buffers(Filter):
         )
 
     def for_responder(self, responder: Responder) -> None:
-        """Return None: only the route's backends need this protection."""
+        """Return None, to skip responses such as static files: only backends need protection."""
 
     def collect_body(self, state: FilteredRequest, request: RequestHead) -> int | None:
+        """Return the size limit if the body is buffered (0: the node's own limit), or else None."""
         # In an upgrade or an RPC stream, the client may wait for the response before it ends its
         # request, so neither direction is buffered.
         return (
@@ -74,6 +75,7 @@ class Buffers(Filter):
     def reads_ahead(
         self, state: FilteredRequest, request: RequestHead, response: ResponseHead | None
     ) -> bool:
+        """Return whether to buffer the body; `response` is None if C has already sent its head."""
         if not self._buffers_responses_of(state.destination) or is_full_duplex(request):
             return False
         # The backend of a live stream has to notice that its client reads slowly.

@@ -83,7 +83,7 @@ class FilterChain:
         )
 
     def for_responder(self, responder: Responder) -> "FilterChain":
-        """Return the filters that apply if `responder` responds."""
+        """Return the filters that apply if `responder`, such as a login service, responds."""
         applying = tuple(
             filter(None, [route_filter.for_responder(responder) for route_filter in self.all])
         )
@@ -100,6 +100,7 @@ class FilterChain:
         """Return the request's head for the backend, with the edits of all filters."""
         request_line = request.line
         lines = request.lines_to_forward
+        # `state.client_of` also takes account of what trusted proxies state about the client.
         client_lines = state.client_of(request).lines  # `X-Forwarded-For` and the like.
         if not self.edits_requests:
             return b"%b%b%b%b\r\n" % (request_line, lines, client_lines, request.upgrade_lines)

@@ -37,11 +37,15 @@ class ClientCertificate(Filter):
         return self
 
     def refusal_of(self, client: bytes) -> FixedAnswer | None:
-        """Return a 403 to send instead of the route's action, or None if `client` is admitted."""
+        """Return a 403 to send instead of the route's action, or None if `client` is admitted.
+
+        `client` is its address, as a `bytes` subclass that also has any TLS details.
+        """
         return None if has_certificate(client) else FixedAnswer(403, refuses=True)
 
     def plan(self, draft: PlanDraft) -> None:
         """Have the C code hand clients without a certificate over to Python."""
+        # `Count.LOGIN` is the reason under which the metrics count such a hand-over.
         draft.admission_steps.append(Step(Do.LEAVE_UNLESS, _HAS_CERTIFICATE, Count.LOGIN))
 
     def explain(self) -> str:

@@ -73,6 +73,8 @@ class Compression(Filter):
 
     def plan(self, draft: PlanDraft) -> None:
         """Have the C code look up in `_codings` how to compress each response."""
+        # The fields that the choice depends on, and those that describe the uncompressed body and
+        # are removed.
         draft.inspection_steps.append(Step(Do.COMPRESS, _codings, (DECIDING_FIELDS, BODY_FIELDS)))
 
     def explain(self) -> str:
@@ -189,6 +191,7 @@ class CompressedResponse(BodyEditor):
         `has_length` says whether the backend has sent a `Content-Length`.
         """
         response = cls(coding, accepts_chunked=accepts_chunked)
+        # This sets the base class's compressor and framing, since no head passes through it.
         response._change = CODINGS[coding](may_buffer=has_length)
         response._writes_chunks = accepts_chunked
         return response

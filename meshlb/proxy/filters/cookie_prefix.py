@@ -38,6 +38,7 @@ class CookiePrefix(Filter):
         return lines
 
     def plan(self, draft: PlanDraft) -> None:
+        """Have the C fast path cut the same prefixes."""
         draft.request_steps.extend(Step(Do.CUT_COOKIE_PREFIX, name) for name in self.names)
 
     def explain(self) -> str:

@@ -78,6 +78,7 @@ class Cors(Filter):
     )
 
     own_response_inputs = (b"origin",)
+    """The request's fields on which this node's own responses depend; C caches those by them."""
 
     def __init__(self, settings: CorsSettings) -> None:
         max_age_s = settings.max_age_s
@@ -133,6 +134,7 @@ class Cors(Filter):
     def readmit(
         self, state: FilteredRequest, request: RequestHead, previous: Filter | None
     ) -> AdmissionResult:
+        """Answer a preflight that a reload has moved to this route."""
         return LocalResponse(204, keep_alive=False) if self.is_preflight(request) else None
 
     def edit_response(
@@ -148,6 +150,7 @@ class Cors(Filter):
         return lines if request is None else self.with_cors_fields(lines, request)
 
     def plan(self, draft: PlanDraft) -> None:
+        """Have the C fast path answer preflights, and add the CORS fields to other responses."""
         # The C code caches the response to a preflight by these properties of the request.
         facts = [
             *draft.local_response_facts,

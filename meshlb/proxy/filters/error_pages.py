@@ -20,6 +20,7 @@ class ErrorPage(Filter):
     levels: tuple[ErrorPages, ...]
 
     own_response_inputs = (b"accept",)
+    """The request's fields on which this node's own responses depend; C caches those by them."""
 
     @classmethod
     def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
@@ -35,6 +36,7 @@ class ErrorPage(Filter):
     def error_page(
         self, status: int, request: RequestHead | None, variables: GetVariables, pool: Pool | None
     ) -> Page | None:
+        """Return (content type, body) of the operator's page for `status`, or None without one."""
         page = find_page(
             self.levels,
             status,

@@ -44,7 +44,7 @@ GetVariables = Callable[[], RequestVariables]
 
 
 class FilteredRequest(Protocol):
-    """The part of a `RequestState` that filters use."""
+    """The part of a request's state that filters use."""
 
     known_variables: RequestVariables
     """The values for placeholders as far as they are computed, and the fields that a login adds."""
@@ -61,7 +61,7 @@ class FilteredRequest(Protocol):
 
     @property
     def table_now(self) -> float:
-        """The time on the stick table's clock."""
+        """The time on the clock of the stick table, which maps sessions to their backends."""
 
     @property
     def tracer(self) -> Tracer | None:

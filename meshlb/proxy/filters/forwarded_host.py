@@ -28,6 +28,11 @@ class ForwardedHost(Filter):
     """Replaces the hosts that trusted proxies have stated by the result of `choose_host`."""
 
     choose_host: Callable[[ClientFacts, bytes, HostPatterns], bytes]
+    """Returns the one host to pass on.
+
+    It gets the client as trusted proxies describe it, its `Host`, and a function that returns the
+    routes' host patterns that match a host.
+    """
 
     @classmethod
     def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:

@@ -98,6 +98,10 @@ class Login(Filter):
     def readmit(
         self, state: FilteredRequest, request: RequestHead, previous: Filter | None
     ) -> AdmissionResult:
+        """Decide again on a request that a reload has moved here, unless its login still holds.
+
+        `previous` is the `Login` of its former route, if that had one.
+        """
         is_still_admitted = self.login.adopt(
             previous.login if isinstance(previous, Login) else None
         )
@@ -109,7 +113,10 @@ class Login(Filter):
 
     @property
     def may_admit_again(self) -> bool:
-        """Whether the login only checks a password; a login service must not be asked twice."""
+        """Whether a new process may repeat the login after a hot upgrade.
+
+        It may check a password again, but a login service must not be asked twice.
+        """
         return isinstance(self.login, PasswordLogin)
 
     def edit_target(self, target: bytes) -> bytes | None:
@@ -119,6 +126,7 @@ class Login(Filter):
         return target_without_prefix(b"", target) if is_path_checked else None
 
     def edit_client_fields(self, request: RequestHead, lines: bytes) -> bytes:
+        # Drop the fields that only the login, and never a client, may send to the backend.
         return filter_fields(lines, self.login.withholds)
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
@@ -166,6 +174,7 @@ def _apply_decision(decision: LoginDecision, state: FilteredRequest) -> LocalRes
     if decision.error is not None:
         state.note_error(decision.error)
         state.failure_log.log_failed_request(decision.error, state.peer, "", now=state.now)
+    # The status 0 admits the request.
     if not decision.status:
         return None
     return LocalResponse(decision.status, location=decision.location, keep_alive=False)

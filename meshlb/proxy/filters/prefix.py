@@ -83,9 +83,11 @@ class Prefix(Filter):
         maps_locations = map_locations is not False
         maps_only_own = map_locations == OWN_PLACES
         fields = strip, maps_locations, maps_only_own, maps_cookies, backend_host
+        # Routes with the same fields share one instance.
         return source.shared((cls, fields), cls, *fields)
 
     def for_responder(self, responder: Responder) -> Filter | None:
+        """Of the responses that are not from the route's pool, apply only to static files."""
         return self if responder is Responder.FILES else None
 
     # The request
@@ -136,6 +138,7 @@ class Prefix(Filter):
             return then
         site_map = UrlMapper(self.strip_prefix, request.host, self._backend_names(origin))
         hrefs = WebdavUrls(request.target, site_map.map_reference)
+        # Of the protocol versions, only HTTP/1.1 (`minor` 1) has chunked encoding.
         return WebdavBodyEditor(hrefs, accepts_chunked=request.minor == 1, next_editor=then)
 
     def edit_response(
@@ -209,9 +212,9 @@ class Prefix(Filter):
             )
             lines = site_map.map_lines(lines)
         if self.maps_cookies:
-            clears_site = self.deletes_root_cookies
+            deletes_root_cookies = self.deletes_root_cookies
             lines = scope_cookies_to_prefix(
-                prefix, lines, request, outer_prefix=outer_prefix, clears_site=clears_site
+                prefix, lines, request, outer_prefix=outer_prefix, clears_site=deletes_root_cookies
             )
         return response if lines is response.lines_to_forward else response.with_fields(lines)
 

@@ -84,6 +84,8 @@ class RateLimit(Filter):
         """Return the key under which `request` is counted.
 
         That is the hash of a header's value or of the session id, or else the client's address.
+        `table_now` is the time on the clock of the stick table, which maps sessions to their
+        backends.
         """
         key: bytes | None = None
         if self._header_rule is not None:
@@ -147,6 +149,7 @@ class RateLimit(Filter):
             return NOT_CACHED, key
         if key != key_of_address(client):
             # The key is that of a session. The session may end, so the result has to expire.
+            # `reseal_s` is the age at which a rule's cookie is renewed.
             return plan_request.now + min(rule.reseal_s for rule in pool.rules), key
         if plan_request.has_session_key:
             # The request is counted by its address only until its session is in the stick table.
@@ -196,6 +199,8 @@ def _session_key(
         pools = (destination,)
     for pool in pools:
         sessions = pool.chooser.sessions
+        # A session is established if it has a valid cookie or a stick-table entry, so that a client
+        # cannot just make it up.
         if (session := sessions.find(request, client, now)) and sessions.is_established(
             session, now
         ):
@@ -223,6 +228,7 @@ def counter_of(settings: RouteSettings, limits: Limits | LimitPlan) -> Limit:
     params = _params_of(limit)
     # Equal routes at other nodes, or at other listeners of the same site, share one count. They
     # still do while a reload has changed the parameters at some nodes and not yet at others.
+    # The ambiguous ids are those from `conflicting_limit_ids`.
     id_ = limit_id_of(coverage, params) if coverage in limits.ambiguous_ids else coverage
     requests_per_s, burst = params
     return limits.of(id_, requests_per_s=requests_per_s, burst=burst)

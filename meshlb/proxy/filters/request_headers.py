@@ -30,6 +30,7 @@ class RequestHeaders(Filter):
     def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if not has_backends(settings):
             return None
+        # The route may lead to the pages of a login service, which relies on the client's address.
         is_service = bool(source.login_pools) and not source.login_pools.isdisjoint(settings.pools)
         if source.identity_fields:
             # Remove the fields in which these pools expect the details of a client's certificate.
@@ -67,6 +68,7 @@ class RequestHeaders(Filter):
         return self.edits.edit_request(lines, state.variables())
 
     def withholds(self, name: bytes) -> bool:
+        """Return whether a client's field with the lower-case `name` is kept from the backend."""
         return self.edits.removes_field(name)
 
     def plan(self, draft: PlanDraft) -> None:

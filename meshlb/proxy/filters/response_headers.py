@@ -50,6 +50,7 @@ class ResponseHeaders(Filter):
     @classmethod
     def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         levels = source.listener.headers, settings.headers
+        # A route with only files serves them through an internal pool, so they count as proxied.
         protected_in_proxied = (
             protected_in_file_response
             if settings.files and not settings.pools
@@ -86,9 +87,11 @@ class ResponseHeaders(Filter):
         """
         edits = edits_for_clients(*levels, protected=protected_in_proxied)
         file_edits = edits and edits_for_clients(*levels, protected=protected_in_file_response)
-        answer_edits = edits and edits_for_clients(*levels, protected=protected_in_own)
+        own_response_edits = edits and edits_for_clients(*levels, protected=protected_in_own)
         return (
-            cls(edits, file_edits, answer_edits) if edits and file_edits and answer_edits else None
+            cls(edits, file_edits, own_response_edits)
+            if edits and file_edits and own_response_edits
+            else None
         )
 
     def for_responder(self, responder: Responder) -> Filter | None:

@@ -35,7 +35,7 @@ class Retry(Filter):
         return cls(frozenset(settings.retry_on), settings.retries, settings.retry_backoff_s)
 
     def for_responder(self, responder: Responder) -> None:
-        """Return None: only requests to the route's backends are retried."""
+        """Return None, to skip responses such as static files: only backends get retries."""
 
     def wants_retry(self, response: ResponseHead, retries: int) -> bool:
         return response.status in self.statuses and retries < self.retries_max

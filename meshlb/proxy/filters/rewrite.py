@@ -39,6 +39,7 @@ class Rewrite(Filter):
             return None
         rewrite = settings.rewrite.encode()
         paths = (settings.path, settings.path_regex)
+        # Routes with the same template and paths share one instance.
         return source.shared((cls, rewrite, paths), lambda: cls(rewrite, host_path_of(settings)))
 
     def edit_target(self, target: bytes) -> bytes | None:

@@ -19,7 +19,8 @@ from meshlb.records import dataclass
 class Tracing(Filter):
     """Continues the trace of the caller, or begins one."""
 
-    # Once a request's span has begun, the backend's spans belong below it, whatever the route.
+    # The filter stays with a request that a reload moves to an untraced route: once its span has
+    # begun, the backend's spans belong below it.
     survives_rerouting = True
 
     @classmethod
@@ -46,6 +47,7 @@ class Tracing(Filter):
         return with_trace(state, request, head)
 
     def plan(self, draft: PlanDraft) -> None:
+        """Have the C fast path begin the span, with the listener's settings for sampling."""
         if draft.sampling is not None:
             draft.admission_steps.append(Step(Do.TRACE, draft.sampling))
 

@@ -102,6 +102,7 @@ class ServiceLogin:
     """The login of a route with `auth`. `pool` has the backends of the login service."""
 
     checks_paths = True
+    """The service may admit a client at one path and refuse it at another."""
 
     def __init__(self, settings: AuthSettings, pool: Pool, edits: HeaderEdits | None) -> None:
         """`edits` are the listener's header rules, which also apply to requests to the service."""
@@ -113,7 +114,9 @@ class ServiceLogin:
         self._pool = pool
         self._edits = edits
         self._service_fields: set[bytes] = set()
-        """The names of the fields that the service has sent, in the form of `hyphenated`."""
+        """The names of the fields that the service has sent: in lower case, with a hyphen for each
+        special character, since applications may not tell `X_User` from `X-User`.
+        """
 
     def withholds(self, name: bytes) -> bool:
         """Return whether a client's field `name` is kept from the backend.
@@ -125,7 +128,7 @@ class ServiceLogin:
         return normalised in self._service_fields or _is_identity_field(normalised) is not None
 
     def proof_of(self, user: str) -> LoginProof:
-        """Return the proof that this service has admitted the client; see `RouteLogin`."""
+        """Return the proof that this service has admitted the client, for a later `recheck`."""
         return ("service", *self.key)
 
     def recheck(self, proof: LoginProof, request: RequestHead) -> bool:
@@ -158,6 +161,7 @@ class ServiceLogin:
             login_decision = await self._decide_on_target(
                 login_request, path_variant + question_mark + query
             )
+            # A decision has a status only if it does not admit the request.
             if login_decision is None or login_decision.status:
                 break
         return login_decision
@@ -168,6 +172,7 @@ class ServiceLogin:
         """Ask the service about one `target`; the result is like that of `decide`."""
         pool = self._pool
         settings = self._settings
+        # The choice may follow the client's sticky session, so it needs the stick table's time.
         backend_choice = pool.chooser.route(
             login_request.request, login_request.client, login_request.table_now()
         )
@@ -434,6 +439,7 @@ class AuthRequest(ResponseReceiver):
         self._upstream = None
         if upstream is not None and not self.is_forwarded:
             self.response = None
+            # `UNUSED` says nothing about the backend's health.
             release(upstream, UNUSED, reusable=False)
 
     def sticky_cookie_lines(self) -> bytes:
@@ -465,6 +471,7 @@ class AuthRequest(ResponseReceiver):
         self.done.set()
         if cookie := self.sticky_cookie_lines():
             response = response.with_fields(cookie + response.lines_to_forward)
+        # From here on, the client's exchange has the service's connection.
         self._login_request.hand_over(upstream, self.pool)
         client_accepts_more = exchange.on_response_head(
             response, b"" if exchange.method == b"HEAD" else body
@@ -521,7 +528,10 @@ class AuthRequest(ResponseReceiver):
         self.done.set()
 
     def learn_from_head(self, response: ResponseHead, upstream: Upstream) -> bool:
-        """Return whether to hold the response until a session that it begins is pinned."""
+        """Return whether to hold the response until a session that it begins is pinned.
+
+        To pin a session is to enter its backend in the cluster's stick table.
+        """
         return self.pool.connector.learner.learn(
             response.lines_to_forward, upstream.backend, upstream
         )

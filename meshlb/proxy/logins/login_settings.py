@@ -39,6 +39,7 @@ def users_of(
     """
     # A dictionary serves as an ordered set.
     files = {route.users_file: None for listener in listeners for route in listener.routes}
+    # `non_simple` includes all sites that have a login.
     site_files = {file for site in sites.non_simple.values() for file in site.users_files}
     # The files of sites never change, so they are read only once.
     users = {file: before[file] for file in site_files if file in before}
@@ -59,7 +60,10 @@ def login_of(
     users: Mapping[Path, Users],
     identity_fields: IdentityFields,
 ) -> RouteLogin:
-    """Return the login of a route that has `users_file` or `auth`."""
+    """Return the login of a route that has `users_file` or `auth`.
+
+    `identity_fields` has the header fields by which each pool is told about client certificates.
+    """
     if settings.users_file is not None:
         file = settings.users_file
         return PasswordLogin(users.get(file) or Users({}), file=file, realm=settings.realm)
@@ -111,6 +115,8 @@ def edits_with_login(
     """
     auth = settings.auth
     login_fields = [] if auth is None else [name for name, _ in auth.copied_headers]
+    # Also remove each name with hyphens for its special characters: an application may not tell
+    # `X_User` from `X-User`.
     removed_fields = [*login_fields, *(hyphenated(name.encode()).decode() for name in login_fields)]
     knows_user = settings.users_file is not None
     if knows_user and not settings.pass_password:

@@ -208,6 +208,8 @@ class Users:
         # of its system calls, so they run here in steps, which yield None until the result is
         # known.
         steps = match_in_steps(hashed, password)
+        # The scheduler spreads the steps over the event loop. `ADMITTED` is its priority for the
+        # work of a request that has been read.
         while (is_right := await scheduler.run(steps.__next__, Stage.ADMITTED)) is None:
             pass
         return is_right

@@ -61,7 +61,8 @@ class LoginRequest:
         variables: the values of the placeholders in header rules.
         fd: the descriptor of the client's socket.
         address_pair: the source and destination in the client's PROXY header, if any.
-        table_now: reads the stick table's clock; a function, since time passes during the login.
+        table_now: reads the clock of the stick table, which maps sessions to their backends; a
+            function, since time passes during the login.
         scheduler: runs expensive work, such as password hashing, in steps on the event loop.
         client_exchange: forwards to the client the response of a login service that refuses the
             request.
@@ -129,6 +130,7 @@ class PasswordLogin:
     """Requires the name and the password of a user."""
 
     checks_paths = False
+    """A password is valid at every path of the route."""
 
     def __init__(self, users: Users, *, file: Path, realm: str) -> None:
         """Admit `users`. Browsers send the same password to all pages with the same `realm`."""

@@ -44,9 +44,10 @@ class PinResult(enum.StrEnum):
 
 
 _PIN_VALUES: Final = (b"", b'"kept"', b'"new"', b'"new"')
-"""The JSON value of `pin` for a request on the C fast path, indexed by its `Count`.
+"""The JSON value of `pin` for a request on the C fast path, by how it has got its backend.
 
-The four cases are: no session, a known pin, a new pin, and a pin that the request has claimed.
+The four cases are: no session, a known pin, a new pin, and a new pin on which the cluster had to
+agree first.
 """
 
 

@@ -205,7 +205,9 @@ class AccessLogs:
             async with trio.open_nursery() as nursery:
                 for access_log in self._logs.values():
                     if access_log.pending_count:
+                        # `run_once` reports an exception as a bug, so that this loop goes on.
                         nursery.start_soon(run_once, "access logs", _write_batch, access_log)
+                # Wait until there are lines again, and look for them every `WRITE_EVERY_S`.
                 await alarms.until(self._has_lines, WRITE_EVERY_S)
 
     def _has_lines(self) -> bool:

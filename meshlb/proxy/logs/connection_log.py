@@ -209,6 +209,7 @@ def _fields(line: ConnectionLine, listener: str, at: float) -> dict[str, Any]:
     else:
         fields["request_id"] = request.request_id
         fields["request"] = {"method": request.method, "target": request.target, **routing}
+    # These are further counts of the protocol, such as its number of datagrams.
     fields.update(line.counts)
 
     reason = None if error is None or line.failure is None else line.failure.label
@@ -218,6 +219,7 @@ def _fields(line: ConnectionLine, listener: str, at: float) -> dict[str, Any]:
         "error": error,
         "reason": reason,
     }
+    # A line is partial if logging began after its connection, so that it lacks the first bytes.
     optional["partial"] = line.is_partial
     return fields | {name: value for name, value in optional.items() if value}
 

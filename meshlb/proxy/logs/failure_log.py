@@ -55,6 +55,7 @@ class FailureLog:
         self, reason: str, *, now: float, client: str | None = None, certificate: bytes = b""
     ) -> None:
         """Log why a TLS handshake failed, unless another one has just failed for that reason."""
+        # `due` returns the occurrences since the last line, or 0 if it is too early for another.
         if times := self._handshake_throttle.due(now, ("TLS", reason)):
             fields = {"client": client, **_certificate_fields(certificate), "times": times}
             log.info("TLS handshake failed", listener=self._listener, reason=reason, **fields)

@@ -59,7 +59,8 @@ class PendingCounts:
         finished: the other requests, up to `FINISHED_MAX`.
         served: the number of all requests that were served, by the name of their route.
         errors: the number of error responses that the C code has forwarded, by route and status.
-        served_candidates: the first few served requests since the last sampling, for the `Sampler`.
+        served_candidates: the first few served requests since the last sampling. The `Sampler`
+            chooses some of them, for the detection of outages.
         refused_candidates: the same for requests that were not served.
     """
 
@@ -233,6 +234,7 @@ class RequestCounts:
 
 def forget_outcomes(counters: ListenerCounters, pools: Mapping[PoolName, Pool]) -> None:
     """Drop the outcomes and bytes of pools and backends that are not among `pools` any more."""
+    # Each key has the pool and the backend as its second and third part.
     for counts in (
         counters.outcomes,
         counters.brief_tunnels,

@@ -73,6 +73,8 @@ def attributes_of(line: AccessLine) -> Attributes:
         "meshlb.pool": line.pool or "",
         "meshlb.backend": line.backend or "",
         "meshlb.tried": line.tried or "",
+        # `key` is the hash of the session key. The pin is the session's entry in the stick table:
+        # `pin` says what became of it, and `pin_ms` is the wait for the cluster to agree on it.
         "meshlb.key": line.key or "",
         "meshlb.pin": line.pin or "",
         "meshlb.moved_from": line.moved_from,

@@ -99,6 +99,7 @@ class SpanExport(SpanExporter):
         """Queue the span of a request that has ended.
 
         Args:
+            line: the request and its response, as the access log describes them.
             own: has the ids of this span.
             caller: the client's `traceparent`, if it has sent a valid one.
             state: the client's `tracestate`, if any.
