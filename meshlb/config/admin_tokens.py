@@ -29,4 +29,6 @@ class AdminToken:
     role: AdminRole
     secret: str = field(repr=False)
     is_digest: bool = False
-    """Whether `secret` is only the token's SHA-256 in hex, as for a token being replaced."""
+    """Whether `secret` is only the token's SHA-256 in hex, as for an old token that still works
+    while `meshlb keys rotate` replaces it.
+    """

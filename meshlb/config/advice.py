@@ -159,7 +159,7 @@ def _ineffective_sticky_rules(settings: Settings) -> Iterator[str]:
             http_pools.update(listener.pools)
             continue
         # With the other protocols, a sticky rule can identify a client only by its address or its
-        # certificate.
+        # certificate. A rule's `carrier` says where it finds its key.
         for name in listener.pools:
             non_http_pools.add(name)
             rules = settings.pools[name].sticky
@@ -220,6 +220,7 @@ def _sticky_rules_on_added_headers(settings: Settings) -> Iterator[str]:
     for name, pool_settings in settings.pools.items():
         for index, rule in enumerate(pool_settings.sticky):
             header = rule.key_name.lower()
+            # The carrier `FIELD` means that the rule finds its key in a header.
             reads_added_header = (
                 rule.kind.carrier is KeyCarrier.FIELD and (name, header) in added_headers
             )
@@ -276,6 +277,7 @@ def weak_udp_health_checks(settings: Settings) -> Iterator[str]:
                 " a machine without power only late, or never if ICMP is dropped; if you can, set"
                 ' `protocol = "tcp"`, a `path`, or a `step` that expects a reply'
             )
+        # A `transparent` pool sends datagrams from the address of their client.
         elif pool.transparent and (pool.health.protocol != "udp" or pool.health.path is not None):
             yield (
                 f"pool.{name}.health: with `transparent`, a check by TCP misses a closed UDP port;"
@@ -325,7 +327,8 @@ def _unmatched_zones(settings: Settings) -> Iterator[str]:
 def _sticky_unix_backends(settings: Settings) -> Iterator[str]:
     """Find sticky backends at a Unix socket, which may be a different server on each node.
 
-    A socket that the node's `own_file` mentions was chosen for this machine, and is accepted.
+    A socket is accepted if the node's `own_file`, which has the options of this node alone,
+    mentions it: it was then chosen for this machine.
     """
     own_file = settings.node.own_file
     own_file_text = "" if own_file is None else own_file.read_text(errors="replace")
@@ -396,7 +399,10 @@ def _open_proxies(settings: Settings) -> Iterator[str]:
 
 
 def _udp_source_address_mistakes(settings: Settings) -> Iterator[str]:
-    """Find mistakes in how the backends of UDP listeners are to learn a client's address."""
+    """Find mistakes in how the backends of UDP listeners are to learn a client's address.
+
+    A `transparent` pool sends each datagram from the address of its client.
+    """
     udp_pools: set[PoolName] = set()
     for index, listener in enumerate(settings.listeners):
         if listener.protocol != "udp":
@@ -455,7 +461,7 @@ def _redirecting_error_pages(settings: Settings) -> Iterator[str]:
 
 
 def revoked_credentials(settings: Settings) -> Iterator[str]:
-    """Yield a warning for each credential file whose content has been revoked."""
+    """Yield a warning for each file with a token, password or CA that a rotation has revoked."""
     with suppress(ValueError):  # The loader reports unreadable files.
         files = [
             CredentialFile.read(*label_and_path) for label_and_path in credential_paths(settings)
@@ -525,7 +531,7 @@ def refused_certificates(settings: Settings, *, with_guesses: bool = False) -> I
 
     Args:
         with_guesses: whether to warn also of a chain that may be incomplete, although the files
-            cannot prove it; see `certificate_advice`.
+            cannot prove it.
     """
     if any(
         file.content is not register.FileContent.TOKEN

@@ -34,7 +34,8 @@ PER_NODE_TLS_OPTIONS: Final = (
 REDIS_TLS_OPTIONS: Final = ("redis.tls.cert", "redis.tls.key", "pubsub.tls.cert", "pubsub.tls.key")
 """The options that name the Redis port's certificate and key.
 
-All machines share these files, unless the options are set in a node's `own_file`.
+All machines share these files, unless the options are set in a node's `own_file`, which has the
+options of that node alone.
 """
 
 UNPUSHED_FILE_OPTIONS: Final = (
@@ -111,6 +112,7 @@ def read_attachments(document: Mapping[str, Any], folder: Path) -> dict[str, byt
     for name in attachments_named_in(document):
         path = path_inside(name, folder)
         if path is not None and os.path.lexists(path):
+            # `open_to_read` refuses another user's link to a file which that user may not read.
             contents[name] = read_content(path, open_to_read)
     return contents
 

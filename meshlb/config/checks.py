@@ -238,7 +238,8 @@ def _describe_key_source(rule: Document) -> str:
 def _describe_key_options(rule: Document) -> str:
     """Describe the options that affect a rule's keys, such as ` (shared)`.
 
-    Two rules can use the same stick table entries only if these options are equal.
+    Two rules can use the same pins (the stick table's entries, which bind sessions to backends)
+    only if these options are equal.
     """
     options = [option for option in ("shared", "ignore_case") if rule.get(option)]
     for option, address_bits in (("ipv4_prefix", 32), ("ipv6_prefix", 128)):
@@ -287,6 +288,7 @@ def _check_routes(document: Document) -> Iterator[str]:
             host = str(_parsed_value((*route_path, "host"), raw_host) or raw_host).lower()
             if not (route.get("exact") or is_pattern(path)):
                 path = path.rstrip("/")
+            # These are a route's conditions other than its host and path.
             conditions = [repr(route.get(key)) for key in FURTHER_CONDITIONS]
             winning_route = first_by_conditions.setdefault(
                 (host, path, bool(route.get("exact")), *conditions), route_path
@@ -375,6 +377,7 @@ def _check_route(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[
     # Options that depend on other options.
     if route.get("map_locations") is False and "strip_prefix" not in route:
         yield f"{paths.show(option_path, 'map_locations')}: `false` requires `strip_prefix`"
+    # The schema declares for each option which others it `requires`; one of these is enough.
     for option, declared in declarations(RouteSettings).items():
         if (
             option in route
@@ -597,6 +600,7 @@ def _check_sticky_key(
     by = rule.get("by")
     where = paths.show(option_path)
     for option in rule:
+        # `kinds_with` returns the values of `by` to which an option is limited, if any.
         if (kinds := kinds_with(option)) and by not in kinds:
             allowed = " or ".join(f'`by = "{allowed_by}"`' for allowed_by in kinds)
             yield f"{where}.{option}: only for {allowed}; remove it"
@@ -613,6 +617,7 @@ def _check_sticky_key(
             f"{where}: expected the same `shared` and `ignore_case` as in the earlier rule for"
             f" {_describe_key_source(rule)}, because both use the same pins"
         )
+    # With `learn`, a rule records the session ids that backends issue.
     if "learn" in rule and any(other.get("by") == "cookie" for other in earlier_rules):
         yield (
             f"{where}.learn: the `cookie` rule before it would keep each client at one backend,"
@@ -812,6 +817,7 @@ def _options_fit_the_protocol(document: Document) -> Iterator[str]:
 
 def _protocol_fault(declared: Declaration, protocol: str, value: object) -> str:
     """Return why a listener for `protocol` refuses an option; empty if it accepts it."""
+    # `not_forward` is the reason why a forward proxy cannot have the option, if there is one.
     if protocol == "forward" and declared.not_forward:
         return f"not allowed on a forward proxy: {declared.not_forward}"
     # `elsewhere` says how the option is treated with a protocol that it is not meant for.

@@ -1,8 +1,12 @@
 """Makes new admin tokens, Redis passwords and CAs, and works out which files change with them.
 
-Rotating the CA, for example, changes `issuer_file`, its history, and the `ca.pem` for clients. The
-caller writes the files; `meshlb.node.config.rotations` coordinates the nodes. See
-`credential_files` for labels and histories.
+Rotating the CA, for example, changes `issuer_file` (the CA's certificate and key), its history, and
+the `ca.pem` for clients. The caller writes the files; `node/config/rotations.py` coordinates the
+nodes.
+
+A label names a credential: `token`, `token NAME`, `redis-password` or `ca`. Its history is a file
+with the digests of the old and the new credential of each rotation. A rotation is finished once the
+old credential is revoked.
 """
 
 import hmac
@@ -130,6 +134,7 @@ def changed_files(
         wanted_cas = _cas_made_by_meshlb(path, after.content) + _cas_made_by_meshlb(path, next_ca)
         if not os.path.lexists(ca_path):
             if files or next_ca:
+                # This file has no key, so everybody may read it.
                 files[ca_path] = _new_file_with_access_of(path, b"".join(wanted_cas))._replace(
                     mode=0o644
                 )

@@ -69,8 +69,8 @@ class CredentialFile:
     def read(cls, label: str, path: Path) -> Self:
         """Read a credential's file and its history; raise `ValueError` if the file is unreadable.
 
-        If `path` is a `KeptPath` or a `DraftPath`, the content is what that path stands for. The
-        result has a plain path.
+        `path` may be a `KeptPath` or a `DraftPath`, which is read from a copy in memory or from a
+        staged new version. The result has that content, and a plain path.
         """
         return cls(label, Path(str(path)), read_content(path), read_history(path))
 

@@ -1,8 +1,10 @@
 """Keeps `node.dns_command`, the only option that runs a program, under the machine's control.
 
-The right to push a configuration or to invite a node must not become the right to run code. So only
-a node's `own_file`, which pushes do not replace, may name the program. A push cannot overwrite that
-file or the program, not even by directing an access log into them.
+That program publishes the records of ACME's DNS challenges. The right to push a configuration (to
+send it to all nodes) or to invite a node must not become the right to run code. So only a node's
+`own_file`, which has the options of that node alone and which pushes do not replace, may name the
+program. A push cannot overwrite that file or the program, not even by directing an access log into
+them.
 """
 
 import os
@@ -95,8 +97,8 @@ def check_push(
         if file is not None
     }
     for path in sorted({*_access_log_files(before), *_access_log_files(after), *pushed_files}):
-        # Besides code, this protects the drafts and journals with which files are replaced (see
-        # `drafts`): a forged journal could rename any file to the `own_file`.
+        # Besides code, this protects the temporary files with which files are replaced. One of them
+        # is a journal of pending renames, and a forged one could rename any file to the `own_file`.
         has_reserved_ending = path.name.endswith((*TEMPORARY_SUFFIXES, *CODE_ENDINGS))
         if (
             path in protected_files
@@ -175,5 +177,5 @@ def _access_log_files(settings: Settings) -> Iterator[Path]:
 
 
 def _real_path(path: Path) -> Path:
-    # Without `str`, a `DraftPath` would resolve to its staged draft and not to the file.
+    # Without `str`, a `DraftPath` would resolve to the staged new version, and not to the file.
     return Path(os.path.realpath(str(path)))

@@ -34,6 +34,7 @@ TEMPORARY_SUFFIXES: Final = (DRAFT_SUFFIX, JOURNAL_SUFFIX)
 """The endings of files that an interruption may leave behind, and that nothing else uses."""
 
 FOLDER_MODE: Final = 0o770
+"""The mode of the folders that are created for drafts."""
 
 
 class NewFile(NamedTuple):
@@ -143,6 +144,8 @@ class Drafts:
                     continue
 
                 self._make_folder(path.parent, change.owner)
+                # This resolves links; as root, it refuses one into a folder that the link's owner
+                # may not write to.
                 target = target_to_write(path)
                 draft = Path(_hidden_sibling(target, OWN_DRAFT_SUFFIX))
                 self._target_by_draft[str(draft)] = target
@@ -234,6 +237,7 @@ def recover(journal_anchor: Path) -> None:
     """
     journal = Path(_hidden_sibling(os.path.realpath(str(journal_anchor)), JOURNAL_SUFFIX))
     with suppress(FileNotFoundError), open_to_read(journal) as file:
+        # `is_trusted` accepts only root and this process's own user.
         if os.geteuid() != 0 or is_trusted(os.fstat(file.fileno()).st_uid):
             _rename_and_sync(
                 {old: new for old, new in json.load(file).items() if _is_valid_rename(old, new)}

@@ -33,8 +33,9 @@ def update_environment_file(config_path: Path, settings: Settings) -> None:
         if (line := re.search(rf"(?m)^MESHLB_ADMIN=(https?)://{host}:\d+$", text)) is None:
             return
 
-        # If the certificate is not from `issuer_file`, only the operator knows its CA and its name,
-        # so the scheme that the line has (`line[1]`) stays.
+        # `issuer_file` has the CA with which the node signs its own certificate. For any other
+        # certificate, only the operator knows its CA and its name, so the scheme that the line has
+        # (`line[1]`) stays.
         scheme = "http" if tls is None else "https" if tls.issuer_file else line[1]
         new_lines = f"MESHLB_ADMIN={scheme}://{bind}"
         if tls is not None and tls.issuer_file and "MESHLB_ADMIN_CA=" not in text:
@@ -43,5 +44,6 @@ def update_environment_file(config_path: Path, settings: Settings) -> None:
             new_file = NewFile(
                 text.replace(line[0], new_lines).encode(), path.stat().st_mode & 0o777
             )
+            # This writes a temporary file, and `commit` renames it.
             with drafts(path, {path: new_file}) as staged:
                 staged.commit()

@@ -3,6 +3,9 @@
 `meshlb push` makes each node replace its file, atomically by a rename if possible. A bind-mounted
 file must be overwritten in place, which a crash could leave half done. So the new content is first
 written to a recovery copy next to the file, from which `recover` finishes the job.
+
+A draft is a hidden temporary file with a file's new content; a `DraftPath` reads drafts in place of
+their files. The `own_file` has the options of this node alone, and no push replaces it.
 """
 
 import errno
@@ -53,6 +56,7 @@ class ConfigFile:
     def recover(self) -> None:
         """Complete a replacement of files that a crash has interrupted, if this process may."""
         with suppress(OSError):
+            # First finish the interrupted renames of drafts, if any.
             recover(self.path)
             with open_to_read(self._recovery_path) as file:
                 # Root does not apply another user's recovery copy: that user could have made the
@@ -72,6 +76,7 @@ class ConfigFile:
                 and not self.has_content(recovery_content)
                 and parse_or_empty(read_content(self.path))
             ):
+                # No push is involved, so the copy gets the number 0.
                 self.back_up(number=0, other_folder=self._recovery_path.parent)
 
     def recovery_copy_for(self, content: bytes) -> dict[Path, NewFile]:
@@ -259,6 +264,7 @@ def _compares_tables(settings: Settings) -> bool:
     Kubernetes pods do not: they get their files from one template, and differ for as long as a
     rolling update takes.
     """
+    # A witness is a member that only votes. `[kubernetes]` without `api` means running in a pod.
     is_pod = settings.kubernetes is not None and settings.kubernetes.api is None
     return settings.cluster is not None and not settings.cluster.witness and not is_pod
 

@@ -2,6 +2,9 @@
 
 With `include = ["conf.d/*.toml"]`, the files are read in the order of their names. They may only
 add pools and routes, so no file overrides another one.
+
+A push (`meshlb push`) sends a configuration to all nodes. It carries the included files whose paths
+are relative and stay within the configuration's folder.
 """
 
 import os

@@ -95,6 +95,8 @@ def _mistakes_in_settings(settings: Settings) -> Mistakes:
 
     for name, pool in settings.pools.items():
         for index, rule in enumerate(pool.sticky):
+            # A rule's `carrier` says where it finds its key; `LB_COOKIE` is the cookie that meshlb
+            # sets.
             is_name_matched_literally = rule.kind.carrier not in (
                 KeyCarrier.LB_COOKIE,
                 KeyCarrier.BODY,
@@ -167,6 +169,7 @@ def _mistakes_in_urls_and_answer(route: RouteSettings) -> Mistakes:
             advice = f"`{match[0]}` is not a placeholder; write `{{{match[1] or match[2]}}}`"
             yield (option,), advice
     text = (route.answer.text if route.answer else None) or ""
+    # `IN_FIELDS.pattern` finds the placeholders that work in header values, such as `{client}`.
     if text and (match := _find_foreign_variable(text) or re.search(IN_FIELDS.pattern, text)):
         yield ("answer", "text"), f"`{match[0]}` is sent as it is, because the text is fixed"
 

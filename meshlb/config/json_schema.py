@@ -32,8 +32,8 @@ def render() -> str:
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "The configuration of a meshlb node",
         **_table_schema(Settings, definitions),
-        # If the file names an `own_file`, that file may supply required options, so fewer are
-        # demanded.
+        # If the file names an `own_file`, which has the options of one node, that file may supply
+        # required options, so fewer are demanded.
         "if": {"required": ["node"], "properties": {"node": {"required": ["own_file"]}}},
         "then": _required_options_schema(Settings, is_merged=True),
         "else": _required_without_own_file(),
@@ -61,6 +61,7 @@ def _table_schema(table: type[Table], definitions: dict[str, Schema]) -> Schema:
 
 def _option_schema(field: FieldInfo, docstring: str, definitions: dict[str, Schema]) -> Schema:
     """Return the schema of one option, and add those of its tables to `definitions`."""
+    # This is a `ValueKind` for an option with plain values, and otherwise the class of its table.
     kind = paths.option(field)
     description = unwrap_paragraphs(docstring)
     if isinstance(kind, ValueKind):

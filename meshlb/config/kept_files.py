@@ -114,6 +114,7 @@ def proof_of_reading(content: bytes) -> bytes:
 
 def with_snapshots_if_needed(settings: Settings) -> Settings:
     """Return `settings` with `KeptPath`s if one of its files may be replaced without a reload."""
+    # The members of a cluster may replace tokens, passwords and CAs by `meshlb keys rotate`.
     may_rotate = settings.cluster is not None and any(credential_paths(settings))
     if not (may_rotate or settings.node.watch_certificates):
         return settings

@@ -65,14 +65,15 @@ def load(
     """Return the settings in the file at `path`; relative paths in it start at its directory.
 
     Args:
-        path: the path of the file. If it is a `DraftPath`, all files are read with the new content
-            that is about to be committed.
+        path: the path of the file. If it is a `DraftPath`, each file that has a staged new version
+            is read from that version.
         content: the content to use instead of that of the file.
         guard_foreign_paths: whether to refuse a file that another user has chosen but may not read,
-            for example through a symbolic link; see `foreign_paths`.
+            for example through a symbolic link.
         extra_check: a function that finds further faults, which are reported together with the
             others.
-        checkout: if given, it records missing files, and they are not reported as faults.
+        checkout: for a check away from the node, as in a Git checkout. It records missing files,
+            and they are not reported as faults.
 
     Raises:
         ConfigError: the file has faults; the error has all of them, with their line numbers.
@@ -224,6 +225,7 @@ def _merge_own_file(
 
     Return None if the document names none, or if a `checkout` lacks it.
     """
+    # `node.dns_command` runs a program, so only the `own_file` may set it; check before the merge.
     dns_command.refuse_in_shared_file(document)
     node = document.get("node")
     file_name = node.get("own_file") if isinstance(node, dict) else None
@@ -243,6 +245,7 @@ def _merge_own_file(
     except ConfigError as error:
         raise ConfigError([f"{path}, {fault}" for fault in error.faults]) from None
 
+    # If a command has written the own file's `cluster.join`, add the shared entries to it.
     keep_common_seeds(document, own_document, text)
     own_file = OwnFile(path, text, merge_own_document(document, own_document))
     if "node.own_file" in own_file.origins:
@@ -267,6 +270,7 @@ def _validate(
     faults += _read_named_files(document, directory)
     if extra_check is not None:
         faults += extra_check(document, directory)
+    # A node without a configured name is named after its machine.
     configured_names = [str(name) for _, name in paths.find(document, "node.name")]
     node_name = (configured_names or [socket.gethostname()])[0]
     if any(True for pattern in TLS_OPTIONS for _ in paths.find(document, pattern)):

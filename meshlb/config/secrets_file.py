@@ -109,5 +109,6 @@ def update(
 
 
 def _replace(path: Path, new: NewFile) -> None:
+    # Write a temporary file, and rename it to `path`.
     with drafts(path, {path: new}) as staged:
         staged.commit()

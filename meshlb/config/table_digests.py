@@ -57,7 +57,8 @@ def table_digests(content: bytes, included: Mapping[str, bytes]) -> dict[str, by
     for name, included_content in included.items():
         merger.add(IncludedFile(Path(name), "", {}), parse_or_empty(included_content))
 
-    # `[cluster]` is hashed even if it is absent here, as the node's `own_file` may have all of it.
+    # `[cluster]` is hashed even if it is absent here, as the node's `own_file` (the options of this
+    # node alone) may have all of it.
     tables = _normalized_table(Settings, {"cluster": {}, **document}, key="")
 
     # Each pool and each listener gets a digest of its own, and so does each other top-level table.

@@ -35,8 +35,8 @@ _OPTION_PATH_TEXT: Final = re.compile(r'(?:\.?[\w-]+|\.?"[^"]*"|\[\d+\])+')
 def with_lines(faults: list[str], text: str, own: OwnFile | None = None) -> list[str]:
     """Prefix each fault (error message) with the line of its option in `text`, and sort by line.
 
-    A missing option gets the line of its table. Faults about options that are set in `own`, the
-    node's `own_file`, also get that file's name, and come last.
+    A missing option gets the line of its table. `own` is the node's `own_file`, whose options
+    override those in `text`. Faults about these also get that file's name, and come last.
     """
     if own is not None:
         # `place_of` returns None for an option that the own file does not set.

@@ -38,8 +38,8 @@ def with_files_and_lines(
 ) -> list[str]:
     """Add its line number to each fault, and its file's name unless that is the main file.
 
-    `text` is the content of the main file, `own` is the node's `own_file`, and `files` are the
-    included files.
+    `text` is the content of the main file, `own` is the node's `own_file`, whose options override
+    those of the main file, and `files` are the included files.
     """
     from meshlb.config.faults.lines import option_path_of, with_lines  # Needed only for a fault.
 

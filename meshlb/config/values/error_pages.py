@@ -116,7 +116,7 @@ ERROR_PAGES: Final = public_kind(
     _read,
     lambda pages: "{}",
     is_text=False,
-    is_attached=True,
+    is_attached=True,  # `meshlb push` sends these files to all nodes.
 )
 
 NO_PAGES: Final = ErrorPages()

@@ -1,6 +1,7 @@
 """The patterns of the option `include`: which are allowed, and which file names they match.
 
-This module opens no file; `config.includes` does that.
+This module opens no file; `config/includes.py` does that. A push (`meshlb push`) sends a
+configuration to all nodes.
 """
 
 import os

@@ -225,7 +225,7 @@ class ValueKind:
     until it is certain that it holds no secrets: then use `public_kind`.
     """
     is_attached: bool = False
-    """Whether the value names files that a push sends to all nodes; see `attached_files`."""
+    """Whether the value names files that `meshlb push` sends to all nodes."""
     json: Mapping[str, Any] | None = field(default=None, compare=False)
     """The JSON Schema of the values; None if `is_text` says all there is to say."""
 
@@ -647,6 +647,7 @@ def header_values(*, allows_certificate: bool = False) -> ValueKind:
 
     With `allows_certificate`, values may have placeholders that describe the client's certificate.
     """
+    # `IN_FIELDS.values` is keyed by the placeholders for header values, such as `{client}`.
     usable_placeholders = (
         name
         for name in IN_FIELDS.values
