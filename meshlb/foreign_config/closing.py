@@ -27,8 +27,8 @@ _DUMMY_CONDITIONS: Final = ("unless", "also", "not_from")
 def add_refusals_for_lost_rules(draft: Draft, *, leave_open: bool = False) -> None:
     """Refuse the requests that the lost access rules of a finished draft affect, and add notes.
 
-    With `leave_open`, these rules get only a note, unless the refusals are their permanent
-    replacement (see `LostRule.title`).
+    With `leave_open`, these rules get only a note. A rule with a `title` is an exception: the
+    refusals are its permanent replacement, and the title is the comment above them.
     """
     # For each listener, by its id: the refusing routes to add, by their conditions.
     refusals: dict[int, dict[str, Row]] = {id(listener): {} for listener in draft.listeners}
@@ -43,6 +43,7 @@ def add_refusals_for_lost_rules(draft: Draft, *, leave_open: bool = False) -> No
             if id(requests.listener) in refusals
         ]
         if (leave_open and not rule.title) or not affected:
+            # `instead` is the advice; `exposes` warns that refused clients may now get through.
             draft.notes.add(rule.place, rule.what, rule.instead, exposes=bool(affected))
             continue
         draft.notes.add(
@@ -63,12 +64,14 @@ def add_refusals_for_lost_rules(draft: Draft, *, leave_open: bool = False) -> No
             row = refusals[id(requests.listener)].setdefault(key, row)
             row.position = min(row.position, requests.position)
             if not rule.title:
+                # The new file then marks the refusal for the user to remove.
                 row.closed_by.append(rule.place)
 
     for listener in draft.listeners:
         if rows := refusals[id(listener)].values():
             # The sort is stable, so a refusal ends up before the route that has the same position.
             listener.routes = sorted([*rows, *listener.routes], key=lambda row: row.position)
+            # Otherwise a more specific route would win over the refusal.
             listener.options["first_route_wins"] = True
 
 
@@ -92,6 +95,7 @@ def _affected_requests(
         later_routes = (
             row for row in requests.listener.routes if row.position >= requests.position
         )
+        # With `has_target`, the listener's own options serve clients without any route.
         if requests.listener.has_target or any("refuse" not in row.options for row in later_routes):
             yield requests
 

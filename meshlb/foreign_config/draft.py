@@ -342,6 +342,7 @@ class Draft:
             self._drop_empty_pool_references(listener)
             self._finish_routes(listener)
             if not listener.routes[1:]:  # With fewer than two routes, the order does not matter.
+                # Without this option, the most specific route wins.
                 listener.options.pop("first_route_wins", None)
             self._finish_certificates(listener, directory)
             if not (listener.routes or listener.has_target):
@@ -395,11 +396,15 @@ class Draft:
                 route.options[option] = False
 
     def _mark_open_routes(self) -> None:
-        """Mark the routes and listeners that let clients in; `OPEN NOW` notes depend on that."""
+        """Mark the routes and listeners that let clients in.
+
+        A note warns that a lost access rule leaves requests `OPEN NOW` only if a listener does.
+        """
         for listener in self.listeners:
             if not listener.waits_for:  # Otherwise it is commented out.
                 routes = listener.all_routes
                 for route in routes:
+                    # These options pass a request on to a backend, or serve files.
                     route.is_open = bool(route.options.keys() & POOL_SPLIT_OR_FILES)
                 listener.is_open = listener.has_target or any(route.is_open for route in routes)
         self.notes.admits_clients = any(listener.is_open for listener in self.listeners)
@@ -439,6 +444,7 @@ class Draft:
         divisor = max(math.gcd(*weights), math.ceil(max(weights) / WEIGHT_MAX))
         for backend, weight in zip(pool.backends, weights, strict=True):
             backend.options["weight"] = math.ceil(weight / divisor)
+        # `old_proxy` tells the pool how the old proxy chose backends, so that clients keep theirs.
         repeats_old_hash = "hash" in pool.options.get("old_proxy", ())
         if repeats_old_hash or any(weight % divisor for weight in weights):
             advice = (
@@ -457,6 +463,7 @@ class Draft:
         # For each IPv4 listener that uses the pool: whether its clients had mapped addresses.
         is_mapped_values = {
             listener.bind in self.mapped_ipv4_binds
+            # With these options, a client's address comes from a proxy in front.
             and not listener.options.keys() & {"proxy_protocol", "trusted_proxies"}
             for listener in self.listeners
             if ":" not in listener.bind.host
@@ -529,6 +536,7 @@ class Draft:
             is_exact = bool(options.get("exact"))
             host = str(options.get("host", "")).lower()
             trailing_slash_matters = is_exact or is_pattern(path)
+            # These are all conditions other than `host`, `path` and `exact`.
             further = [repr(options.get(key)) for key in FURTHER_CONDITIONS]
             conditions = (
                 host,
@@ -774,6 +782,7 @@ def _move_headers_to_listener(listener: ListenerDraft) -> None:
                 route.get("headers", {}).get(action, {}).get(name) == value for route in routes
             ]
             if name not in listener_fields and all(has_same_value):
+                # Fields to remove may be a plain list of names.
                 existing = (
                     listener_fields
                     if isinstance(listener_fields, dict)

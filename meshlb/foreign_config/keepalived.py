@@ -123,6 +123,7 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
     Raises:
         UnreadableError: the braces do not match, or the file exceeds a limit.
     """
+    # The types for nginx's directives fit here too: a name, further `words`, and perhaps a `block`.
     root = Directive(start, "", (), _Parser(draft).read(text, start))
     for instance in root.find_all("vrrp_instance"):
         _read_instance(instance, draft)
@@ -168,6 +169,7 @@ def _read_virtual_server(server: Directive, groups: dict[str, Directive], draft:
 
     `groups` has the `virtual_server_group` blocks by their names.
     """
+    # `use_value` returns the first argument of that directive, or an empty text.
     protocol = Scope((server,)).use_value("protocol").lower() or "tcp"
     addresses = list(_addresses_of(server, groups))
     if not addresses or protocol not in ("tcp", "udp"):
@@ -188,6 +190,7 @@ def _read_virtual_server(server: Directive, groups: dict[str, Directive], draft:
         _read_real_server(real_server, server, addresses[0].port, pool, draft)
     # A sorry server gets clients only while the real servers are down, so they must not stick.
     for sorry_server in server.find_all("sorry_server"):
+        # With `sticky = false`, a backend does not keep the sessions that it gets.
         options: Options = {"sticky": False} if "sticky" in pool.options else {}
         _add_backend(sorry_server, addresses[0].port, pool, draft, backup=True, **options)
     if protocol == "udp":
@@ -288,6 +291,7 @@ def _read_real_server(
     if backend is None:
         return
     limit = real_server.find_last("uthreshold")  # The most connections to this server.
+    # A pool has one limit for all its backends, so the smallest is used.
     limit_connections(draft.notes, pool, (limit or real_server).place, limit.value if limit else "")
     _read_health(real_server, server, backend, pool, draft)
 

@@ -58,6 +58,7 @@ def set_old_servers(pool: PoolDraft, servers: Sequence[Options]) -> None:
     old_proxy = pool.options.get("old_proxy", {})
     server_rows = [{"name": server["name"]} for server in servers]
     for row, server in zip(server_rows, servers, strict=True):
+        # By default, the cookie names a server by its name.
         if "cookie" in old_proxy and server.get("cookie") not in (None, "", row["name"]):
             row["cookie"] = server["cookie"]
         # nginx's consistent hash depends on how the address is spelt.
@@ -66,6 +67,7 @@ def set_old_servers(pool: PoolDraft, servers: Sequence[Options]) -> None:
             row["address"] = server["spelled"]
     if old_proxy and server_rows != [{"name": row.options["name"]} for row in pool.backends]:
         for row, server in zip(server_rows, servers, strict=True):
+            # The old proxy's hash depends on the weights.
             if "hash" in old_proxy:
                 row["weight"] = server.get("weight", 1)
         old_proxy["server"] = server_rows

@@ -6,7 +6,9 @@ The new key need not have the same value as the old one, as long as the same cli
 checksum or a constant prefix makes no difference.
 
 A key can have several possible sources, such as "this header, or else that cookie". Each becomes a
-sticky rule, and the pool tries its rules in order.
+sticky rule, and the pool tries its rules in order. A rule pins (binds) each key to one backend; it
+is `shared` if many clients have the same key and must meet there. `hash_by` stores no pins: the
+pool hashes the URL of each request.
 """
 
 import re
@@ -116,6 +118,7 @@ class ForeignKey:
         """Return the key for a value that the old proxy compares without regard to case."""
         if self.by == "target":  # No sticky rule reads the whole URL.
             return self.with_note(WHOLE_VALUE_ADVICE)
+        # The rule `certificate` reads the client's TLS certificate.
         return replace(self, ignore_case=self.by != "certificate")
 
     def narrowed_by_regex(self, regex: str) -> "ForeignKey":
@@ -165,7 +168,10 @@ class ForeignKey:
         return self.narrowed_by_regex(pattern)
 
     def rule(self, ttl: float | str) -> Options:
-        """Return the options of the sticky rule for this key, except for `shared`."""
+        """Return the options of the sticky rule for this key, except for `shared`.
+
+        `ttl` is how long an unused key stays bound to its backend.
+        """
         options = {"name": self.name, "regex": self.regex, "ignore_case": self.ignore_case}
         options |= zip(("ipv4_prefix", "ipv6_prefix"), self.prefix_lengths, strict=False)
         return {

@@ -27,7 +27,9 @@ def render(draft: Draft, *, source: str) -> str:
     blocks = [
         f"# From {printable(source)}, by `meshlb import`.\n"
         "# With [node] and [cluster] in front of it several nodes share their sessions.\n"
+        # "There" is the `[cluster]` table that the user has to add.
         + "".join(f"# There: {line}\n" for line in cluster_options(draft))
+        # These are the serious notes, such as those on lost routes and access rules.
         + "".join(f"# {line}\n" for line in draft.notes.urgent())
     ]
     blocks += [
@@ -56,6 +58,7 @@ def _listener_lines(listener: ListenerDraft) -> Iterator[str]:
 
     # A listener without routes fails closed by listing every address in `not_from`.
     refusal_lines = []
+    # `closed_by` has the lines of access rules that could not be converted.
     if listener.closed_by:
         own_networks = [f"    {_toml_string(network)}," for network in options.pop("not_from", ())]
         everybody = [_closed_comment(listener.closed_by), '    "0.0.0.0/0", "::/0",']
@@ -76,8 +79,10 @@ def _closed_comment(rule_lines: Sequence[SourceLine]) -> str:
 def _pool_lines(pool: PoolDraft) -> Iterator[str]:
     yield _origin_comment(pool)
     yield f"[pool.{_toml_key(pool.name)}]"
+    # A pin binds a session to its backend. This `ttl` stands in for one without a limit.
     if any(rule.get("ttl") == HASHED_TTL_S for rule in pool.options.get("sticky", ())):
         yield "# A pin ends after a day without use (`ttl`), even if the old proxy had no limit."
+    # HAProxy has put the server's name in front of the value of the application's own cookie.
     if pool.options.get("old_proxy", {}).get("part") == "prefix":
         yield "# Removing `old_proxy` logs users out. Once HAProxy has stopped, first add"
         yield "# `set_cookie = false` to it, and wait until all earlier sessions have ended."

@@ -33,6 +33,7 @@ FIELD_BY_HAPROXY_SAMPLE: Final = {
 """The field of `ClientIdentity` for each HAProxy sample with its converters, in lower case."""
 
 HAS_CERTIFICATE: Final = one_of([Criterion("certificate", "SUCCESS", "verify")])
+"""The condition that the client has presented a valid certificate."""
 
 
 def certificate_field_equals(
@@ -56,6 +57,7 @@ def certificate_field_matches(
     Raises:
         ExpressionError: RE2 does not accept the pattern.
     """
+    # Routes can match every field except those that hold the whole certificate.
     if name not in MATCHED or not pattern.isprintable():
         return None
     if ignores_case:
@@ -63,5 +65,6 @@ def certificate_field_matches(
     field_matches = one_of([Criterion("certificate_regex", pattern, name)])
     # nginx treats a missing field as empty, so such a pattern also matches a client without it.
     if expression_of(pattern).matches(b""):
+        # The value `*` tests that the field is present.
         return any_of([field_matches, negated(one_of([Criterion("certificate", "*", name)]))])
     return field_matches

@@ -187,8 +187,10 @@ def _regex_outcome(plain: Criterion, regex: Criterion) -> bool | None:
     compiled = path_expression_of(regex.value)
     path = plain.value.encode(errors="replace")
     if plain.is_exact:
+        # As in a route, the path is normalised first: `//a` is `/a`.
         return compiled.groups_in(compared_path(path)) is not None
     # A prefix or a pattern stands for many paths, so only the literal beginnings are compared.
+    # `compiled.beginning` is the literal prefix of every match, in lower case.
     literal_start = re.split(rb"[*%]", path.lower().rstrip(b"/"))[0]
     are_disjoint = not (
         literal_start.startswith(compiled.beginning) or compiled.beginning.startswith(literal_start)

@@ -2,6 +2,8 @@
 
 Those proxies use PCRE, and meshlb uses RE2, which has no lookahead. Forms with an exact translation
 are converted: `^/api/(?!public)` becomes "`^/api/`, unless `^/api/public`".
+
+A `Condition` is an OR of ANDs of criteria, each of which tests one option of a route.
 """
 
 import re

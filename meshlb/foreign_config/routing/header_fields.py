@@ -98,6 +98,7 @@ _PLACEHOLDER_BY_VARIABLE: Final = {
 
 _forbids_cache: Final = re.compile(r"no-store|no-cache|private|max-age=0\b", re.IGNORECASE).search
 _has_placeholder: Final = re.compile(IN_FIELDS.pattern).search
+"""Finds a placeholder, such as `{client}`, that meshlb would replace in the value of a field."""
 _REMOVE_ACTION_BY_SET_ACTION: Final = {
     "set_request": "remove_request",
     "set_response": "remove_response",
@@ -128,6 +129,7 @@ def edit(options: Options, action: str, name: str, value: str = "") -> bool:
     option_value: Any = {name: value} if is_set_action or is_add_action else name
     if not is_valid_option(f"listener.*.headers.{action}", option_value):
         return False
+    # Fields to remove are kept in a dict too, with empty values.
     fields = options.setdefault("headers", {}).setdefault(action, {})
     # Several fields with one name are equivalent to one comma-separated list (RFC 9110 5.3).
     appends = is_add_action and name in fields
@@ -171,7 +173,10 @@ def removal_advice(action: str, name: str) -> str:
 
 
 def edit_on_status(options: Options, statuses: str, action: str, name: str, value: str) -> bool:
-    """Set or add a field in responses with certain statuses; return False if meshlb cannot."""
+    """Set or add a field in responses with certain statuses; return False if meshlb cannot.
+
+    `statuses` is a list with spaces, such as `200 301` or `5xx`.
+    """
     action = {"set_response": "set_on_status", "add_response": "add_on_status"}.get(action, "")
     if not (
         action

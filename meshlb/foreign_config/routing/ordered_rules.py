@@ -103,7 +103,11 @@ class OrderedRules(Generic[Target]):
 
 
 def _with_other_spelling(case: Case) -> Case:
-    """Swap the exact paths in `case` for their other spelling, such as `/ADMIN` for `/admin`."""
+    """Swap the exact paths in `case` for their other spelling, such as `/ADMIN` for `/admin`.
+
+    That spelling is the criterion's `counterexample`. It is set if only one of the old rule and the
+    route ignores capitals.
+    """
     return frozenset(
         replace(criterion, value=criterion.counterexample, counterexample=criterion.value)
         if criterion.is_positive and criterion.is_exact and criterion.counterexample

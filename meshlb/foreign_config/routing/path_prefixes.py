@@ -140,6 +140,7 @@ def prefixes_to_strip(pattern: str, target: str) -> list[tuple[Condition, str]]:
 
 def _condition_of(prefix: Prefix) -> Condition:
     """Return the condition that a request's path matches `prefix`."""
+    # A route's `/api` matches only whole segments, and `/api*` any path that begins so.
     needs_star = prefix.may_end_mid_segment or (prefix.path.endswith("/") and not prefix.is_exact)
     path = f"{prefix.path}*" if needs_star else prefix.path
     return one_of([Criterion("path", path, is_exact=prefix.is_exact)])

@@ -127,6 +127,8 @@ class AccessRows:
         """
         if self._login_is_required:
             return
+        # These users have capitals in their names, so Squid, which used lower case, never let them
+        # in.
         self.deny(line, requests & requests_matching("users", *self._users.locked_out))
         if not self._users.file:  # Nobody can log in.
             self.deny(line, requests)
@@ -141,6 +143,8 @@ class AccessRows:
             # Squid allowed destinations in private networks.
             rule = _access_rule("allow", tests) | {"private": True}
             if self._users.file and not (self._login_is_required or "users" in rule):
+                # With a `users_file`, a rule would otherwise allow only clients that have logged
+                # in.
                 rule["anonymous"] = True
             self.rows.append(Row(line.place, rule, title))
 
@@ -149,7 +153,8 @@ def _access_rule(action: str, tests: Sequence[AclTest]) -> Options:
     """Return the rule that allows or denies the requests that pass all `tests`.
 
     `action` is `allow` or `deny`. That option lists the rule's destinations, so it can hold one of
-    the `to` tests. The other tests become further options, or go to `also` and `unless`.
+    the `to` tests, which test the destination. The other tests become further options, or go to
+    `also` (further tests to pass) and `unless` (exceptions).
     """
     to_tests = [test for test in tests if test.option == "to" and test.is_positive]
     local_networks = [entry for test in to_tests for entry in _local_networks(test)]

@@ -76,6 +76,11 @@ class Acls:
     """
 
     def __init__(self, source: SquidFile, users: SquidUsers, bind: Address, port_name: str) -> None:
+        """Collect the `acl` lines of `source`.
+
+        `bind` is the address of the listening port. `port_name` is its `name=` option, or else its
+        address as it is written.
+        """
         self._source = source
         self._users = users
         self._bind = bind
@@ -254,6 +259,7 @@ class Acls:
                 yield "to", "*:" + re.sub(r"\A0-", "1-", word)
             elif acl_type == "method":
                 yield "method", word.upper()
+            # Without a file of users, nobody can log in.
             elif acl_type == "proxy_auth" and self._users.file and word != ANY:
                 # A user `*` is skipped, because meshlb would read it as any user.
                 yield from (("users", user) for user in self._users_of(word, ignores_case))

@@ -1,7 +1,11 @@
 """Converts Squid's `cache_peer` lines into the parent proxies of a forward proxy.
 
 The lists that choose a parent (`cache_peer_access`, `cache_peer_domain`, `always_direct` and
-`never_direct`) become the `to` of each parent, and the listener's `direct`.
+`never_direct`) become the `to` of each parent, and the listener's `direct`: the destinations that
+are reached through that parent, and without any.
+
+Some ACLs cannot be converted, so a `RequestSet` has the requests that are `certain` to match, and
+those for which that is `possible`. Both are an OR of alternatives, each an AND of tests.
 """
 
 from typing import Final
@@ -93,6 +97,7 @@ def read_parents(source: SquidFile, acls: Acls, access: AccessRows, draft: Draft
         return {}
 
     if never_direct != EVERYTHING:
+        # This tells the user of a default of Squid that meshlb does not share.
         draft.defaults["requests outside of `never_direct`"] = (
             "a request that has a parent always uses one, also for CONNECT and if all have failed: "
             "list exceptions in `direct`"

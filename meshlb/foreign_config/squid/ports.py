@@ -58,10 +58,12 @@ def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Dra
         draft.notes.add_route_lost(line, "only ports that clients use as their proxy are converted")
         return
     if ":" not in address_text:
+        # `defaults` tells the user of defaults of Squid that meshlb does not share.
         draft.defaults["a port without an address"] = "for IPv6, copy the listener with `[::]`"
     (bind,) = binds
     acls = Acls(source, users, bind, port_options.pop("name", address_text))
     access = AccessRows(source, acls, users)
+    # This goes first, because the denials that it adds to `access` must precede rules that allow.
     options = read_parents(source, acls, access, draft)
     access.read()
     if not any("allow" in row.options for row in access.rows):
@@ -76,7 +78,8 @@ def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Dra
     if port_options.pop("require-proxy-header", None) is not None:
         listener.options["proxy_protocol"] = True
         if acls.allowed_by(source.lines_named("proxy_protocol_access")) != EVERYTHING:
-            # Squid accepted the PROXY header only from some clients, and that rule is lost.
+            # Squid accepted the PROXY header only from some clients. That rule cannot be
+            # converted, so the listener will refuse everybody until the user has dealt with it.
             advice = "anybody who can connect could claim any address: use a firewall"
             draft.lost.append(
                 LostRule(line.place, "require-proxy-header", advice, lambda: [listener])

@@ -119,6 +119,7 @@ class SquidFile:
             # A folder that is missing or unreadable here may have had access rules for Squid.
             is_folder_readable = os.access(self.resolve_path(str(pattern.parent)), os.R_OK)
             if is_folder_readable or pattern.parent == _DEBIAN_INCLUDE_FOLDER:
+                # `exposes` warns that clients whom Squid refused may now get through.
                 self.notes.add_for_line(line, advice, exposes=not is_folder_readable)
             else:
                 self.fail_closed(line.place, line.text, advice)

@@ -40,6 +40,7 @@ class SquidUsers:
                 )
 
         advice = "write the users with `htpasswd -B`"
+        # Further files can be written only if the import has `--output`.
         if errors and not self.file and draft.can_write_files:
             # With a file, the rules for users can be kept. The hash `!` blocks its user.
             self.file = PLACEHOLDER_FILE
@@ -58,6 +59,7 @@ class SquidUsers:
         keeps_case = any(line.words == ("basic", "casesensitive", "on") for line in lines)
         self.locked_out = [name for name in self.names if name != name.lower() and not keeps_case]
         if self.file and not keeps_case:
+            # This tells the user of a default of Squid that meshlb does not share.
             draft.defaults["auth_param basic casesensitive off"] = (
                 "clients must send their name as it is in `users_file`, in lower case"
             )
