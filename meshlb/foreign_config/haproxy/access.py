@@ -5,6 +5,10 @@ asks this module whether the rule was access control, and then refuses the affec
 
 In HAProxy a rule tests the request as earlier rules have left it, but a route tests what the client
 sent. So after `replace-path`, for example, an access rule for a path cannot be converted exactly.
+
+A converted condition is an OR of cases, and a `Case` is an AND of criteria. A criterion tests one
+`option` of a route; that is `unknown` for a test that routes cannot express, and its `value` is
+then the advice for a note to the user.
 """
 
 import re
@@ -129,6 +133,7 @@ def only_serves_page(line: Line, case: Case) -> bool:
         and "-response redirect" not in line.text
     ):
         return False
+    # `is_exact` marks a test of one whole path.
     return (direct_response_status(line) or 200) < 300 and any(
         criterion.is_exact
         or criterion.value == ("OPTIONS",)

@@ -160,8 +160,8 @@ def stats_page_of(
 ) -> tuple[str, Target] | None:
     """Return the path of a section's statistics page, and the target of the route for it.
 
-    None means that the section has no such page, or that its path is invalid. `notes` get what is
-    left out.
+    The target holds the route's options and the login that it requires. None means that the section
+    has no such page, or that its path is invalid. `notes` get what is left out.
     """
     stats = [line for line in lines if line.words[0] == "stats" and line.words[1:]]
     stats = [line for line in stats if line.words[1] not in _OTHER_STATS_KEYWORDS]
@@ -183,6 +183,7 @@ def stats_page_of(
                 notes.add_for_line(line, "the page is read-only here: use `meshlb drain` instead")
             case other if other != ("enable",):
                 continue  # Any other line stays unused, and so gets its note elsewhere.
+        # The line counts as converted only for this section, which `lines` identifies.
         used_lines.mark(line, at=lines)
     source_line = stats[0].place
     if not is_valid_option("listener.*.routes.*.path", path):

@@ -163,6 +163,7 @@ def addresses_of(lines: Sequence[Line], draft: Draft) -> Iterator[tuple[Line, Ad
         if address.host == "::" and "v6only" not in line.words and address.port not in ipv4_ports:
             # In meshlb, dual stack takes two listeners.
             ipv4_address = Address("0.0.0.0", address.port)
+            # HAProxy saw these clients as `::ffff:a.b.c.d`, which matters for a hash of addresses.
             draft.mapped_ipv4_binds.add(ipv4_address)
             yield line, ipv4_address
         yield line, address
@@ -174,6 +175,9 @@ class BindReader:
     def __init__(self, draft: Draft, global_state: GlobalState, *, is_http: bool) -> None:
         self._notes = draft.notes
         self._lost_rules = draft.lost
+        """The access rules that are not converted exactly. The new file refuses the requests to
+        which each applied; the last argument of a `LostRule` is a function that returns these.
+        """
         self._global_state = global_state
         self._is_http = is_http
 
@@ -219,6 +223,7 @@ class BindReader:
                 for conditions in hosts_without_certificate(certificates)
             ]
             quoted = f"bind {line.first_argument} strict-sni"
+            # With a title, the refusals are written as permanent routes, under that comment.
             title = "strict-sni: refuse hosts without a certificate"
             # The first entry has no conditions, and so refuses everybody, if no names were found.
             if refused[0].conditions:
@@ -260,6 +265,7 @@ class BindReader:
     def _note_unconverted(self, line: Line, word: str, value: str, listener: ListenerDraft) -> None:
         """Add the note on an option that is not converted, unless it has no effect."""
         quoted = f"bind {line.words[1]} {word} {value}".rstrip()
+        # The advice is empty for an option that has no effect.
         advice = BIND_ACCESS_OPTIONS.get(word) or advice_for(
             BIND_OPTIONS, word, f"bind: {word} {value}"
         )

@@ -120,6 +120,7 @@ def active_lines_of(
             # An `accept` that has no effect has no advice, and needs no marker.
             admits = action_of(line) in ("allow", "accept") and advice_on(line)
             if admits and any(block.is_guess for block in blocks):
+                # The made-up line has the start of the rule, and the advice for the user.
                 yield Line(
                     line.place, (UNREADABLE_RULE, " ".join(words[:2]), _GUESSED_BRANCH_ADVICE)
                 )

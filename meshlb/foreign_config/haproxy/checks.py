@@ -140,6 +140,7 @@ def read_checks(
     if kind == "httpchk":
         _read_http_check(type_lines[-1], lines, health, notes)
     elif kind == "redis-check":
+        # The steps are a dialogue over TCP: what the probe sends, and what it expects back.
         health["step"] = [{"send": "*1\r\n$4\r\nPING\r\n", "expect": "+PONG"}]
     elif kind == "mysql-check":
         health["step"] = mysql.login_steps(word_after(check_line.words, "user"))
@@ -277,6 +278,7 @@ def _parse_expect(line: Line) -> tuple[str, str]:
     test = arguments[1:] if is_negated else arguments
     kind, pattern, *_ = (*test, "", "")
     if kind == "rstring":
+        # In HAProxy's PCRE, unlike in meshlb's RE2, `$` also matches before a final line feed.
         pattern = with_pcre_end_anchors(pattern)
     return ("! " if is_negated else "") + kind, pattern
 

@@ -4,7 +4,7 @@
 and `_try_convert_test` converts each; `routing.criteria` defines the result. Tests that have the
 same result for all clients of a listener, such as its port and whether it uses TLS, are evaluated
 here. A test that no route can express becomes an `unknown` criterion, whose value is the advice for
-a note to the user.
+a note to the user. The result, a `Condition`, is an OR of cases, and a case is an AND of criteria.
 
 Where a test only chooses a backend, it becomes a pattern that is easy to read, but may differ from
 HAProxy in upper and lower case. Where access depends on a test, it becomes a regular expression
@@ -386,6 +386,7 @@ def _try_convert_test(words: Sequence[str], context: ConditionContext) -> Condit
     if sample == "src":
         return _src_condition(arguments) if context.src_is_client and not converters else None
     if sample == "status" and (statuses := parse_statuses(values)):
+        # Routes cannot test this; it serves the edits of response headers (`statuses_in`).
         return one_of([Criterion("status", statuses)])
     if sample == "method":
         return None if converters else _http_method_condition(arguments)
@@ -737,6 +738,7 @@ def _path_criterion(text: str, *, is_exact: bool, acl_value: str, ignores_case: 
     """
     has_letters = re.search("[A-Za-z]", acl_value) is not None
     treats_case_alike = not has_letters or ignores_case == (is_pattern(text) and not is_exact)
+    # `sample_of` fills in the wildcards: `/a/…` for `/a/*`.
     example_path = sample_of(text) if "*" in text else text
     if treats_case_alike:
         counterexample = ""
@@ -808,9 +810,10 @@ def parse_statuses(values: Sequence[str]) -> tuple[int, ...]:
 
 
 def statuses_in(condition: Condition) -> str:
-    """Return the statuses for which a condition holds, in the form of `set_on_status`.
+    """Return the statuses for which a condition holds, such as `5xx 404`.
 
-    Empty if the condition also depends on something else.
+    The header option `set_on_status` has this form. The result is empty if the condition also
+    depends on something else.
     """
     statuses: set[int] = set()
     for case in condition:

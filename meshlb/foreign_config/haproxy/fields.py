@@ -56,6 +56,7 @@ def header_edit_of(
 
     An example is ("set_request", "X-Real-IP", "{client}"). The result is None if the line does not
     edit a header, and the empty tuple if it does, but meshlb has nothing to do for it.
+    `context` has the listener's port, and whether it uses TLS.
     """
     match line.words:
         case ("http-request" | "http-response" | "http-after-response", verb, name, *arguments) if (
@@ -86,7 +87,8 @@ def header_edit_of(
             return None
 
     if unset_variables_in_action(line):
-        # The line already has a note. It was kept only because later rules see its result.
+        # The line uses an unset environment variable, and already has a note. It was kept only
+        # because later rules see its result.
         return ()
 
     value = re.sub(r"%\[dst_port\]|%fp\b", str(context.port), value)

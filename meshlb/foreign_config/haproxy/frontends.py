@@ -77,6 +77,7 @@ def add_listeners(
                 f"{section.place}: the rules of this section would need too many routes, one for "
                 "each combination of their hosts and paths; simplify them, and import again"
             ) from None
+        # Each route is a pair: the tests that a request has to pass (a `Case`), and its `Target`.
         backend_names = {
             target.backend_name for _, target in routes.rules.routes if target.backend_name
         }
@@ -85,6 +86,7 @@ def add_listeners(
         )
         if is_http:
             listener.routes = routes.rows()
+            # This keeps HAProxy's order; by default the most specific route would win.
             listener.options["first_route_wins"] = True
         else:
             _convert_tcp_rules(routes, routes.rules.routes)
@@ -203,6 +205,7 @@ def _convert_tcp_rules(
             # A refusal of all remaining clients needs nothing, because no pool follows it. After a
             # rule by SNI it does, because a listener with `sni` always has a default pool.
             if conditions or names_by_pool:
+                # The rule may have kept clients out, so the listener will refuse everybody.
                 routes.fail_closed(target, NO_ROUTES_ADVICE)
         else:
             routes.draft.notes.add(target.place, target.title, ROUTE_LOST + _ONLY_BY_SNI_ADVICE)

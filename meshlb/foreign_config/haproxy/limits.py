@@ -119,6 +119,7 @@ class StickTables:
         for lines, acls in sections:
             for line in lines:
                 tracked = _tracked_by(line)
+                # `counter` is the N of `track-scN`; None for a test by address, which names none.
                 if tracked is None or counter not in (None, tracked[0]):
                     continue
                 key_options = _limit_key_options(tracked[1])

@@ -37,7 +37,10 @@ The cookie's name is the group `short` in `cook_end(NAME) .node1`, and the group
 def set_old_proxy(
     pool: PoolDraft, lines: Sequence[Line], servers: Servers, rules: list[Options], notes: Notes
 ) -> None:
-    """Write the pool's `old_proxy`, and adapt its sticky `rules` to that, in place."""
+    """Write the pool's `old_proxy`, and adapt its sticky `rules` to that, in place.
+
+    `lines` are those of the backend's section. `notes` get the warnings for the user.
+    """
     cookie_values = _read_cookie(pool, lines, servers, rules, notes)
     cookie_values = _read_jvm_routes(pool, lines, rules, notes) or cookie_values
     balance = last_line(lines, "balance")
@@ -98,6 +101,7 @@ def _read_cookie(
     # With `prefix` the cookie is the application's, and only its start names the server.
     part = "prefix" if "prefix" in arguments else "whole"
     attribute_text = "Path=/" if "prefix" in arguments else "; ".join(attributes)
+    # This also renames meshlb's own cookie, so that it cannot overwrite HAProxy's.
     if not adopt_old_cookie(
         pool, rules[0], [*values.values()], part=part, attributes=attribute_text
     ):
@@ -123,6 +127,8 @@ def _read_jvm_routes(
         # one cookie, so HAProxy's own `cookie` wins if `_read_cookie` has recorded it.
         if match and (jvm_routes or "old_proxy" not in pool.options):
             cookie_name = cookie_name or match["short"] or match["long"]
+            # `app-cookie` follows a cookie of the application. HAProxy's choice never expired, so
+            # the `ttl` is long: a day.
             rule = {"by": "app-cookie", "name": cookie_name, "ttl": HASHED_TTL_S}
             # Every line must test the same cookie as the first, and name another server.
             is_consistent = (

@@ -234,6 +234,7 @@ class _PoolReader:
         address = backend_address(re.sub(r"^ipv[46]@", "", address_text))
         if isinstance(address, UnixAddress):  # HAProxy looks for the socket inside its `chroot`.
             address = backend_address(f"unix:{self.global_state.chroot}{address.path}")
+        # A name such as `_http._tcp.example.com` lists the servers in its DNS SRV records.
         is_srv_name = address_text.startswith("_") and is_valid_option(
             "pool.*.discover", f"srv:{address_text}"
         )
@@ -496,6 +497,7 @@ class _PoolReader:
             for params, options in self.added_servers:
                 is_bound = sticks_to_every_server or "cookie" in params
                 if "non-stick" in params or ("backup" in params and not is_bound):
+                    # The backend then does not keep the sessions that it gets.
                     options["sticky"] = False
 
     def _prepare_table_import(self) -> None:
@@ -521,6 +523,7 @@ class _PoolReader:
         """
         _, verb, line_sample, *_ = line.words
         self.pool.tables.add(table)
+        # A table without `expire` has no limit, but a rule needs a `ttl`: it gets a day.
         ttl = self.global_state.stick_tables.expiry_s(table) or HASHED_TTL_S
         if verb in ("on", "match"):
             self._add_rules_for_sample(rules, line, line_sample, ttl)
@@ -584,6 +587,7 @@ class _PoolReader:
         if argument == "use_domain_only":  # Hash only the `example` of `www.example.com`.
             sample += ",field(-2,.)"
         keys = self._keys_of_sample(sample)
+        # A hash of just the URL or the path needs no sticky rule.
         if convert_url_hash(self.pool, keys, line, self.notes, rules):
             return
         self.pool.options["balance"] = "rendezvous"
@@ -599,6 +603,7 @@ class _PoolReader:
 
     def _read_uri_hash(self, rules: list[Options], line: Line) -> None:
         """Convert `balance uri`. With `depth` or `len` it needs a sticky rule, not `hash_by`."""
+        # `TARGET` is the path with its query.
         key = TARGET if "whole" in line.words else PATH
         depth, length = (parse_number(word_after(line.words, word)) for word in ("depth", "len"))
         if depth or length:
@@ -652,6 +657,8 @@ class _PoolReader:
             read_checks(self.lines, self.checked_servers, self.pool, self.notes)
         drains_on_404 = self._use_last_line("http-check", "disable-on-404")
         if drains_on_404 and "path" in health and health.get("status") != "404":
+            # A backend that answers probes with this status keeps its sessions, but gets no new
+            # ones.
             health["drain_status"] = "404"
 
 
@@ -702,8 +709,8 @@ def _cookie_rule(name: str, arguments: Sequence[str]) -> Options:
     )
     if life_s is not None:
         rule["max_age"] = life_s
-    # Without `maxidle` HAProxy's cookie is valid until the browser is closed, but a pin needs a
-    # `ttl`. It need not outlive the cookie.
+    # Without `maxidle` HAProxy's cookie is valid until the browser is closed, but a pin (the
+    # binding of a session to its backend) needs a `ttl`. It need not outlive the cookie.
     limits_s = [HASHED_TTL_S if idle_s is None else idle_s, *([] if life_s is None else [life_s])]
     rule["ttl"] = min(limits_s)
     same_site = re.search(r"SameSite=(Lax|Strict|None)", " ".join(arguments), re.IGNORECASE)

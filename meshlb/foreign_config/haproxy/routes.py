@@ -12,6 +12,11 @@ the routes are "A and B: refuse", and then "A: pool api".
 
 Some rules edit the request, as `set-header` and `replace-path` do. HAProxy's later rules see the
 edited request, but routes match only what the client sent.
+
+A context's `match_effect` says in which direction a converted test may err: with `DENIES` it may
+match more requests than in HAProxy, with `ALLOWS` fewer, and with `NEUTRAL` access does not depend
+on it. `must_be_exact` forbids other approximations. A phase is a set of rules that HAProxy
+evaluates together, such as all `http-request` lines; phases are numbered in their order.
 """
 
 import re
@@ -244,6 +249,7 @@ class ListenerRoutes:
                 # These are converted below, with their backends.
                 self.global_state.used_lines.mark(line)
                 continue
+            # Only a `listen` has a pool; its rewrites are converted as those of a backend.
             if not self.frontend.pool and path_rewrite_of(line) is not None:
                 advice = "routes match the path that the client sent: see `strip_prefix`"
                 self._leave_out_rewrite(line, self.frontend, ALWAYS, advice)
@@ -266,6 +272,7 @@ class ListenerRoutes:
                 criterion.option == "host" for case, _ in self.rules.routes for criterion in case
             )
             if self._denied_by_backend.get(default.first_argument) and any(tests_host):
+                # `defaults` tells the user where meshlb behaves differently from HAProxy.
                 self.draft.defaults["a host is tested with its port"] = "routes ignore the port"
             self._use_backend(default, default.first_argument, ALWAYS)
         elif self.frontend.can_serve:  # A `listen` section is its own default backend.
@@ -331,6 +338,7 @@ class ListenerRoutes:
         cases = any_of((frozenset(filter(_is_routable, case)),) for case in condition)
         if route_index is None:
             route_index = len(self.rules.routes)
+            # Leave out the cases whose requests an earlier route already gets.
             cases = self.rules.reachable_cases(cases) if self.is_http else cases
         affected = [Requests(self.listener, to_route_options(case), route_index) for case in cases]
         self.draft.lost.append(LostRule(target.place, target.title, advice, lambda: affected))
@@ -338,6 +346,8 @@ class ListenerRoutes:
     def _row(self, case: Case, target: Target, comments: Mapping[SourceLine, str]) -> Row:
         """Return the route that sends the requests of `case` to `target`."""
         for criterion in sorted_criteria(case):
+            # This is a spelling of the path, such as `/ADMIN`, on which the route and HAProxy
+            # disagree.
             if criterion.counterexample:
                 self._note_case_sensitivity(criterion, target)
         action = target.options or self._pool_options(target)
@@ -371,6 +381,7 @@ class ListenerRoutes:
             context = replace(context, src_is_client=False)
         if has_proxy_header and context.match_effect != NEUTRAL:
             # The PROXY header replaces `dst_port` too, so access must not depend on our own port.
+            # The tests that this expression matches are treated as unknown.
             context = replace(
                 context, edited_tests_regex=f"^dst_port|{context.edited_tests_regex}".rstrip("|")
             )
@@ -506,6 +517,7 @@ class ListenerRoutes:
         elif _is_routing_rule(target):
             self.draft.notes.add(target.place, target.title, ROUTE_LOST + advice)
         else:
+            # `exposes` warns that requests which HAProxy kept out may now get through.
             self.draft.notes.add(
                 target.place, target.title, advice, exposes=target.redirects_to_https
             )
@@ -552,6 +564,7 @@ class ListenerRoutes:
             )
             allow_rules = allow_rules_by_phase.setdefault(phase, [])
             if is_ignored or is_repeated or line.words[0] in _SWITCHING_RULES:
+                # The line needs no route here, and is only marked as converted.
                 pass
             elif access.action_of(line) in ("allow", "accept"):
                 allow_rules.append(line)
@@ -645,6 +658,7 @@ class ListenerRoutes:
             [precondition, self._match_unless_allowed(line, section, allow_rules, context)]
         ):
             is_lost = not options or any(test.option in _UNROUTABLE for test in case)
+            # A response for certain paths also kept their requests from the backend.
             if is_lost and access.hides_path(line, tests_in([line], section.acls), case):
                 # The value of an `unknown` criterion is a more specific advice.
                 hints = (test.value for test in sorted_criteria(case) if test.option == "unknown")
@@ -712,6 +726,7 @@ class ListenerRoutes:
                 continue
             elif not rate.limits_connections:
                 # The limit applies only to the requests that the `track-sc` line counts.
+                # This stand-in supplies only the ACLs for the condition of that line.
                 tracking_section = ProxySection("", (), rate.acls)
                 scope = all_of([scope, self._condition(rate.tracking_line, tracking_section)])
                 edit = append_edit("limits", RuleLimit(line.place, target.title, rate.options))
@@ -728,6 +743,7 @@ class ListenerRoutes:
 
             for scope_case in scope:
                 if all(criterion.option not in _UNROUTABLE for criterion in scope_case):
+                    # The targets of later rules get the edit, for the requests of this case.
                     self.rules.modify((scope_case,), edit)
                 else:
                     self._note_if_inexpressible(scope_case.union(rate_tests), target)
@@ -1018,6 +1034,7 @@ class ListenerRoutes:
         # `header_edit_of` leaves in the expressions, such as `%[…]`, for which meshlb has no
         # placeholder.
         is_plain_text = re.search(r"%[\[{\w]", value) is None
+        # `statuses` is empty unless the condition tests only the status of the response.
         statuses = statuses_in(condition) if is_plain_text else ""
         if statuses and header_fields.edit_on_status(options, statuses, action, name, value):
             return
@@ -1064,6 +1081,7 @@ def _rewrite_options(line: Line) -> list[tuple[Condition, Options]]:
         return []
     pattern, replacement = path_rewrite_of(line) or ("", "")
     if stripped := prefixes_to_strip(pattern, replacement):
+        # HAProxy did not put the prefix back into redirects, as `map_locations` would.
         return [
             (paths, {"strip_prefix": prefix, "map_locations": False}) for paths, prefix in stripped
         ]

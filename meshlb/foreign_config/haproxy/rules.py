@@ -35,7 +35,8 @@ class RuleLogin:
     def after_deny_rule(self, criteria: Sequence[Criterion], realm: str) -> "RuleLogin":
         """Return the login after a rule that refuses clients for whom all `criteria` hold.
 
-        Each criterion says that a client is, or is not, logged in as one of a set of users.
+        Each criterion says that a client is (`is_positive`), or is not, logged in as one of the
+        users in its `value`.
         """
         named_users = NO_USERS.union(*(criterion.value for criterion in criteria))
 

@@ -175,6 +175,8 @@ def _keys_after_replace(keys: Keys, pattern: str, replacement: str) -> Keys:
     groups = re.findall(r"\\(\d)", replacement)
     if len(groups) != 1 or "%" in replacement:
         return [key.with_note(WHOLE_VALUE_ADVICE) for key in keys]
+    # Constant text around the group marks the key as altered: later patterns cannot be applied to
+    # the request itself.
     has_text = len(replacement) > 2  # It has more than the two characters of the group's reference.
     captured = keys_of_concatenation(
         [[key.narrowed_to_group(pattern, groups[0]) for key in keys]], has_text=has_text
@@ -250,6 +252,7 @@ def _apply_converter(key: ForeignKey, call: Sequence[str]) -> Keys:
     """
     match call:
         case (name, *_) if _HASH_OR_ENCODING.match(name):
+            # The mark says that a later pattern cannot be applied to the request itself.
             return [replace(key, is_altered=True)]
         case ("ipmask", *masks) if key == _CLIENT_ADDRESS and (prefixes := _prefix_lengths(masks)):
             return [replace(key, prefix_lengths=prefixes)]
@@ -354,4 +357,5 @@ def _apply_regsub(key: ForeignKey, pattern: str, replacement: str, flags: str) -
         return [key.with_note(WHOLE_VALUE_ADVICE)]
     removed = f"(?{case_flag}:{pattern.removeprefix('^')})"
     remainder = _narrow_further(key, f"{removed}?(.*)" if matches_start else f"(.*?){removed}?$")
+    # With a single part, this only marks the key as altered if text was put in.
     return keys_of_concatenation([[remainder]], has_text=bool(replacement))

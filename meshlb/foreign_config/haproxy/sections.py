@@ -154,6 +154,8 @@ class _Reader:
         for section, lines in enabled_proxies:
             if section.kind == "backend" and section.name not in values_by_backend:
                 # No frontend leads to this backend, so its rules need no note.
+                # `rule_phase_of` is 0 for a line that is not a rule. `at` marks them only for this
+                # section.
                 global_state.used_lines.mark(*filter(rule_phase_of, lines), at=lines)
             self._note_unused(lines, global_state.used_lines)
 
@@ -193,9 +195,9 @@ class _Reader:
     def _drop_lines_with_unset_variables(self, section: Section) -> list[Line]:
         """Remove the lines of a section that use unset environment variables; return the others.
 
-        A line that may refuse requests becomes an `UNREADABLE_RULE` line instead. Redirects,
-        `use_backend`, and rules that change a request or set a variable stay, with a note, because
-        later rules depend on them.
+        A line that may refuse requests becomes an `UNREADABLE_RULE` line instead: a stand-in for
+        which the new file refuses the affected requests. Redirects, `use_backend`, and rules that
+        change a request or set a variable stay, with a note, because later rules depend on them.
         """
         kept_lines = []
         for line in section.lines:
@@ -219,6 +221,7 @@ class _Reader:
                 self.draft.notes.add_for_line(
                     line, _note_label_for(line) + unset_variables_advice("HAProxy", *unset_names)
                 )
+                # `tests_affected_by` is empty unless the line changes what later rules see.
                 if may_refuse(line) or tests_affected_by(line) or "set-var" in line.text:
                     kept_lines.append(line)
         section.lines = kept_lines
@@ -258,6 +261,7 @@ class _Reader:
                 continue
             elif words[0] == UNREADABLE_RULE:  # The rule's text and the advice follow this keyword.
                 self.draft.notes.add(line.place, words[1], words[2])
+            # Empty advice means that the line has no effect.
             elif (advice := advice_on(line)) != "":
                 # `advice` is None for an unknown line. The note quotes that in full, like a rule.
                 keyword = words[: 2 if words[0] in ("option", "stats", "compression") else 1]

@@ -164,7 +164,10 @@ def split_words(raw_line: str, variables: Mapping[str, str] | None = None) -> li
 def expand_variables(
     text: str, variables: Mapping[str, str], syntax: re.Pattern[str] = VARIABLE
 ) -> str:
-    """Expand the variables in `text`, such as an address, in which they need no quotes."""
+    """Expand the variables in `text`, such as an address, in which they need no quotes.
+
+    `syntax` matches the variables to expand, and has the groups of `VARIABLE`.
+    """
     return syntax.sub(lambda match: variable_value(match, variables), text)
 
 

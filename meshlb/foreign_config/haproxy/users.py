@@ -186,6 +186,7 @@ def _login_problem(user: User, hashed: str) -> str:
         return unset_variables_advice("HAProxy", variable)
     if not user.name.isprintable() or ":" in user.name or user.name.startswith("#"):
         return "no client can send this name"
+    # This says why meshlb cannot verify such a hash, if it cannot.
     return fault_of(hashed.encode())
 
 

@@ -77,6 +77,7 @@ def _copied_samples(section: Section, lines: Sequence[Line]) -> dict[str, str]:
         if rule.words[0] == "http-request" and action_of(rule) == "allow":
             break  # Some requests skip the later rules.
         copy = copies.get(rule)
+        # If the rule edits the request, this expression matches the tests that see the edit.
         if regex := tests_affected_by(rule):
             edited_test_regexes.append(regex)
         if copy and any(
