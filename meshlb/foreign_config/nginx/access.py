@@ -2,6 +2,10 @@
 
 `allow 10.0.0.0/8; deny all;` becomes the condition "not from 10.0.0.0/8". A block without such
 rules inherits those of the nearest enclosing block that has any.
+
+A `Condition` is an OR of cases, each an AND of criteria. A `Scope` is a block and those around it,
+innermost first. Its `peek` returns the directives in force; `use_value` also marks one as
+converted. A lost rule is a directive that may have refused clients, and cannot be converted.
 """
 
 import ipaddress
@@ -182,6 +186,7 @@ def _diverts_by_client(directive: Directive, definitely: bool) -> bool:
     """Return whether a directive is an `if` that may divert clients because of who they are."""
     diverts = directive.name == "if" and any(directive.find_all("return", "rewrite"))
     variable = directive.text.removeprefix("if").strip("( !$)").partition(" ")[0]
+    # The variable is wrapped in a condition only so that its name can be judged.
     diverts_by_client = diverts and depends_on_client(
         unknown_condition(variable), definitely=definitely
     )

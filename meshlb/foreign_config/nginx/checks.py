@@ -28,6 +28,9 @@ class HealthChecks:
             match_block.value: match_block for match_block in top_block.find_all("match")
         }
         self._checks: dict[str, list[tuple[Directive, Scope]]] = {}
+        """For each upstream, its `health_check`s, each with the scope (its block and those around
+        it) in which to look up settings.
+        """
         scopes = [Scope((top_block,))]
         for scope in scopes:  # The loop appends the nested blocks, and so visits them too.
             block = scope.blocks[0]
@@ -102,6 +105,8 @@ class HealthChecks:
                 return self._set_if_valid(health, "status", ",".join(statuses))
             case ("body", "~" | "!~" as operator, pattern):
                 option = "expect_regex" if operator == "~" else "reject_regex"
+                # In nginx's PCRE, unlike in meshlb's RE2, `$` also matches before a final line
+                # feed.
                 return option not in health and self._set_if_valid(
                     health, option, with_pcre_end_anchors(pattern)
                 )

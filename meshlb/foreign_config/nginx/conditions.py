@@ -477,6 +477,7 @@ class Variables:
             return
 
         if block.find_last("include"):  # The file is missing, so its entries are unknown.
+            # `${0}` is never defined, so tests of this value are unknown.
             yield unknown_condition(source[1:], block.text), "${0}"
         for operator, key, text in _map_entries(block):
             key_matches = (
@@ -683,6 +684,7 @@ def _field_condition(option: str, name: str, operator: str, value: str) -> Condi
     `option` is the route's option for such a field. None means that routes cannot express the test.
     """
     if operator == _EQUALS_IGNORING_CASE and value and "*" not in value and value.isprintable():
+        # This option of a route ignores case too, but would take a `*` for a wildcard.
         return one_of([Criterion(option, value, name)])
     if operator.startswith("=") and not value:  # The field is empty or missing.
         return negated(one_of([Criterion(f"{option}_regex", ".", name)]))

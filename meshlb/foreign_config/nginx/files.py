@@ -1,4 +1,8 @@
-"""Converts files that nginx itself serves: `root` and `alias`, and the pages of `error_page`."""
+"""Converts files that nginx itself serves: `root` and `alias`, and the pages of `error_page`.
+
+A `Scope` is a block and those around it, innermost first. Its `peek` returns the directives in
+force; its `use_…` methods also mark them as converted, so that they get no note for the user.
+"""
 
 import os
 import re
@@ -68,6 +72,7 @@ def static_file_options(scope: Scope) -> Options | None:
     ):
         return None
     if "$uri.html" in candidates:
+        # The route then also tries each path with this suffix.
         options["ending"] = ".html"
     if fallback == "=404":
         return options
@@ -220,4 +225,5 @@ def set_cache_control(options: Options, scope: Scope) -> None:
     for directive in scope.peek("expires"):
         if value := cache_control_of(directive):
             edit_on_status(options, NGINX_SUCCESS_STATUSES, "set_response", "Cache-Control", value)
+            # The directive counts as converted only for the location that handles these requests.
             scope.usage.mark(directive, at=scope.handling_block)

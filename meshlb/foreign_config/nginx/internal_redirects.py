@@ -3,6 +3,9 @@
 After `rewrite`, `try_files` or `index`, nginx looks for a location again, and applies its rules
 too. In meshlb a request takes only one route. So if `/old` is rewritten to a protected `/admin`,
 the import fails closed: it refuses the requests for `/old`, and tells the user why in a note.
+
+A `Scope` is a block and those around it, innermost first. `where` and `in_location` are conditions
+for requests. `certain_cases` keeps those alternatives of a condition that routes can test.
 """
 
 import os
@@ -60,8 +63,10 @@ def _locations_for(
     """
     start = server.location_rules.index(after) + 1 if after else 0
     for rule in server.location_rules[start:]:
+        # This enforces the limit on work for the snippet of an Ingress.
         server.count_steps(1)
         overlap = all_of([where, rule.where])
+        # A rule with `slashless_path` only redirects `/app` to `/app/`.
         if overlap and not rule.slashless_path and (after is None or certain_cases(overlap)):
             yield rule.scope
             if overlap == where:
@@ -125,6 +130,7 @@ def refuse_if_server_refuses(
 
     `directive` redirects them internally to `path`, whereupon nginx runs the server's `if`s again.
     """
+    # Work on a copy of the variables, in which `$uri` is the new path.
     variables = server.variables.branch(
         differing_address_variables(server.scope, server.listener.options)
     )
@@ -134,6 +140,7 @@ def refuse_if_server_refuses(
         refuses_by_path = re.search(r"\$(?:document_)?uri\b", if_block.text) and may_refuse(
             if_block
         )
+        # The `strict` form of a condition is unknown wherever routes may differ from nginx.
         if refuses_by_path and (refused := certain_cases(variables.condition_of(if_block).strict)):
             server.fail_closed(
                 all_of([where, refused]), LostAccessRule(directive, _INTERNAL_REDIRECT_ADVICE)
@@ -160,6 +167,7 @@ def refuse_if_target_restricted(
             target_rules - {rule for rule in access_rules_of(scope) if "$uri" not in rule[0]}
         )
     if skips_rules:
+        # For a rule that is only a guess, a running Ingress controller refuses nobody.
         is_certain = any(
             access_rules_of(target_scope, definitely=True) for target_scope in target_scopes
         )
@@ -304,6 +312,7 @@ def _folders_with_index_in(location: Scope, index: str) -> Condition:
 
     # For a regex, this is a guess: try some folders, and look for the file's extension in it.
     compiled = path_expression_of(expression.text)
+    # `beginning` is the literal prefix of every match, in lower case.
     folder = compiled.beginning.decode(errors="replace").rpartition("/")[0]
     samples = [
         f"{folder}/",

@@ -126,6 +126,7 @@ class RequestVariables:
             self._keys_by_variable[f"arg_{name}"] = distinct_keys(
                 [*self.keys_of(text), *self._keys_of_variable(f"arg_{name}")]
             )
+        # `is_altered` says that a later regex cannot be applied to the path as the client sent it.
         self._keys_by_variable["uri"] = [replace(key, is_altered=True) for key in path]
 
     def _enter_if(self, block: Directive) -> None:
@@ -179,6 +180,8 @@ class RequestVariables:
                 # A sticky rule cannot test this line's condition. That needs a note, unless the
                 # line is a fallback, extracts a group, or only passes its source on.
                 needs_no_note = line.name in ("", "default") or "(" in line.name or keys == source
+                # The advice says that the first rule to find a key is used, whatever the
+                # conditions.
                 yield from (
                     key if needs_no_note else key.with_note(RULE_ORDER_ADVICE) for key in keys
                 )
@@ -208,6 +211,7 @@ class UpstreamKeys:
             variables = RequestVariables(self._maps)
             for block in blocks:
                 variables.enter(block)
+            # No further regex follows, so keys that differ only in this mark count as one.
             keys += (replace(key, is_altered=False) for key in variables.keys_of(text))
         return distinct_keys(keys)
 

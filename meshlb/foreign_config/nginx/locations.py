@@ -29,6 +29,8 @@ class LocationRule:
     """The requests that a location answers, unless an earlier rule takes them.
 
     Attributes:
+        where: the condition for these requests.
+        scope: the location's block, and the blocks around it.
         slashless_path: usually empty. nginx redirects `/app` to `/app/` if `location /app/` has a
             backend. The rule for that redirect has `/app` here.
     """
@@ -142,6 +144,7 @@ class Locations:
             if is_final or longest.skips_regexes:
                 return scope, is_final
         for location in self.regexes:
+            # The result is empty unless the regex matches the path for certain.
             if all_of([_exact_path(path), certain_cases(location.where)]):
                 return location.nested.find(path) or location.scope, True
         return scope, False
@@ -181,6 +184,7 @@ def paths_matching(pattern: str, *, ignores_case: bool = False) -> Condition:
         return exact
     # Without its lookarounds, the regex matches more paths, and so bounds the unknown part.
     wider = path_regex_condition(_LOOKAROUND.sub("(?:)", pattern), ignores_case=ignores_case)
+    # An unknown condition may or may not hold; routes cannot test it.
     return all_of([wider or ALWAYS, unknown_condition("uri", pattern)])
 
 

@@ -121,9 +121,11 @@ class ServerAccess:
     """Converts nginx's access phase for the locations of one server at one listener.
 
     Attributes:
+        http: what all servers share: the pools, the notes for the user, and the lost access rules.
         listener_options: the options of that listener.
         find_location: returns the server's location for a path.
         named_locations: the locations with a name such as `@login`.
+        variables: the values of nginx's variables, as far as the import can tell them.
     """
 
     http: HttpBlock
@@ -229,7 +231,8 @@ def _read_auth_basic(scope: Scope, directive: Directive, http: HttpBlock) -> Opt
     if not file or "$" in realm + file:
         http.add_lost_rule(directive, _NO_USER_FILE_ADVICE)
         return {}
-    if http.is_snippet:  # The author of an Ingress must not make the node open a file.
+    # A snippet is from an annotation of an Ingress, whose author must not make the node open files.
+    if http.is_snippet:
         advice = "refuses everybody, because a snippet cannot name a file; use `auth-secret`"
         http.notes.add_for_line(directive, advice)
         return refusal_option(403)
@@ -303,6 +306,7 @@ def _expand_in_subrequest(text: str, location: Scope, server: ServerAccess) -> s
     """Return the value of a text in a subrequest to `location`; empty if it has several."""
     if "$" not in text:
         return text
+    # This is a copy, so that the assignments below do not affect the main request.
     variables = server.variables.branch(())
     for name in ("args", "request_method", "uri"):  # A subrequest has its own values for these.
         variables.assign(name, "$unknown", IfCondition(ALWAYS, ALWAYS))
@@ -313,6 +317,7 @@ def _expand_in_subrequest(text: str, location: Scope, server: ServerAccess) -> s
             for assignment in assignments:
                 value = "".join(assignment.words[1:]) if assignment is directive else "$unknown"
                 variables.assign(assignment.value, value, IfCondition(ALWAYS, ALWAYS))
+    # With `strictly`, a value is unknown wherever routes could decide differently from nginx.
     (_, value), *further_values = variables.values_of(text, strictly=True)
     return "" if further_values else value
 
@@ -494,6 +499,7 @@ def _read_sign_in(
         return_directive = location.blocks[0].find_last("return")
         target = "" if return_directive is None else "".join(return_directive.words[-1:])
     elif target.startswith("/") and "$" not in target:
+        # `rd` tells the login page which path the client asked for.
         target += ("&" if "?" in target else "?") + "rd={path}"
     if sign_in := sign_in_of(target):
         auth["sign_in"] = sign_in

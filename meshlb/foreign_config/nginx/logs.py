@@ -2,6 +2,9 @@
 
 nginx configures both for each location, and meshlb for a whole listener. Only `trace`, which turns
 tracing on or off, is an option of routes. Differences between locations become notes for the user.
+
+A `Scope` is a block and those around it, innermost first. Its `use_…` methods return the directives
+in force, and mark them as converted.
 """
 
 import re
@@ -106,6 +109,7 @@ def read_tracing(servers: Sequence[Scope], listener: ListenerDraft, notes: Notes
     http = servers[0].blocks[-1]
     first_switch = switches[0]
     tracing: Options = {
+        # This says whether routes without a `trace` option are traced.
         "by_default": all(map(_tracing_switch, servers)),
         **_sampling_options(http, first_switch, notes),
     }
@@ -151,6 +155,7 @@ def _sampling_options(http: Directive, switch: Directive, notes: Notes) -> Optio
     if switch.value == "on":
         return {}
     if switch.value == "$otel_parent_sampled":
+        # Trace only the requests that arrive as part of a sampled trace.
         return {"sample": "0%", "follow": "all"}
     # The value may be a variable that `split_clients` turns on for a percentage of the requests.
     for split in http.find_all("split_clients"):

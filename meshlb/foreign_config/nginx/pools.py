@@ -111,6 +111,7 @@ def add_upstream(draft: Draft, upstream: Directive, keys: UpstreamKeys) -> PoolD
         for backend in pool.backends:
             # With a hash, nginx's clients leave a backup as soon as their backend is up again.
             if "backup" in backend.options:
+                # No session is then bound to this backend.
                 backend.options["sticky"] = False
     return pool
 
@@ -228,6 +229,7 @@ def _add_server(draft: Draft, pool: PoolDraft, server: Directive) -> Options | N
 
     # In nginx's sticky cookie, a server is its `route`, or else the MD5 of its IP address and port.
     digest = hashlib.md5(str(address).encode(), usedforsecurity=False).hexdigest()
+    # `spelled`, below, is the address as written, on which nginx's consistent hash depends.
     cookie = parameters.get("route", digest if _is_literal_address(str(address)) else "")
     return {**pool.backends[-1].options, "cookie": cookie, "spelled": text}
 
@@ -254,6 +256,7 @@ def _read_upstream_directive(
             # `ip_hash` uses the first three bytes of an IPv4 address.
             new_rules = [{"by": "source-ip", "ipv4_prefix": 24}]
         case ("hash", key, *_):
+            # A hash of just the URL or the path needs no sticky rule.
             if convert_url_hash(pool, keys := keys_of(key), directive, draft.notes, sticky_rules):
                 return
             new_rules = sticky_rules_for(keys, HASHED_TTL_S, directive, draft.notes, sticky_rules)
@@ -298,6 +301,8 @@ def _session_id_rules(variable: str, ttl: float = HASHED_TTL_S) -> list[Options]
 
     The result is empty if no rule can read that variable exactly.
     """
+    # A key has a `note` if a rule would differ from nginx, and `hash_by` if it is the URL or the
+    # path.
     keys = RequestVariables({}).keys_of(variable)
     return [key.rule(ttl) for key in keys if not (key.note or key.hash_by)]
 
@@ -342,6 +347,7 @@ def tls_to_backends(
         if not is_snippet and not os.path.isfile(tls["ca"]):
             notes.add_for_line(authority, "found no such file; put it there, and import again")
     if (crl := scope.use_last(f"{module}ssl_crl")) is not None and verifies:
+        # `exposes` warns that something which nginx refused is now let through.
         notes.add_for_line(
             crl, "meshlb also accepts revoked certificates from backends", exposes=True
         )

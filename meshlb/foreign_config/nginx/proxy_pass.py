@@ -61,6 +61,8 @@ def read_proxy_pass(
         location_chain: the locations that the requests go through, as with `try_files $uri @app`.
         path_changed_by: the `try_files` that changed the path on the way, if any.
     """
+    # This adds routes for the leading refusals, and returns the remaining (condition, options)
+    # pairs: logins, further refusals, or free access.
     branches = server.restrict_access(in_location, *location_chain)
     scope = location_chain[-1]
     if not branches:
@@ -72,11 +74,14 @@ def read_proxy_pass(
         advice = "the backend also gets the requests for which there is no file"
         fallback = "".join(try_files.words[-1:])
         if fallback.startswith("="):
+            # For an uncertain rule, an import refuses the requests, but a running Ingress
+            # controller does not.
             server.fail_closed(in_location, LostAccessRule(try_files, advice, is_uncertain=True))
         elif not refuse_if_target_restricted(server, try_files, fallback, scope, in_location):
             server.http.notes.add_for_line(try_files, advice)
     if location_chain[1:] and (file_options := server.files_before_backend(location_chain[0])):
         follow_fallback_and_index(server, location_chain[0], in_location, file_options)
+        # Routes do not have this check, so it counts as an access rule that cannot be converted.
         server.http.lost_rules += filter(
             None, map(as_lost_rule, location_chain[0].peek("disable_symlinks"))
         )
@@ -85,6 +90,7 @@ def read_proxy_pass(
     targets = server.variables.values_of(pass_directive.value)
     strict_targets = server.variables.values_of(pass_directive.value, strictly=True)
     choice_condition = tuple(case for where, _ in targets for case in where)
+    # If the choice depends on the client's address, refuse requests in which that could be forged.
     server.refuse_forgeable_addresses(scope, choice_condition, in_location)
     if certain_cases(choice_condition) != choice_condition:
         # Routes cannot make the choice, so the variable stays unexpanded.
@@ -148,6 +154,8 @@ def _add_backend_routes(
         server.add_route(in_location, refusal_option(NOT_FOUND), *location_chain)
         return
 
+    # Unconverted directives are reported only for the features that the location uses. `admission`
+    # means that requests reach nginx's access phase, and are then served.
     server.features |= {"admission", "pool", module, f"{module}tls" if has_tls else module}
     options, sends_upstream_host = proxy_options(
         server, pool, location_chain, branches, url[2], module
@@ -171,7 +179,8 @@ def _add_backend_routes(
         for case in all_of([in_location, where]):
             route = {**options, **change}
             # By default, nginx rewrites only the redirects to the name by which it knows the
-            # backend. `OWN_PLACES` makes a route do the same.
+            # backend. `map_locations`, which rewrites a backend's redirects, does the same with
+            # `OWN_PLACES`.
             if "strip_prefix" in change:
                 route |= {
                     "map_locations": False if keeps_redirects else OWN_PLACES,
@@ -182,6 +191,7 @@ def _add_backend_routes(
             if "rewrite" in change and "path_regex" not in change:
                 # `{1}` stands for the path after the location's prefix; spell it out for this case.
                 rest = _path_after(case, "".join(scope.blocks[0].words[-1:]))
+                # Without such a part, `{}` makes the option invalid, so that it is left out below.
                 route["rewrite"] = change["rewrite"].replace("{1}", rest or "{}")
                 if not is_valid_option("listener.*.routes.*.rewrite", route["rewrite"]):
                     server.http.notes.add_for_line(pass_directive, PATH_UNCHANGED_ADVICE)

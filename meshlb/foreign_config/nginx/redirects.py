@@ -102,6 +102,7 @@ def _rewrite_responses(
     code = code if code in _REDIRECT_STATUSES else "redirect"
     if (match := _ANY_PATH.fullmatch(pattern)) is not None:
         # The regex captures the whole path, so try to redirect without a regex.
+        # If the regex has no named group, the second alternative is just the text `None`.
         url_with_path = re.sub(rf"/?\$\{{?(?:1|{match['name']})\b\}}?", "$request_uri", url)
         if responses := _redirect_responses(
             ALWAYS, _with_query(url_with_path), code, scheme, server_names
@@ -134,7 +135,10 @@ def _redirect_responses(
 ) -> Sequence[tuple[Condition, Options]]:
     """Return the one (condition, options) pair for a redirect; none if a route cannot have it."""
     target = redirect_target(
-        url if path_regex is None else path_regex.convert_template(url), scheme, server_names
+        # `convert_template` writes `$1` as `{1}`.
+        url if path_regex is None else path_regex.convert_template(url),
+        scheme,
+        server_names,
     )
     if target is None:
         return []

@@ -6,7 +6,14 @@ of those, the import fails closed: it refuses the requests that the rule may hav
 `server_draft`). Anything else that cannot be converted only becomes a note for the user.
 
 The condition of an `if` has two forms (`IfCondition`): the approximation that routes can test, and
-a strict form, which is unknown wherever that approximation may be wrong.
+a strict form, which is unknown wherever that approximation may be wrong. `certain_cases` keeps
+the alternatives of a condition that have nothing unknown; `possible_cases` widens it to all
+requests for which it may hold.
+
+A `Scope` is a block and those around it, innermost first; its `handling_block` is the location, and
+None in the server's own script. A snippet is nginx configuration from a Kubernetes Ingress, and
+must not make the node look at files. For a rule that `is_uncertain`, an import refuses requests,
+but a running Ingress controller does not.
 """
 
 import os
@@ -88,6 +95,7 @@ def read_script(server: ServerDraft, scope: Scope, in_block: Condition) -> bool:
     for block in scope.blocks:
         if scope is server.scope or block.name == "location":
             for include in block.find_all("include"):
+                # The mark keeps it from being reported again as unconverted.
                 scope.usage.mark(include)
                 server.fail_closed(in_block, LostAccessRule(include, MISSING_FILE_ADVICE))
 
@@ -191,6 +199,7 @@ def _read_line(
 
     is_access_rule = _is_access_rule(server, line, scope, test)
     if is_access_rule:
+        # If the rule tests the client's address, refuse requests in which that could be forged.
         server.refuse_forgeable_addresses(scope, test.strict, in_block)
     if line.name in ("return", "rewrite") and _responds(line):
         return _read_response(
@@ -203,6 +212,7 @@ def _read_line(
         target = "".join(line.words[1:2])
         where = possible_cases(all_of([where, paths]))
         # A new path such as `/home/$remote_user/$1` confines each client to its own part.
+        # Each variable is wrapped in a condition only so that its name can be judged.
         variable_names = re.findall(r"\$\{?(\w+)", target.partition("?")[0])
         if depends_on_client(
             any_of(unknown_condition(name) for name in variable_names if "_" in name),

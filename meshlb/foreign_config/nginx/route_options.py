@@ -1,4 +1,9 @@
-"""Converts the headers, limits, buffering and timeouts of an nginx location into route options."""
+"""Converts the headers, limits, buffering and timeouts of an nginx location into route options.
+
+A `Scope` is a block and those around it, innermost first. Its `peek` returns the directives in
+force; its `use_…` methods also mark them as converted, so that they get no note for the user. A
+snippet is a piece of nginx configuration in an annotation of a Kubernetes Ingress.
+"""
 
 import re
 from collections.abc import Sequence
@@ -141,6 +146,7 @@ def set_limits(server: ServerDraft, options: Options, *location_chain: Scope) ->
         location.use_last("limit_req_dry_run")
     rate_limits = () if scope.use_value("limit_req_dry_run") == "on" else scope.use_all("limit_req")
     for directive in rate_limits:
+        # `zones` has the rate and the key of each `limit_req_zone`.
         limit = limit_for_directive(directive, server.http.zones)
         advice = ONE_LIMIT_ADVICE if limit is None else add_limit(options, limit)
         if advice:
@@ -198,6 +204,7 @@ def _edit_headers(
             advice = header_fields.apply_nginx_directive(options, directive, known_variables)
             # The advice to trust the proxy in front is needless if the listener already does.
             if advice and not (trusts_proxy and advice == header_fields.TRUSTED_PROXIES_ADVICE):
+                # `exposes` warns that clients can now send headers which nginx removed.
                 server.http.notes.add_for_line(
                     directive, advice, exposes=advice == header_fields.FORGEABLE_HEADERS_ADVICE
                 )

@@ -8,7 +8,11 @@ Requests are followed in nginx's order:
 4. its handler: files, a backend (`proxy_pass`), or another location (`internal_redirects`).
 
 What cannot be converted becomes a note for the user. If it may have been an access rule, the import
-also fails closed, by refusing the requests that the rule covered.
+also fails closed, by refusing the requests that the rule covered. Such a rule is called lost.
+
+A `Scope` is a block and those around it, innermost first. Its `peek` returns the directives in
+force; its `use_…` methods also mark them as converted, so that they get no note. A snippet is a
+piece of nginx configuration in an annotation of a Kubernetes Ingress.
 """
 
 import re
@@ -111,10 +115,13 @@ def read_routes(server: ServerDraft) -> Sequence[RouteDraft]:
         # Each location starts with the variables as the server's script has left them.
         server_variables = server.variables
         for rule in server.location_rules:
+            # In these variables nginx has another client address than routes would test.
             differing = differing_address_variables(rule.scope, server.listener.options)
             server.variables = server_variables.branch(differing)
+            # Unconverted directives are reported only for the features that the location uses.
             server.features = set()
             _read_location(server, rule)
+    # A refusal for a lost rule is needless if no later route lets clients in.
     server.drop_needless_refusals(0)
     return server.routes
 
@@ -164,6 +171,7 @@ def _read_location(server: ServerDraft, rule: LocationRule) -> None:
     is_server_itself = scope.handling_block is server.scope.blocks[0]
     if scope.use_last("internal"):
         server.add_route(in_location, refusal_option(NOT_FOUND), scope)
+    # nginx redirects `/app` to `/app/` if that location has a backend.
     elif rule.slashless_path:
         server.add_route(
             in_location,
@@ -199,7 +207,9 @@ def _serve_files(server: ServerDraft, scope: Scope, in_location: Condition) -> b
     options = nginx_files.static_file_options(scope)
     if options is None:
         return False
+    # These are (condition, login or refusal) pairs; there are none if everybody is refused.
     if branches := server.restrict_access(in_location, scope):
+        # `admission` means that requests reach nginx's access phase, and are then served.
         server.features |= {"admission", "files"}
         follow_fallback_and_index(server, scope, in_location, options)
         set_response_headers(server, options, scope)

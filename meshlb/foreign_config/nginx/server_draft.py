@@ -93,7 +93,12 @@ class RouteDraft:
 
 @dataclass(slots=True)
 class ServerDraft:
-    """One `server` block at one listener, and the routes that it has so far."""
+    """One `server` block at one listener, and the routes that it has so far.
+
+    `http` has what all servers share, such as the pools and the notes for the user. `scope` is the
+    `server` block with the blocks around it. `timeouts` gives each pool the longest time-outs of
+    the locations that use it.
+    """
 
     http: HttpBlock
     scope: Scope
@@ -114,7 +119,9 @@ class ServerDraft:
     variables: Variables = field(init=False)
     """The values of nginx's variables at the directive that is being converted."""
     features: set[str] = field(default_factory=set)
-    """The features that the current location uses, such as `files`; see `report_unused`."""
+    """The features that the current location uses, such as `files`. An unconverted directive is not
+    reported if it had no effect without another feature.
+    """
 
     def __post_init__(self) -> None:
         self.named_locations = named_locations(self.scope)
@@ -128,8 +135,11 @@ class ServerDraft:
             self.location_rules = [*self.location_rules, LocationRule(ALWAYS, default_scope)]
         self.has_unknown_paths = not all(certain_cases(rule.where) for rule in self.location_rules)
 
+        # In these variables nginx has another client address than routes would test.
         differing = differing_address_variables(self.scope, self.listener.options)
         work_budget = SNIPPET_WORK_MAX if self.http.is_snippet else WORK_MAX
+        # Modules and regex groups may set these variables, so access rules cannot rely on their
+        # values.
         overwritten = self.http.module_variables.union(module_variables_in(self.scope.blocks[0]))
         self.variables = Variables(
             self.scope.blocks[-1], self.constant_variables, differing, work_budget, overwritten

@@ -42,6 +42,7 @@ class PoolTimeouts:
         """Make the timeout `option` of `pool` at least `time`, or the default if that is empty."""
         requested_s = self._requested_s.setdefault((pool, option), set())
         requested_s.add(seconds_of(time) or None)
+        # In the schema, the field of a duration has the option's name plus `_s`.
         if longest_s := shared_limit(requested_s, PoolSettings.model_fields[f"{option}_s"].default):
             self._draft.pools[pool].options[option] = longest_s
 

@@ -94,6 +94,7 @@ class _StreamReader:
             "".join(block.words[1:2]): block for block in stream.find_all("split_clients")
         }
         self.pools: dict[str, PoolDraft | None] = {}
+        """The pools so far, by target and way of connecting; None if the target has no backend."""
         self.timeouts = PoolTimeouts(draft)
         self.listeners: dict[tuple[Address, str], ListenerDraft] = {}
         """The listeners so far, by address and protocol."""
@@ -101,6 +102,8 @@ class _StreamReader:
     def read(self) -> None:
         top = Scope((self.stream,))
         for server in self.stream.find_all("server"):
+            # A scope looks directives up as nginx inherits them. `top.usage` records which ones are
+            # converted, for each server separately.
             scope = Scope((server, self.stream), top.usage, server)
             first_index = len(self.draft.listeners)
             proxy_pass = scope.use_last("proxy_pass")
@@ -122,6 +125,8 @@ class _StreamReader:
 
             # Report the unused directives, as far as the server has the features that they affect.
             listeners = self.draft.listeners[first_index:]
+            # `admission` stands for the access rules, and `proxy_` for the directives with that
+            # prefix.
             features = {"admission", "proxy_"} if listeners else set()
             features |= {"proxy_tls"} if scope.use_value("proxy_ssl") == "on" else set()
             for listener in listeners:
