@@ -53,7 +53,10 @@ class Detector:
         self._connections = 0
 
     def next_wait_s(self, port: int, interval_s: float) -> float:
-        """Count a probe's connection, and return how long it should wait for a greeting."""
+        """Count a probe's connection, and return how long it should wait for a greeting.
+
+        `port` is the backend's port, and `interval_s` is the time between its probes.
+        """
         self._connections += 1
         if self.has_greeted:
             return math.inf
@@ -65,7 +68,10 @@ class Detector:
 
 
 def login_steps(user: str = "") -> list[dict[str, str]]:
-    """Return `health.step` entries that expect a greeting, and then log in `user`, if given."""
+    """Return the steps of a send/expect health check that awaits a greeting, and logs in `user`.
+
+    They have the form of the option `health.step`. Without a `user`, there is no login.
+    """
     # The reply has to have the sequence number 2, and must not be an error packet (0xFF).
     login = {"send_hex": _login(user).hex(), "expect_regex": r"(?s)^...\x02[^\xff]"}
     return [{"expect_regex": _GREETING}, *([login] if user else [])]

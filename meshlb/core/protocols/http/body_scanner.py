@@ -1,7 +1,8 @@
 """Searches the start of a body for a session key, before the message is forwarded.
 
-A SOAP request, for example, may have its session id in a chunked, gzipped body. `BodyScanner`
-decodes up to 64 KiB of it for a `BodyReader`, which finds the key. The body is forwarded unchanged.
+A session key is the value by which the proxy keeps the requests of one session on one backend. A
+SOAP request, for example, may have its session id in a chunked, gzipped body. `BodyScanner` decodes
+up to 64 KiB of it for a `BodyReader`, which finds the key. The body is forwarded unchanged.
 """
 
 import zlib

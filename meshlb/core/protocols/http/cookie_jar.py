@@ -1,7 +1,8 @@
-"""A cookie jar for the HTTP clients of the demo and of drills.
+"""A cookie jar for the simulated users of the demo and of `meshlb drill`, which injects faults.
 
-To the client, all nodes of a mesh are one site, whatever their addresses, so every cookie is sent
-with every request. Values are not decoded or changed, because they may be session keys.
+To the client, all nodes of a cluster are one site, whatever their addresses, so every cookie is
+sent with every request. Values are not decoded or changed, because the proxy may recognise a
+session by them.
 """
 
 from collections.abc import Iterable

@@ -70,7 +70,10 @@ def client_fault(status: int, reason: str) -> MeshlbError:
 
 
 def backend_fault(status: int, reason: str) -> MeshlbError:
-    """Return the error for a violation in a response: the client gets 502, whatever the status."""
+    """Return the error for a violation in a response: the client gets 502, whatever the status.
+
+    `status` is accepted only so that this function is an `ErrorFactory`.
+    """
     return UpstreamError(502, f"invalid response: {reason}")
 
 

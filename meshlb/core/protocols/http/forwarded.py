@@ -137,6 +137,7 @@ class Forwarding:
                 return ClientFacts(peer, secure, _direct_lines(peer, request.host, secure), True)
             lines = _relayed_lines(peer, request, headers, reported_client, secure)
             origin = self.origin(peer, request)
+            # A `TlsClient` is an address that also carries the connection's certificate; keep that.
             address = peer.with_address(origin) if type(peer) is TlsClient else origin
             return ClientFacts(address, secure, lines, True)
 
@@ -246,6 +247,7 @@ class Forwarding:
     def _read_forwarded(self, forwarded_value: bytes) -> ReportedClient:
         """Read `Forwarded` from right to left, up to the first untrusted hop."""
         reported_client = ReportedClient()
+        # A "node" is the RFC's word for the value of `for`: an address, perhaps with a port.
         for element in forwarded_elements_reversed(forwarded_value):
             node = element.get(b"for")
             reported_client.proto = element.get(b"proto", reported_client.proto)
@@ -378,6 +380,7 @@ def _is_secure(
     ):
         return reported_client.proto.lower() in (b"https", b"wss")
     for name in TLS_INDICATOR_HEADERS:
+        # `headers` has only `Forwarded` and `X-Forwarded-*`, so the others come from `request`.
         value = headers.get(name) if name.startswith(b"x-forwarded-") else request.field(name)
         if value:
             return value.partition(b",")[0].strip(b" \t").lower() in _TLS_VALUES

@@ -234,7 +234,7 @@ def may_be_request_trailer(name: bytes) -> bool:
     """Return whether a request may have a trailer with the lower-case `name`.
 
     Look-alikes such as `content_length` are refused too, because a backend may mistake them for the
-    forbidden field; see `hyphenated`.
+    forbidden field. `hyphenated` turns their punctuation into hyphens.
     """
     return may_be_response_trailer(hyphenated(name))
 
@@ -300,6 +300,7 @@ class ChunkedReader:
             may_be_response_trailer if is_response else may_be_request_trailer
         )
         self._corrected_parts: list[bytes] = []
+        """The pieces of the corrected bytes, which `bytes_to_forward` joins."""
         self._corrected_up_to = 0
         """The offset in the current piece up to which `_corrected_parts` replaces it; 0 if nothing
         in the piece has been corrected.
@@ -322,7 +323,7 @@ class ChunkedReader:
         return self._state is _State.SIZE and not self._partial_line
 
     def resume(self, left_bytes: int) -> None:
-        """Continue in the middle of a body that another reader has started.
+        """Continue in the middle of a body that another reader, such as the C code, has started.
 
         Args:
             left_bytes: the number of bytes that remain of the current chunk, including both bytes

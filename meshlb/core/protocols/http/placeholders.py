@@ -64,8 +64,12 @@ class Placeholders(Generic[Source]):
 class RequestVariables:
     """The placeholder values of one request, and the headers that its login service adds.
 
+    A login service is an external server that authorises each request, as with nginx's
+    `auth_request`.
+
     Attributes:
-        client, host, request_id, user: the values of the placeholders with these names.
+        client, host, request_id, user: the values of the placeholders with these names. `client` is
+            an address; it may be of a subclass of bytes that also carries the client's certificate.
         request_lines: header lines that the login adds to the request, each with its CRLF.
         response_lines: header lines that the login adds to the response.
         adds_to_errors: whether `response_lines` are also added if the status is 400 or higher.

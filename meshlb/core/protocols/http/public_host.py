@@ -48,7 +48,13 @@ _host_parameter = re.compile(rb'host[ \t]*+=[ \t]*+"?([^;,]*?)"?(?=[;,]|\Z)', re
 
 
 def host_for_login(client: ClientFacts, host_header: bytes, patterns_of: HostPatterns) -> bytes:
-    """Return the host that a login service is to check: `Host` or `X-Forwarded-Host`."""
+    """Return the host that a login service is to check: `Host` or `X-Forwarded-Host`.
+
+    Args:
+        client: the request's original client; its `lines` are the forwarding headers for the
+            backend.
+        host_header: the request's `Host`.
+    """
     forwarded_host = trusted_forwarded_host(client, host_header, patterns_of)
     if forwarded_host == host_header or _is_plain_host(forwarded_host) is None:
         return host_header

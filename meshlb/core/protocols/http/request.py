@@ -319,6 +319,7 @@ def read_controls(fields: FieldsByName) -> RequestControls:
         opens_websocket=opens_websocket(
             upgrade=upgrade, versions=fields.get(b"sec-websocket-version", [])
         ),
+        # `INTERPRETED_FIELDS` matches Authorization only if it has such a scheme.
         authenticates_connection=b"authorization" in fields,
         forwarding_headers=tuple(
             [
@@ -349,6 +350,7 @@ def _rewritten_lines(fields: FieldsByName, body: Body) -> bytes:
     elif b"content-length" in fields:
         lines = b"Content-Length: %d\r\n" % body.length
     if b"te" in fields and b"trailers" in list_items(fields[b"te"]):
+        # TE is hop-by-hop, so Connection has to name it (RFC 9110 10.1.4).
         lines += b"TE: trailers\r\nConnection: TE\r\n"
     return lines
 
@@ -391,13 +393,14 @@ def _read_max_forwards(fields: FieldsByName) -> bytes | None:
 
 
 SUFFIX_SEPARATOR: Final = b"+"
-"""The separator in the name of a load-balancer cookie that has a suffix. The cookie gets one if its
-usual name is already in use.
+"""The separator in the name of a load-balancer cookie that has a suffix, as in `NAME+POOL`. The
+cookie gets one if its usual name is already in use, for example.
 """
 
 SHARED_MARK: Final = b"="
-"""A marker at the end of a name in `drop_cookies`, as in `route=`. It says that the application may
-use that name too, so cookies of exactly that name are read but also forwarded.
+"""A marker at the end of a name in `RequestParser`'s argument `drop_cookies`, as in `route=`. It
+says that the application may use that name too, so cookies of exactly that name are read but also
+forwarded.
 """
 
 _match_secure_prefix = re.compile(rb"(?i)__(?:host-http|http|host|secure)-").match
@@ -507,6 +510,7 @@ class RequestFields:
 
 
 _NO_SOAP_ELEMENTS: Final[Mapping[str, bytes]] = {}
+"""The `RequestHead.soap_elements` of a request whose body has not been searched."""
 
 
 class RequestHead:
@@ -545,8 +549,8 @@ class RequestHead:
         forwarding_headers: the client's `Forwarded` and `X-Forwarded-*` fields, as pairs of
             lower-case name and value, with repeated fields combined. Trust them only if they come
             from a trusted proxy.
-        soap_elements: the text of each SOAP Header element that a rule reads, by the element's
-            name.
+        soap_elements: the text of each SOAP Header element in which the configuration expects a
+            session id, by the element's name.
     """
 
     __slots__ = (

@@ -96,6 +96,7 @@ _UNCHANGED_FIELDS = (b"date", b"www-authenticate")
 """The interpreted fields that are also forwarded unchanged."""
 
 _KNOWN_CONNECTION_OPTIONS = frozenset((b"close", b"keep-alive", b"upgrade", b"te"))
+"""The Connection options whose fields, if they have any, are dropped in any case."""
 
 _END_TO_END = frozenset(
     (
@@ -146,9 +147,11 @@ class ResponseHead:
             the whole connection (NTLM, Negotiate). Any Proxy-Authenticate counts as such.
         begins_tunnel: whether HTTP ends here, by a switch to another protocol or the response to
             CONNECT.
-        is_login_or_upgrade: whether `authenticates_connection` or `begins_tunnel` is true.
+        is_login_or_upgrade: whether `authenticates_connection` or `begins_tunnel` is true. Ordinary
+            responses thus need one test for both rare cases.
         may_begin_login: whether the response is a redirect or sets a cookie, as it would at the
-            start of an application's login.
+            start of an application's login. The proxy then renews its own sticky cookie if that
+            is old.
     """
 
     head: bytes = field(repr=False)
@@ -170,9 +173,10 @@ class ResponseHead:
     connection, and the proxy adds no field.
     """
     _block: bytes = field(repr=False)
+    """The head from the LF of its status line on, which `field` searches."""
     has_no_session_id: bool = field(default=False, repr=False, compare=False)
-    """Whether a search has shown that the head issues no session id, unless its request asks for
-    one. The code that searches caches its result here.
+    """Whether a search has shown that the backend announces no new session id in this head, unless
+    its request asks for one. The code that searches caches its result here.
     """
     _cache_control_for_cookie: bytes | None = field(default=None, repr=False, compare=False)
     _chunked_copy: "ResponseHead | None" = field(default=None, repr=False, compare=False)
@@ -198,7 +202,10 @@ class ResponseHead:
 
     @property
     def chunked_copy(self) -> "ResponseHead":
-        """A chunked copy of this response, for a body that ends when the backend closes."""
+        """A chunked copy of this response, for a body that ends when the backend closes.
+
+        Chunks tell the client where the body ends, so that its connection can be reused.
+        """
         if self._chunked_copy is None:
             self._chunked_copy = self.with_body(self.lines_to_forward, -1)
         return self._chunked_copy
@@ -307,6 +314,7 @@ class ResponseParser:
         line = b"HTTP/1.1 %b %b\r\n" % (match[2], match[3] or b"")
         lines_to_forward = lines + framing
         idle_s = _read_idle_s(fields)
+        # `_INTERPRETED_FIELDS` matches WWW-Authenticate only for schemes such as NTLM.
         authenticates_connection = b"www-authenticate" in fields or b"proxy-authenticate" in fields
         return ResponseHead(
             head=as_sent,
@@ -427,6 +435,7 @@ def _is_hop_by_hop(name: bytes) -> bool:
 
 
 def _fault(reason: str) -> MeshlbError:
+    # `backend_fault` ignores this status: the client gets a 502.
     return backend_fault(400, reason)
 
 

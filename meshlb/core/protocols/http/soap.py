@@ -7,7 +7,7 @@ The XML is untrusted, so the features that make XML dangerous are disabled in ex
 declaration, and with it every entity that the document defines, ends the search. Namespace prefixes
 are resolved here, because expat would copy a namespace, however long, into every name that uses it.
 
-No key is found, and the next sticky rule is tried, if:
+No key is found, and the pool's next rule for recognising a session is tried, if:
 
 * the Header ends after the first 64 KiB of the body, compressed or not, as it may behind a large
   attachment;
@@ -183,14 +183,17 @@ MEDIA_TYPES: Final = frozenset((b"text/xml", b"application/soap+xml", b"applicat
 """The media types of an envelope without attachments."""
 
 _MULTIPART: Final = b"multipart/related"
+"""The media type of a MIME message with attachments; `_DIME` is that of an older format for them.
+"""
 _DIME: Final = b"application/dime"
 
 
 def is_plain_xml(content_type: bytes) -> bool | None:
     """Return whether a body of this type is bare XML in a charset that extends ASCII.
 
-    The C fast path can search only such a body. False means that it has attachments or another
-    charset, and None that it is not a SOAP message, and is not searched at all.
+    The C code that forwards requests without Python can search only such a body. False means that
+    it has attachments or another charset, and None that it is not a SOAP message, and is not
+    searched at all.
     """
     media_type = _media_type(content_type)
     if media_type not in MEDIA_TYPES:

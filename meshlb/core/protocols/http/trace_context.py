@@ -41,7 +41,7 @@ class TraceParent(NamedTuple):
 
     @property
     def is_sampled(self) -> bool:
-        """Whether the request gets a span."""
+        """Whether the request gets a span, that is, a record in the trace."""
         return bool(self.flags & SAMPLED)
 
 

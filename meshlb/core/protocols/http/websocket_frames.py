@@ -22,6 +22,7 @@ FRAMES_MAX: Final = 64
 
 _FIN: Final = 0x80
 _COMPRESSED: Final = 0x40
+"""The bit RSV1, which marks a compressed message (RFC 7692)."""
 _FIRST_BYTES: Final = frozenset(
     [
         *(

@@ -16,7 +16,8 @@ The owner calls `acknowledge` when it has consumed data. A stream starts with a 
 grows as its data is consumed, out of a reserve that all streams share.
 
 Numbers such as (6.8) are sections of the RFC. `WINDOW_MAX`, 2**31 - 1, also serves as the highest
-stream id, and as the mask that clears the reserved bit.
+stream id, and as the mask that clears the reserved bit. `@c_struct` lets the C fast path, which
+serves requests without Python, access the annotated attributes of a class as a struct's fields.
 """
 
 import math
@@ -183,8 +184,8 @@ class Http2Session:
     """One HTTP/2 connection.
 
     Attributes:
-        accept: returns the stream object for the next request; None if this side is the client. A
-            new owner replaces it.
+        accept: returns the stream object for the next request; None if this side is the client. An
+            owner that takes over an existing session sets it to a function of its own.
         completed_reads: a counter that grows with each read that completes a frame, unless a
             header block is left unfinished. The owner uses it to time out stalled frames.
         fields_bytes_max: the largest header list that the peer accepts; infinite without a limit.
@@ -192,7 +193,8 @@ class Http2Session:
             minus those that were answered.
         has_sent_goaway: whether the peer has been told which of its requests is the last one.
         has_settings: whether the peer's first SETTINGS has arrived, so that it speaks HTTP/2.
-        has_settings_ack: whether this side is the client, and its settings were acknowledged.
+        has_settings_ack: whether this side is the client, and its settings were acknowledged. The
+            owner estimates the round-trip time from when that happens.
         has_received_goaway: whether the peer accepts, or makes, no further requests.
         is_closing: whether the owner is going to close the connection once it is idle. No further
             streams are lent then.
@@ -272,6 +274,7 @@ class Http2Session:
     """The peak of `_send_window`; a WINDOW_UPDATE that sets a new peak counts as useless."""
     _receive_window: int
     _unacknowledged_bytes: int
+    """The consumed bytes of all streams that are not yet returned to the connection's window."""
     _window_bytes: int
     """The size of the receive window with which each stream starts."""
     _window_bytes_max: int
@@ -310,6 +313,7 @@ class Http2Session:
         self.accept = accept
         self._is_client = is_client = accept is None
         self._has_announced_goaway = False
+        """Whether `announce_goaway` has sent the first GOAWAY, which refuses no stream yet."""
         self._decoder = Decoder(list_bytes_max=list_bytes_max)
         self._window_bytes = window_bytes
         self._window_bytes_max = window_bytes_max

@@ -107,7 +107,9 @@ class Candidate(Generic[T]):
     not_after: float
     """The end of the validity period. Like its start, it is in Unix seconds."""
     is_last_resort: bool = False
-    """Whether most clients refuse the certificate even within its validity period."""
+    """Whether most clients refuse the certificate even within its validity period, for example
+    because it has no alternative names, or is the one that meshlb has signed itself.
+    """
 
 
 def by_name(candidates: Sequence[Candidate[T]]) -> ServerNames[Sequence[Candidate[T]]]:

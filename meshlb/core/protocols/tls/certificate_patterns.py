@@ -1,7 +1,9 @@
 """Normalises and checks the patterns by which a route's `certificate` matches client certificates.
 
-A fingerprint may be pasted as `SHA256:AB:CD:...`, while a `ClientIdentity` has only the digits. A
-pattern that can never match is an error: a route that denies it would let everybody pass.
+A pattern is compared with one field of `ClientIdentity`, which holds a certificate's subject,
+serial number and so on as strings; `name` says which field. A fingerprint may be pasted as
+`SHA256:AB:CD:...`, while that field has only the digits. A pattern that can never match is an
+error: a route that denies it would let everybody pass.
 """
 
 import re

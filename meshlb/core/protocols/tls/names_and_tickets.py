@@ -188,8 +188,8 @@ def _server_name(hello: bytes) -> str | None:
 def offers_ticket(record: bytes) -> bool:
     """Return whether the ClientHello that begins with `record` asks to resume a session.
 
-    This is only a cheap hint for scheduling handshakes: it validates nothing, and accepts any
-    bytes.
+    This is only a cheap hint, by which an overloaded node prefers returning clients: it validates
+    nothing, and accepts any bytes.
     """
     offset = _RECORD_HEADER_BYTES + _MESSAGE_HEADER_BYTES + _VERSION_AND_RANDOM_BYTES
     try:
@@ -334,6 +334,7 @@ class TicketKeys:
     def replace_secrets(self, secrets: Sequence[bytes]) -> None:
         """Derive the keys from these secrets from now on; see `__init__`."""
         self._secrets = tuple(secrets)
+        # No period has this number, so `_rotate` derives the keys anew.
         self._period = -1
 
     def encryption_key(self, now: float) -> TicketKey:
