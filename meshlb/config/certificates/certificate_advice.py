@@ -51,6 +51,7 @@ def warnings(settings: Settings, *, with_guesses: bool) -> Iterator[str]:
             trusted_roots += filter(is_root, authorities.certificates)
             yield from _missing_root_warnings(path, authorities)
 
+    # `tls.pairs` are the listener's certificate files, each with its key file.
     for path in dict.fromkeys(pair.cert for tls in tls_tables for pair in tls.pairs):
         with suppress(ValueError):
             leaf, *chain_cas = read_certificates(path)
@@ -68,7 +69,8 @@ def warnings(settings: Settings, *, with_guesses: bool) -> Iterator[str]:
 def _ca_files(settings: Settings) -> list[Path]:
     """Return the files of trusted CAs that the configuration names, without duplicates."""
     listener_tls = [listener.tls for listener in settings.listeners if listener.tls is not None]
-    # A running release up to 0.3.1 may load this module, and its settings lack these options.
+    # After an upgrade on disk, a running node of a release up to 0.3.1 may import this module, and
+    # its settings lack these options.
     port_tls = [getattr(port, "tls", None) for port in (settings.admin, settings.redis)]
     webhook = getattr(settings, "webhook", None)
 
@@ -89,7 +91,8 @@ def _ca_files(settings: Settings) -> list[Path]:
 def _missing_root_warnings(path: Path, authorities: Authorities) -> Iterator[str]:
     """Warn about intermediate CAs whose issuer is missing from a file that has other roots.
 
-    OpenSSL does not trust such a CA. In a file without any root it does; see `Authorities.load`.
+    OpenSSL does not trust such a CA. Only for a file without any root does meshlb let a chain end
+    at an intermediate.
     """
     subjects = set(map(subject_of, authorities.certificates))
     root_subjects = {subject_of(ca) for ca in authorities.certificates if is_root(ca)}

@@ -93,6 +93,7 @@ def faults(
         shown: its option path as errors print it, such as `listener[0].tls.acme`.
         directory: the directory at which relative paths start.
     """
+    # `paths.texts` yields the strings in a value of any type.
     names = [*paths.texts(acme.get("names"))]
     dns = acme.get("dns")
     if dns is None:
@@ -109,6 +110,8 @@ def faults(
         if as_ip(name) is not None:
             yield f"{shown}.names: DNS cannot prove control of the address {name}; remove it"
 
+    # The option `by` says who publishes the TXT record: the nodes' own name server, another one
+    # through a dynamic update (RFC 2136), or a command.
     publisher = dns.get("by")
     for option in ("server", "key_file"):
         if publisher == "rfc2136" and option not in dns:

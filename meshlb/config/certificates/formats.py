@@ -318,8 +318,9 @@ def _describe_wrong_content(content: bytes, blocks: list[_Block]) -> str:
 def _shell_path(path: Path, ending: str = "") -> str:
     """Quote `path` + `ending` for a shell command in an error message.
 
-    A file that came with a push of the configuration (see `drafts`) is shown as `./NAME`. The node
-    does not keep a refused file, so the operator has to run the command on their own copy.
+    A file that an operator has pushed, that is, sent to the nodes along with a configuration, is
+    shown as `./NAME`. The node does not keep a refused file, so the operator has to run the command
+    on their own copy.
     """
     # The path of a pushed file prints as one location, but opens another.
     is_pushed = os.fspath(path) != str(path)

@@ -34,7 +34,7 @@ CHAIN_LENGTH_MAX: Final = 10
 """The most certificates that are followed from a leaf towards its root; two are usual."""
 
 SITE_KEY_BITS_MAX: Final = 8_192
-"""The longest RSA key that a Kubernetes site may have, which is also the limit of Go's clients.
+"""The longest RSA key in a certificate from Kubernetes, which is also the limit of Go's clients.
 
 All other clients wait while a handshake is signed, and a key of twice that length takes eight times
 as long.
@@ -254,6 +254,7 @@ def trusting(ca_file: Path | None) -> ssl.SSLContext:
     Raises:
         ValueError: the file cannot be used, or the machine allows no cipher.
     """
+    # `restricted` leaves only the ciphers and versions that meshlb and the machine both allow.
     context = restricted(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # Python's default since 3.13.
     if ca_file is None:
@@ -387,7 +388,7 @@ def is_for_servers(certificate: x509.Certificate) -> bool:
 
 
 def key_type_of(certificate: x509.Certificate) -> str:
-    """Return the type of a certificate's key, or its curve; see `certificate_choice.KEY_TYPES`."""
+    """Return the type of a certificate's key, such as `rsa`; for ECDSA, the name of its curve."""
     match certificate.public_key():
         case rsa.RSAPublicKey():
             return "rsa"

@@ -111,6 +111,7 @@ def all_expiring_files(settings: Settings) -> list[ExpiringFile]:
     if (kubernetes := settings.kubernetes) is not None:
         if kubernetes.token_file is None:
             files.append(ExpiringFile(FileContent.TOKEN, SERVICE_ACCOUNT_DIR / "token"))
+        # `api` is the API server's URL, which is set for a node outside of a pod.
         if kubernetes.ca_file is None and not kubernetes.api:
             files.append(ExpiringFile(FileContent.AUTHORITIES, SERVICE_ACCOUNT_DIR / "ca.crt"))
 

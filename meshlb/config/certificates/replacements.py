@@ -52,7 +52,8 @@ class Replacements:
         accepted: the new contents that have not been refused, by path. For a refused CRL file, it
             may have the part that is usable.
         refused: the reason for each file that cannot be used as it is.
-        former_roots: the names of root CAs that may have been removed, now or earlier.
+        former_roots: the names of root CAs that may have been removed, now or earlier. Their CRLs
+            may then be removed too. The caller passes the set on to the next instance.
     """
 
     def __init__(
@@ -117,6 +118,7 @@ class Replacements:
             merged = [entry for entry in in_use if entry.issuer != issuer] + new
             before = dict(self.accepted)
             merged_pem = b"".join(entry.public_bytes(Encoding.PEM) for entry in merged)
+            # Use a plain path as the key: `crl` itself carries the old content.
             self.accepted[Path(str(crl))] = merged_pem
             if any(_fault_of(check) for files, check in checks if crl in files):
                 self.accepted = before
@@ -283,6 +285,7 @@ class Replacements:
     def _check_issuer(self, issuer: Path) -> None:
         """Refuse a new `issuer_file` that cannot sign, or is worse than the one in use."""
         Issuer(self._with_new_content(issuer))
+        # The file holds both the certificate and its key.
         self._check_pair(issuer, issuer, serves=False)
 
     def _check_cluster_tls(self, options: Mapping[str, object], settings: Settings) -> None:

@@ -7,7 +7,9 @@ left to the warnings in `config.advice`.
 
 The checks work on the parsed TOML, whose values may have any type. They skip values of the wrong
 type, which the schema reports. An option path, such as `("listener", 0, "tls")`, says where a table
-is, and `directory` is where relative file paths start.
+is, and `directory` is where relative file paths start. `paths.find` yields the option path and the
+value of each match of a pattern, in which `*` is any key or index. `paths.show` formats an option
+path, as in `listener[0].tls`.
 """
 
 from __future__ import annotations
@@ -101,7 +103,7 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
 
 
 def _machine_policy_faults(document: Document) -> Iterator[str]:
-    """Yield an error for each `tls` table for which the machine's policy allows no cipher."""
+    """Yield an error for each `tls` table for which `openssl.cnf` allows no usable cipher."""
     for section in ("cluster", "admin", "redis", "pubsub", "listener.*", "pool.*"):
         for option_path, table in paths.find(document, f"{section}.tls"):
             if isinstance(table, Mapping):

@@ -81,7 +81,7 @@ class Inclusion(NamedTuple):
     """What the loader found when it expanded the option `include`; it is kept for warnings."""
 
     origins: Mapping[str, tuple[str, str]]
-    """For included routes and pools, the file and the option path there; see `faults.origins`."""
+    """For each included route and pool, its file, and where it stands in that file."""
     unmatched: tuple[str, ...]
     """The patterns of `include` that match no file."""
     empty: tuple[str, ...]
@@ -145,7 +145,7 @@ class Settings(Table):
         return changed
 
     def is_floating(self, address: Address) -> bool:
-        """Return whether `address` is a floating IP, which this node holds only at times."""
+        """Return whether `address` is a floating IP, a virtual one that moves between nodes."""
         floating = () if self.cluster is None else self.cluster.addresses
         return any(str(interface.ip) == address.host for interface in floating)
 

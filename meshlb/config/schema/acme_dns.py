@@ -32,7 +32,10 @@ def _read_acme_name(raw: Any, directory: Path) -> str:
 ACME_NAME: Final = public_kind(
     f'{NAME_OR_IP.allowed}; or "*." and at least two labels', _read_acme_name
 )
-"""The kind of value for a name that a certificate is ordered for."""
+"""The parser for a name that a certificate is ordered for, with a description of what it allows.
+
+`public_kind` marks the value as not secret, so that messages may show it.
+"""
 
 
 class AcmeDnsSettings(Table):

@@ -22,6 +22,7 @@ from meshlb.model import PoolName
 _PROXY_MANAGED_HEADERS: Final = "|".join(sorted(PROXY_MANAGED_HEADERS))
 
 # Each kind of value below is a regular expression, and its description for errors and the manual.
+# `public_text` is for values that are not secret; `host_text` also converts the host name to ASCII.
 _COPIED_HEADER: Final = public_text(
     rf"(?!(?i:{_PROXY_MANAGED_HEADERS})(?:\Z|=)){HEADER_NAME}(?:={HEADER_NAME})?",
     'the name of a header that the proxy does not manage itself, such as "Remote-User", or '

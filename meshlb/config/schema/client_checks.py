@@ -45,6 +45,8 @@ class ClientChecksByHost:
         self.from_sites = {
             key: site.client_check for key, site in sites.non_simple.items() if site.client_check
         }
+        """The options of the sites that have their own, by the key that `Sites.best_match` returns.
+        """
 
     def __bool__(self) -> bool:
         return bool(self._tls.hosts or self.from_sites)

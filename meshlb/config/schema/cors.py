@@ -10,6 +10,7 @@ from meshlb.config.values.kinds import FLAG, HEADER_NAME, duration, public_text
 ANY_ORIGIN: Final = "*"
 
 # Each kind of value below is a regular expression, and its description for errors and the manual.
+# `public_text` is for values that are not secret.
 _ORIGIN: Final = public_text(
     r"\*\*?|null|[a-z][a-z0-9+.-]{0,31}://"
     r"(?:\*\*|(?:\*\*?\.)?[A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(?::[0-9]{1,5})?",

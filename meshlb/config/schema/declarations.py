@@ -8,7 +8,8 @@ others:
 
 Validation, warnings, the reference manual, the admin API, the importers for other proxies' files
 and the compiler of routes for the C fast path all read these declarations, so none of them needs
-its own list of options. This module must not know any option by name.
+its own list of options. (The fast path is C code that serves requests without Python.) This module
+must not know any option by name.
 """
 
 from collections.abc import Callable, Iterator, Mapping

@@ -18,6 +18,7 @@ from meshlb.config.values.kinds import (
 from meshlb.core.access.destinations import AllowedDestination
 from meshlb.core.expressions import expression_of
 
+# Each kind of value below is a regular expression, and its description for errors and the manual.
 _USER: Final = public_text(r"[^:\x00-\x1f\x7f]{1,255}", "a name from `users_file`, or `*`")
 _METHOD: Final = public_text(r"[A-Z][A-Z_-]{0,31}", "a method in upper case, such as CONNECT")
 

@@ -19,6 +19,7 @@ from meshlb.config.values.kinds import (
 )
 
 # Most kinds of value below are a regular expression, and a description for errors and the manual.
+# `public_text` is for values that are not secret; `host_text` also converts the host name to ASCII.
 _INGRESS_CLASS: Final = public_text(
     r"[a-z0-9][a-z0-9./-]{0,252}", 'a class of Ingress, such as "nginx"'
 )

@@ -50,8 +50,8 @@ CONNECTIONS_MAX: Final = 1_000_000
 SCOPE_SEPARATOR: Final = "@"
 """The separator in `NAME@SCOPE`, the name of a listener that is generated for a Kubernetes Gateway.
 
-The scope says which sites the listener serves; see `sites`. No name in a file can contain this
-character.
+The scope names the group of hosts, with their routes and certificates from Kubernetes, that the
+listener serves. No name in a file can contain this character.
 """
 
 

@@ -50,6 +50,7 @@ BACKUP_TIER_MAX: Final = 100
 """The highest tier that a backend's `backup` can have; nobody needs more tiers."""
 
 # Each kind of value below is a regular expression, and its description for errors and the manual.
+# `public_text` is for values that are not secret; `host_text` also converts the host name to ASCII.
 _REQUEST_PATH = public_text(
     r"/[!-~]{0,1023}", "a path that begins with `/`, printable ASCII without spaces"
 )

@@ -1,7 +1,8 @@
 """What active health checks send and expect.
 
 This module has the kinds of value that `[pool.NAME.health]` uses, and the table for one `step` of a
-send/expect check, like HAProxy's `tcp-check`.
+send/expect check, like HAProxy's `tcp-check`. A kind of value is a function that parses an option,
+with a description of what it allows. The function raises `ValueError` to refuse a value.
 """
 
 import re

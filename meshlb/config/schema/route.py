@@ -53,6 +53,9 @@ from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.model import PoolName
 
 # Most kinds of value below are a regular expression, and its description for errors and the manual.
+# `public_text` is for values that are not secret, unlike `text`; `host_text` also converts the host
+# name to ASCII. `expression` is for options whose value is itself a regular expression, and takes
+# an example.
 _HOST: Final = host_text(
     r"(?=.{1,253}\Z)(?:[A-Za-z0-9_*-]+(?:\.[A-Za-z0-9_*-]+)*|\[[0-9A-Fa-f:.]+\])",
     'a host name without a port, such as "shop.example", "*.shop.example" or "shop-*"',

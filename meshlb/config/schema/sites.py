@@ -72,7 +72,7 @@ class Site:
 
     @cached_property
     def pools(self) -> frozenset[PoolName]:
-        """All pools that the site uses."""
+        """All pools (groups of backends) that the site uses."""
         return self.unsplit_pools.union(*(split.pools for split in self.splits))
 
     @cached_property
@@ -226,7 +226,7 @@ NO_SITES: Final = Sites()
 
 
 def site_key(scope: str, host: str) -> str:
-    """Return the key of a site in `Sites.hosts`."""
+    """Return the key of a site in `Sites.hosts`: `SCOPE HOST`, or in the scope "" just the host."""
     return f"{scope}{_SCOPE_SEPARATOR}{host}" if scope else host
 
 

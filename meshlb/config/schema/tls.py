@@ -27,7 +27,8 @@ from meshlb.model import PoolName
 VERIFY_DEPTH_MAX: Final = 100
 """The most intermediate CAs that OpenSSL accepts by default."""
 
-# Each kind of value below is a regular expression, and its description for errors and the manual.
+# Each kind of value below is a regular expression, and its description for errors and the manual. A
+# `text` may be a secret. A `host_text` is public, and its host name is converted to ASCII.
 _SERVER_NAME: Final = host_text(
     rf"(?=.{{1,{DNS_NAME_BYTES_MAX}}}\Z)(?:{DNS_NAME})", 'a DNS name, such as "app.example.com"'
 )
