@@ -184,7 +184,7 @@ class Agreement:
         )
         self._delegate = Delegate(member, records, self._proposer, self._clock)
         self._peers_with_abstention_feature: set[NodeName] = set()
-        """The connected members whose release understands `_ABSTENTION_MESSAGES`."""
+        """The connected members that understand `_ABSTENTION_MESSAGES` (feature ABSTENTION)."""
         self._last_event_at = 0.0
         """When the last event came, apart from reads, writes and periodic ones."""
         self._assemblers: dict[NodeName, MessageAssembler] = {}
@@ -595,7 +595,7 @@ class Agreement:
         self._member.save()
 
         # Add the effects that were collected during the step.
-        if self._member.abstains:  # It has held back its state, which usually waits for a commit.
+        if self._member.abstains:  # It holds back its state until its voter status is on disk.
             self._electorate.send_postponed_state(self._peers_with_abstention_feature)
         for (peer, before_commit), requests in self._agreed_requests.items():
             for start in range(0, len(requests), MESSAGES_PER_FRAME_MAX):
@@ -908,7 +908,7 @@ class Agreement:
             )
 
         self._may_lack_keys |= self._electorate.may_miss_records
-        # `lacks_votes`: without those that abstain, the reachable voters are no majority.
+        # `lacks_votes`: abstentions leave too few reachable voters for a majority.
         lacks_votes = self._electorate.is_short_of_votes(now)
         is_in_minority = self._electorate.is_in_minority(now) or (
             lacks_votes and not self._is_strict
@@ -969,7 +969,7 @@ class Agreement:
         if self._electorate.join_other_cluster():
             self._on_voters_changed(now)
         self._electorate.report_proven()
-        # Tombstones are kept for an absent voter only as long as they fit their quota.
+        # Tombstones are no longer kept for a long-absent voter once they exceed their quota.
         tombstones_fit = self._member.due_keys.tombstones_fit_quota
         self._electorate.track_unresponsive(
             self._upkeep.tombstones.unresponsive, now, tombstones_fit=tombstones_fit

@@ -81,7 +81,7 @@ class Copying:
         self._requested_key_count = 0
         self._requested_upto: ValueKey | None = None
         self._peers_with_packed_ballots: set[NodeName] = set()
-        """The connected members whose release understands packed ballots."""
+        """The connected members that have the feature PACKED_BALLOTS."""
         self.awaits_answer = False
         """Whether a request is unanswered. Its answer may hold an older record than this member
         has, so no tombstone may be removed meanwhile.
@@ -330,12 +330,11 @@ class Listing:
             # A member that abstains lists only as far as all answers reach; None is no limit.
             pending.upto = min(filter(None, (pending.upto, answer.upto)), default=None)
         elif answer.upto is not None and answer.upto != pending.upto:
-            # The answer ends before the range does, so ask the same voter for the rest.
+            # The answer ends before the range does, so ask the same voter for the rest. The request
+            # names the ballots that this member has, so that these records are not sent again.
             known = tuple(
                 entry
                 for entry in self._acceptor.ballots_after(answer.upto, KEY_BALLOTS_PER_MESSAGE_MAX)
-                # The request names the ballots that this member has, so that only newer records
-                # come.
                 if pending.upto is None or entry.key <= pending.upto
             )
             list_number = self._member.quorum.list_number

@@ -398,7 +398,7 @@ class Electorate:
                 # The new voters may run from a backup, so forget the progress of their stores.
                 if Voter(self._name, own.store) not in peer_state.voters:
                     own.history = own.history._replace(heard=())
-            # The stored expiry times refer to the former cluster's clock, and have to be converted.
+            # If this is another cluster, stored expiry times have to be converted to its clock.
             own.has_former_clock |= own.time is not None and not is_related
             self._adopt(
                 peer_state.number, peer_state.origin, peer_state.ancestors, peer_state.voters

@@ -57,7 +57,10 @@ class ChangeRequested:
     is_versioned: bool = False
     """Whether the answer is to be a `VersionedAnswer`."""
     waits_since_ms: int = 0
-    """When the client began to wait, in wall time; it still sees a value that has expired since."""
+    """When the client began to wait, by the clock that all members share; 0 if this is not given.
+
+    The client still sees a value that has expired since, unless that was deleted or replaced.
+    """
     offered: Ballot | None = None
     """The ballot of a record that the voters may lack, if this change offers them that record.
 
@@ -120,9 +123,9 @@ class PeerConnected:
 
     peer: NodeName
     supports_abstention: bool = False
-    """Whether the peer understands that a member may stop voting, as when its disk fails."""
+    """Whether the stream has the feature ABSTENTION, by which a member may stop voting."""
     supports_packed_ballots: bool = False
-    """Whether the peer can compare ballots in their undecoded form, which speeds up catching up."""
+    """Whether the stream has the feature PACKED_BALLOTS, for comparing ballots undecoded."""
 
 
 @dataclass(frozen=True, slots=True)

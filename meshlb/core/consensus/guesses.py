@@ -223,7 +223,10 @@ class ClockGuesses:
             self.set_time(self.frame)
 
     def _move_expiry(self, key: bytes, by_ms: int) -> None:
-        """Move an expiry from the former cluster's clock; the ballot stays, as no peer reads it."""
+        """Convert an expiry from the former cluster's clock.
+
+        The record keeps its ballot: it is stray, so no other member reads it.
+        """
         record = self._acceptor.record_of(key)
         if record.value and record.value.expires_at_ms:
             self._records.put(key, record._replace(value=with_shifted_expiry(record.value, by_ms)))

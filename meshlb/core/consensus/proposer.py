@@ -313,8 +313,7 @@ class Proposer:
             member: the state that all parts of the consensus share, and their queue of effects.
             acceptor: this member's own records, and its vote.
             guesses: tracks whether the cluster's clock is only a guess, as after a restart. While
-                it is
-                unsettled, expiry times here may refer to another clock than those of the peers.
+                the clock is unsettled, expiry times here may refer to another one than the peers'.
             is_strict: whether a member in a minority refuses, instead of changing its own records.
         """
         self._name = member.name
@@ -613,8 +612,8 @@ class Proposer:
 
         for name in attempt.recipients or voters:
             if name != self._name:
-                # A request does not depend on this member's records, so it need not wait for the
-                # disk.
+                # A request tells nothing of this member's votes, so it need not wait for them to
+                # reach the disk.
                 self._member.send(name, message, before_commit=True)
         # This member accepts last (see `_vote_locally`), unless it is a majority by itself.
         if has_vote and (phase is not ACCEPT or attempt.quorum.majority == 1):
@@ -1203,7 +1202,7 @@ class Proposer:
             self._clock_guesses.on_local_change(
                 new_record.key, old_record, accepted, new_record.value, self._clock.wall_ms(now)
             )
-            # If no peer ever gets this new key, its tombstone can be removed without asking.
+            # If no peer ever gets this new key, no peer needs its tombstone.
             if old_record is NO_RECORD and not superseded:
                 self._member.due_keys.on_created_in_minority(new_record.key)
             self._acceptor.learn(new_record)

@@ -333,7 +333,6 @@ class Upkeep:
         if record is NO_RECORD or change.answer is None:
             return  # It was not an offer, or it has failed and will be repeated.
         # A value that the voters have refused is removed only once the operator has a copy.
-        # The answer is False if the voters have refused the value.
         is_adopted = change.answer is True
         if is_adopted or self._acceptor.set_aside(key, record):
             self._acceptor.remove(key, record)
