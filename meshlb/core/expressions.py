@@ -2,6 +2,7 @@
 
 With backtracking, one crafted URL could stall a node on an expression such as `(a+)+$`. An
 expression is searched for in bytes, as nginx does, so a text need not be UTF-8.
+docs/adr/0063-regular-expressions-are-matched-by-re2.md has the reasons.
 
 The module also reads an expression's tokens, to estimate the worst cost of a search, and to find a
 literal prefix that rules out most texts without a search.

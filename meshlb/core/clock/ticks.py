@@ -10,7 +10,7 @@ from typing import Final
 TICK_S: Final = 0.5
 """The shortest period of an idle process.
 
-A member pings its peers this often, to confirm that it is still in the majority.
+A member renews its quorum lease this often: it pings the voters to confirm its majority.
 """
 
 _ROUNDING_S: Final = 1e-5

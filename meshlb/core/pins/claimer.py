@@ -244,7 +244,7 @@ class Claimer:
     def on_peer_caught_up(self, peer: NodeName, now: float) -> None:
         """Send the claims to `peer` again, because those on an earlier stream may be lost.
 
-        This is called once a new stream has carried all pins of this node's log that `peer` lacked.
+        This is called once all log entries that `peer` lacked are queued on its new stream.
         """
         self._fallback.expedite_moves(now)
         for attempt in list(self._attempts.values()):

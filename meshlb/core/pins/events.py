@@ -39,7 +39,7 @@ class ClaimStarted:
 
     token: int
     proposal: Proposal
-    """The pin to make if the key has none."""
+    """The pin to make if the key has none, or if its session has to move."""
 
 
 @dataclass(frozen=True, slots=True)

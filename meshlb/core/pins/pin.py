@@ -180,7 +180,8 @@ class ClaimOutcome(enum.StrEnum):
 def endpoint_key(key: SessionKey) -> SessionKey:
     """Return the key of a session's second pin, to one address of a backend that has several.
 
-    It starts with the same bytes as `key`. These choose the primary, which both pins thus share.
+    It starts with the same bytes as `key`, so both pins have the same slot (range of keys) and the
+    same primary.
     """
     # Invert the last byte.
     return SessionKey(key[:-1] + bytes((key[-1] ^ 0xFF,)))

@@ -482,7 +482,7 @@ class Primary:
     def on_peer_caught_up(self, peer: NodeName, now: float) -> None:
         """Send the proposals to `peer` again, because those on an earlier stream may be lost.
 
-        This is called once a new stream has carried all pins of this node's log that `peer` lacked.
+        This is called once all log entries that `peer` lacked are queued on its new stream.
         """
         for_peer = [
             pending

@@ -133,7 +133,7 @@ class Replica:
         if not is_storable(incoming):
             self._node.counters.refused += 1
             return None
-        # Pins that this node makes from now on get a later timestamp than this one.
+        # This node's next pins get a later timestamp than this one, unless it is too far ahead.
         self._node.stamps.observe(incoming.stamp_ms, now)
         return self.merge(key, incoming, now)
 

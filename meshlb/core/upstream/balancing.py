@@ -136,7 +136,7 @@ class Policy(Protocol):
     def put_back(self, chosen: Candidate) -> None:
         """Undo the latest pick that is not yet undone, because `chosen` was not used after all.
 
-        That happens to picks that were made in advance, in a batch. The pick must have been made
+        That happens, for example, to picks that were made in advance. The pick must have been made
         without a key.
         """
 
