@@ -44,7 +44,7 @@ _CLIENTS_PER_PAYLOAD: Final = {
 """How many clients fit into a payload, with 64 bytes left for the address as text and the rest."""
 
 _COMPACT_AFTER_BYTES: Final = 4_096
-"""The least size of unmerged reports at which they are merged; a larger list waits for longer."""
+"""Reports are merged once their size exceeds both this and that of the last merged list."""
 
 DELTAS_MAX: Final = 1_000
 """The most reports, per member and address, that are stored before they are merged into one."""
