@@ -22,7 +22,15 @@ ResumeInC = Callable[[int, "AwaitedClaim", ClaimResult], None]
 
 
 class AwaitedClaim:
-    """One exchange's wait for a claim. As a `Claimant`, it is told the end by `on_claimed`."""
+    """One exchange's wait for a claim. As a `Claimant`, it is told the end by `on_claimed`.
+
+    Attributes:
+        began_at: when the wait began, on the reactor's clock.
+        response: a function that returns the head and the start of the body of the response that
+            waits. It is None if a request waits.
+        successor: the Python object to notify in place of the C code, once it has taken the
+            exchange over.
+    """
 
     __slots__ = (
         "_fd",

@@ -701,11 +701,11 @@ class Exchange(ResponseReceiver):
                 self.buffered_response = BufferedResponse(
                     self.context,
                     self.connection,
-                    # Let the backend go on sending, as the buffer takes what the client cannot.
                     state,
                     upstream,
                     client_accepts_more=client_accepts_more,
                 )
+                # Let the backend go on sending, as the buffer takes what the client cannot.
                 return True
         return client_accepts_more
 

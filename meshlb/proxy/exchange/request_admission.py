@@ -114,7 +114,7 @@ class RequestAdmission:
         state.route = route
         state.decision = None
         state.pinned_to = ""
-        # Undo what those filters have done when they admitted the request.
+        # Undo the admission by the filters that the new route's settings lack.
         for route_filter in missing_filters:
             route_filter.revoke(state)
         self.admit(iter(route.filters.admit), request, previous_filters)

@@ -245,7 +245,7 @@ async def _start_over_with_old_settings(exchange: RoomExchange, forwarded_at: fl
         if any(backend is not None and backend.accepts_pinned for backend in backends):
             _start_over(exchange, upstream, request)
             return
-    # It cannot follow the room, so it gets `finish_time` as a write does.
+    # It does not start over, so it gets `finish_time` as a write does.
     rooms.begin_write(exchange)
 
 

@@ -1,8 +1,8 @@
 """Takes samples of exchanges, from which the node finds out whether the sticky rules work.
 
 An exchange is one request with its response. A pool's `SessionMeter` says when the next sample is
-due; `core/affinity/samples.py` has the content. `state.pinned_to` is the backend that the session's
-pin (its entry in the stick table) named when the request arrived; it is empty for a new session.
+due; `core/affinity/samples.py` has the content. `state.pinned_to` is the backend that the session
+had when the request arrived; it is empty if it had none.
 """
 
 import time
