@@ -371,7 +371,7 @@ class UdpFlow:
         """
         self._count_received(datagram)
         # Leave a backend that no longer takes even its pinned clients, for example because it is
-        # down, in maintenance or removed.
+        # down, in maintenance, cut off by a failover, or removed.
         if self._backend is not None and not self._backend.accepts_pinned:
             self._leave_backend()
         self._send_or_buffer(datagram)
@@ -690,7 +690,7 @@ class UdpFlow:
 
     def _open(self, backend: Backend, sock: socket.socket) -> None:
         """Take ownership of `sock`, which is connected to `backend`, and start forwarding."""
-        if backend.is_cut_off:  # It went down during the wait, and may have no connections.
+        if backend.is_cut_off:  # While the flow waited, a failover has forbidden connections to it.
             self.close()
         if self.closed:
             sock.close()

@@ -494,7 +494,7 @@ class UdpPlan:
 
         The client's next datagram then begins a new flow, for which a backend is chosen again.
         """
-        # An operator has overridden the split so that sessions leave this pool.
+        # End the flow if an operator has overridden the split so that sessions leave this pool.
         if is_rolled_back(self._listener.pools, plan.pool):
             return False
         if not plan.is_sticky or is_diverted(decision, plan.backend):
