@@ -214,7 +214,7 @@ class Http2Connection(ReactorStream):
         self.cancel_check()
         fast_path_deadline = math.inf
         if self.session.lent_streams:
-            # Let C enforce the time-outs of its requests; it returns when to check them again.
+            # C hands its timed-out requests to Python, and returns when to check the others.
             fast_path_deadline = self._reactor.check_fast_path(self.fd, now)
         self._note_download_progress()
         if now >= self._idle_deadline and not self.closed and self.undelivered_bytes:

@@ -26,8 +26,8 @@ response restores one. Beyond the limit, the connection ends and is counted as a
 CANCELLED_PER_S: Final = 128
 """How many cancelled requests are forgiven each second.
 
-This equals the limit on concurrent streams, so a client that waits a second before it cancels stays
-within it.
+This equals `STREAMS_MAX`, the limit on concurrent streams, so a client that waits a second before
+it cancels stays within it.
 """
 
 USELESS_FRAMES_MAX: Final = 10_000

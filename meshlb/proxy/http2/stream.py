@@ -568,8 +568,8 @@ class Http2Stream(RequestStream, ClientConnection):
     ) -> bytes:
         """Tell the client that its WebSocket is open, by a 200 in place of the 101 (RFC 8441 5).
 
-        `early` has the bytes that the backend sent after its 101. The result, the bytes that the
-        client has already sent in the new protocol, is always empty.
+        `early` has the bytes that the backend sent after its 101; they are queued here. The result,
+        the bytes that the client has already sent in the new protocol, is always empty.
         """
         fields = [(b":status", b"200"), *field_list(response.lines_to_forward + added)]
         self._head_block = encode(
