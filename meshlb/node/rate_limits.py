@@ -84,7 +84,7 @@ class ClusterLimits:
         """The fraction of each limit that the reachable nodes may use together."""
         self._ready_at: dict[tuple[NodeName, BootId], float] = {}
         """When each member became ready for the totals; empty until this node is in sync, which
-        means that it has pulled the whole stick table.
+        means that it has the whole stick table.
         """
         self._connected: set[NodeName] = set()
         self._last_inputs: object = None
