@@ -307,7 +307,7 @@ class Node:
             mesh=self.mesh,
             serving=self.serving,
             overrides=self._overrides,
-            # The sites are the routes and certificates that come from Kubernetes Ingress objects.
+            # The sites are the routes and certificates from Kubernetes Ingress or Gateway objects.
             add_sites=self.parts.kubernetes.with_ingress_settings,
             site_lifetimes=DynamicCertificateDates(
                 self.serving.plane, self.certificates, self.parts.kubernetes.lifetimes

@@ -11,8 +11,8 @@ stick table) and to claim them (have the cluster agree on a proposal). These lis
     pin        [pool, backend, rule, epoch, rank, stamp_ms, claimer, expires_at, ends_at]
 
 `moved_from` is the backend that the session is to leave, and `by_hash` the one that hashing its key
-gives. `is_shared` marks a key that many clients share. An epoch counts how often a key was pinned
-again, and a rank says who has agreed on the pin.
+gives, or a marker such as `ANY_BACKEND`. `is_shared` marks a key that many clients share. An epoch
+counts how often a key was pinned again, and a rank says who has agreed on the pin.
 
 The times of a pin are by the stick table's clock, which is nearly the same in all processes of a
 machine.
