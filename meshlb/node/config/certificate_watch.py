@@ -157,7 +157,7 @@ class CertificateWatch:
         unreadable = {path: version.fault for path, version in versions.items() if version.fault}
         for path in versions.keys() - unreadable.keys():
             try:
-                with open(path, "rb") as file:  # `path.open` may give the old content.
+                with open(path, "rb") as file:  # A `KeptPath` would open its old content.
                     content = file.read(CRL_FILE_BYTES_MAX + 1)
             except OSError as error:
                 unreadable[path] = error.strerror or str(error)

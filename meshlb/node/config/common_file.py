@@ -155,7 +155,6 @@ class RunningConfig(NamedTuple):
     """
 
 
-# With `in_lockdown`, a topic is still sent and handled during a lockdown.
 RUNNING_CONFIG: Final = Topic("configuration", RunningConfig, in_lockdown=True)
 TOKEN_FINGERPRINT: Final = Topic("admin-token", bytes, in_lockdown=True)
 PROPOSAL: Final = Topic("configuration-proposed", FileProposal)
@@ -747,7 +746,8 @@ class PushParticipant:
         """Decide whether to skip a missed push, because reloads have replaced it since.
 
         The members that once applied the push decide, by the files that they run now. If none of
-        them is live, this node keeps its own file if that has changed since the push.
+        them is live, this node keeps its own file if that has changed since the push. See "A node
+        that has missed a push" in protocol/guarantees.md.
 
         Returns:
             True if this node keeps its file; False if it should apply the push.

@@ -12,6 +12,7 @@ separately, as its firewall rule may have been forgotten; see `unopened_ports`.
 
 A floating address is a virtual IP that moves between nodes. A `Reading` is the result of one check,
 which this node shares with the other members.
+
 Spec: protocol/spec/addresses.md, A17 and A18.
 """
 
