@@ -145,8 +145,8 @@ class PoolContext:
         merges_room_names: whether all nodes give a room (a session that many clients share) the
             same key under all `shared` sticky rules; see `room_names`.
         cookie_clock: the cluster's clock, by which load-balancer cookies are dated.
-        find_offset: returns the index of this process among all that balance load in the cluster.
-            Round robin starts that many picks into its round.
+        find_offset: returns how many picks into its round this process starts round robin, so that
+            the cluster's processes do not all begin with the same backend.
         samples: the exchanges that are sampled to diagnose faulty sticky rules.
         speed_up_tls: called with each TLS connection after its handshake, so that the C code can
             take over the encryption; see `TlsChannel.records`.
