@@ -166,7 +166,7 @@ class BackendClosing:
         if trio.current_time() >= min(times.cut_at, times.expires_at):
             tunnel.cut()
         elif not tunnel.has_unacked_bytes:
-            # Reset the client's side, but still deliver to the backend what has arrived from it.
+            # The backend still gets all bytes that have arrived from the client.
             tunnel.cut_client_first()
         if not tunnel.closed:
             self._scheduled[tunnel] = times

@@ -216,8 +216,8 @@ class EndpointChooser:
             # Even without agreement, the other nodes choose the same one by hashing.
             return _unpinned_substitute(decision, chosen)
         if decision.is_shared:
-            # Record that the cluster has confirmed this pin, which `find_now` checks before it uses
-            # one.
+            # Record that a claim has confirmed this pin, which `find_now` checks before it follows
+            # a pin that has moved.
             self._room_gate.confirm(endpoint_key(key), agreed_pin)
         return _pinned_endpoint(backend, agreed_pin, candidates, failed) or _unpinned_substitute(
             decision, chosen
