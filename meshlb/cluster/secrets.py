@@ -28,7 +28,8 @@ it declares `in_lockdown`, and each admin route unless it is `allowed_in_lockdow
 or sends files or credentials checks again, as a lockdown may begin while it waits.
 
 The note stays in the `secrets_file` until the last configuration that was pushed to all nodes is
-withdrawn: a node with an empty disk has no other way to know that it may be the thief's.
+withdrawn: a node with an empty disk has no other way to know that this configuration may be the
+thief's.
 
 Spec: protocol/spec/sealing.md, "Keyring" and "After a theft".
 """

@@ -323,8 +323,8 @@ class Reachability:
         """Note `messages` that came over the stream; `address` is what `peer` advertises."""
         for message in messages:
             if isinstance(message, (Ping, Ack)) and message.seq >= FIRST_LEASE_SEQ:
-                # These pings renew this node's hold on the majority, or test a network path. They
-                # use TCP even if datagrams pass.
+                # These pings renew their sender's lease on the majority, or test a network path.
+                # They use TCP even if datagrams pass.
                 continue
             if isinstance(message, Ping):
                 # One warning is enough, whichever peer it is about.
