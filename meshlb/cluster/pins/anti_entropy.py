@@ -861,6 +861,6 @@ def _identity(pin: Pin | PinRecord) -> tuple[object, ...]:
     """Return the fields by which a comparison tells two pins of one key apart.
 
     `epoch` counts how often the key was pinned again, and `rank` says who has agreed on the pin.
-    `claimer` is the node that asked for it, at the time `stamp_ms`.
+    `stamp_ms` is when it was made, and `claimer` is the node that asked for it.
     """
     return (pin.epoch, pin.rank, pin.stamp_ms, pin.claimer, pin.backend)

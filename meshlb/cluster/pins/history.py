@@ -64,7 +64,7 @@ sent it, 6 when it was received, 7 when it expires. The first four identify the 
 plain tuple of plain values, because the garbage collector need not track those.
 
 The epoch counts how often the key was pinned again. The rank says who has agreed on the pin: nodes
-of the majority (`QUORATE`), of a minority, or a single node. The stamp is when it was asked for.
+of the majority (`QUORATE`), of a minority, or a single node. The stamp is when it was made.
 """
 
 

@@ -114,7 +114,7 @@ class Replication:
         self.trim = log.trim
         """Drops old or expired entries from the log, once all connected peers have them."""
         self._stamps = stamps
-        """The clock that stamps new pins; a pin's stamp is the time at which it was asked for."""
+        """The clock that stamps new pins; a pin's stamp is the time at which it was made."""
         self._positions = LogPositions()
         """How far this node has merged the log of each peer."""
         self._store = table.store

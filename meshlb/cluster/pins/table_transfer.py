@@ -70,7 +70,7 @@ class CopySender:
     def next_part(self, *, stamp_ms: int, now: float) -> TableRun:
         """Return the next batch; `stamp_ms` is the latest stamp that this node has seen or made.
 
-        A stamp is the time at which a pin was asked for; the receiver's new pins need later ones.
+        A stamp is the time at which a pin was made; the receiver's new pins need later ones.
 
         Records are read together with the checksums of the buckets that end with them, so that both
         match, whatever is written between two batches.

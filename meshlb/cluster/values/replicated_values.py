@@ -372,7 +372,8 @@ class ReplicatedValues(Machine[Effect]):
     def read_locally(self, key: bytes) -> Value | None:
         """Return the value of `key` if a lease allows a local read; else None, to ask voters.
 
-        A lease is a brief permission of the voters; writes of other members wait for its end.
+        The voters grant a lease to the last writer of a value. Another member that writes the
+        value waits until this one knows of that, or until the lease has run out.
         """
         if key in self._queued_tokens or self.degraded is not None:
             return None
