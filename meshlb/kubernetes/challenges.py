@@ -50,8 +50,8 @@ def is_solver(host: str, ingress: HostIngress) -> bool:
 def with_challenges(site: Site | None, challenges: Site | None) -> Site | None:
     """Return `site` with the HTTP and HTTPS routes of `challenges` inserted before its own.
 
-    A site has the routes and certificates of one host. If the host has none, the result is marked
-    so that other requests go to the site that would match without it.
+    A site has the routes and certificates of one host. If `site` is None, the result is marked so
+    that other requests go to the site that would match without it.
     """
     if challenges is None or not (challenges.plain or challenges.secure):
         return site

@@ -652,8 +652,8 @@ class IngressTranslator:
                     # `allowedRoutes` may now reserve or release the hosts below this wildcard.
                     self._queue_below_if_wildcard(key, namespace)
         new = self.gateway.routes.get(route_id)
-        # `matches_cost` is roughly the number of its matches, and `routes` has one list for each
-        # listener port.
+        # `matches_cost` counts its matches, plus a cost for their regular expressions. `routes` has
+        # one list for each listener port.
         return 1 + (new.matches_cost * len(new.routes) + len(new.pools) if new else 0)
 
     # From hosts to sites and pools

@@ -77,7 +77,6 @@ def related_of(pool: PoolSettings) -> tuple[RelatedPool, ...]:
 
 def _session_key_words(pool: PoolSettings) -> list[str]:
     """Return the word for a pool's session key, such as its cookie's name; none if not sticky."""
-    # A rule without a key name gives the name of its kind of key instead.
     return [rule.key_name or rule.kind.recorded_as.value for rule in pool.sticky[:1]]
 
 
