@@ -125,11 +125,7 @@ def translate_filters(entries: list[Any], field_path: str, *, only_headers: bool
 def combine_header_edits(
     rule_edits: Options, edits_by_pool: Mapping[PoolName, Options]
 ) -> HeaderSettings:
-    """Combine a rule's header edits with those of each of its backends.
-
-    If the backends end up with different edits, the result has them by pool, and `request_by_pool`
-    says whether any backend edits requests.
-    """
+    """Combine a rule's header edits with those of each of its backends."""
     combined = {
         pool: _merge_header_edits(rule_edits, edits) for pool, edits in edits_by_pool.items()
     }

@@ -258,8 +258,8 @@ class GatewayIndex:
         self, route_id: ObjectId, translator: HostTranslator, fault: Fault | None
     ) -> set[str]:
         """Translate a route, or refuse it with `fault`; return the keys of its changed sites."""
-        lookup = Lookup(self._objects, node_namespace=self._node_namespace)
         # A `Lookup` reads objects, and collects their ids in its `dependencies`.
+        lookup = Lookup(self._objects, node_namespace=self._node_namespace)
         translation = None
         if (attachment := self.attachments.get(route_id)) is not None:
             if attachment.parents and fault is None:
