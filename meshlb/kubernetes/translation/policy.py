@@ -92,7 +92,7 @@ class Policy:
         if login and self.satisfies_any and self.allowed:
             # Allowed clients skip the login; all others fall through to the routes that have it.
             unless_denied = {"not_from": self.denied} if self.denied else {}
-            # `from` matches the clients in these networks, and `not_from` all others.
+            # `from` matches the clients inside its networks, and `not_from` those outside its own.
             yield {"from": self.allowed, **unless_denied, **main_route}
         elif not (login and self.satisfies_any):
             if self.denied:
