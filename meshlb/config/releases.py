@@ -86,7 +86,6 @@ def unknown_options(release: str, document: Document, directory: Path) -> Iterat
 
     if tuple(map(int, release.split("."))) <= (0, 7, 1):
         yield from _tcp_checks_of_udp_pools(release, document)
-    # Release 0.4.1 cannot send mail, so it refuses a webhook with an SMTP URL.
     for key in ("url", "url_file") if release == "0.4.1" else ():
         for _, value in paths.find(document, f"webhook.{key}"):
             with suppress(ValueError, TypeError):  # Other checks report these.
