@@ -22,8 +22,8 @@ releases what it must not keep while it is not running, such as an address for w
 
     nursery.start_soon(keep_running, "floating addresses", addresses.run)
 
-Only a few tasks run without containment, such as the reactor (the epoll loop) and the thread for
-disk commits. Where other code calls their functions, these are marked as `fatal`.
+Only a few tasks run without containment, such as the reactor (the epoll loop), the member loop and
+the commits of the stores. Where other code calls their functions, these are marked as `fatal`.
 """
 
 from collections.abc import Awaitable, Callable, Iterable

@@ -59,7 +59,7 @@ class Deadlines:
     def __init__(self) -> None:
         self._buckets: _Buckets = {}
         self._exact_buckets: _Buckets = {}
-        """The objects from `add_exact`, whose ticks are not whole numbers."""
+        """The objects from `add_exact`, whose ticks are not rounded."""
         self._grace_until = -math.inf
         """The end of the grace period, before which only exact checks are made."""
         self._may_give_grace = True

@@ -159,7 +159,7 @@ class FastPath(Protocol):
         """Serve the new connection `fd` in C; return False if Python has to keep it.
 
         Args:
-            plan: the listener's plan for new connections, for HTTP or for plain TCP.
+            plan: the listener's plan for new connections (`opening_plan`), for HTTP or for TCP.
             peer: the client's IP address, as text.
             address_pair: the addresses from the client's PROXY header, if any.
         """

@@ -128,7 +128,7 @@ def pack_sockaddr(sockaddr: SocketAddress | UnixSocketAddress) -> bytes:
 
 
 def begin_connecting(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
-    """Return a non-blocking stream socket that is being connected, from any free local port.
+    """Return a non-blocking stream socket that is being connected; for TCP, from a free local port.
 
     The first write shows the outcome: it raises `BlockingIOError` while the connection is pending.
 

@@ -45,7 +45,7 @@ class TransparentHeaders(NamedTuple):
 
 
 def transparent_headers_for(client: Source, backend: Source) -> TransparentHeaders | None:
-    """Return the headers for the datagrams from `client` to `backend`, both tuples of `socket`.
+    """Return the headers for the datagrams from `client` to `backend`, both socket addresses.
 
     The result is None if no packet with the client's address can reach the backend.
     """
