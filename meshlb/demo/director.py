@@ -73,7 +73,7 @@ class DemoOptions:
 def run_demo(options: DemoOptions) -> int:
     """Run the demo; return the exit code, which is 0 only if no client had an unexcused loss.
 
-    That is a lost session or basket, or a change of backend that no outage explains.
+    Examples are a lost session or basket, and a change of backend that no outage explains.
     """
     console = Console(highlight=False, soft_wrap=not sys.stdout.isatty())
     with tempfile.TemporaryDirectory(prefix="meshlb-demo-") as directory, Ports() as ports:

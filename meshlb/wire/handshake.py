@@ -82,8 +82,9 @@ class Identity:
     clusters: tuple[int, ...] = ()
     """The id of the node's cluster, followed by the ids of the clusters from which that descends.
 
-    An id is a random number. A cluster draws a new one when it has lost its majority for good, and
-    then descends from its former self. The tuple is empty if the node would join any cluster.
+    An id is a random number, the `origin` of the list of voters. A cluster draws a new one when it
+    has lost its majority for good, and then descends from its former self. The tuple is empty if
+    the node would join any cluster.
     """
 
 

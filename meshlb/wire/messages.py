@@ -61,8 +61,8 @@ class MemberUpdate:
     features: int = 0
     """The member's `Feature` bits.
 
-    The highest 16 bits are a counter that rises, for example, when it gives up its slots or takes
-    them back.
+    The highest 16 bits (from `TERM_SHIFT`) are a counter that rises, for example, when it gives up
+    its slots or takes them back.
     """
 
 
@@ -239,7 +239,7 @@ class ReplicateAnswer:
 class ViewMarker:
     """Announces that the sender now assigns primaries and backups by the view `view_id`.
 
-    A view is the set of members that own slots, and its id is a hash of them.
+    A view says which members own slots, and its id is a hash of it.
 
     The sender has already sent all pins that it confirmed under earlier views. A primary waits for
     the markers of the other slot owners before it makes new pins, so that it overlooks no existing

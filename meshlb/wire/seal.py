@@ -81,7 +81,7 @@ def key_id_of(secret: bytes) -> KeyId:
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The cluster's one or more secrets: the first one seals, and all can open."""
+    """The cluster's secrets, one to `KEYRING_SECRETS_MAX`: the first one seals, all can open."""
 
     secrets: tuple[bytes, ...] = field(repr=False)
     key_ids: tuple[KeyId, ...] = field(init=False)

@@ -73,7 +73,7 @@ class Feature(enum.IntFlag):
     ROOMS = 1073741824
     """This member reports its connections in rooms (sessions that clients share) on request."""
     PACKED_BALLOTS = 2147483648
-    """This member answers a request for newer replicated values whose Paxos ballots are packed."""
+    """This member answers a RecordsPull (a request for newer values) whose ballots are packed."""
     ROOM_NAMES = 536870912
     """This member can map a room's name to one session key, whichever rule of a pool finds it."""
     SITES = 4294967296
