@@ -116,8 +116,8 @@ class OldProxySessions(Generic[B]):
             return None
         prefixes = [session.value[:prefix_length]]
         if rule.is_shared and rule.regex is None and request is not None:
-            # A shared rule, whose key many clients use, decodes percent-escapes. The old proxy may
-            # have truncated the key without decoding it first.
+            # A shared rule, whose key many clients use, may decode percent-escapes. The old proxy
+            # may have truncated the key without decoding it first.
             prefixes.append(
                 rule.form.normalize((rule.kind.find(rule, request) or b"")[:prefix_length])
             )

@@ -119,7 +119,7 @@ class NameForm(NamedTuple):
     """The form in which the name of a room (a key that many clients share) is hashed.
 
     `by` and `name` are the source and the name of a rule. If several rules of a pool find rooms,
-    all hash in the form of the first, so that a room has one key.
+    all normally hash in the form of the first, so that a room has one key; see `room_names`.
     """
 
     by: KeySource

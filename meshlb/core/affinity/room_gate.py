@@ -51,7 +51,7 @@ class RoomGate:
     __slots__ = ("_confirmed", "_departures", "wait_s")
 
     def __init__(self, save_s: float = 0.0) -> None:
-        """Start without waits; `save_s` is the pool's `save_time`, or 0 if it has no rooms."""
+        """Start without waits; `save_s` is the longest `save_time` of the shared rules, or 0."""
         self.wait_s = save_s and CLOSING_S + save_s
         self._departures: dict[BackendName, Departure] = {}
         """The waits from `close`, by backend; that for `NO_BACKEND` applies to the whole pool."""

@@ -112,8 +112,8 @@ class SessionFinder:
             hash_value: returns the session key of a value; see `KeyHasher.hash`.
             earlier_keys: yields the keys that a room's name may have had under other settings.
             usable_backend: returns the backend of a pin, or None if that backend cannot be used.
-            has_moved_here: returns whether another pool of the route has passed a session to this
-                one.
+            has_moved_here: returns whether another pool of a split, which divides sessions between
+                pools, has passed a session to this one.
             sealer: decrypts the load-balancer cookie.
             has_non_http_clients: whether TCP or UDP clients use the pool too. Then a `source-ip`
                 rule after a `cookie` rule applies only to them.
