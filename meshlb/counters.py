@@ -127,7 +127,7 @@ class ListenerCounters:
     waits: Histogram = field(default_factory=Histogram)
     """How long clients have waited in the overload queue, whether they were served or not."""
     shed: Counter[str] = field(default_factory=Counter)
-    """Clients that were refused while in the overload queue, by reason."""
+    """Clients that gave up or were refused in the overload queue, by one of its `SHED_REASONS`."""
     unserved: int = 0
     """Connections of a `tcp` listener for which no backend was available."""
     proxy_headers_refused: int = 0

@@ -162,7 +162,10 @@ class KeySource(enum.StrEnum):
 
 
 class StickyBy(enum.StrEnum):
-    """The `by` of a sticky rule in the configuration: what identifies a session."""
+    """The `by` of a sticky rule in the configuration: what identifies a session.
+
+    Each has a row in `core.affinity.key_kinds`.
+    """
 
     COOKIE = "cookie"
     APP_COOKIE = "app-cookie"

@@ -599,7 +599,7 @@ class _History:
 
     def __init__(self) -> None:
         self.baselines: dict[TrafficScope, _Baseline] = {}
-        """How each scope usually serves its clients. Refusals are watched only in these scopes."""
+        """How each scope usually serves its clients."""
         self.reloaded_at = -math.inf
         self.started_at = -math.inf
         self._proofs: dict[tuple[TrafficScope, str], list[float]] = {}
