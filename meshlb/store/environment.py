@@ -119,8 +119,8 @@ class Environment:
 
         If it fails both checks, the error about the other cluster is the one that is raised.
         """
-        # This is False if the pages could not be checked; `close` then leaves no mark of a clean
-        # shutdown.
+        # `check_pages` returns False if the pages could not be checked; `close` then leaves no mark
+        # of a clean shutdown.
         try:
             self._is_known_intact = integrity.check_pages(self.directory, contents=self._contents)
         except DamagedStoreError:

@@ -116,8 +116,8 @@ def _check_in_subprocess(directory: Path, contents: str) -> str:
     # loads all that its package imports.
     program = [walk.__file__] if Path(walk.__file__).is_file() else ["-m", walk.__name__]
     # `-P` and `-S` keep Python from extending `sys.path`; the child gets this process's instead.
-    # The child runs from the snapshot that the node keeps of its own program, and inherits the
-    # descriptors for that.
+    # If the node keeps a snapshot of its own program, the child runs from that, and inherits its
+    # descriptors.
     python_command, inherited_fds = child_python("-P", "-S")
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     try:
