@@ -256,7 +256,7 @@ class RouteTable:
     def host_patterns_of(self, authority: bytes) -> set[bytes]:
         """Return the hosts and host patterns in routes that match the `Host` field `authority`.
 
-        They tell whether two host names belong to the same site.
+        They tell whether different routes serve two host names; see `public_host.HostPatterns`.
         """
         if self._named_hosts is None:
             self._named_hosts = NamedHosts(self._routes)

@@ -78,7 +78,8 @@ class ListenerPools:
         routes: the routes for HTTP requests.
         by_name: all pools that the listener or its sites use, by name.
         cookie_names: the load-balancer cookies of the pools that the listener itself names.
-        splits: the routes' divisions of sessions between pools; equal weights share one split.
+        splits: the routes' divisions of sessions between pools; routes with the same weights share
+            one.
         forward_proxy_routes: the routes of a forward proxy, which has no pools; otherwise None.
         connection_limit: limits the rate at which each client opens connections; None: there is no
             limit.
