@@ -63,7 +63,6 @@ class ArrivalTimes:
         """Poll the sockets regularly while there are any, until cancelled."""
         while True:
             await self._has_sockets.wait()
-            # Each call returns the time until the next one; None ends the repetition.
             await alarms.repeat(self._poll_sockets)
 
     def _poll_sockets(self) -> float | None:

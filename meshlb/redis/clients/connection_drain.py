@@ -3,9 +3,9 @@
 Parking sets the open socket and the client's state aside for the node's next process.
 
 The server calls `start` and `try_to_finish` repeatedly until the connection is finished, and the
-connection reports each reply to `on_reply_sent`. Closing is safe when all requests are answered and
-the client pauses: a few milliseconds after a reply, or after a longer silence. The `DrainMode` says
-whether the client has to reconnect, or can be handed over.
+connection reports each reply to `on_reply_sent`. Closing is safest when all requests are answered
+and the client pauses: a few milliseconds after a reply, or after a longer silence (see `draining`).
+The `DrainMode` says whether the client has to reconnect, or can be handed over.
 """
 
 from typing import Protocol
