@@ -99,10 +99,11 @@ async def execute_and_encode(client: ClientState, call: Call | ErrorReply) -> by
 def single_step_plan(client: ClientState, call: Call | ErrorReply) -> CommandPlan | None:
     """Return the plan of a request if that plan has exactly one step (an operation on one key).
 
-    A plan describes a command as pure functions of what its keys hold, without running it. This
-    includes commands such as RENAME, whose one step only signals that they need a transaction. None
-    means that the caller has to execute the request in another way, such as with
+    This includes commands such as RENAME, whose one step only signals that they need a transaction.
+    None means that the caller has to execute the request in another way, such as with
     `execute_and_encode`.
+
+    A plan describes a command as pure functions of what its keys hold, without running it.
     """
     if isinstance(call, ErrorReply) or call.command.plan is None or client.transaction.is_open:
         return None

@@ -10,9 +10,9 @@ in separate values, called parts, which are loaded on demand.
 - `_run_in_transaction`: any other script runs in a transaction. So does a script that has once used
   a key which was not in KEYS.
 
-In both, `_ScriptEffects` applies the script's commands to the copies. Each command has a planner,
-which turns its arguments into a plan of steps. A step is a pure function of one key's `Document`
-(its content and expiry).
+In both, `_ScriptEffects` applies the script's commands to the copies. A command's planner turns its
+arguments into a plan of steps. A step is a pure function of one key's `Document` (its content and
+expiry).
 """
 
 import random
