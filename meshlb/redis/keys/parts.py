@@ -6,7 +6,7 @@ its owner. Parts never change, so a cached one is valid for as long as its owner
 
 The store is read and written with changes: functions from a key's value to (its new value, an
 answer). A change that returns the very object that it was given is a read. The store's `is_final`
-is False while this node is cut off from the majority.
+is False while a majority may still override its answers, as when this node is cut off from it.
 """
 
 import math
