@@ -163,7 +163,7 @@ class Monitor:
             muted=tuple(
                 finding.view() for finding in limited_per_kind(f for f in findings if f.is_muted)
             ),
-            # These are the live members whose findings have not arrived.
+            # These are the live members, except witnesses, whose findings have not arrived.
             unreported=self.cluster_findings.unreported(),
             internal_errors=tuple(map(_bug_view, bugs.all())),
         )

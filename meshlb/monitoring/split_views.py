@@ -56,8 +56,8 @@ def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeigh
 def _routes_of_splits(settings: Settings) -> dict[PoolWeights, dict[str, None]]:
     """Return, for each split, labels of the routes that use it, such as "web: example.com/app"."""
     routes: dict[PoolWeights, dict[str, None]] = {}  # The inner dicts serve as ordered sets.
-    # Sites are the hosts of Ingress objects. Most are simple and have no splits, so only the others
-    # are searched.
+    # Sites are the hosts that Kubernetes objects define. Most are simple and have no splits, so
+    # only the others are searched.
     non_simple_sites = Sites(settings.sites.non_simple)
     for listener in settings.listeners:
         if listener.split is not None:

@@ -227,7 +227,7 @@ def unserved_findings(sources: StatusSources, traffic: Traffic) -> tuple[Finding
                 for address, view in addresses.items()
                 if not sources.addresses.is_held_by_silent_member(address)
             },
-            # These are the listeners at which no request since the reload has matched a route.
+            # These listeners have had recent requests since the reload, but none matched a route.
             unrouted=traffic.unrouted(sources.config.reloader.loaded_at),
             full=full_listeners(listeners, processes=processes, descriptors=fd_limit()),
         ),
