@@ -14,8 +14,8 @@ Some rules edit the request, as `set-header` and `replace-path` do. HAProxy's la
 edited request, but routes match only what the client sent.
 
 A context's `match_effect` says in which direction a converted test may err: with `DENIES` it may
-match more requests than in HAProxy, with `ALLOWS` fewer, and with `NEUTRAL` access does not depend
-on it. `must_be_exact` forbids other approximations. A phase is a set of rules that HAProxy
+match more requests than in HAProxy, and with `ALLOWS` fewer; a `NEUTRAL` rule neither denies nor
+allows. `must_be_exact` forbids other approximations. A phase is a set of rules that HAProxy
 evaluates together, such as all `http-request` lines; phases are numbered in their order.
 """
 
