@@ -3,8 +3,8 @@
 nginx configures both for each location, and meshlb for a whole listener. Only `trace`, which turns
 tracing on or off, is an option of routes. Differences between locations become notes for the user.
 
-A `Scope` is a block and those around it, innermost first. Its `use_…` methods return the directives
-in force, and mark them as converted.
+A `Scope` is a block and those around it, innermost first. Its `use_…` methods look up the
+directives in force, and mark them as converted.
 """
 
 import re

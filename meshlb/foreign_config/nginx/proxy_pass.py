@@ -154,8 +154,8 @@ def _add_backend_routes(
         server.add_route(in_location, refusal_option(NOT_FOUND), *location_chain)
         return
 
-    # Unconverted directives are reported only for the features that the location uses. `admission`
-    # means that requests reach nginx's access phase, and are then served.
+    # An unconverted directive is not reported if it needs a feature that the location does not use.
+    # `admission` means that requests reach nginx's access phase, and are then served.
     server.features |= {"admission", "pool", module, f"{module}tls" if has_tls else module}
     options, sends_upstream_host = proxy_options(
         server, pool, location_chain, branches, url[2], module

@@ -118,7 +118,7 @@ def read_routes(server: ServerDraft) -> Sequence[RouteDraft]:
             # In these variables nginx has another client address than routes would test.
             differing = differing_address_variables(rule.scope, server.listener.options)
             server.variables = server_variables.branch(differing)
-            # Unconverted directives are reported only for the features that the location uses.
+            # An unconverted directive is not reported if it needs a feature that is not added here.
             server.features = set()
             _read_location(server, rule)
     # A refusal for a lost rule is needless if no later route lets clients in.

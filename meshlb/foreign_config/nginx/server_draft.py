@@ -120,7 +120,7 @@ class ServerDraft:
     """The values of nginx's variables at the directive that is being converted."""
     features: set[str] = field(default_factory=set)
     """The features that the current location uses, such as `files`. An unconverted directive is not
-    reported if it had no effect without another feature.
+    reported if it needs a feature that is not among them; see `report_unused`.
     """
 
     def __post_init__(self) -> None:
