@@ -319,7 +319,7 @@ def read_controls(fields: FieldsByName) -> RequestControls:
         opens_websocket=opens_websocket(
             upgrade=upgrade, versions=fields.get(b"sec-websocket-version", [])
         ),
-        # `INTERPRETED_FIELDS` matches Authorization only if it has such a scheme.
+        # `INTERPRETED_FIELDS` matches Authorization only for schemes such as NTLM.
         authenticates_connection=b"authorization" in fields,
         forwarding_headers=tuple(
             [

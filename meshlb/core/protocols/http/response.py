@@ -96,7 +96,7 @@ _UNCHANGED_FIELDS = (b"date", b"www-authenticate")
 """The interpreted fields that are also forwarded unchanged."""
 
 _KNOWN_CONNECTION_OPTIONS = frozenset((b"close", b"keep-alive", b"upgrade", b"te"))
-"""The Connection options whose fields, if they have any, are dropped in any case."""
+"""The Connection options that the parser handles itself. Any other may name a field to drop."""
 
 _END_TO_END = frozenset(
     (

@@ -77,7 +77,7 @@ class TooLongListError(ValueError):
     """The header list is larger than allowed. The dynamic table is still valid."""
 
 
-# The decorator lets the C code access the annotated attributes as the fields of a struct.
+# The decorator lets the C code access attributes as the fields of a struct.
 @c_struct
 class Decoder:
     """Decodes the blocks of one connection, in the order in which they arrive."""

@@ -17,7 +17,7 @@ grows as its data is consumed, out of a reserve that all streams share.
 
 Numbers such as (6.8) are sections of the RFC. `WINDOW_MAX`, 2**31 - 1, also serves as the highest
 stream id, and as the mask that clears the reserved bit. `@c_struct` lets the C fast path, which
-serves requests without Python, access the annotated attributes of a class as a struct's fields.
+serves requests without Python, access attributes of a class as a struct's fields.
 """
 
 import math
