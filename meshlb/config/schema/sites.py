@@ -72,7 +72,7 @@ class Site:
 
     @cached_property
     def pools(self) -> frozenset[PoolName]:
-        """All pools (groups of backends) that the site uses."""
+        """All pools that the site uses."""
         return self.unsplit_pools.union(*(split.pools for split in self.splits))
 
     @cached_property
