@@ -279,7 +279,7 @@ send_all_frames(FastPath *self)
 
 /* Returns `mask` without the events for which `fd` has not been watched all through this batch. An
  * earlier handler of the batch may have changed them; `self->changed` then has the events that are
- * still valid for that descriptor.
+ * still valid for that descriptor. See `net.reactor`.
  */
 static uint32_t
 still_watched(FastPath *self, PyObject *fd, uint32_t mask)

@@ -52,7 +52,8 @@ typedef struct {
 /* A socket that C has opened to a backend for a WebSocket, and for which Python has no `Upstream`
  * object; see `backend/bare_connections.h`. */
 typedef struct {
-    /* How to connect, and the tunnel's settings; NULL if the exchange has no such connection. */
+    /* A `WebSocketPlan`, which says how to connect and has the tunnel's settings; NULL if the
+     * exchange has no such connection. */
     TunnelPlan *plan;
     int fd;
 } BareConnection;

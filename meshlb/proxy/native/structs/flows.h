@@ -56,6 +56,6 @@ STRUCT(UdpPlan);
     F(int, flows) \
     F(int, received_bytes) \
     F(int, sent_bytes) \
-    F(int, served) /* How often a flow got a reply. */ \
-    F(int, unanswered) /* How often a flow waited for one in vain. */
+    F(int, served) /* The replies, counted at most once per flow in COUNT_SERVED_EVERY_S. */ \
+    F(int, unanswered) /* How often a flow has waited in vain for a reply. */
 STRUCT(FlowPlan);
