@@ -76,7 +76,8 @@ int close_end(FastPath *self, RelayEnd *end, int with_reset);
 void clear_relay(Native *client);
 
 /* Methods of `FastPath`. The first two return the client's descriptor and the session key of a
- * relay. The third takes over a tunnel whose two connections Python has set up.
+ * relay. The third takes over a tunnel whose two connections Python has set up. See
+ * `net/reactor.py`.
  */
 PyObject *FastPath_client_fd_of(FastPath *self, PyObject *tunnel);
 PyObject *FastPath_key_of(FastPath *self, PyObject *tunnel);

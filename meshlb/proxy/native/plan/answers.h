@@ -15,7 +15,7 @@
 int log_exchange(FastPath *self, Exchange *exchange);
 
 /* Puts a response of this node's own into `outgoing`, and counts and logs it. `callback` is the
- * Python function that renders its template, with the key under which that is cached.
+ * `PlanCallback` that renders its template: a Python function, and the template for its cache key.
  *
  * Returns 1; 0 if Python has to respond, in which case `reason` is counted; or -1 with an exception
  * set.

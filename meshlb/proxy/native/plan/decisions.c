@@ -144,8 +144,8 @@ is_session_valid(FastPath *self, const Facts *facts, PyObject *session)
     if (other_counter_index)
         key_changes += __atomic_load_n(change_counters + other_counter_index, __ATOMIC_ACQUIRE);
 
-    /* The backend must also still accept its sessions. And once its host name has had several
-     * addresses (`has_many_endpoints`), each session is pinned to one, so that must not change. */
+    /* The backend must also still accept its sessions, and `has_many_endpoints` must be unchanged:
+     * once its host name has had several addresses, each session is pinned to one of them. */
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     return self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)) && global_changes &&
            global_changes + key_changes == (uint64_t)integer_at(session, CHANGE_COUNT) &&

@@ -21,7 +21,7 @@ typedef struct {
      */
     Span searched_lines;
     int needs_python; /* Python will write the head, so the remaining edits are skipped. */
-    PyObject *coding; /* A reference to Python's decision on how to compress; or NULL. */
+    PyObject *coding; /* A reference to the `ResponseCoding` that says how to compress; or NULL. */
 } EditedHead;
 
 /* Returns the head so far. The steps write whole lines, so it is valid even after an overflow. */

@@ -13,7 +13,8 @@
 int matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *capture);
 
 /* Returns the worst-case cost of the regular expressions in the routes of `paths` for one request,
- * in the units of `RegexBudget`. Above WORK_MAX, the caller leaves the routing to Python.
+ * in the units of `RegexBudget`. If these costs add up to more than WORK_MAX, the caller leaves the
+ * search to Python.
  */
 size_t worst_regex_cost(PyObject *paths, Span path, Span head);
 

@@ -18,10 +18,10 @@
 int read_soap_header(FastPath *self, Facts *facts, OutgoingRequest *outgoing, PyObject *names,
                      int waits_for_body);
 
-/* Checks, by the route's `steps`, whether the response in `received` may begin a session. If so,
- * Python pins that session to the backend, that is, enters it in the stick table. If this returns 0
- * and has set `exchange->claim`, the response waits in C until the cluster has agreed on that
- * entry.
+/* Checks, by the `steps` of `Plan.learning`, whether the response in `received` may begin a
+ * session. If so, Python pins that session to the backend, that is, enters it in the stick table.
+ * If this returns 0 and has set `exchange->claim`, the response waits in C until the cluster has
+ * agreed on that entry.
  */
 int learn_session(FastPath *self, Exchange *exchange, Span received, PyObject *steps);
 
