@@ -95,7 +95,8 @@ proxy_header_upstreams_of(PyObject *connection)
 }
 
 /* Returns whether the idle connection `upstream` can carry a request without further checks in
- * Python. `has_waited` says that the request was held, for example in a queue.
+ * Python; see rules 7 to 11 in `reuse.py`. `has_waited` says that the request was held, for example
+ * in a queue.
  *
  * A backend may close an idle connection just as a request is sent on it. So the test is stricter
  * for a request that cannot be sent again.

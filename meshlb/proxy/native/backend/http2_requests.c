@@ -161,7 +161,7 @@ release_stream_slot(FastPath *self, PyObject *backend, PyObject *slot, const Str
     }
 
     /* This is the last slot, so the connection closes or becomes idle with it. After a stream on it
-     * was reset, no other client should get the connection.
+     * was reset, no other client should get the connection; see rule 14 in `reuse.py`.
      */
     if (occupancy_of(shared_connection)->has_had_reset || session->has_received_goaway)
         return call_python(self, slot, "close", NULL);

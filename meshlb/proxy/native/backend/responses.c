@@ -34,9 +34,9 @@ counts_if_c_may_finish(const Exchange *exchange)
     }
 
     /* Python finishes the exchange if the list of finished requests is full, if the listener is
-     * draining or handing its clients to another process (parking), or if the backend connection
-     * has to be closed instead of becoming idle. (C can close an HTTP/1.1 connection when too many
-     * are idle.)
+     * draining or handing its clients to the new process of an upgrade (parking), or if the backend
+     * connection has to be closed instead of becoming idle. (C can close an HTTP/1.1 connection
+     * when too many are idle.)
      */
     int may_finish = counts != NULL &&
                      PyList_GET_SIZE(AS(PendingCounts, counts)->finished) < FINISHED_MAX &&

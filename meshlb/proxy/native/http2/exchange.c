@@ -1,12 +1,13 @@
 /* Reads requests from the streams of an HTTP/2 client, and sends it their responses.
  *
  * The `session` is the connection's HTTP/2 state. Its `lent_streams` counts the streams that C
- * carries, and its `resets` the requests that the client has reset, of which too many are a flood.
- * An exchange is stalled while it keeps bytes that the client cannot accept yet. A backlog is the
- * bytes that Python has yet to write to the socket.
+ * carries. Its `resets` counts the requests that the client has reset, minus those answered; too
+ * many are a flood. An exchange is stalled while it keeps bytes that the client cannot accept yet.
+ * A backlog is the bytes that Python has yet to write to the socket.
  */
 
 #include "exchange.h"
+
 #include "../back_pressure.h"
 #include "../backend/http2_requests.h"
 #include "../backend/requests.h"
