@@ -36,7 +36,7 @@ class TimeLimit(Filter):
         """Return None: the limits apply only to requests to the route's backends."""
 
     def plan(self, draft: PlanDraft) -> None:
-        """Add no step: the C fast path hands a request over to Python at a set age anyway."""
+        """Add no step: `Plan.handoff_after_s` has C hand a request to Python by `shortest_s`."""
 
     def explain(self) -> str:
         limits = {"a request": self.total_s, "each try": self.try_s}

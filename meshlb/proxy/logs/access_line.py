@@ -44,7 +44,7 @@ class PinResult(enum.StrEnum):
 
 
 _PIN_VALUES: Final = (b"", b'"kept"', b'"new"', b'"new"')
-"""The JSON value of `pin` for a request on the C fast path, by how it has got its backend.
+"""The JSON value of `pin` on the C fast path, by the `Count` for how a request got its backend.
 
 The four cases are: no session, a known pin, a new pin, and a new pin on which the cluster had to
 agree first.

@@ -219,7 +219,7 @@ def _fields(line: ConnectionLine, listener: str, at: float) -> dict[str, Any]:
         "error": error,
         "reason": reason,
     }
-    # A line is partial if logging began after its connection, so that it lacks the first bytes.
+    # A line is partial if its connection was already open when logging began.
     optional["partial"] = line.is_partial
     return fields | {name: value for name, value in optional.items() if value}
 

@@ -234,7 +234,6 @@ class RequestCounts:
 
 def forget_outcomes(counters: ListenerCounters, pools: Mapping[PoolName, Pool]) -> None:
     """Drop the outcomes and bytes of pools and backends that are not among `pools` any more."""
-    # Each key has the pool and the backend as its second and third part.
     for counts in (
         counters.outcomes,
         counters.brief_tunnels,
