@@ -5,8 +5,8 @@ operator has edited a file without reloading, the node supplies the earlier cont
 
 The files are held as `InvitationFiles`, the same bundle that `meshlb join` receives. Its `content`
 maps each file's relative name to `(mode, bytes)`, `config` names the main file, and `own` is the
-saved node's host. The `own_file` is a second configuration file, for the options that differ
-between nodes.
+saved node's host. The option `node.own_file` may name a second configuration file, for the options
+that differ between nodes.
 """
 
 import os
