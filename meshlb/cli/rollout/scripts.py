@@ -32,7 +32,7 @@ class Scripts:
 
     def wait_for_leftover_command(self) -> None:
         """Wait for the command that an interrupted rollout has left running on this machine."""
-        script = self._journal.progress.script  # A process's name; its second word is the pid.
+        script = self._journal.progress.script  # See `process_name`; the second word is the pid.
         deadline = time.monotonic() + self._timeout_s
         if is_running(script) is None:  # It cannot be seen from this machine.
             self._narrator.warn("a command of the earlier rollout may still run on its machine")

@@ -715,8 +715,8 @@ def _make_join_token(config: Path, settings: "Settings") -> str:
             f"{config}: admin.bind has to be an address that the next machine can reach"
         )
     try:
-        # The token is derived from all credentials that the files reveal, so only somebody who
-        # already has them can invite.
+        # The token is derived from the cluster secret, and from any admin token and cluster TLS
+        # key. The files reveal these, so only somebody who already has them can invite.
         secret = inviting_secret(
             secret_in_use(cluster, settings.node.data_dir), settings, known_revoked(settings)
         )
