@@ -162,7 +162,6 @@ async def _drill(
     config: DrilledConfig, machines: DrillMachines, make_options: "partial[DrillOptions]"
 ) -> DrillOutcome:
     """Cut off the machine that holds the first floating address, while sessions run."""
-    # Ask the simulated nodes which of them holds each floating address.
     node_by_address = await machines.holders(machines.machines)
     lost_machine = next(
         machine
