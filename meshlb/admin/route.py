@@ -90,7 +90,8 @@ def route(
     than JSON, and with the statuses of success if they are not just 200.
 
     Args:
-        role: the least role that may use the route; None for a path that needs no token.
+        role: the least role that may use the route; None for the guard's `OPEN_PATHS`, which need
+            no token.
         confirm: whether and how the nodes confirm that they have applied the route's change;
             required for every method but GET.
         is_repeated_step: whether a long command sends the request many times, such as for each page

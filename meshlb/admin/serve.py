@@ -196,7 +196,8 @@ async def serve(
     token, or None if none is configured, and `named_tokens` returns further ones.
 
     A running witness (a member that only votes) of release 0.3.0 or 0.3.1 imports this function
-    from the installed release, so `door` and `token` have to keep their names.
+    from the installed release (see `earlier_witness`), so `door` and `token` have to keep their
+    names.
     """
     config = Config()
     context = WorkerContext(None)

@@ -70,9 +70,9 @@ async def fetch_missed_pins(mesh: Mesh) -> list[NodeName]:
         The peers that may have pins which this node lacks; empty if its table is complete.
     """
     peers_with_gaps = mesh.pins.replication.gaps  # This node has missed updates from these.
-    # `proxies` are the members that serve clients, and the first is this node. A degraded member
-    # that has handed its duties to others (`has_resigned`) is sorted last, since it may use up the
-    # time.
+    # `proxies` are the members that serve clients, and the first is this node. A sick member that
+    # asks the others to agree on pins without it (`has_resigned`) is sorted last, since it may use
+    # up the time.
     others = sorted(
         mesh.proxies()[1:], key=lambda member: (member.has_resigned, member.name in peers_with_gaps)
     )

@@ -1,7 +1,7 @@
 """Answers `meshlb join`: checks the token's expiry, and returns this node's files, encrypted.
 
 A token has an expiry time, and a key that is derived from that time and the node's credentials. So
-the node can derive the key again, and stores no tokens.
+the node can derive the key again, and stores no tokens; see the module `invitations`.
 """
 
 import os

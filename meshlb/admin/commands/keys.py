@@ -181,8 +181,8 @@ class KeyCommands:
     ) -> TheftView:
         """Wait for the replacement of stolen secrets, and return how far it has come.
 
-        The node stays in lockdown, in which it refuses pushes and key commands, until the members
-        have the new secret, and it has dropped the stolen ones.
+        The node stays in lockdown, in which it refuses such commands as pushes and backups, until
+        the members have the new secret, and it has dropped the stolen ones.
 
         Args:
             new_id: the id of the new secret, which the command has written to this node's files.
@@ -206,7 +206,7 @@ class KeyCommands:
             timeout_s=STEP_S_MAX,
             poll_s=ACK_POLL_S,
         )
-        # Wait until the node's pending writes to its disk have ended.
+        # Wait for the node's pending writes to its disk, unless that is considered hung.
         await self._mesh.disk.wait()
         return TheftView(
             id=new_id.hex(), done=not keys.is_locked_down, waiting_for=waiting_for(), push=push
