@@ -38,7 +38,9 @@ GET:/v1/pools/{pool}/rebalance POST:/v1/pools/{pool}/rebalance
 DELETE:/v1/rebalance GET:/v1/splits PUT:/v1/splits/{split} DELETE:/v1/splits/{split}
 """
 
-DECLARATION = r'\b(?:Topic|Inquiry)\([^"()]*"([a-z-]+)"[^()]*(?:\)\n#.*\nvars.*)?in_lockdown=True'
+DECLARATION = (
+    r'\b(?:Topic|Inquiry)\([^"()]*"([a-z-]+)"[^()]*(?:\)\n(?:#.*\n)+vars.*)?in_lockdown=True'
+)
 
 
 def test_only_the_listed_topics_and_routes_work_in_a_lockdown() -> None:

@@ -120,10 +120,10 @@ class ProbeResults(TypedDict):
     """Whether it has passed at all live nodes."""
     nodes: Mapping[NodeName, str]
     """The fault that each node has found, or an empty text."""
+    # The nodes that have not answered, each with the reason.
     missing: Mapping[NodeName, str]
-    """The nodes that have not answered, each with the reason."""
+    # The nodes whose release is too old to be asked.
     older: Sequence[NodeName]
-    """The nodes whose release is too old to be asked."""
 
 
 class Confirmations:
