@@ -139,7 +139,7 @@ class StoreView:
 class PushedView:
     """The most recently pushed file."""
 
-    # How many pushes have been applied, including this one.
+    # The serial number of the push; each push that the cluster accepts gets the next one.
     number: int
     digest: str
     # The user that pushed the file.
@@ -176,7 +176,7 @@ class PushView:
     """A file that all live members use, or soon will."""
 
     number: int
-    # The live members that use the file already, and those that do not yet.
+    # The live members that use the file already, and those that do not yet, except `to_upgrade`.
     taken_by: tuple[str, ...]
     waiting_for: tuple[str, ...]
     to_upgrade: tuple[str, ...] = ()

@@ -56,7 +56,7 @@ def _listener_lines(listener: ListenerDraft) -> Iterator[str]:
     if listener.waits_for:
         yield f"# This listener needs {listener.waits_for}: then remove the `#` from these lines."
 
-    # A listener without routes fails closed by listing every address in `not_from`.
+    # A listener that is not for HTTP fails closed by listing every address in `not_from`.
     refusal_lines = []
     # `closed_by` has the lines of access rules that could not be converted.
     if listener.closed_by:
@@ -122,7 +122,7 @@ def _non_default_options(
     """Yield the key, kind and value of each option that differs from its default.
 
     The order is that of the schema. The kind is a `ValueKind`, which parses and formats the value,
-    or the `Table` class of a nested table.
+    the `Table` class of a nested table, or else the option's type, such as a `Literal`.
     """
     unknown = set(options) - set(paths.known_keys(table))
     assert not unknown, f"{table.__name__} has no {unknown}"

@@ -94,7 +94,7 @@ class DrillOptions:
     """The options of a drill for one kind of traffic.
 
     Most fields hold the flag of the same name, which `meshlb drill --help` describes. `preparation`
-    fills in the others from DNS and from what the nodes report.
+    fills in most of the others from DNS and from what the nodes report.
 
     Raises:
         click.UsageError: the options contradict each other.
@@ -149,8 +149,8 @@ class DrillOptions:
     name: str = ""
     """The name of this traffic in a drill file."""
     pools: Sequence[str] = ()
-    """The sessions' pool, or all pools between which their route splits its traffic. It is empty if
-    there are no pins (stick-table entries) to look up.
+    """The sessions' pool, or all pools between which their route splits its traffic. It is empty
+    for the Redis port, and for a forward proxy whose pins (stick-table entries) are not looked up.
     """
     backend_pool: str = ""
     """The pool of `backend`."""

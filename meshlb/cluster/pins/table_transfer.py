@@ -3,7 +3,7 @@
 A peer asks for one of two forms. A copy replaces the peer's own table, and is sent as batches of
 records in the store's packed format (`TableRun`). Chunks have records that the peer merges one by
 one. A peer gets one part in each round of the loop, and only while its send buffer has space, so
-that it delays nobody. All times are table time, the clock by which pins expire.
+that it delays nobody. All times but stamps are table time, the clock by which pins expire.
 
 Spec: protocol/spec/replication.md, "Pulls" and "Copies".
 """

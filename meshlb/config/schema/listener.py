@@ -45,7 +45,7 @@ from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.model import Address, PoolName
 
 CONNECTIONS_MAX: Final = 1_000_000
-"""The highest `max_connections`; a process cannot have more file descriptors."""
+"""The highest `max_connections`; about Linux's default ceiling on a process's file descriptors."""
 
 SCOPE_SEPARATOR: Final = "@"
 """The separator in `NAME@SCOPE`, the name of a listener that is generated for a Kubernetes Gateway.

@@ -45,9 +45,9 @@ request may also have been lost.
 
 GRACE_PER_RANGE_S: Final = 0.1
 GRACE_S_MAX: Final = 10.0
-"""The time-out for a voter's answer grows by `GRACE_PER_RANGE_S` with each range compared, up to
-`GRACE_S_MAX`, because switching to another voter would mean starting over. Late answers use this
-time up.
+"""A voter earns `GRACE_PER_RANGE_S` with each range compared, up to `GRACE_S_MAX`, because
+switching to another voter would mean starting over. The sum replaces the usual time-out if it is
+longer. Late answers use this time up.
 """
 
 APPLY_DELAY_S: Final = 0.001

@@ -66,7 +66,7 @@ class BackendNetworkSensor:
         # A target is a backend, or one address of a backend that is configured by host name.
         targets = probe_targets(backend for _, backend in self._serving.backends())
         for _, target in zip(range(CANDIDATES_MAX), targets, strict=False):
-            # Skip host names, Unix sockets and backends in other zones (`precedence[1]`).
+            # Skip Unix sockets and backends in other zones (`precedence[1]`).
             # `sockaddr[1]` is a path, or (IP address, port).
             if (
                 target.sockaddr is None

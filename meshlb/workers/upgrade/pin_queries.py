@@ -14,8 +14,8 @@ stick table) and to claim them (have the cluster agree on a proposal). These lis
 gives, or a marker such as `ANY_BACKEND`. `is_shared` marks a key that many clients share. An epoch
 counts how often a key was pinned again, and a rank says who has agreed on the pin.
 
-The times of a pin are by the stick table's clock, which is nearly the same in all processes of a
-machine.
+`expires_at` and `ends_at` are by the stick table's clock, which is nearly the same in all processes
+of a machine.
 """
 
 from collections.abc import Mapping, Sequence

@@ -200,8 +200,8 @@ use_route_of_pool(PlanRun *run, PyObject *session)
     return result;
 }
 
-/* Has Python store the pin of a session that begins with a WebSocket. Other new pins are stored
- * when their cookie comes back, which may not happen here.
+/* Has Python store the pin of a session that begins with a WebSocket. The pin of a new cookie is
+ * usually stored when the cookie comes back, which may not happen here.
  */
 static int
 record_pin(FastPath *self, const Facts *facts, PyObject *session)
