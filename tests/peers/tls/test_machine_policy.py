@@ -39,12 +39,12 @@ from meshlb.net.tls.to_clients import ServerTls
 settings = load(Path(sys.argv[1]))
 tls = settings.listeners[0].tls
 contexts = [
-    ServerTls(tls, listener="web", protocols=(), secrets=[b"s"], now=time.time)._default,
+    ServerTls(tls, listener="web", protocols=(), secrets=[b"s"], now=time.time)._default_context,
     UpstreamTls(settings.pools["app"].tls, pool="app").context,
     trusting(None),
     PolicyAdapter().poolmanager.connection_pool_kw["ssl_context"],
     TrustingAdapter(None).proxy_manager_for("https://localhost").proxy_config.ssl_context,
-    client.UpstreamTls().context(),
+    client.ClientTls().context(),
 ]
 nodes = MutualTls.load(cert=tls.cert, key=tls.key, ca=tls.cert, verify_names=False)
 assert min(nodes.client.security_level, nodes.server.security_level) >= 2
