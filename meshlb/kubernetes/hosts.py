@@ -578,14 +578,14 @@ class _TlsEntries:
     @cached_property
     def _by_certificate_name(self) -> dict[str, Object]:
         """The entries by the DNS names in their certificates; lazy, as few objects need it."""
-        from meshlb.config.certificates.loading import leaf_names_in
+        from meshlb.config.certificates.loading import names_in
 
         entries_by_name: dict[str, Object] = {}
         for secret_name in filter(
             None, (entry.get("secretName") for entry in self._entries[:CERTIFICATES_MAX])
         ):
             secret = self._secrets.get(Name(self._namespace, secret_name)) or {}
-            for dns_name in leaf_names_in(base64.b64decode(secret.get("tls.crt", ""))):
+            for dns_name in names_in(base64.b64decode(secret.get("tls.crt", ""))):
                 entries_by_name.setdefault(dns_name.lower(), {"secretName": secret_name})
         return entries_by_name
 

@@ -206,12 +206,12 @@ def https_notes(
     These tell a user who migrates a host to the Gateway API what deleting the Ingress would break.
     `shared` is the site with the host's merged routing tables and its listener's certificates.
     """
-    from meshlb.config.certificates.loading import leaf_names_in
+    from meshlb.config.certificates.loading import names_in
 
     host = hostname_of(key)
     depends = f"depends on the Ingress {ingress.name}; before you delete it"
     certified_names = (
-        name.lower() for file in shared.certificates for name in leaf_names_in(file.read_bytes())
+        name.lower() for file in shared.certificates for name in names_in(file.read_bytes())
     )
     # The Gateway needs a certificate either for the host itself, or for the wildcard above it.
     lacks_certificate = host and {host, f"*.{host.partition('.')[2]}"}.isdisjoint(certified_names)

@@ -107,9 +107,9 @@ def attachment_writes(
         elif previous_content is None:
             # No push wrote the local file. It is backed up and replaced, unless it is a certificate
             # for names that the pushed one lacks. The import is large, and rarely needed.
-            from meshlb.config.certificates.loading import leaf_names_in
+            from meshlb.config.certificates.loading import names_in
 
-            lost = leaf_names_in(item.local_content) - leaf_names_in(item.pushed_content)
+            lost = names_in(item.local_content) - names_in(item.pushed_content)
             if lost:
                 faults.append(
                     f"{item.path} is a certificate for {', '.join(sorted(lost))}, but the pushed"
