@@ -5,7 +5,7 @@ import subprocess
 from pathlib import Path
 
 from tests.peers.addresses.floating_tier import FloatingTier
-from tests.peers.harness.backends import tool
+from tests.peers.harness.backends import require, tool
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import command
 from tests.peers.harness.network import Network
@@ -50,6 +50,7 @@ def test_an_address_that_waits_for_an_upgrade_blocks_no_later_push(tmp_path: Pat
 
 
 def test_a_port_that_never_answers_is_named_until_a_client_arrives(tmp_path: Path) -> None:
+    require("nft")
     with Network() as network:
         tier = FloatingTier(network, tmp_path)
         first, _, third = tier.machines
