@@ -221,7 +221,9 @@ def _describe_sticky_rules(pool: object) -> str:
     for rule in map(_as_table, _as_list(_as_table(pool).get("sticky"))):
         regex = f" with regex '{rule['regex']}'" if "regex" in rule else ""
         learn = " with `learn`" if "learn" in rule else ""
-        described.append(_describe_key_source(rule) + regex + learn + _describe_key_options(rule))
+        claim = f" with jwt_claim '{rule['jwt_claim']}'" if "jwt_claim" in rule else ""
+        source = _describe_key_source(rule)
+        described.append(source + claim + regex + learn + _describe_key_options(rule))
     return ", ".join(described) or "none"
 
 
@@ -508,7 +510,7 @@ def _check_hash_by(document: Document) -> Iterator[str]:
 
 def _check_sticky_rules(document: Document) -> Iterator[str]:
     for option_path, rules in paths.find(document, "pool.*.sticky"):
-        # The index of the first rule with each (`by`, `name`), or (`by`, `name`, `regex`).
+        # The index of the first rule with each `by` and `name`, and any `jwt_claim` and `regex`.
         index_by_signature: dict[tuple[str, ...], int] = {}
         for index, rule in enumerate(map(_as_table, _as_list(rules))):
             rule_path = (*option_path, index)
@@ -526,9 +528,10 @@ def _check_sticky_rules(document: Document) -> Iterator[str]:
                 yield f'{where}: requires `same_site = "none"`'
 
             signature: tuple[str, ...] = (str(rule.get("by")), str(rule.get("name")))
-            # Rules may differ in `regex` alone, but an earlier one without it shadows them all.
-            if "regex" in rule and signature not in index_by_signature:
-                signature += (str(rule["regex"]),)
+            # Rules may differ in these options alone, but an earlier one without them shadows all.
+            for option in ("jwt_claim", "regex"):
+                if option in rule and signature not in index_by_signature:
+                    signature += (option, str(rule[option]))
             if signature in index_by_signature:
                 first_rule = paths.show(option_path, index_by_signature[signature])
                 yield (
@@ -622,6 +625,16 @@ def _check_sticky_key(
         yield (
             f"{where}.learn: the `cookie` rule before it would keep each client at one backend,"
             " whichever has issued its ids; put this rule first"
+        )
+
+    if "jwt_claim" in rule and "learn" in rule:
+        yield f"{where}: has both `jwt_claim` and `learn`; expected one of them"
+    # A client's first cookie carries the key that a later rule has found. A forged token would thus
+    # earn a valid cookie of its victim's session, and use up that session's rate limit.
+    if "jwt_claim" in rule and any(other.get("by") == "cookie" for other in earlier_rules):
+        yield (
+            f"{where}.jwt_claim: the `cookie` rule before it would give the cookie of a user's"
+            " session to anybody who forges that user's token; put this rule first"
         )
 
     # A `shared` key, such as a chat room's id, sends all of its clients to the same backend.

@@ -592,6 +592,7 @@ def _make_key_rules(settings: PoolSettings, related: Sequence[PoolName]) -> list
             regex=sticky.regex,
             ignores_case=sticky.ignore_case,
             learn=sticky.learn or "",
+            jwt_claim=sticky.jwt_claim or "",
             prefixes=sticky.prefix_lengths,
             cookie=CookieOptions(
                 persistent=sticky.persistent,

@@ -365,6 +365,10 @@ POOL_ROWS = {
     "sticky-network": Row(sticky='{ by = "source-ip", ipv4_prefix = 24, ipv6_prefix = 64 }'),
     "sticky-source-ip": Row(sticky='{ by = "source-ip" }'),
     "sticky-header": Row(sticky='{ by = "header", name = "X-Session" }', load=MANY),
+    "sticky-jwt": Row(
+        sticky='{ by = "header", name = "X-Token", jwt_claim = "sub" }',
+        load=sending("X-Token", "Bearer e30.eyJzdWIiOiJhbm4ifQ.{session}"),
+    ),
     "sticky-query": Row(
         sticky='{ by = "query", name = "sid" }', load=asking("/cart/{page}?sid={session}")
     ),

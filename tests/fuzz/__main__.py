@@ -16,6 +16,7 @@ TARGETS = (
     *("codec", "fast_frames", "fast_http2", "fast_path", "http", "imports", "members", "names"),
     *("soap", "pins", "redis", "scripts", "sealing", "turns", "merges", "certificates", "backups"),
     "json_ids",
+    "jwt",
     "tables",
 )
 INPUT_BYTES_MAX = 2_048

@@ -84,12 +84,13 @@ def read(path: Path, pool: str | None) -> DrilledConfig:
     backends = [str(backend.name) for backend in pool_settings.backends[:BACKENDS_MAX]]
 
     # Use the first sticky rule whose key the drill's sessions can send. That leaves out keys that
-    # a pattern extracts, keys that are learnt from responses, and the Host header.
+    # are a part of a text, keys that are learnt from responses, and the Host header.
     sticky = {"by": "cookie"}
     plain_rules = (
         candidate
         for candidate in pool_settings.sticky
-        if not (candidate.regex or candidate.learn) and candidate.key_name.lower() != "host"
+        if not (candidate.regex or candidate.jwt_claim or candidate.learn)
+        and candidate.key_name.lower() != "host"
     )
     rule = next((rule for rule in plain_rules if rule.by in _SUPPORTED_KEY_KINDS), None)
     if rule is None:

@@ -78,6 +78,7 @@ _JSON_PATH = public_text(
     r"(?!\$\.)[^.\[\]\s]{1,100}(?:\.[^.\[\]\s]{1,100}){0,15}",
     'the names of nested JSON members, joined by dots, such as "value.sessionId"',
 )
+_JWT_CLAIM = public_text(r"[!-~]{1,256}", 'the name of a top-level claim, such as "sub"')
 
 
 class StickySettings(Table):
@@ -104,8 +105,7 @@ class StickySettings(Table):
     balances by hash, `url-path`, `query` and `path` also read the `Location` of a 201 or 202.
 
     Of several cookies with one name, the first that has a pin decides. A `cookie` rule also follows
-    [ids that servers issue](stickiness.md#session-ids-that-servers-issue), but cannot find them in
-    a body that the backend has compressed with Brotli or zstd.
+    [ids that servers issue](stickiness.md#session-ids-that-servers-issue).
 
     With `soap`, a request waits at most `timeouts.head` for its Header, which must end within the
     first 64 KiB of the body. Attachments (MTOM, SwA, DIME), `gzip` and `deflate` work; binary XML
@@ -135,6 +135,12 @@ class StickySettings(Table):
     id](stickiness.md#ids-that-a-post-returns), such as `"value.sessionId"`. That id is pinned to
     the backend. A key that no backend has issued gets no pin, and the next rule is tried. Only for
     `url-path`, `header` and `query`."""
+
+    jwt_claim: Annotated[str, _JWT_CLAIM] | None = None
+    """Read the header or parameter as a [JSON Web Token](stickiness.md#tokens), and use this claim
+    as the key, such as `"sub"`. It must be a string or an integer at the top level of the payload;
+    otherwise the next rule is tried. A `regex` searches the claim. The signature is not checked, so
+    a `limit` by session counts these requests by their address. Only for `header` and `query`."""
 
     ignore_case: Annotated[bool, FLAG] = False
     """Treat keys that differ only in letter case as one key; `regex` then ignores case too. Not for

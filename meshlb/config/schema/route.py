@@ -246,7 +246,7 @@ class LimitSettings(Table):
     session known to one of the pool's `sticky` rules. `"header"` is the value of the header
     `name`, such as an API key; clients can invent values, so the backend must validate them. A
     client without a session or without the header is identified by its address, and so is one whose
-    key is `shared` or from `url-path`."""
+    key is `shared`, from `url-path` or from a `jwt_claim`."""
 
     name: Annotated[str, _HEADER_NAME] | None = if_unset("none")
     """The name of the header, for `by = "header"`."""

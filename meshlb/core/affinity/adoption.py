@@ -115,7 +115,7 @@ class OldProxySessions(Generic[B]):
         if rule.kind.carrier is KeyCarrier.ADDRESS:
             return None
         prefixes = [session.value[:prefix_length]]
-        if rule.is_shared and rule.regex is None and request is not None:
+        if rule.is_shared and not rule.form.selects_part and request is not None:
             # A shared rule, whose key many clients use, may decode percent-escapes. The old proxy
             # may have truncated the key without decoding it first.
             prefixes.append(
@@ -176,6 +176,8 @@ class OldProxySessions(Generic[B]):
 
 
 def _key_as_sent(session: FoundSession, request: RequestHead | None) -> bytes:
-    """Return the key of `session` as the client spelled it, unless a `regex` has extracted it."""
+    """Return the key of `session` as the client spelled it, unless it is a part of a text."""
     rule = session.rule
-    return (request and not rule.regex and rule.kind.find(rule, request)) or session.value
+    return (
+        request and not rule.form.selects_part and rule.kind.find(rule, request)
+    ) or session.value

@@ -1,10 +1,10 @@
 """Normalises the text that a sticky rule has found into its key.
 
-This implements the options `regex`, `ignore_case` and `shared`. Suppose a `shared` rule keeps all
-clients of a chat room at one backend. `?room=a%20b` and `?room=a+b` must give one key, or the room
-ends up at two backends. The opposite mistake is harmless: two rooms with one key merely share a
-backend. So where applications differ in what they treat as equal, as with `+` and `%2F`, both
-spellings give the same key.
+This implements the options `jwt_claim`, `regex`, `ignore_case` and `shared`. Suppose a `shared`
+rule keeps all clients of a chat room at one backend. `?room=a%20b` and `?room=a+b` must give one
+key, or the room ends up at two backends. The opposite mistake is harmless: two rooms with one key
+merely share a backend. So where applications differ in what they treat as equal, as with `+` and
+`%2F`, both spellings give the same key.
 
 Spec: protocol/spec/sealing.md.
 """
@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from meshlb.core.expressions import Expression, ExpressionError, expression_of
+from meshlb.core.protocols.http.jwt import claim_of
 from meshlb.model import KeySource
 
 SEARCHED_BYTES_MAX: Final = 4_096
@@ -73,27 +74,44 @@ def decode_path(text: bytes) -> bytes:
 
 
 class KeyForm:
-    """The steps from a text to its key: decode it, search it, and fold its letter case.
+    """The steps from a text to its key: read its claim, decode it, search it, and fold its case.
 
     Attributes:
         is_verbatim: whether none of the steps applies, so that the text itself is the key.
+        selects_part: whether the key is only a part of the text, which many texts have in common.
     """
 
-    __slots__ = ("_decode", "_expression", "_ignores_case", "is_verbatim")
+    __slots__ = (
+        "_decode",
+        "_expression",
+        "_ignores_case",
+        "_jwt_claim",
+        "is_verbatim",
+        "selects_part",
+    )
 
     def __init__(
-        self, decode: Callable[[bytes], bytes] | None, regex: str | None, *, ignores_case: bool
+        self,
+        decode: Callable[[bytes], bytes] | None,
+        regex: str | None,
+        *,
+        ignores_case: bool,
+        jwt_claim: str = "",
     ) -> None:
         self._decode = decode
         self._ignores_case = ignores_case
         flags = "(?i)" if ignores_case else ""
         self._expression = _compile(flags + regex, decode) if regex else None
-        self.is_verbatim = not (decode or regex or ignores_case)
+        self._jwt_claim = jwt_claim
+        self.selects_part = bool(regex or jwt_claim)
+        self.is_verbatim = not (decode or self.selects_part or ignores_case)
 
     def key_in(self, text: bytes) -> bytes:
         """Return the key in a whole path, field or parameter; it is empty if there is none."""
         if self.is_verbatim:
             return text
+        if self._jwt_claim:
+            text = claim_of(text, self._jwt_claim)
         if self._expression is None:
             return self.normalize(text)
         if self._decode is not None:
@@ -105,7 +123,7 @@ class KeyForm:
         return self._fold(text[start:end])
 
     def normalize(self, key: bytes) -> bytes:
-        """Return the form in which any spelling of `key` is hashed; `regex` is not applied."""
+        """Return the form in which any spelling of `key` is hashed; no part is selected."""
         return self._fold(key if self._decode is None else self._decode(key))
 
     def _fold(self, key: bytes) -> bytes:

@@ -239,7 +239,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
         recorded_as=KeySource.HEADER,
         name_syntax=_TOKEN,
         is_case_sensitive=False,
-        options=("regex", "learn"),
+        options=("regex", "learn", "jwt_claim"),
         find=lambda rule, request: request.host if rule.is_by_host else request.field(rule.token),
         find_issued=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
         decode=unquote_to_bytes,
@@ -248,7 +248,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
     StickyBy.QUERY: KeyKind(
         carrier=KeyCarrier.TARGET,
         recorded_as=KeySource.QUERY,
-        options=("regex", "learn"),
+        options=("regex", "learn", "jwt_claim"),
         find=_find_in_target,
         target_regex=rb"[^?]*+\?(?:[^&]*+&)*?%b=([^&]+)",
         find_issued=_issued_for_links,

@@ -107,6 +107,8 @@ class KeyRule:
     """
     prefixes: tuple[int, int] | None = None
     """How many leading bits of an IPv4 and of an IPv6 address are the key; None for all bits."""
+    jwt_claim: str = ""
+    """The claim that is the key, if the text that the rule reads is a JSON Web Token."""
     form: KeyForm = field(init=False, repr=False, compare=False)
     """The steps that turn the text which the rule has found into its key."""
     shared_rules_before: int = 0
@@ -141,7 +143,7 @@ class KeyRule:
         # A learned id is issued in plain text, but clients percent-encode it in a URL.
         is_escaped_by_clients = self.learn and kind.carrier is KeyCarrier.TARGET
         decode = kind.decode if self.is_shared or is_escaped_by_clients else None
-        form = KeyForm(decode, self.regex, ignores_case=self.ignores_case)
+        form = KeyForm(decode, self.regex, ignores_case=self.ignores_case, jwt_claim=self.jwt_claim)
         object.__setattr__(self, "form", form)
         reads_host = (self.by, self.name.lower()) == (StickyBy.HEADER, "host")
         object.__setattr__(self, "is_by_host", reads_host and not form.is_verbatim)
@@ -153,6 +155,7 @@ class KeyRule:
 
         label = f"{kind.recorded_as} {token.decode()} {self.is_shared:d}{self.ignores_case:d}"
         label += "" if self.prefixes is None else f"{self.prefixes}"
+        label += f"<{self.jwt_claim}>" if self.jwt_claim else ""
         label += "" if self.merged_form is None else "[{} {} {:d}{:d}]".format(*self.merged_form)
         object.__setattr__(self, "label", f"{label}{self.shared_rules_before} {self.regex or ''}")
 
@@ -165,6 +168,14 @@ class KeyRule:
     def identifies_client(self) -> bool:
         """Whether a key stands for one client, and not for a room, a job or a page."""
         return not (self.is_shared or self.learn or self.kind.identifies_resource)
+
+    @property
+    def is_own_to_client(self) -> bool:
+        """Whether a key identifies a client, and other clients cannot simply claim to have it.
+
+        A token's signature is not checked, and its claims, such as a user's id, are no secret.
+        """
+        return self.identifies_client and not self.jwt_claim
 
     @property
     def names_rooms(self) -> bool:

@@ -217,7 +217,7 @@ class SessionFinder:
 
         This serves commands such as `meshlb explain`. `text` is the key itself, in any spelling, so
         a rule's `regex` is not applied to it. With `may_be_target`, a `url-path` rule also accepts
-        a whole path, with or without a query.
+        a whole path, with or without a query. A rule with `jwt_claim` also accepts a whole token.
         """
         sessions: list[FoundSession | None] = []
         is_target = may_be_target and text.startswith(b"/")
@@ -234,6 +234,8 @@ class SessionFinder:
             elif rule.kind.identifies_resource and is_target and session.pin is None:
                 value = key_in_target(rule, text)
                 sessions.append(self._session_of_value(rule, value, now) if value else session)
+            elif rule.jwt_claim and session.pin is None and (value := rule.form.key_in(text)):
+                sessions.append(self._session_of_value(rule, value, now))
             else:
                 sessions.append(session)
 

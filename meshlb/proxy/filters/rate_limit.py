@@ -188,7 +188,7 @@ def _session_key(
 ) -> bytes | None:
     """Return the key of the session by which `request` is routed.
 
-    Return None if no session has begun, or if its key does not identify a single client.
+    Return None if no session has begun, or if other clients may send its key too.
     """
     pools: Sequence[Pool]
     if isinstance(destination, Split):
@@ -204,7 +204,7 @@ def _session_key(
         if (session := sessions.find(request, client, now)) and sessions.is_established(
             session, now
         ):
-            return session.key if session.rule.identifies_client else None
+            return session.key if session.rule.is_own_to_client else None
     return None
 
 

@@ -203,7 +203,7 @@ def fact_of_rule(rule: KeyRule) -> Piece | None:
         KeyCarrier.BODY: None,
     }[carrier]
     # These rules derive the key from the value, so the fact is the derived key.
-    if rule.regex is not None or rule.is_by_host:
+    if rule.form.selects_part or rule.is_by_host:
         return Piece(Fact.RULE_KEY, (carrier_fact, partial(_hex_rule_key, rule), rule))
     return _narrow_target_fact(rule) or carrier_fact
 

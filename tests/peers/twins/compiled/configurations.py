@@ -147,6 +147,7 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
     r".*\.query": ({"lang": "de"}, {"sid": "a*"}),
     r".*\.sticky\.name": ("sid", "X-Session"),
     r".*\.sticky\.learn": ("id",),
+    r".*\.sticky\.jwt_claim": ("sub",),
     r".*\.sticky\.regex": ("^/([^/]+)", "[a-z]+"),
     r".*\.answer\.text": ("fixed", "long " * 400),
     r".*\.answer\.type": ("application/json",),

@@ -294,7 +294,7 @@ FACTS: Mapping[str, tuple[str, ...]] = {
     "key": (
         "", "X-Session: a1", "X-Session: b2", "x-session:  a1 ", "X-Session:", "X_Session: a1",
         "X-Session: b2\nX-Session: a1", "sid: a1", "sid: b2", "Mcp-Session-Id: b2",
-        "X-Session: " + "k" * 600,
+        "X-Session: " + "k" * 600, "X-Session: Bearer e30.eyJzdWIiOiJhMSJ9.c2ln",
     ),
     "login": ("", *LOGINS, _basic("ann:wrong"), "\n".join(LOGINS), "Authorization: NTLM a"),
     "condition": (
