@@ -18,6 +18,7 @@ from meshlb.core.affinity.issued_session_ids import (
     EVENT_STREAM,
     event_stream_scanner,
     has_id_field,
+    protocol_opened_by,
     session_id_scanner,
 )
 from meshlb.core.affinity.json_ids import CREATING_STATUSES, IdOutcome, JsonIdReader
@@ -52,6 +53,8 @@ class SessionLearner:
     Attributes:
         is_active: whether backends may begin sessions, so that their responses have to be checked.
         reads_locations: whether a response may issue a session key in its `Location` header.
+        reads_handshakes: whether the ids of protocols such as Socket.IO are followed.
+        reads_json: whether a rule with `learn` expects ids in the JSON of responses.
     """
 
     def __init__(
@@ -70,6 +73,8 @@ class SessionLearner:
         # Socket.IO.
         self.is_active = self._issued_keys.has_configured_keys or self._issued_keys.has_protocol_ids
         self.reads_locations = self._issued_keys.reads_locations
+        self.reads_handshakes = self._issued_keys.has_protocol_ids
+        self.reads_json = bool(self._issued_keys.learning_rules)
         self._pool = pool
         self._chooser = chooser
         self._meter = meter
@@ -226,6 +231,18 @@ class SessionLearner:
             )
 
     # Requests
+
+    def will_search_response(self, request: RequestHead) -> bool:
+        """Return whether a new id is expected in the body of the response to `request`."""
+        if request.websocket:  # Its id comes in a message, and is not needed for routing.
+            return False
+        if self.reads_handshakes and protocol_opened_by(request) is not None:
+            return True
+        return (
+            self.reads_json
+            and request.method == b"POST"
+            and bool(self._chooser.sessions.rules_to_learn(request, self._table_now()))
+        )
 
     async def inquire(self, inquiry: Proposal) -> UpstreamError | None:
         """Fetch the pin of a session id, if the cluster has one, by claiming `inquiry`.

@@ -8,7 +8,7 @@ precedence over the cookie.
 
 A node that does not know an id yet asks the cluster before it forwards the request. An id has the
 `ttl` of the load-balancer cookie, and does not expire while its stream is open. It is not found in
-a body that the backend has compressed with Brotli or zstd, or in the path of an `endpoint` URL.
+the path of an `endpoint` URL, or in an event stream that is compressed with Brotli or zstd.
 
 Spec: "The Engine.IO protocol", versions 3 and 4 (socket.io/docs/v4/engine-io-protocol);
 `TransportProtocols.md` of SignalR (github.com/dotnet/aspnetcore), and its older form in ASP.NET;
@@ -233,15 +233,23 @@ def may_ask_for_id(request: RequestHead) -> bool:
     return _has_hint(request.target) is not None
 
 
-def session_id_scanner(request: RequestHead, response: ResponseHead) -> BodyScanner | None:
-    """Return a scanner that looks for an id in the body of `response`; None if it issues none."""
-    if not (may_ask_for_id(request) and _has_readable_body(response)):
+def protocol_opened_by(request: RequestHead) -> SessionProtocol | None:
+    """Return the protocol in which `request` asks for a new session id, if there is one."""
+    if not may_ask_for_id(request):
         return None
     method_and_target = b"%b %b" % (request.method, request.target)
     for protocol in PROTOCOLS:
         if protocol.opening_request.match(method_and_target) is not None:
-            return BodyScanner(response, ProtocolIdReader(protocol))
+            return protocol
     return None
+
+
+def session_id_scanner(request: RequestHead, response: ResponseHead) -> BodyScanner | None:
+    """Return a scanner that looks for an id in the body of `response`; None if it issues none."""
+    protocol = protocol_opened_by(request)
+    if protocol is None or not _has_readable_body(response):
+        return None
+    return BodyScanner(response, ProtocolIdReader(protocol))
 
 
 def event_stream_scanner(request: RequestHead, response: ResponseHead) -> BodyScanner | None:

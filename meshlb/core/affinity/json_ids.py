@@ -6,7 +6,7 @@ lets the `json` module skip all other values. So text that only looks like the m
 for it. The rest of the body need not have arrived. In an event stream, the JSON is the first
 event's data.
 
-Only the first `SCANNED_BYTES_MAX` bytes are read, and no body compressed with Brotli or zstd.
+Only the first `SCANNED_BYTES_MAX` bytes are read. `searchable_codings` keeps Brotli and zstd away.
 
 Spec: protocol/spec/sealing.md, "Ids that servers return".
 """

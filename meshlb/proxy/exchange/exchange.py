@@ -68,11 +68,12 @@ from meshlb.core.affinity.dispatch import (
     START_OVER,
     Dispatch,
 )
-from meshlb.core.affinity.issued_session_ids import may_carry_id, rule_out_id
+from meshlb.core.affinity.issued_session_ids import may_ask_for_id, may_carry_id, rule_out_id
 from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
+from meshlb.core.protocols.http.searchable_codings import accepting_searchable_codings
 from meshlb.core.protocols.http.websocket import agreed_protocols
 from meshlb.errors import Cause, DownstreamError, UpstreamError
 from meshlb.logs.bugs import report_bug
@@ -383,12 +384,23 @@ class Exchange(ResponseReceiver):
                 self._note_login_or_dropped_upgrade(request, upstream)
         if request.expect_continue:
             self._expect_continue = ExpectContinue(self, request, upstream)
+        head = self._rendered_head
+        learner = state.connector.learner
+        # This edit is not part of the reused head, because it depends on the stick table. The
+        # tests in parentheses are shortcuts that spare most requests the call.
+        if (
+            learner.reads_json
+            or (
+                learner.reads_handshakes
+                and not request.has_no_session_id
+                and may_ask_for_id(request)
+            )
+        ) and learner.will_search_response(request):
+            head = accepting_searchable_codings(head)
         decision = state.decision
         # Have `upstream` call `learn_from_head` if the response may issue a session id, or cause a
         # retry.
-        self.learns_sessions = state.connector.learner.is_active or bool(
-            state.route.filters.wants_retry
-        )
+        self.learns_sessions = learner.is_active or bool(state.route.filters.wants_retry)
         state.forwarded_at = context.reactor.now
         # A short time-out or `ttl` may be due before the listener's next regular check.
         if context.has_short_pool_timeouts or state.route.time_limit:
@@ -406,7 +418,7 @@ class Exchange(ResponseReceiver):
             self.prepare_body_changes(request, upstream)
 
         # If the head was neither sent nor queued in the backlog, the write has failed.
-        if not (upstream.send_request(self, self._rendered_head) or upstream.backlog):
+        if not (upstream.send_request(self, head) or upstream.backlog):
             if upstream.connect_s:  # Still connecting: this time-out becomes 0 once connected.
                 self.on_connect_failed(upstream, 0.0)
                 return

@@ -20,6 +20,7 @@ from meshlb.core.protocols.http.forwarded import TLS_INDICATOR_HEADERS, ClientFa
 from meshlb.core.protocols.http.framing import CLOSE
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.core.protocols.http.request import RequestHead
+from meshlb.core.protocols.http.searchable_codings import accepting_searchable_codings
 from meshlb.core.protocols.http.soap import with_soap_header
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import (
@@ -246,7 +247,12 @@ def request_head(
     state = RequestState(context, peer, secure=secure)
     request = context.heads.parser.parse(head)
     state.take_over(request, route, request_id=request_id, user=user)
-    return route.filters.backend_head(state, request)[:-2]
+    backend_head = route.filters.backend_head(state, request)
+    # A split has not chosen its pool yet. A request whose id is pinned in one of the pools goes
+    # there, and its response is not searched.
+    if all(pool.connector.learner.will_search_response(request) for pool in route.pools):
+        backend_head = accepting_searchable_codings(backend_head)
+    return backend_head[:-2]
 
 
 def response_head(

@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterator, Sequence
 from meshlb.config.schema.declarations import options_in_python
 from meshlb.config.schema.route import CONDITIONS
 from meshlb.core.affinity.issued_session_ids import ISSUING_STATUS, PROTOCOLS
+from meshlb.core.protocols.http.body_scanner import SEARCHABLE_CODINGS
 from meshlb.model import StickyBy
 from meshlb.proxy.context.listener_context import (
     RECHECK_S_MAX,
@@ -43,7 +44,7 @@ from meshlb.proxy.plans.facts import (
     Piece,
     Template,
 )
-from meshlb.proxy.plans.steps import Count, Do, IssuedIdLocations, Plan, Step
+from meshlb.proxy.plans.steps import Count, Do, IdRequests, IssuedIdLocations, Plan, Step
 from meshlb.proxy.route_parts.plan_draft import PlanDraft, plan_callback
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions
 from meshlb.proxy.routing.route import Route
@@ -252,6 +253,7 @@ def _send_steps(context: ListenerContext, route: Route) -> Iterator[Step]:
             _issued_id_checker(route.pools),
         )
         yield Step(Do.LOOK_FOR_ID, session_facts.template_with_ids, id_locations)
+    yield from _expected_id_steps(route.pools)
     recheck_s = min(
         _handoff_after_s(route), *(pool_check_interval_s(pool.summary) for pool in route.pools)
     )
@@ -261,6 +263,19 @@ def _send_steps(context: ListenerContext, route: Route) -> Iterator[Step]:
     if route.split is not None:
         yield Step(Do.SPLIT, route.split_routes)
     yield Step(Do.SEND, session_facts.template, context.cache.picks_of(destination))
+
+
+def _expected_id_steps(pools: Sequence[Pool]) -> Iterator[Step]:
+    """Yield a step that notices requests for a new session id, if one of `pools` follows any."""
+    handshakes: tuple[tuple[bytes, bytes], ...] = ()
+    if any(pool.chooser.issued_keys.has_protocol_ids for pool in pools):
+        # `dict.fromkeys` drops duplicates, and keeps the order.
+        handshakes = tuple(
+            dict.fromkeys((each.target_hint, each.continuation_parameter) for each in PROTOCOLS)
+        )
+    includes_posts = any(pool.chooser.issued_keys.learning_rules for pool in pools)
+    if handshakes or includes_posts:
+        yield Step(Do.EXPECT_ID, IdRequests(handshakes, includes_posts), SEARCHABLE_CODINGS)
 
 
 def _issued_id_checker(pools: Sequence[Pool]) -> Callable[[bytes], bool]:
@@ -299,11 +314,7 @@ def _learning_steps(pool: Pool) -> Iterator[Step]:
     yield from (Step(Do.LEARN_IF_FIELD, name) for name in issued_keys.key_fields)
     yield from (Step(Do.LEARN_IF_COOKIE_SET, name) for name in issued_keys.key_cookies)
     if issued_keys.has_protocol_ids:
-        # `dict.fromkeys` drops duplicate steps, and keeps the order.
-        yield from dict.fromkeys(
-            Step(Do.LEARN_IF_TARGET_HAS, protocol.target_hint, protocol.continuation_parameter)
-            for protocol in PROTOCOLS
-        )
+        yield Step(Do.LEARN_IF_HANDSHAKE)
     # These rules look for a new id in the `Location` of a 201 or 202, and `learning_rules` in the
     # JSON that answers a POST.
     if issued_keys.creation_rules:

@@ -114,12 +114,8 @@ class Do(IntEnum):
     """Learn if the response has the field `first`, unless that repeats the request's key."""
     LEARN_IF_COOKIE_SET = auto()
     """Learn if a Set-Cookie field contains the lower-case name `first`."""
-    LEARN_IF_TARGET_HAS = auto()
-    """Learn if the request may ask for a new session id, as a Socket.IO handshake does.
-
-    Its target then contains `first`, and has no value for the query parameter `second`. These are
-    the `target_hint` and `continuation_parameter` of a `SessionProtocol`.
-    """
+    LEARN_IF_HANDSHAKE = auto()
+    """Learn if `EXPECT_ID` has found that the request may be a handshake, such as Socket.IO's."""
     LEARN_IF_CREATED = auto()
     """Learn if the status is 201 or 202, and there is a Location field."""
     LEARN_IF_POST = auto()
@@ -144,6 +140,11 @@ class Do(IntEnum):
     """Look for a backend-issued session id where the `IssuedIdLocations` in `second` say.
 
     If the request has one, `SEND` builds its cache key from the template `first`.
+    """
+    EXPECT_ID = auto()
+    """Check whether the request may ask for a new session id, by the `IdRequests` in `first`.
+
+    If so, and if it accepts a coding that is not among those in `second`, Python writes the head.
     """
     CHECK_WITHIN = auto()
     """Check the connection again within `first` seconds, for a short time-out or `ttl`."""
@@ -221,6 +222,19 @@ class IssuedIdLocations(NamedTuple):
     """The names of the query parameters, each with its equals sign, such as `b"sid="`."""
     may_have_id: Callable[[bytes], bool]
     """Takes a request line with such a parameter; returns whether it may really be an issued id."""
+
+
+class IdRequests(NamedTuple):
+    """The requests whose response may have a new session id in its body.
+
+    The C code reads the fields in this order.
+    """
+
+    handshakes: tuple[tuple[bytes, bytes], ...]
+    """The `target_hint` and `continuation_parameter` of each `SessionProtocol`. The target of a
+    handshake contains the former, and has no value for the latter."""
+    includes_posts: bool
+    """Whether any POST may be such a request, because a sticky rule has `learn`."""
 
 
 class PlanCallback(NamedTuple):

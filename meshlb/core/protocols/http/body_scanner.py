@@ -26,6 +26,9 @@ SMALL_BODY_BYTES: Final = 2 << 10
 """How many bytes are decompressed in any case, because they cost little."""
 
 _COMPRESSED_ENCODINGS: Final = (b"gzip", b"x-gzip", b"deflate")
+SEARCHABLE_CODINGS: Final = (b"identity", *_COMPRESSED_ENCODINGS)
+"""The content codings in which a body can be searched."""
+
 _GZIP_OR_ZLIB: Final = 32 + zlib.MAX_WBITS
 """The `wbits` with which zlib detects a gzip or zlib header automatically."""
 
@@ -46,10 +49,7 @@ class BodyReader(Protocol):
 
 def is_searchable(head: RequestHead | ResponseHead) -> bool:
     """Return whether a body follows `head`, in an encoding that `BodyScanner` can unpack."""
-    return head.body.kind is not BodyKind.NONE and _encoding(head) in (
-        b"identity",
-        *_COMPRESSED_ENCODINGS,
-    )
+    return head.body.kind is not BodyKind.NONE and _encoding(head) in SEARCHABLE_CODINGS
 
 
 def _encoding(head: RequestHead | ResponseHead) -> bytes:

@@ -41,6 +41,7 @@ typedef struct {
     PyObject *user;          /* The user's name; NULL if the route has no login. */
     PyObject *soap_elements; /* NULL if the request is not SOAP, or no sticky rule reads SOAP. */
     int is_peer_secure, is_http10, is_http2;
+    int may_be_handshake;    /* It may ask for a session id of a protocol such as Socket.IO. */
     size_t body_bytes_max;   /* Python takes over a request whose body grows beyond this. */
     size_t request_id_bytes; /* 0 until an id has been generated. */
     char request_id[REQUEST_ID_CHARS_MAX];

@@ -346,6 +346,9 @@ run_request_step(FastPath *self, PlanRun *run, PyObject *step)
         return read_soap_header(self, facts, run->outgoing, first, second == Py_True);
     case DO_LOOK_FOR_ID:
         return find_issued_id(self, run, first, second);
+    case DO_EXPECT_ID:
+        expect_id(facts, &run->head, first, second);
+        return 1;
     case DO_CHECK_WITHIN: /* The route has a short time-out, or its sessions a short lifetime. */
         return check_by(self, run->client->connection, self->now_s + PyFloat_AsDouble(first));
     case DO_SPLIT:

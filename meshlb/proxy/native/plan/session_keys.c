@@ -173,6 +173,37 @@ may_request_new_id(Span target, Span hint, Span id_parameter)
     return 1;
 }
 
+/* Returns whether the Accept-Encoding in `lines` names anything but the lower-case `codings`. */
+static int
+accepts_other_coding(Span lines, PyObject *codings)
+{
+    for (Span value; (value = next_field_value(&lines, TEXT("accept-encoding"))).at != NULL;)
+        for (Span item; next_part(&value, ',', &item);) {
+            Span name = without_blanks(before_first(item, ';'));
+            int is_known = 0;
+            for (Py_ssize_t i = 0; !is_known && i < PyTuple_GET_SIZE(codings); i++)
+                is_known = equals_in_lower_case(name, span_at(codings, i));
+            if (!is_known)
+                return 1;
+        }
+    return 0;
+}
+
+void
+expect_id(Facts *facts, EditedHead *head, PyObject *id_requests, PyObject *searchable_codings)
+{
+    Span target = target_of(facts->head);
+    PyObject *handshakes = PyTuple_GET_ITEM(id_requests, ID_HANDSHAKES);
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(handshakes); i++) {
+        PyObject *handshake = PyTuple_GET_ITEM(handshakes, i);
+        if (may_request_new_id(target, span_at(handshake, 0), span_at(handshake, 1)))
+            facts->may_be_handshake = 1;
+    }
+    if (facts->may_be_handshake || (PyTuple_GET_ITEM(id_requests, ID_INCLUDES_POSTS) == Py_True &&
+                                    begins_with(facts->head, TEXT("POST "))))
+        head->needs_python |= accepts_other_coding(lines_of(head), searchable_codings);
+}
+
 /* Returns whether the response is a 201 or 202 whose Location may be a new session key. */
 static int
 names_created_resource(FastPath *self, const Exchange *exchange, Span head)
@@ -211,9 +242,8 @@ may_begin_session(FastPath *self, const Exchange *exchange, Span received, PyObj
             may_begin = exchange->response.may_begin_login &&
                         may_set_cookie(field_lines(head), span_of(argument));
             break;
-        case DO_LEARN_IF_TARGET_HAS:
-            may_begin = may_request_new_id(target_of(exchange->facts.head), span_of(argument),
-                                           span_at(step, STEP_SECOND));
+        case DO_LEARN_IF_HANDSHAKE:
+            may_begin = exchange->facts.may_be_handshake;
             break;
         case DO_LEARN_IF_CREATED:
             may_begin = names_created_resource(self, exchange, head);

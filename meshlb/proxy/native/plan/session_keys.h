@@ -9,6 +9,7 @@
 
 #include "../exchange.h"
 #include "../in_flight.h"
+#include "heads.h"
 
 /* Reads the SOAP Header elements with `names` into `facts->soap_elements`.
  *
@@ -17,6 +18,12 @@
  */
 int read_soap_header(FastPath *self, Facts *facts, OutgoingRequest *outgoing, PyObject *names,
                      int waits_for_body);
+
+/* Notes whether the request may ask for a new session id, by the `IdRequests` in `id_requests`. If
+ * so, and if the backend might compress that id with a coding that cannot be searched, this has
+ * Python write the `head`.
+ */
+void expect_id(Facts *facts, EditedHead *head, PyObject *id_requests, PyObject *searchable_codings);
 
 /* Checks, by the `steps` of `Plan.learning`, whether the response in `received` may begin a
  * session. If so, Python pins that session to the backend, that is, enters it in the stick table.

@@ -24,10 +24,10 @@
     /* Handle the body of a response. */ \
     X(COMPRESS) X(WATCH_EVENTS) X(LEAVE_IF_STREAM) \
     /* Detect a response that may begin a sticky session. */ \
-    X(LEARN_IF_FIELD) X(LEARN_IF_COOKIE_SET) X(LEARN_IF_TARGET_HAS) X(LEARN_IF_CREATED) \
+    X(LEARN_IF_FIELD) X(LEARN_IF_COOKIE_SET) X(LEARN_IF_HANDSHAKE) X(LEARN_IF_CREATED) \
     X(LEARN_IF_POST) X(LEARN_IF_SOAP) \
     /* Send a request to its backend, or respond to it locally. */ \
-    X(LIMIT_RATE) X(LOOK_FOR_ID) X(CHECK_WITHIN) X(SPLIT) X(SEND) X(ANSWER)
+    X(LIMIT_RATE) X(LOOK_FOR_ID) X(EXPECT_ID) X(CHECK_WITHIN) X(SPLIT) X(SEND) X(ANSWER)
 
 /* The facts that a template can contain. */
 #define FACTS(X) \
@@ -77,6 +77,9 @@ enum { REPEATED_TEXT, REPEATED_STATUS, REPEATED_BODY_BYTES, REPEATED_TIMES };
  * issued.
  */
 enum { ID_FIELDS, ID_PARAMETERS, ID_IS_IN_LINE };
+
+/* The fields of `IdRequests`, which says which requests may ask a backend for a new id. */
+enum { ID_HANDSHAKES, ID_INCLUDES_POSTS };
 
 /* The fields of `decisions.KnownSession`, the decision on the backend of a request. */
 enum {

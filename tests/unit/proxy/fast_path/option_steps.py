@@ -133,7 +133,8 @@ POOL_OPTIONS: Final[Mapping[str, Entry]] = {
         **dict.fromkeys(
             ("shared", "regex", "ignore_case", "ipv4_prefix", "ipv6_prefix"), (Do.SEND,)
         ),
-        "learn": (Do.SEND, Do.LEARN_IF_POST),
+        "learn": (Do.SEND, Do.EXPECT_ID, Do.LEARN_IF_POST),
+        "jwt_claim": (Do.SEND,),
         **dict.fromkeys(("save_time_s", "finish_time_s"), (Do.SEND,)),
     },
     "old_proxy": {
