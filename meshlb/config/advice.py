@@ -5,6 +5,7 @@ expires soon. A node starts despite these warnings.
 """
 
 import os
+import re
 import stat
 from collections.abc import Iterator
 from contextlib import suppress
@@ -28,14 +29,38 @@ from meshlb.config.schema import ClusterSettings, ListenerSettings, RouteSetting
 from meshlb.config.values.log_destinations import is_unlikely_file_name
 from meshlb.core.access.destinations import ANY
 from meshlb.core.affinity.key_kinds import KeyCarrier
+from meshlb.core.expressions import expression_of
 from meshlb.core.protocols.tls.certificate_patterns import (
     pattern_correction,
     regex_correction,
 )
-from meshlb.model import Address, PoolName, UnixAddress
+from meshlb.model import Address, PoolName, StickyBy, UnixAddress
 
 _LOOPBACK_BY_WILDCARD: Final = {"0.0.0.0": ("127.0.0.1", "localhost"), "::": ("::1", "localhost")}
 """For each wildcard address, the loopback hosts that reach a socket which is bound to it."""
+
+APPLICATION_COOKIES: Final = frozenset(
+    {
+        "JSESSIONID",  # Java servlets
+        "SESSION",  # Spring Session
+        "PHPSESSID",
+        "laravel_session",
+        "ci_session",  # CodeIgniter
+        "ASP.NET_SessionId",
+        ".ASPXAUTH",
+        ".AspNetCore.Session",
+        ".AspNetCore.Cookies",
+        "connect.sid",  # Express
+        "sessionid",  # Django
+        "session",  # Flask and Starlette
+        "_session_id",  # Rails
+        "rack.session",
+    }
+)
+"""The default names of the session cookies of common web frameworks."""
+
+_NEGATED_CLASS: Final = re.compile(r"\[\^[^]]*]")
+"""Matches a part of a regex such as `[^/]`."""
 
 
 def warnings(settings: Settings) -> Iterator[str]:
@@ -55,6 +80,8 @@ def _warnings_for_merged_settings(settings: Settings) -> Iterator[str]:
         yield from _mixed_ip_families(settings.cluster)
     yield from _ineffective_sticky_rules(settings)
     yield from _sticky_rules_on_added_headers(settings)
+    yield from _cookie_rules_with_application_names(settings)
+    yield from _learning_rules_without_group(settings)
     yield from _forbidden_tls_1_2(settings)
     yield from _lowered_security_level(settings)
     yield from _splits_before_login(settings)
@@ -229,6 +256,34 @@ def _sticky_rules_on_added_headers(settings: Settings) -> Iterator[str]:
                     f"pool.{name}.sticky[{index}]: reads {rule.name} as the client has sent it, not"
                     f" the value from `{added_headers[name, header]}`;"
                     " stick by something that clients send"
+                )
+
+
+def _cookie_rules_with_application_names(settings: Settings) -> Iterator[str]:
+    """Find `cookie` rules that give meshlb's own cookie the name of a well-known session cookie."""
+    for name, pool in settings.pools.items():
+        for index, rule in enumerate(pool.sticky):
+            if rule.by is StickyBy.COOKIE and rule.name in APPLICATION_COOKIES:
+                yield (
+                    f'pool.{name}.sticky[{index}]: `by = "cookie"` makes {rule.name} the cookie of'
+                    " meshlb, which backends never get; if the application sets it, nobody can log"
+                    ' in, so write `by = "app-cookie"`'
+                )
+
+
+def _learning_rules_without_group(settings: Settings) -> Iterator[str]:
+    """Find `learn` rules whose key is a piece of the path with slashes, and not the id alone."""
+    for name, pool in settings.pools.items():
+        for index, rule in enumerate(pool.sticky):
+            if not (rule.learn and rule.regex and rule.by is StickyBy.URL_PATH):
+                continue
+            # `[^/]+$` needs no group, because its match is only the last segment.
+            matches_slash = "/" in _NEGATED_CLASS.sub("", rule.regex)
+            if matches_slash and not expression_of(rule.regex).groups:
+                yield (
+                    f"pool.{name}.sticky[{index}].regex: has no group, so the key is the whole"
+                    " match with its `/`, and differs from the id that `learn` finds; put the id"
+                    " in parentheses, as in '^/jobs/([^/]+)'"
                 )
 
 

@@ -21,8 +21,9 @@ from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.old_proxy import OldCookie
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.protocols.http.request import RequestHead, find_cookie
+from meshlb.core.protocols.http.set_cookie import SetCookie
 from meshlb.core.upstream.balancing import Routable
-from meshlb.model import SESSION_KEY_BYTES, PoolName
+from meshlb.model import SESSION_KEY_BYTES, PoolName, StickyBy
 
 COOKIE_FRESH_S: Final = 30.0
 """The age below which `refresh_for_login` does not seal a cookie again."""
@@ -157,6 +158,16 @@ class CookieWriter(Generic[B]):
         assert decision.cookie is not None
         lines = decision.cookie.join(self._first_cookie_templates[secure])
         return lines if self._old_cookie is None else self._old_cookie_line(decision) + lines
+
+    def is_overwritten_by(self, rule: KeyRule, cookie: SetCookie) -> bool:
+        """Return whether a response's `cookie` is an application's, under the name of `rule`."""
+        sealer = self._sealer
+        # With `shares_name`, backends get their own cookie of that name, so it does no harm.
+        if sealer is None or rule.by is not StickyBy.COOKIE or rule.cookie.shares_name:
+            return False
+        if cookie.name != rule.token or not cookie.value:
+            return False
+        return sealer.open(cookie.value) is None and not sealer.is_of_another_pool(cookie.value)
 
     def _old_cookie_line(self, decision: Decision[B]) -> bytes:
         """Return the Set-Cookie line for the old proxy's cookie; empty if this node sets none."""

@@ -5,6 +5,7 @@ sessions, and no request fails. `meshlb status` should warn of that. A low share
 proves nothing, because crawlers have no sessions. Only these count as evidence:
 
 - a cookie that one backend has set reaches another one, because no rule has recognised it;
+- backends set a cookie with the name of the load-balancer cookie, and so never get it back;
 - browsers repeatedly get a rule's cookie in a form that they do not send back;
 - clients at several addresses keep coming, and no session is ever recognised;
 - clients bring a cookie of the proxy that meshlb replaces, and it names no backend;
@@ -19,6 +20,9 @@ each response, as in Laravel and Rails, counts as lost only if its client is red
 or if the rule has not worked since the node started. TCP, UDP and WebSockets appear in the
 statistics, but raise no warning. At a busy site, samples may miss a fault that affects only some
 sessions.
+
+A cookie with a taken name is the backend's doing and never works, so three of them are enough,
+from any addresses and among any number of hits.
 """
 
 import math
@@ -138,6 +142,10 @@ class RuleCheck:
         self.sampled_at = now = sample.at
         # `relayed_for` is the hash of the X-Forwarded-For or Forwarded of an untrusted proxy.
         # `stray_cookie` names the old proxy's cookie, if its value leads to no backend.
+        if sample.taken_cookie:
+            # Each response counts, since one user who tries to log in again and again is evidence.
+            self._observe(sample, hash(sample), RuleFault(RuleFlaw.TAKEN_NAME, sample.taken_cookie))
+            return  # Whatever else goes wrong with this cookie is a consequence.
         if sample.relayed_for:
             self._observe(sample, sample.relayed_for, RuleFault(RuleFlaw.SHARED_ADDRESS))
         elif sample.stray_cookie:
@@ -199,7 +207,9 @@ class RuleCheck:
         """Return how long after its last failure `fault` ends."""
         if self._hits_since_failure < RECOVERY_HITS:
             return NO_EVIDENCE_S
-        return APP_SESSION_TTL_S if fault.flaw is RuleFlaw.EXPIRES_EARLY else RECOVERY_S
+        # These faults show only after a pause or at a login, with many hits in between.
+        is_rarely_seen = fault.flaw in (RuleFlaw.EXPIRES_EARLY, RuleFlaw.TAKEN_NAME)
+        return APP_SESSION_TTL_S if is_rarely_seen else RECOVERY_S
 
     def _fault_with_enough_evidence(self, now: float) -> RuleFault | None:
         """Return the most frequent of the recent faults that pass their thresholds, if any."""
@@ -211,7 +221,10 @@ class RuleCheck:
         for fault, count in Counter(
             observation.fault for observation in recent if observation.fault
         ).most_common():
-            if fault.flaw is RuleFlaw.SHARED_ADDRESS:
+            if fault.flaw is RuleFlaw.TAKEN_NAME:
+                if count >= FAILURES_MIN:
+                    return fault
+            elif fault.flaw is RuleFlaw.SHARED_ADDRESS:
                 if count >= max(RELAYED_MIN, RELAYED_SHARE_MIN * len(recent)):
                     return fault
             elif count >= max(FAILURES_MIN, FAILURE_SHARE_MIN * len(recent)):

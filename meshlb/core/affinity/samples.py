@@ -45,6 +45,8 @@ class RuleFlaw(enum.StrEnum):
 
     WRONG_NAME = "wrong_name"
     """The application sets another session cookie than the `app-cookie` rules name."""
+    TAKEN_NAME = "taken_name"
+    """A `cookie` rule has the name of an application's cookie, which backends thus never get."""
     KEY_MISSING = "key_missing"
     KEY_CHANGES = "key_changes"
     EXPIRES_EARLY = "expires_early"
@@ -124,6 +126,8 @@ class SessionSample(NamedTuple):
     """
     stray_cookie: str = ""
     """The name of the cookie of the proxy that meshlb replaces, if its value names no backend."""
+    taken_cookie: str = ""
+    """The name of the load-balancer cookie, if the backend has set its own under that name."""
 
 
 class SampledExchange(NamedTuple):

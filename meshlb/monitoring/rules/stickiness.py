@@ -14,6 +14,8 @@ from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 
 _FLAW_DETAILS: Final = {
     RuleFlaw.WRONG_NAME: "backends set the cookie {cookie}, but the rule looks for {keys}",
+    RuleFlaw.TAKEN_NAME: "backends set the cookie {cookie}, but never get it back, as meshlb uses"
+    ' that name for its own; write by = "app-cookie", or choose another name',
     RuleFlaw.KEY_MISSING: "the rule looks for {keys}, but requests of a session come without it",
     RuleFlaw.KEY_CHANGES: "the rule looks for {keys}, which changes between a client's requests",
     RuleFlaw.EXPIRES_EARLY: "pins expire while clients still use the cookie {cookie};"

@@ -60,4 +60,7 @@ def add_sample(state: RequestState, status: int, lines: bytes, sampled_at: float
         and old_proxy_cookie.names_none_of(pool.backends, request)
     ):
         sample = sample._replace(stray_cookie=old_proxy_cookie.name.decode())
+    for rule in pool.rules:
+        if any(pool.chooser.cookies.is_overwritten_by(rule, cookie) for cookie in cookies):
+            sample = sample._replace(taken_cookie=rule.name)
     state.connector.samples.append(sample)

@@ -11,6 +11,7 @@ from tests.unit.config.samples import COOKIE, FORWARD, MINIMAL, UDP, advice, fau
 
 ROOM = '{ by = "url-path", shared = true }'
 PART = '{ by = "url-path", regex = "a" }'
+CLAIM = '{ by = "header", name = "Authorization", jwt_claim = "sub" }'
 ADDRESS = '[[pool.app.sticky]]\nby = "source-ip"\nshared = true\n'
 
 
@@ -30,6 +31,12 @@ REFUSED = {
     "learn: only for": pool('{ by = "app-cookie", name = "a", learn = "id" }'),
     "learn: the `cookie` rule": pool('{ by = "cookie" }, { by = "url-path", learn = "id" }'),
     "joined by dots": pool('{ by = "url-path", learn = "$.jobs[0].id" }'),
+    "jwt_claim: only for": pool('{ by = "url-path", jwt_claim = "sub" }'),
+    "jwt_claim: the `cookie` rule": pool('{ by = "cookie" }, ' + CLAIM),
+    "both `jwt_claim` and `learn`": pool(CLAIM.replace("}", ', learn = "id" }')),
+    "the name of a top-level claim": pool(CLAIM.replace("sub", "")),
+    "sticky[0] has the same": pool('{ by = "header", name = "Authorization" }, ' + CLAIM),
+    "with jwt_claim 'sid'": SPLIT + pool(CLAIM) + pool(CLAIM.replace("sub", "sid"), name="b"),
     "may take too long": pool('{ by = "url-path", regex = "a.{900}b" }'),
     "ignore_case: has no effect": pool('{ by = "cookie", ignore_case = true }'),
     "sticky[1]: is never used": pool('{ by = "url-path" }, ' + PART),
@@ -70,6 +77,30 @@ def test_a_rule_for_a_header_that_meshlb_adds_gets_a_warning(tmp_path, options, 
     (warning,) = warnings(load(path))
     assert warning.startswith("pool.a.sticky[0]: reads X-User")
     assert source in warning
+
+
+@pytest.mark.parametrize("name", ["JSESSIONID", "PHPSESSID", "connect.sid", "sessionid"])
+def test_a_cookie_rule_with_a_well_known_name_gets_a_warning(name: str) -> None:
+    (warning,) = advice("http", f'{{ by = "cookie", name = "{name}" }}')
+    assert 'write `by = "app-cookie"`' in warning
+    assert advice("http", f'{{ by = "app-cookie", name = "{name}" }}') == []
+    assert advice("http", f'{{ by = "cookie", name = "LB{name}" }}') == []
+
+
+@pytest.mark.parametrize(
+    ("options", "is_warned"),
+    [
+        ('regex = "^/session/[^/]+", learn = "id"', True),
+        ('regex = "^(?:/wd/hub)?/session/[^/]+", learn = "id"', True),
+        ('regex = "^/session/([^/]+)", learn = "id"', False),
+        ('regex = "[0-9a-f]{32}", learn = "id"', False),
+        ('regex = "[^/]+$", learn = "id"', False),
+        ('regex = "^/session/[^/]+"', False),
+    ],
+)
+def test_a_learning_rule_whose_key_has_a_slash_gets_a_warning(options, is_warned) -> None:
+    found = advice("http", f'{{ by = "url-path", {options} }}')
+    assert ["has no group" in warning for warning in found] == [True] * is_warned
 
 
 def test_udp_flows_and_parents_share_no_keys() -> None:

@@ -1,8 +1,13 @@
 """A data plane counts how clients find their backends, and samples their exchanges."""
 
+import pytest
+
+from meshlb.core.affinity.rule_check import APP_SESSION_TTL_S, RECOVERY_S, RuleCheck
+from meshlb.monitoring.rules.stickiness import stickiness_findings
 from meshlb.upstream.session_meter import QUICK_BURSTS, SAMPLES_PER_BURST
 from meshlb.workers import control
 from meshlb.workers.messages import SampleMore, SampleReport, decode, encode
+from tests.runtime.proxy.fast_path.traffic import BY_PYTHON
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import scripted
 
@@ -23,6 +28,44 @@ async def test_requests_are_counted_and_sampled_without_the_values_of_cookies(tm
         batch = b"".join(encode(SampleReport(each)) for each in samples)
         assert tuple(each.sample for each in decode(batch)) == samples
         assert b"top-secret" not in batch
+
+
+@pytest.mark.parametrize("field", [b"X-Any: 1", BY_PYTHON])
+@pytest.mark.parametrize(
+    ("cookie", "is_reported"),
+    [
+        (b"shop=a1b2c3", True),
+        (b"shop=deleted; Max-Age=0", False),
+        (b"shop=", False),
+        (b"Shop=a1b2c3", False),
+        (b"theme=dark", False),
+    ],
+)
+async def test_a_backends_cookie_with_the_name_of_the_cookie_rule_is_reported(
+    tmp_path, cookie, is_reported, field
+):
+    sticky = 'sticky = [{ by = "cookie", name = "shop" }]'
+    async with scripted(tmp_path, "s1", "s2", sticky=sticky, own={"s2": "backup = true"}) as rig:
+        client, backend = await rig.answered()
+        # Few of the visitors log in, and all have one address.
+        for cookies in [[]] * 20 + [[b"Set-Cookie: " + cookie]] * 3:
+            await client.ask(backend, get(b"/", field))
+            await backend.answer(client, b"", *cookies)
+        samples = rig.plane.samples.take()
+        check = RuleCheck(rig.plane.pools["app"].rules, now := samples[-1].at)
+        for sample in samples:
+            check.add(sample)
+
+        def findings_after(pause_s: float) -> list[bool]:
+            check.update_fault(now + pause_s)
+            found = stickiness_findings({"app": check})
+            return ['by = "app-cookie"' in finding.detail for finding in found]
+
+        assert findings_after(0) == [True] * is_reported
+        for _ in range(20):
+            check.add(samples[0]._replace(at=now, is_known=True))
+        assert findings_after(2 * RECOVERY_S) == [True] * is_reported
+        assert findings_after(2 * APP_SESSION_TTL_S) == []
 
 
 async def test_each_tcp_connection_counts_once(tmp_path):
