@@ -146,6 +146,17 @@ class BackendState(enum.StrEnum):
     """The backend gets no requests; each of its sessions moves with its next request."""
 
 
+class StreamAction(enum.StrEnum):
+    """What a step of a drain does with the HTTP responses that are still open at its backend."""
+
+    END = "end"
+    """End the event streams as if they were complete, and let other requests finish."""
+    KEEP = "keep"
+    """Let all requests finish, including event streams."""
+    CUT = "cut"
+    """Cut all requests, so that their clients see a failure."""
+
+
 class KeySource(enum.StrEnum):
     """Where a session key was read from, as recorded in its pin (stick-table entry).
 

@@ -746,6 +746,8 @@ class RemainderView(KeepsJson):
     """Why nodes have given no answer, by name."""
     older: tuple[str, ...]
     """The missing nodes that are too old to give one."""
+    unable_to_cut: tuple[str, ...] | None = None
+    """The nodes that are too old for `streams` in a move. Releases up to 0.8.1 omit this field."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

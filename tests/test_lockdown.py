@@ -19,7 +19,7 @@ configuration configuration-tables configuration-tried connections findings fitn
 override-refused overrides-in-use probe program publications reach-answer reach-question
 rebalance-kind-progress rebalance-kinds-report rebalance-progress rebalance-report rebalance-stop
 rebalance-survey results-report results-survey retiring room sessions subscriptions time traffic
-sessions-leaving sessions-watching
+sessions-leaving sessions-watching backend-close-streams
 tunnels unreached waiting wall-clock webhook zone
 """
 

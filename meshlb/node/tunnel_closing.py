@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 
 from meshlb.core.load.rebalancing import ConnectionKind
-from meshlb.model import BackendId, BackendName, BackendState, PoolName, SessionKey
+from meshlb.model import BackendId, BackendName, BackendState, PoolName, SessionKey, StreamAction
 from meshlb.node.data_planes import DataPlanes
 from meshlb.node.upgrade.earlier_processes import EarlierProcesses
 from meshlb.node.upgrade.serving_handover import ServingHandover
@@ -72,16 +72,17 @@ class TunnelClosing:
             for close, share in Counter(drawn).items():
                 close(share, kind)
 
-    def close_tunnels(self, backend_id: BackendId, upto: int) -> None:
+    def close_tunnels(self, backend_id: BackendId, upto: int, streams: StreamAction) -> None:
         """Close tunnels to a backend in all processes, if it is drained; see `BackendClosing`.
 
         A tunnel is closed if its position, a number derived from its session key, is below `upto`.
+        `streams` applies to the HTTP requests at those positions.
         """
         backend = self._find_backend(*backend_id)
         if backend and backend.admin_state is not BackendState.UP and not self._handover.is_paused:
-            self._planes.notify(CloseTunnels(backend_id, upto))
+            self._planes.notify(CloseTunnels(backend_id, upto, streams=streams.value))
             self._earlier_processes.close_tunnels(
-                BackendRef(*backend_id, str(backend.address)), upto
+                BackendRef(*backend_id, str(backend.address)), upto, streams=streams
             )
 
     def close_sessions(self, backend_id: BackendId, keys: tuple[SessionKey, ...]) -> None:

@@ -9,7 +9,7 @@ repeated. The rebalance of a pool names single sessions instead. These have move
 commands do not expire.
 
 A WebSocket gets a Close frame when its backend pauses, or else after one of its next messages. It
-is cut if neither comes in time. Other tunnels are reset, and `end_streams` ends event streams.
+is cut if neither comes in time. Other tunnels are reset, and `end_streams` handles HTTP requests.
 """
 
 import math
@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 import trio
 
 from meshlb.core.protocols.http.websocket import CloseCode
-from meshlb.model import POSITIONS, SessionKey, position_of
+from meshlb.model import POSITIONS, SessionKey, StreamAction, position_of
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.native_clients import NativeClient
 from meshlb.net.reactor import Reactor
@@ -72,11 +72,11 @@ class BackendClosing:
         self,
         reactor: Reactor,
         tunnels: Tunnels,
-        end_streams: Callable[[Backend, IsLeaving], None] = lambda backend, is_leaving: None,
+        end_streams: Callable[[Backend, IsLeaving, StreamAction], None] = lambda *_: None,
     ) -> None:
         """Begin without commands; the caller starts `run` in a task.
 
-        `end_streams` ends those event streams of a backend that its second argument selects.
+        `end_streams` applies an action to the requests of a backend that `IsLeaving` selects.
         """
         self._reactor = reactor
         self._tunnels = tunnels
@@ -85,7 +85,13 @@ class BackendClosing:
         self._scheduled: dict[Tunnel, _ClosingTimes] = {}
         self._has_command = trio.Event()
 
-    def close(self, backend: Backend, upto: int, keys: Collection[SessionKey] = ()) -> None:
+    def close(
+        self,
+        backend: Backend,
+        upto: int,
+        keys: Collection[SessionKey] = (),
+        streams: StreamAction = StreamAction.END,
+    ) -> None:
         """Close the tunnels to `backend` with a drain position below `upto`, or one of `keys`."""
 
         def is_leaving(key: SessionKey | None, connection: object) -> bool:
@@ -97,7 +103,7 @@ class BackendClosing:
         expires_at = math.inf if keys else now + COMMAND_TTL_S
         times = _ClosingTimes(quiet_s, now + INTERRUPT_AFTER_S, now + CUT_AFTER_S, expires_at)
         self._reactor.update_time()
-        self._end_streams(backend, is_leaving)
+        self._end_streams(backend, is_leaving, streams)
 
         def schedule_if_leaving(candidate: Tunnel | NativeClient) -> None:
             tunnel = as_python_tunnel(candidate)

@@ -86,6 +86,8 @@ class Feature(enum.IntFlag):
     """
     ADDRESS_USE = 274877906944
     """This member checks on request whether another machine already uses a new floating IP."""
+    DRAIN_STREAMS = 2199023255552
+    """This member can keep a drained backend's event streams open, and cut its requests."""
 
 
 TERM_SHIFT: Final = 48
@@ -126,6 +128,7 @@ ALL_FEATURES: Final = (
     | Feature.SITES
     | Feature.TIES
     | Feature.ADDRESS_USE
+    | Feature.DRAIN_STREAMS
 )
 NO_FEATURES: Final = Feature(0)
 """The empty set of features."""

@@ -11,6 +11,7 @@ import trio
 
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.errors import HandOverError
+from meshlb.model import StreamAction
 from meshlb.net.fd_passing import FdChannel
 from meshlb.proxy.data_plane import address_draining
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
@@ -86,11 +87,13 @@ def apply_notice(plane: DataPlane, notice: Notice) -> None:
             plane.room_connections.close_rooms(room_backends)
         case CloseSurplusTunnels(tunnel_count, kind):
             plane.surplus_closing.close(tunnel_count, ConnectionKind(kind))
-        case CloseTunnels((pool_name, backend_name), drain_position, keys):
+        case CloseTunnels((pool_name, backend_name), drain_position, keys, streams):
             if pool_name in plane.pools and (
                 backend := plane.pools[pool_name].backends.get(backend_name)
             ):
-                plane.backend_closing.close(backend, drain_position, frozenset(keys))
+                plane.backend_closing.close(
+                    backend, drain_position, frozenset(keys), StreamAction(streams)
+                )
         case EarlierConnections(connections_by_listener):
             # These are the connections that processes from before an upgrade still have.
             for listener in plane.stream_listeners:

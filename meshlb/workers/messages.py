@@ -203,6 +203,8 @@ class CloseTunnels(NamedTuple):
     A tunnel is closed if its position is below this, or if its session key is in `keys`.
     """
     keys: tuple[SessionKey, ...] = ()
+    streams: str = "end"
+    """The value of a `StreamAction`."""
 
 
 class EarlierConnections(NamedTuple):

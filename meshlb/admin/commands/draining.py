@@ -35,7 +35,7 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.version_pins import NEW_SESSION_TTL_S, version_name
 from meshlb.core.pins.pin import MS_PER_S, Pin, touch_interval_s
 from meshlb.core.upstream.balancing import score, shares_of, weights_that_fit
-from meshlb.errors import AdminError
+from meshlb.errors import AdminError, too_old
 from meshlb.model import (
     POSITIONS,
     BackendName,
@@ -44,12 +44,14 @@ from meshlb.model import (
     NodeName,
     SessionKey,
     StickyBy,
+    StreamAction,
     position_of,
 )
 from meshlb.store import LmdbPins
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 from meshlb.views import MovedView, NodeRemainderView, RemainderView
+from meshlb.wire.versions import Feature
 
 log = structlog.get_logger()
 
@@ -117,6 +119,7 @@ class DrainCommands:
             nodes=tuple(_node_view(name, use) for name, use in replies.answers.items()),
             missing=missing,
             older=tuple(name for name in replies.older if name not in ignored),
+            unable_to_cut=tuple(self._mesh.members_lacking(Feature.DRAIN_STREAMS)),
         )
 
     def _override_state(self, pool: Pool, backend: Backend) -> BackendState:
@@ -174,6 +177,7 @@ class DrainCommands:
         start: float,
         end: float,
         onto: Mapping[str, int] | None = None,
+        streams: StreamAction = StreamAction.END,
     ) -> MovedView:
         """Move the pins from `start` to `end` of the key space; close the tunnels up to `end`.
 
@@ -183,7 +187,11 @@ class DrainCommands:
             start, end: fractions of the key space, from 0 to 1.
             onto: maps the target backends to weights. It is ignored if none of them takes new
                 sessions.
+            streams: what happens to the HTTP requests up to `end`.
         """
+        older_nodes = self._mesh.members_lacking(Feature.DRAIN_STREAMS)
+        if streams is not StreamAction.END and older_nodes:
+            raise too_old(older_nodes, f'`streams` = "{streams}"')
         if (state := self._override_state(pool, backend)) is BackendState.UP:
             message = f"expected {backend.name} to be draining or in maintenance; drain it first"
             raise AdminError(409, "not_draining", message)
@@ -202,7 +210,7 @@ class DrainCommands:
         positions = range(int(start * POSITIONS), int(end * POSITIONS))
         moved = await self._move_range(pool, backend, positions, redirect)
         for sharing_pool in pool.pools_sharing_backend(backend.name):
-            self._survey.close_tunnels((sharing_pool.name, backend.name), positions.stop)
+            self._survey.close_tunnels((sharing_pool.name, backend.name), positions.stop, streams)
 
         # After the last range the caller may stop the backend, so let it save its rooms first.
         if start < end == 1:

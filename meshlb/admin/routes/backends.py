@@ -20,7 +20,7 @@ from meshlb.admin.refusals import after_change, bad_request
 from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.cluster.backends.overrides import WEIGHT
 from meshlb.cluster.transport.broadcasts import Receipt, merge_receipts
-from meshlb.model import WEIGHT_MAX, BackendState
+from meshlb.model import WEIGHT_MAX, BackendState, StreamAction
 from meshlb.upstream.pool import Pool
 from meshlb.views import (
     MovedView,
@@ -197,8 +197,13 @@ async def _remaining_use(call: Call) -> RemainderView:
         Parameter("from", float, "The start of a part of all session keys; 0 by default."),
         Parameter("to", float, "The end of that part, at most 1.", is_required=True),
         Parameter("onto", dict[str, int], "The backends that get the sessions, with weights."),
+        Parameter(
+            "streams",
+            tuple(action.value for action in StreamAction),
+            "`end` ends event streams (the default), `keep` does not, and `cut` cuts all requests.",
+        ),
     ],
-    errors={409: "not_draining no_backend no_majority"},
+    errors={409: "not_draining no_backend no_majority node_too_old"},
     allowed_in_lockdown=True,
 )
 async def _move_sessions(call: Call) -> MovedView:
@@ -214,6 +219,9 @@ async def _move_sessions(call: Call) -> MovedView:
         type(weight) is int and 0 <= weight <= WEIGHT_MAX for weight in onto.values()
     ):
         raise bad_request(f"`onto` must map backends to whole numbers from 0 to {WEIGHT_MAX}")
+    streams = body.pop("streams", StreamAction.END)
+    if streams not in list(StreamAction):
+        raise bad_request('`streams` must be "end", "keep" or "cut"')
     # Any field that is left in `body` is unknown.
     if body or not ({type(start), type(end)} <= {int, float} and 0 <= start <= end <= 1):
         raise bad_request('the body must be {"from": A, "to": B}, with 0 ≤ A ≤ B ≤ 1')
@@ -221,7 +229,9 @@ async def _move_sessions(call: Call) -> MovedView:
     # If no other backend takes them, the sessions go to the other pools between which a route
     # splits its traffic.
     splits = call.serving.plane.route_splits.values()
-    return await call.parts.draining.move(*call.backend(), splits, start=start, end=end, onto=onto)
+    return await call.parts.draining.move(
+        *call.backend(), splits, start=start, end=end, onto=onto, streams=StreamAction(streams)
+    )
 
 
 @route(

@@ -95,7 +95,9 @@ def _build_rollout(
     if options["canary"]:
         return CanaryRelease(cluster, pool, watch, journal, narrator, options["steps"])
     times = {"drain_s": options["drain"], "move_s": options["move"], "finish_s": timeout_s}
-    steering = PoolSteering(cluster, pool, journal, narrator, **times)
+    steering = PoolSteering(
+        cluster, pool, journal, narrator, **times, cut_after_s=options["cut_after"]
+    )
     commands = {role: options[role] or "" for role in ("deploy", "rollback")}
     scripts = Scripts(commands, journal, narrator, timeout_s=options["command_timeout"])
     return RollingDeployment(steering, scripts, watch, journal, narrator, options["backends"])

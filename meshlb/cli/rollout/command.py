@@ -29,7 +29,7 @@ DEFAULTS: Final = {
 They are not given to click, so that `_check_options` can tell which options the user has set.
 """
 
-ONLY_ROLLING: Final = ("pool", "rollback", "drain", "move", "command_timeout")
+ONLY_ROLLING: Final = ("pool", "rollback", "drain", "move", "cut_after", "command_timeout")
 """The options that go with `--deploy`, but not with `--canary`."""
 
 
@@ -65,6 +65,11 @@ def _parse_percents(
 )
 @duration_option("--drain", help_text="How long a backend keeps its sessions; 1m by default.")
 @duration_option("--move", help_text="The time over which they move after that; 10s by default.")
+@duration_option(
+    "--cut-after",
+    help_text="After the move, let event streams and other requests run this long, and then cut"
+    " those that are left. By default, event streams end with the move, and no request is cut.",
+)
 @duration_option("--command-timeout", help_text="How long a command may take; 30m by default.")
 @click.option("--canary", metavar="POOL", help="Raise this pool's share of its split.")
 @click.option(
@@ -216,6 +221,8 @@ def _options_for_report(options: dict[str, Any]) -> dict[str, str]:
     units = {"min_requests": "", "max_errors": " %", "max_refusals": " %", "max_slowdown": " times"}
     durations = ("observe", "timeout", *(() if options["canary"] else ("drain", "move")))
     units |= dict.fromkeys(durations, " s")
+    if options["cut_after"] is not None:
+        units["cut_after"] = " s"
     return {
         f"--{name.replace('_', '-')}": f"{options[name]:g}{unit}" for name, unit in units.items()
     }

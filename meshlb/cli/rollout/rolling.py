@@ -344,7 +344,7 @@ class RollingDeployment:
             steering.set_state(name, "up")
             return f"{name} stays in service, as no other backend serves"
         steering.set_state(name, "maintenance")
-        steering.move(name, 1.0, 1.0, {})  # This empty range only closes all its tunnels.
+        steering.close_connections(name)
         self._narrator.record_event(f"{name}: out of service")
         ready = f"`meshlb ready {self._pool}/{name}`"
         return f"{name} stays in maintenance until the next rollout, or {ready}"

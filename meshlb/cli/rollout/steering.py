@@ -7,6 +7,7 @@ override is never replaced. The last backend that serves stays in service.
 
 import time
 from collections.abc import Collection, Mapping
+from functools import partial
 
 from meshlb.cli.client import backend_path, state_path
 from meshlb.cli.rollout.cluster import (
@@ -23,10 +24,15 @@ from meshlb.cli.rollout.report import Narrator, RolloutStopError
 from meshlb.cli.steer.backend_waiting import (
     MOVE_STEP_TIMEOUT_S,
     describe_remainder,
+    move_body,
     paced_key_ranges,
+    require_ability_to_cut,
+    streams_during_move,
+    wait_after_move,
     wait_for_empty,
 )
 from meshlb.core.upstream.balancing import weights_that_fit
+from meshlb.model import StreamAction
 from meshlb.monitoring.decoded_views import decode
 from meshlb.views import BackendView, MovedView, RemainderView
 
@@ -34,7 +40,8 @@ from meshlb.views import BackendView, MovedView, RemainderView
 class PoolSteering:
     """Sets the states of a pool's backends, and moves their sessions.
 
-    `drain_s`, `move_s` and `finish_s` are the times of `--drain`, `--move` and `--timeout`.
+    `drain_s`, `move_s`, `cut_after_s` and `finish_s` are the times of `--drain`, `--move`,
+    `--cut-after` and `--timeout`.
     """
 
     def __init__(
@@ -47,6 +54,7 @@ class PoolSteering:
         drain_s: float,
         move_s: float,
         finish_s: float,
+        cut_after_s: float | None = None,
     ) -> None:
         self.cluster = cluster
         self.pool = pool
@@ -55,10 +63,13 @@ class PoolSteering:
         self._drain_s = drain_s
         self._move_s = move_s
         self._finish_s = finish_s
+        self._cut_after_s = cut_after_s
         self._drain_deadlines: dict[str, float] = {}
         """For each draining backend, the time until which it keeps its sessions."""
         self.standbys = {name for name, backend in self.backends().items() if is_standby(backend)}
         """The backends that got no new clients at the start: idle backups, or of weight 0."""
+        if cut_after_s is not None and (any_backend := next(iter(self.backends()), None)):
+            require_ability_to_cut(cluster.remainder(pool, any_backend))
 
     def backends(self) -> dict[str, BackendView]:
         """Return the backends as they are now."""
@@ -168,13 +179,19 @@ class PoolSteering:
             # During the move, clients with a sticky cookie may have got new pins at this backend.
             if onto:
                 self.move(name, 0.0, 1.0, onto)
-        remainder = self._until_empty(name, self._finish_s)
+        remainder = self._wait_after_move(name, self._finish_s)
         if remainder.missing:
             raise RolloutStopError("unknown", describe_silent_nodes(remainder.missing))
         if not remainder.empty:
             raise RolloutStopError(
                 "timeout", f"something is left at {describe_remainder(remainder)}"
             )
+
+    def close_connections(self, name: str) -> None:
+        """Send the clients of a backend in maintenance elsewhere; it need not become empty."""
+        self.move(name, 1.0, 1.0, {})  # This empty range only closes all its tunnels.
+        if self._cut_after_s is not None:  # Its event streams are still open.
+            self._wait_after_move(name, 0.0)
 
     def _fit_max_connections(
         self, onto: dict[str, int], name: str, targets: Collection[str]
@@ -193,13 +210,24 @@ class PoolSteering:
         free = {target: pool.max_connections - loads.get(target, 0) for target in targets}
         return scale_to_weights(weights_that_fit(onto, free, loads.get(name, 0)))
 
-    def move(self, name: str, start: float, end: float, onto: Mapping[str, int]) -> None:
+    def move(
+        self,
+        name: str,
+        start: float,
+        end: float,
+        onto: Mapping[str, int],
+        streams: StreamAction | None = None,
+    ) -> None:
         """Move the sessions from `start` to `end` of the key space (0 to 1), with their tunnels.
 
-        `onto` maps target backends to weights; if it is empty, the pool chooses as usual.
+        `onto` maps target backends to weights; if it is empty, the pool chooses as usual. By
+        default, `streams` follows from `--cut-after`.
         """
         path = f"{backend_path(self.pool, name)}/move"
-        body = {"from": start, "to": end, "onto": onto}
+        body = {
+            **move_body(start, end, streams or streams_during_move(self._cut_after_s)),
+            "onto": onto,
+        }
         answer = self.cluster.send("POST", path, body=body, timeout_s=MOVE_STEP_TIMEOUT_S)
         self._narrator.report.moved += decode(MovedView, answer).moved
 
@@ -208,14 +236,25 @@ class PoolSteering:
 
         This polls often, as other backends may fail meanwhile.
         """
+        return wait_for_empty(lambda: [self._poll(name)], timeout_s, pause_s_max=2 * POLL_S)[0]
 
-        def close() -> None:
-            if override_state(self.checked_backend(name)) == "maintenance" and self.targets(name):
-                self.move(name, 1.0, 1.0, {})  # This empty range only closes all its tunnels.
-
-        return wait_for_empty(
-            lambda: [self._poll(name)], timeout_s, close_tunnels=close, pause_s_max=2 * POLL_S
+    def _wait_after_move(self, name: str, finish_s: float) -> RemainderView:
+        """Like `_until_empty`, but close tunnels, and cut requests once `--cut-after` is over."""
+        return wait_after_move(
+            lambda: [self._poll(name)],
+            partial(self._close_all, name),
+            cut_after_s=self._cut_after_s,
+            finish_s=finish_s,
+            on_cut=partial(
+                self._narrator.record_event, f"{name}: cutting the requests that are left"
+            ),
+            pause_s_max=2 * POLL_S,
         )[0]
+
+    def _close_all(self, name: str, streams: StreamAction) -> None:
+        """Close all tunnels of a backend in maintenance, and apply `streams` to its requests."""
+        if override_state(self.checked_backend(name)) == "maintenance" and self.targets(name):
+            self.move(name, 1.0, 1.0, {}, streams)  # This empty range moves no pins.
 
     def _poll(self, name: str) -> RemainderView:
         """Return what is left at a backend; stop the rollout if it may no longer be emptied.

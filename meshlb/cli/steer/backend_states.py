@@ -64,12 +64,18 @@ _ignore_option = click.option(
     "--move",
     "move_s",
     help_text="After --timeout, move the remaining sessions elsewhere, spread over this time."
-    " Event streams and tunnels end.",
+    " Tunnels end, and so do event streams, unless you give --cut-after.",
+)
+@duration_option(
+    "--cut-after",
+    "cut_after_s",
+    help_text="After --move, let event streams and other requests run this long, and then cut"
+    " those that are left.",
 )
 @duration_option(
     "--finish",
     "finish_s",
-    help_text="How long requests in flight may take after --move; 1m by default.",
+    help_text="How long requests in flight may take after --move, or after the cut; 1m by default.",
 )
 @_ignore_option
 @click.argument("backends", metavar="[BACKEND]...", nargs=-1)
@@ -82,6 +88,7 @@ def drain(
     wait: bool,
     timeout_s: float | None,
     move_s: float | None,
+    cut_after_s: float | None,
     finish_s: float | None,
     ignored: tuple[str, ...],
     backends: tuple[str, ...],
@@ -92,8 +99,8 @@ def drain(
 
     --wait returns when no node has a request, a tunnel or a pin there, and no cookie can come back.
     The exit code is 3 if something is left at the time-out, and 4 if a node has not answered.
-    --move closes WebSockets with code 1012, and ends in maintenance. It cuts no request, except
-    those of a room that outlast its `finish_time`.
+    --move closes WebSockets with code 1012, and ends in maintenance. Without --cut-after, it cuts
+    no request, except those of a room that outlast its `finish_time`.
 
     A load-balancer cookie can come back for 1.25 times its `ttl`. A dead node is waited for, as it
     may be serving behind a partition; see --ignore. After a wait, --json prints `moved`,
@@ -107,11 +114,15 @@ def drain(
         raise CommandUsageError("--move begins at the time-out; give --timeout too, such as 0s")
     if finish_s is not None and move_s is None:
         raise CommandUsageError("--finish is the time after a move; give --move too")
+    if cut_after_s is not None and move_s is None:
+        raise CommandUsageError("--cut-after is a time after a move; give --move too")
     if not _should_wait(wait, timeout_s, ignored, is_node=is_node):
         _set_state(client, as_json, "draining", pool, backends, is_node=is_node, are_all=are_all)
         return None
     backend_keys = _selected_backends(client, pool, backends, are_all=are_all)
-    waiter = BackendWait(client, backend_keys, ignored=ignored, as_json=as_json)
+    waiter = BackendWait(
+        client, backend_keys, ignored=ignored, as_json=as_json, cut_after_s=cut_after_s
+    )
     if move_s is not None:
         _require_target_for_move(client, backend_keys)
     # Skip the backends that are already out of service. Draining one again would end its

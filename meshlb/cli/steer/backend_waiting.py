@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import field, replace
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 from meshlb.cli import plain_text
@@ -21,6 +22,7 @@ from meshlb.cli.client import AdminClient, backend_path, show_json, state_path
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, print_error
 from meshlb.cli.queries import fetch_members, fetch_status
 from meshlb.errors import too_old
+from meshlb.model import StreamAction
 from meshlb.monitoring.decoded_views import decode
 from meshlb.records import dataclass
 from meshlb.views import MovedView, RemainderView
@@ -76,6 +78,7 @@ def wait_for_empty(
     timeout_s: float | None,
     *,
     close_tunnels: Callable[[], None] = lambda: None,
+    cut_requests: Callable[[], None] | None = None,
     on_progress: Callable[[], None] = lambda: None,
     pause_s_max: float = POLL_S_MAX,
 ) -> Sequence[RemainderView]:
@@ -85,6 +88,7 @@ def wait_for_empty(
         poll: returns the current remainder of each backend.
         timeout_s: None waits for ever.
         close_tunnels: called after each poll that finds open tunnels, unless time is up.
+        cut_requests: if given, replaces `close_tunnels` after a poll that finds running requests.
         on_progress: called after each poll that finds something left, unless time is up.
         pause_s_max: the longest pause between two polls.
     """
@@ -104,7 +108,9 @@ def wait_for_empty(
         was_empty = False
 
         on_progress()
-        if any(remainder.tunnels for remainder in remainders):
+        if cut_requests is not None and any(remainder.in_flight for remainder in remainders):
+            cut_requests()
+        elif any(remainder.tunnels for remainder in remainders):
             close_tunnels()
         # Poll less often if all that remains is the time in which clients may still return, for
         # example with a sticky cookie.
@@ -113,6 +119,63 @@ def wait_for_empty(
             POLL_S if is_busy else max(POLL_S, *(remainder.returning_s for remainder in remainders))
         )
         time.sleep(max(0.0, min(pause_s, pause_s_max, deadline - time.monotonic())))
+
+
+def wait_after_move(
+    poll: Callable[[], Sequence[RemainderView]],
+    close: Callable[[StreamAction], None],
+    *,
+    cut_after_s: float | None,
+    finish_s: float,
+    on_cut: Callable[[], None],
+    on_progress: Callable[[], None] = lambda: None,
+    pause_s_max: float = POLL_S_MAX,
+) -> Sequence[RemainderView]:
+    """Wait until backends whose sessions have moved are empty; see `wait_for_empty`.
+
+    Args:
+        close: closes all their tunnels, and applies the action to their requests.
+        cut_after_s: how long requests may run before they are cut; None cuts none.
+        finish_s: how long to wait in the end, which is after the cut if there is one.
+        on_cut: called once, before requests are cut.
+    """
+    close_tunnels = partial(close, streams_during_move(cut_after_s))
+    wait = partial(
+        wait_for_empty,
+        poll,
+        close_tunnels=close_tunnels,
+        on_progress=on_progress,
+        pause_s_max=pause_s_max,
+    )
+    if cut_after_s is None:
+        return wait(finish_s)
+    remainders = wait(cut_after_s)
+    if all(remainder.empty for remainder in remainders):
+        return remainders
+    cut = partial(close, StreamAction.CUT)
+    on_cut()
+    cut()
+    return wait(finish_s, cut_requests=cut)  # A node may have missed the first command.
+
+
+def streams_during_move(cut_after_s: float | None) -> StreamAction:
+    """Return what the steps of a move do with event streams, given the option `--cut-after`."""
+    return StreamAction.END if cut_after_s is None else StreamAction.KEEP
+
+
+def move_body(start: float, end: float, streams: StreamAction) -> dict[str, object]:
+    """Return the body of the request that moves the sessions from `start` to `end`."""
+    body: dict[str, object] = {"from": start, "to": end}
+    if streams is not StreamAction.END:  # Releases up to 0.8.1 refuse the field.
+        body["streams"] = streams.value
+    return body
+
+
+def require_ability_to_cut(remainder: RemainderView) -> None:
+    """Raise `NodeRefusedError` unless all nodes support `--cut-after`."""
+    older_nodes = ("this node",) if remainder.unable_to_cut is None else remainder.unable_to_cut
+    if older_nodes:
+        raise NodeRefusedError(str(too_old(older_nodes, "--cut-after")))
 
 
 def paced_key_ranges(pins: int, spread_s: float) -> Iterator[tuple[float, float]]:
@@ -146,8 +209,13 @@ class BackendWait:
         *,
         ignored: Sequence[str],
         as_json: bool,
+        cut_after_s: float | None = None,
     ) -> None:
         """Poll the backends a first time, which changes nothing.
+
+        Args:
+            cut_after_s: how long streams and other requests may run after a move, before they are
+                cut. With None, a move ends event streams at once, and cuts no request.
 
         Raises:
             NodeRefusedError: a backend is unknown, or a node is too old.
@@ -157,6 +225,7 @@ class BackendWait:
         self._as_json = as_json
         self._ignored_nodes = ",".join(ignored)
         """The nodes of `--ignore`, whose answers are not waited for, as a query parameter."""
+        self._cut_after_s = cut_after_s
         self._moved_pins = 0
         self._not_in_service: dict[BackendKey, str] = {}
         """The backends that `until_up` has yet to put into service, each with its initial state."""
@@ -170,6 +239,8 @@ class BackendWait:
         """The result of the latest poll, for each backend."""
         if too_old_nodes := self._remainders[0].older:  # These nodes cannot report a remainder.
             raise NodeRefusedError(str(too_old(too_old_nodes, "--wait")))
+        if cut_after_s is not None:
+            require_ability_to_cut(self._remainders[0])
         if ignored:
             _require_known_nodes(client, ignored)
 
@@ -185,15 +256,21 @@ class BackendWait:
         Args:
             timeout_s: how long to wait for sessions to end; None waits for ever.
             move_s: the time over which the remaining sessions move after that; None moves none.
-            finish_s: how long to wait for requests in flight after the move.
+            finish_s: how long to wait for requests in flight after the move, or after the cut.
         """
         try:
-            is_empty = self._poll_until_empty(timeout_s, lambda: None)  # Tunnels stay open so far.
+            is_empty = self._poll_until_empty(timeout_s)
             if not is_empty and move_s is not None:
                 self._move_sessions(move_s)
-                # A move closes the tunnels from 0 up to the end of its range. So the empty range
-                # at 1.0 closes all tunnels, and moves no pins.
-                is_empty = self._poll_until_empty(finish_s, lambda: self._move_key_range(1.0, 1.0))
+                remainders = wait_after_move(
+                    self._poll_drained,
+                    self._close_all,
+                    cut_after_s=self._cut_after_s,
+                    finish_s=finish_s,
+                    on_cut=partial(self._print, "cutting the requests that are left"),
+                    on_progress=self._print_progress,
+                )
+                is_empty = all(remainder.empty for remainder in remainders)
         except (KeyboardInterrupt, NodeRefusedError) as error:
             # Report up-to-date figures, if the node still answers.
             with suppress(NodeRefusedError):
@@ -242,14 +319,9 @@ class BackendWait:
 
     # Waiting
 
-    def _poll_until_empty(self, timeout_s: float | None, close_tunnels: Callable[[], None]) -> bool:
-        """Poll until all backends are empty; return False on time-out."""
-        remainders = wait_for_empty(
-            self._poll_drained,
-            timeout_s,
-            close_tunnels=close_tunnels,
-            on_progress=self._print_progress,
-        )
+    def _poll_until_empty(self, timeout_s: float | None) -> bool:
+        """Poll until all backends are empty, and close nothing; return False on time-out."""
+        remainders = wait_for_empty(self._poll_drained, timeout_s, on_progress=self._print_progress)
         return all(remainder.empty for remainder in remainders)
 
     def _poll_until_up(self, timeout_s: float | None) -> bool:
@@ -368,23 +440,30 @@ class BackendWait:
             "timed out; moving the remaining sessions within"
             f" {plain_text.format_duration(spread_s)}"
         )
+        streams = streams_during_move(self._cut_after_s)
         for start, end in paced_key_ranges(
             max(remainder.pins for remainder in self._remainders), spread_s
         ):
-            self._move_key_range(start, end)
+            self._move_key_range(start, end, streams)
             self._poll_drained()
             self._print_progress()
         # A draining backend still gets clients with a sticky cookie but no pin, and some of these
         # were pinned during the move. Only maintenance keeps them away. Then move those late pins.
         for backend_key in self._backend_keys:
             self._send_with_retries("PUT", state_path(*backend_key), body={"state": "maintenance"})
-        self._move_key_range(0.0, 1.0)
+        self._move_key_range(0.0, 1.0, streams)
 
-    def _move_key_range(self, start: float, end: float) -> None:
+    def _close_all(self, streams: StreamAction) -> None:
+        """Close all tunnels of the backends, and apply `streams` to all their requests."""
+        # A move closes the tunnels from 0 up to the end of its range. So the empty range at 1.0
+        # closes all tunnels, and moves no pins.
+        self._move_key_range(1.0, 1.0, streams)
+
+    def _move_key_range(self, start: float, end: float, streams: StreamAction) -> None:
         """Move the sessions whose keys are between `start` and `end` of the key space (0 to 1)."""
         for backend_key in self._backend_keys:
             path = f"{backend_path(*backend_key)}/move"
-            body = {"from": start, "to": end}
+            body = move_body(start, end, streams)
             answer = self._send_with_retries("POST", path, body=body, timeout_s=MOVE_STEP_TIMEOUT_S)
             self._moved_pins += decode(MovedView, answer).moved
 
@@ -435,7 +514,13 @@ class BackendWait:
             for remainder in drained
         )
         names = " ".join("/".join(_backend_key(remainder)) for remainder in drained)
-        return f"{states}. Repeat this command to go on, or undo it with `meshlb ready {names}`"
+        advice = f"{states}. Repeat this command to go on, or undo it with `meshlb ready {names}`"
+        # Repeating does not help against an endless response.
+        if self._cut_after_s is None and any(
+            remainder.order == "maintenance" and remainder.in_flight for remainder in drained
+        ):
+            advice += ". With --move, --cut-after cuts requests that do not end"
+        return advice
 
 
 def _require_known_nodes(client: AdminClient, names: Sequence[str]) -> None:

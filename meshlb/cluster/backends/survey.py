@@ -4,7 +4,7 @@ The periodic reports of the module `loads` may be a second old. A script that is
 backend needs fresh numbers, and has to know which nodes have not answered. `BackendSurvey` gets
 both.
 
-Spec: protocol/spec/broadcast.md, B41 to B44.
+Spec: protocol/spec/broadcast.md, B41 to B44, and B142.
 """
 
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from meshlb.cluster.asking import NO_ANSWER_REASON, Survey, unreachable_nodes
 from meshlb.cluster.mesh import Mesh
-from meshlb.model import POSITIONS, BackendId, BackendName, NodeName, PoolName
+from meshlb.model import POSITIONS, BackendId, BackendName, NodeName, PoolName, StreamAction
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
@@ -68,10 +68,21 @@ class TunnelOrder(NamedTuple):
     upto: int
 
 
+class StreamOrder(NamedTuple):
+    """A `TunnelOrder` that does not end event streams. It needs `Feature.DRAIN_STREAMS`."""
+
+    pool: PoolName
+    backend: BackendName
+    upto: int
+    cuts: bool
+    """Whether all requests of these sessions are cut; otherwise they may finish."""
+
+
 # `in_lockdown`: these messages pass even while stolen secrets are being replaced.
 QUERY_TOPIC: Final = Topic("backend-survey", BackendQuery, in_lockdown=True)
 REPORT_TOPIC: Final = Topic("backend-report", BackendReport, in_lockdown=True)
 CLOSE_TOPIC: Final = Topic("backend-close", TunnelOrder, in_lockdown=True)
+CLOSE_STREAMS_TOPIC: Final = Topic("backend-close-streams", StreamOrder, in_lockdown=True)
 
 
 class ClusterUse(NamedTuple):
@@ -93,13 +104,13 @@ class BackendSurvey:
         mesh: Mesh,
         *,
         own_use: Callable[[BackendId], BackendUse],
-        close: Callable[[BackendId, int], None],
+        close: Callable[[BackendId, int, StreamAction], None],
     ) -> None:
         """Answer the other members in `mesh` from now on.
 
         Args:
             own_use: returns this node's requests, tunnels and pins at a backend.
-            close: carries out a `TunnelOrder` at this node.
+            close: carries out a `TunnelOrder` or a `StreamOrder` at this node.
         """
         self._mesh = mesh
         self._survey = Survey[BackendUse]()
@@ -108,6 +119,7 @@ class BackendSurvey:
         mesh.broadcasts.handle(QUERY_TOPIC, self._answer)
         mesh.broadcasts.handle(REPORT_TOPIC, self._receive_report)
         mesh.broadcasts.handle(CLOSE_TOPIC, self._receive_close)
+        mesh.broadcasts.handle(CLOSE_STREAMS_TOPIC, self._receive_close)
 
     async def ask(self, backend: BackendId) -> ClusterUse:
         """Return each node's requests, tunnels and pins at `backend`."""
@@ -129,13 +141,19 @@ class BackendSurvey:
             answers, {name: reason for name, reason in reasons.items() if reason}, too_old
         )
 
-    def close_tunnels(self, backend: BackendId, upto: int) -> None:
+    def close_tunnels(
+        self, backend: BackendId, upto: int, streams: StreamAction = StreamAction.END
+    ) -> None:
         """Have all nodes close the backend's tunnels below the position `upto`; see `TunnelOrder`.
 
         The command is not acknowledged: the next one makes up for one that is lost.
         """
-        self._mesh.best_effort.post(CLOSE_TOPIC, TunnelOrder(*backend, upto))
-        self._close(backend, upto)
+        if streams is StreamAction.END:
+            self._mesh.best_effort.post(CLOSE_TOPIC, TunnelOrder(*backend, upto))
+        else:
+            order = StreamOrder(*backend, upto, cuts=streams is StreamAction.CUT)
+            self._mesh.best_effort.post(CLOSE_STREAMS_TOPIC, order)
+        self._close(backend, upto, streams)
 
     def _answer(self, sender: NodeName, query: BackendQuery) -> None:
         """Send the report, which arrives before the acknowledgement of the query."""
@@ -148,7 +166,10 @@ class BackendSurvey:
             raise ValueError("a number in the report of a backend is negative")
         self._survey.answers_to(report.number)[sender] = use
 
-    def _receive_close(self, sender: NodeName, command: TunnelOrder) -> None:
+    def _receive_close(self, sender: NodeName, command: TunnelOrder | StreamOrder) -> None:
         if not 0 <= command.upto <= POSITIONS:
             raise ValueError("the position in an order to close tunnels is out of range")
-        self._close((command.pool, command.backend), command.upto)
+        streams = StreamAction.END
+        if isinstance(command, StreamOrder):
+            streams = StreamAction.CUT if command.cuts else StreamAction.KEEP
+        self._close((command.pool, command.backend), command.upto, streams)

@@ -29,7 +29,7 @@ from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.core.pins.pin import LIFETIME_S_MAX
 from meshlb.counters import ListenerCounters, QueueCounters, WorkerCounters, total
 from meshlb.errors import HandOverError
-from meshlb.model import POSITIONS, BackendName, PoolName, SessionKey
+from meshlb.model import POSITIONS, BackendName, PoolName, SessionKey, StreamAction
 from meshlb.net.containment import Contained, run_once
 from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.proxy.admission.access_policy import ClientCredentials
@@ -448,16 +448,26 @@ class EarlierProcesses:
             )
 
     def close_tunnels(
-        self, backend: BackendRef, upto: int, keys: tuple[SessionKey, ...] = ()
+        self,
+        backend: BackendRef,
+        upto: int,
+        keys: tuple[SessionKey, ...] = (),
+        *,
+        streams: StreamAction = StreamAction.END,
     ) -> None:
         """Make earlier processes close tunnels to a backend.
 
         Each session key maps to a position from 0 to 65,535. A tunnel is closed if its position is
-        below `upto`, or if its key is in `keys`.
+        below `upto`, or if its key is in `keys`. `streams` applies to their HTTP requests.
         """
+        # Releases up to 0.8.1 ignore `streams`, and would end the event streams at once. They also
+        # ignore an unknown command, so their tunnels stay open until the cut.
+        command = "close_only_tunnels" if streams is StreamAction.KEEP else "close"
         for process in self.all:
             if process.channel.is_flushed:
-                process.channel.put("close", backend=backend, upto=upto, keys=keys)
+                process.channel.put(
+                    command, backend=backend, upto=upto, keys=keys, streams=streams.value
+                )
 
     def _cut_off(self, server: CutOffServer, *, is_repeated: bool = False) -> None:
         """Make earlier processes reset their connections to `server`."""

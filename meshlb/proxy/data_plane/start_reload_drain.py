@@ -41,7 +41,7 @@ from meshlb.core.load.rate_limits import Limits
 from meshlb.core.pins.pin import Proposal
 from meshlb.counters import ProxyCounters
 from meshlb.files.disk_threads import in_own_thread
-from meshlb.model import Address, BackendName, PoolName
+from meshlb.model import Address, BackendName, PoolName, StreamAction
 from meshlb.net.containment import Contained, call_until_done, keep_running, run_once
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
@@ -62,7 +62,7 @@ from meshlb.proxy.data_plane.room_changes import close_room_gates
 from meshlb.proxy.data_plane.room_connections import RoomConnections
 from meshlb.proxy.data_plane.route_building import RouteBuilder
 from meshlb.proxy.data_plane.stats import PlaneStats
-from meshlb.proxy.exchange.event_stream_draining import end_event_streams
+from meshlb.proxy.exchange.event_stream_draining import end_streams
 from meshlb.proxy.fast_path.loading import enable_fast_path, enable_fast_path_for_tls
 from meshlb.proxy.filters.rate_limit import conflicting_limit_ids
 from meshlb.proxy.listeners.listener import DRAIN_GRACE_S, StreamListener
@@ -566,12 +566,16 @@ class DataPlane:
             for pool in select_changed_pools(self.pools, pool_names):
                 watch_failover(pool, self.cut_offs.cut_off, self._reactor.call_after_batch)
 
-    def _end_streams_and_flows(self, backend: Backend, is_leaving: IsLeaving) -> None:
-        """End the event streams and UDP flows to `backend` that `is_leaving` selects."""
+    def _end_streams_and_flows(
+        self, backend: Backend, is_leaving: IsLeaving, streams: StreamAction
+    ) -> None:
+        """End the UDP flows to `backend` that `is_leaving` selects; apply `streams` to requests."""
         # `connections` is the count of this process, and `node_connections` that of the whole node.
         # The latter is out of date in a worker from before an upgrade.
         if backend.connections or backend.node_connections:
-            end_event_streams(self.clients.busy_connections(), backend, is_leaving)
+            if streams is not StreamAction.KEEP:
+                cuts = streams is StreamAction.CUT
+                end_streams(self.clients.busy_connections(), backend, is_leaving, cuts=cuts)
             for listener in self.listeners:
                 if not isinstance(listener, StreamListener):
                     listener.leave_drained(backend, is_leaving)  # This is a UDP listener.

@@ -133,5 +133,8 @@ class ClientConnection(Protocol):
     def abort(self) -> None:
         """Reset the connection, so that the client sees a broken transfer and not its end."""
 
+    def cut(self) -> None:
+        """End the request immediately, in the way that least invites an unsafe retry."""
+
     def close(self) -> None:
         """Close the connection immediately."""

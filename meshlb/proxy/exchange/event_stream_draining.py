@@ -2,6 +2,9 @@
 
 Only a stream that answers a GET is ended. Clients do not repeat a POST, and the stream that answers
 one ends by itself.
+
+Some streams never do, such as those of SockJS, and look just like a slow export. So only on an
+operator's request (`drain --cut-after`) are all requests cut, of whatever kind.
 """
 
 from collections.abc import Iterable
@@ -13,26 +16,30 @@ from meshlb.tunnel.backend_closing import IsLeaving
 from meshlb.upstream.backend import Backend
 
 
-def end_event_streams(
-    clients: Iterable[Abortable], backend: Backend, is_leaving: IsLeaving
+def end_streams(
+    clients: Iterable[Abortable], backend: Backend, is_leaving: IsLeaving, *, cuts: bool
 ) -> None:
     """End those event streams from `backend` that `is_leaving` selects.
+
+    With `cuts`, cut all requests that it selects instead.
 
     `is_leaving` is called with the key of a stream's sticky session, if any, and with the stream.
     """
     for client in clients:
         try:
             for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
-                _end_if_leaving(exchange, backend, is_leaving)
+                _end_if_leaving(exchange, backend, is_leaving, cuts=cuts)
         except Exception:
             abort_after_bug(client)
 
 
-def _end_if_leaving(exchange: Exchange, backend: Backend, is_leaving: IsLeaving) -> None:
-    """End the exchange's response if it is an event stream that has to leave `backend`."""
+def _end_if_leaving(
+    exchange: Exchange, backend: Backend, is_leaving: IsLeaving, *, cuts: bool
+) -> None:
+    """End the exchange's event stream, or cut its request, if it has to leave `backend`."""
     upstream = exchange.upstream
     decision = exchange.state.decision
-    if upstream is None or exchange.method != b"GET":
+    if upstream is None or not (cuts or exchange.method == b"GET"):
         return
 
     stream_backend = upstream.backend.configured_backend
@@ -49,5 +56,9 @@ def _end_if_leaving(exchange: Exchange, backend: Backend, is_leaving: IsLeaving)
             (other_key for rule, other_key in decision.other_keys if not rule.kind.yields_to_ids),
             key,
         )
-    if (stream_backend is backend or is_replaced) and is_leaving(key, exchange):
+    if not ((stream_backend is backend or is_replaced) and is_leaving(key, exchange)):
+        return
+    if cuts:
+        exchange.connection.cut()
+    else:
         upstream.end_event_stream()

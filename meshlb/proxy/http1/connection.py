@@ -990,7 +990,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.close()
 
     def cut(self) -> None:
-        """End immediately because the node stops. An unfinished response must not look complete."""
+        """End at once, as when the node stops. An unfinished response must not look complete."""
         self._leave_fast_path()
         if self.closed:
             return

@@ -643,7 +643,7 @@ class Http2Stream(RequestStream, ClientConnection):
         self._reset(ErrorCode.INTERNAL_ERROR)
 
     def cut(self) -> None:
-        """Reset the stream, because the node stops or has revoked the client's access.
+        """Reset the stream, because the node stops, drains its backend, or has revoked its access.
 
         A request that has no response yet is counted and logged as failed.
         """

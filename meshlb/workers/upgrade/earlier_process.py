@@ -28,6 +28,7 @@ from meshlb import __version__
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.counters import WorkerCounters, growth
 from meshlb.logs.bugs import bugs
+from meshlb.model import StreamAction
 from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.fd_passing import FdMessage
 from meshlb.net.memory import release_free_memory
@@ -371,10 +372,11 @@ class EarlierProcess:
                 self._plane.surplus_closing.close(
                     payload["websockets"], kind, is_serving=backends.__contains__
                 )
-            case "close":  # The backend is being drained; `upto` says how far that has got.
+            case "close" | "close_only_tunnels":  # A drain; `upto` says how far it has got.
                 if (backend := BackendRef(*payload["backend"]).find(self._plane)) is not None:
                     keys = frozenset(payload.get("keys", ()))
-                    self._plane.backend_closing.close(backend, payload["upto"], keys)
+                    streams = StreamAction(payload.get("streams", StreamAction.END))
+                    self._plane.backend_closing.close(backend, payload["upto"], keys, streams)
             case "close_rooms":
                 self._plane.room_connections.close_rooms(map(RoomBackend._make, payload["places"]))
             case "cut_off":

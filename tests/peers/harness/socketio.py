@@ -11,8 +11,9 @@ from typing import Any, Self
 import pytest
 
 from tests.own_network import machine_network
-from tests.peers.harness.backends import require
+from tests.peers.harness.backends import Backend, require, start
 from tests.peers.harness.child import PATIENCE_S, wait_until
+from tests.peers.harness.ports import free_port
 
 FOLDER = Path(__file__).parents[1] / "socketio"
 
@@ -98,3 +99,16 @@ class SocketIOClients:
     def of(self, *events: str) -> list[Report]:
         """All reports of these kinds."""
         return [report for report in self.reports if report["event"] in events]
+
+
+def start_jobs_servers(root: Path) -> list[Backend]:
+    """Start s1 and s2 as `jobs_server.mjs`: Express with compression, and SockJS."""
+    install()
+    servers = []
+    for name in ("s1", "s2"):
+        folder, port = root / name, free_port()
+        folder.mkdir()
+        argv = ["node", str(FOLDER / "jobs_server.mjs"), name, str(port)]
+        servers.append(Backend(name, argv, folder, port))
+    start(servers)
+    return servers

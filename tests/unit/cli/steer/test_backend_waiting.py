@@ -39,13 +39,15 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 class Draining:
     """The admin API of a node whose backend never becomes empty."""
 
-    def __init__(self, **left: int) -> None:
+    def __init__(self, cut_after_s: float | None = None, **left: Any) -> None:
         self.left = {"pool": "app", "backend": "s1", "order": "draining", "empty": False}
         self.left |= {"older": [], "nodes": [], "missing": {}, "returning_s": 0}
         self.left |= {"in_flight": 0, "waiting": 0, "tunnels": 0, "pins": 0, **left}
         self.moves: list[dict[str, Any]] = []
         self.is_gone = False
-        self.wait = BackendWait(self, [("app", "s1")], ignored=(), as_json=False)
+        self.wait = BackendWait(
+            self, [("app", "s1")], ignored=(), as_json=False, cut_after_s=cut_after_s
+        )
 
     def send(self, method: str, path: str, **more: Any) -> Any:
         if self.is_gone:
@@ -73,6 +75,20 @@ def test_many_pins_move_in_steps_that_each_have_a_time_limit(pauses: list[float]
     node = Draining(pins=2 * MOVE_STEP_PINS_MAX)
     node.wait.until_empty(timeout_s=0, move_s=0, finish_s=0)
     assert node.moves[0] == {"body": {"from": 0.0, "to": 0.5}, "timeout_s": MOVE_STEP_TIMEOUT_S}
+
+
+def test_requests_are_cut_only_after_their_time_and_then_repeatedly(pauses: list[float]) -> None:
+    node = Draining(cut_after_s=30, in_flight=1, unable_to_cut=[])
+    assert node.wait.until_empty(timeout_s=0, move_s=0, finish_s=2) == 3
+    assert [move["body"]["streams"] for move in node.moves] == ["keep"] * 2 + ["cut"] * 5
+    assert sum(pauses) == pytest.approx(30 + 2)
+
+
+def test_without_the_option_no_request_is_cut_and_the_advice_names_it(pauses, capsys) -> None:
+    node = Draining(in_flight=1, order="maintenance")
+    assert node.wait.until_empty(timeout_s=0, move_s=0, finish_s=2) == 3
+    assert not any("streams" in move["body"] for move in node.moves)
+    assert "--cut-after" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("answers", [1, 2], ids=["before it serves", "while connections are left"])

@@ -16,7 +16,7 @@ from meshlb.cluster.backends.survey import (
     BackendUse,
 )
 from meshlb.cluster.mesh import Mesh
-from meshlb.model import POSITIONS, BackendName, MemberState, PoolName
+from meshlb.model import POSITIONS, BackendName, MemberState, PoolName, StreamAction
 from meshlb.wire.topics import Topic, pack
 from meshlb.wire.versions import OUR_VERSIONS, WITNESS_VERSIONS, Feature
 from tests.fakes.mesh import FakeMesh, a_member
@@ -31,10 +31,10 @@ class Asker(FakeMesh):
 
     def __init__(self, *others: str, **answers: BackendUse) -> None:
         super().__init__("a", *others, *answers)
-        self.answers, self.closed_upto = answers, []
+        self.answers, self.closed = answers, []
         self.membership = SimpleNamespace(voters=frozenset())
         self.survey = BackendSurvey(
-            self, own_use=lambda _: OWN, close=lambda _, upto: self.closed_upto.append(upto)
+            self, own_use=lambda _: OWN, close=lambda _, *order: self.closed.append(order)
         )
 
     members_lacking = Mesh.members_lacking
@@ -90,8 +90,25 @@ async def test_a_malformed_message_changes_nothing(upto: float) -> None:
     mesh = Asker(b=BackendUse(tunnels=-1))
     mesh.hear("b", CLOSE_TOPIC, msgpack.packb([*S1, upto]))
     mesh.hear("b", CLOSE_TOPIC, msgpack.packb([*S1, POSITIONS]))
-    assert mesh.closed_upto == [POSITIONS]
+    assert mesh.closed == [(POSITIONS, StreamAction.END)]
     assert (await mesh.survey.ask(S1)).missing == {"b": NO_ANSWER_REASON}
+
+
+@pytest.mark.parametrize(
+    ("streams", "name", "more"),
+    [
+        (StreamAction.END, "backend-close", []),
+        (StreamAction.KEEP, "backend-close-streams", [False]),
+        (StreamAction.CUT, "backend-close-streams", [True]),
+    ],
+)
+async def test_all_members_learn_what_to_do_with_streams(streams, name, more) -> None:
+    sender, receiver = Asker("b"), Asker("b")
+    sender.survey.close_tunnels(S1, 7, streams)
+    ((topic, payload, _),) = sender.told
+    assert (topic.name, msgpack.unpackb(payload)) == (name, [*S1, 7, *more])
+    receiver.hear("b", topic, payload)
+    assert sender.closed == receiver.closed == [(7, streams)]
 
 
 async def test_a_survey_does_not_wait_long_for_a_silent_node(autojump_clock) -> None:
