@@ -460,13 +460,22 @@ class EarlierProcesses:
         Each session key maps to a position from 0 to 65,535. A tunnel is closed if its position is
         below `upto`, or if its key is in `keys`. `streams` applies to their HTTP requests.
         """
-        # Releases up to 0.8.1 ignore `streams`, and would end the event streams at once. They also
-        # ignore an unknown command, so their tunnels stay open until the cut.
-        command = "close_only_tunnels" if streams is StreamAction.KEEP else "close"
         for process in self.all:
-            if process.channel.is_flushed:
+            if not process.channel.is_flushed:
+                continue
+            if streams is StreamAction.KEEP:
+                # Releases up to 0.8.1 ignore `streams`, and would end the event streams at once.
+                # They also ignore an unknown command, so their tunnels stay open until the cut.
                 process.channel.put(
-                    command, backend=backend, upto=upto, keys=keys, streams=streams.value
+                    "close_only_tunnels",
+                    backend=backend,
+                    upto=upto,
+                    keys=keys,
+                    streams=streams.value,
+                )
+            else:
+                process.channel.put(
+                    "close", backend=backend, upto=upto, keys=keys, streams=streams.value
                 )
 
     def _cut_off(self, server: CutOffServer, *, is_repeated: bool = False) -> None:

@@ -12,7 +12,8 @@ import pytest
 from tests.peers.conftest import StartMesh
 from tests.peers.harness import socketio
 from tests.peers.harness.child import REPOSITORY
-from tests.peers.harness.recipes import Recipe, code_blocks, two_servers
+from tests.peers.harness.commands import command
+from tests.peers.harness.recipes import Recipe, code, code_blocks, two_servers
 from tests.peers.harness.round_robin import round_robin
 
 ACCEPTS_ALL = {"Accept-Encoding": "gzip, deflate, br, zstd"}
@@ -39,8 +40,8 @@ def test_webdriver_commands_reach_their_session_although_express_prefers_brotli(
         assert {response.headers["Content-Encoding"] for response in created} == {"gzip"}
         for response in reversed(created):
             session = response.json()["value"]["sessionId"]
-            command = send("GET", there, f"{base}/session/{session}/title")
-            assert (command.status_code, command.headers["Content-Encoding"]) == (200, "br")
+            reply = send("GET", there, f"{base}/session/{session}/title")
+            assert (reply.status_code, reply.headers["Content-Encoding"]) == (200, "br")
 
 
 def test_a_client_of_gradios_api_gets_its_result_without_cookies(
@@ -63,3 +64,19 @@ def test_sockjs_clients_without_cookies_keep_their_server(
         argv += ["xhr-streaming", "xhr-polling", "eventsource", "websocket"]
         answers = json.loads(subprocess.check_output(argv, cwd=socketio.FOLDER))
     assert {tuple(servers) for servers in answers} == {("s1",) * 5, ("s2",) * 5}
+
+
+@pytest.mark.parametrize(
+    ("rule", "advice"),
+    [
+        ('by = "url-path", regex = "^/session/[^/]+", learn = "id"', "put the id in parentheses"),
+        ('by = "cookie", name = "JSESSIONID"', 'write `by = "app-cookie"`'),
+    ],
+)
+def test_check_warns_of_a_miswritten_rule_and_exits_with_0(
+    tmp_path: Path, rule: str, advice: str
+) -> None:
+    path = tmp_path / "node.toml"
+    path.write_text(re.sub(r"sticky = .*", f"sticky = [{{ {rule} }}]", code("SockJS", "toml")))
+    checked = command("check", str(path))
+    assert (checked.returncode, advice in checked.stdout + checked.stderr) == (0, True), checked

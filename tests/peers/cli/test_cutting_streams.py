@@ -13,9 +13,10 @@ from tests.peers.conftest import StartMesh
 from tests.peers.harness import socketio
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import PATIENCE_S, wait_until
-from tests.peers.harness.commands import meshlb
+from tests.peers.harness.commands import command, meshlb
 from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.mesh import COOKIE, Mesh, Node, Plan, new_secret
+from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import upgrade
 
 MOVE = ("--timeout", "0s", "--move", "100ms")
@@ -87,15 +88,15 @@ def test_a_drain_lets_jobs_finish_and_cuts_sockjs_also_in_a_process_from_before_
 
 
 @pytest.mark.parametrize(
-    "command", [("drain", "s1", *MOVE), (*ROLLOUT, "--min-requests", "0", "s1")], ids=lambda c: c[0]
+    "words", [("drain", "s1", *MOVE), (*ROLLOUT, "--min-requests", "0", "s1")], ids=lambda c: c[0]
 )
 def test_a_command_ends_as_soon_as_the_last_job_has_its_result(
-    start_mesh: StartMesh, servers: list[Backend], stack: ExitStack, command: tuple[str, ...]
+    start_mesh: StartMesh, servers: list[Backend], stack: ExitStack, words: tuple[str, ...]
 ) -> None:
     mesh = start_mesh(backends=servers, sticky=[COOKIE], size=2)
     jobs = open_streams_at_s1(stack, mesh, "GET", "/stream")
     with ThreadPoolExecutor() as threads:
-        running = threads.submit(meshlb, mesh.nodes[0], *command, "--cut-after", "1h")
+        running = threads.submit(meshlb, mesh.nodes[0], *words, "--cut-after", "1h")
         wait_until(
             lambda: running.done() or mesh.nodes[1].backend_states()["s1"] == "maintenance",
             "the sessions have moved",
@@ -116,13 +117,22 @@ def test_a_rollout_cuts_sockjs_and_passes(
     assert_are_cut(endless)
 
 
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [(("drain", "s1"), "give --move too"), (("rollout", "--canary", "a"), "with --deploy")],
+)
+def test_the_option_needs_a_move(words: tuple[str, ...], advice: str) -> None:
+    refused = command(*words, "--cut-after", "1s", "--admin", f"127.0.0.1:{free_port()}")
+    assert (refused.returncode, advice in refused.stderr) == (2, True), refused
+
+
 def test_nothing_changes_while_a_member_is_too_old(servers: list[Backend], tmp_path: Path) -> None:
     mesh = Mesh(tmp_path, Plan(backends=servers, secret=new_secret()), size=2)
     new, old = mesh.nodes
     old.cwd = extract(RELEASES["0.8.1"], tmp_path / "old", "meshlb")
     mesh.start()
-    for command in (("drain", "s1", *MOVE), ROLLOUT):
-        refused = meshlb(new, *command, "--cut-after", "1s")
+    for words in (("drain", "s1", *MOVE), ROLLOUT):
+        refused = meshlb(new, *words, "--cut-after", "1s")
         assert (refused.returncode, "older release: lb-2" in refused.stderr) == (1, True), refused
     answer = new.ask(
         "/v1/pools/app/backends/s1/move", method="POST", body={"to": 1, "streams": "cut"}

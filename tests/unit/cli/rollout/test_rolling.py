@@ -1,6 +1,7 @@
 """The order in which a rolling deployment takes the backends, and where their sessions go."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,7 +12,7 @@ from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
 from meshlb.monitoring.findings.earlier_releases import with_legacy_flags
 from meshlb.upstream.health.panic import PANIC_PREFIX
-from meshlb.views import BackendView, PoolView
+from meshlb.views import BackendView, PoolView, RemainderView
 
 
 def test_backends_that_only_a_panic_keeps_up_come_before_the_healthy_one():
@@ -45,3 +46,19 @@ def test_only_rooms_avoid_an_updated_backend_that_is_at_max_connections(has_room
     cluster = SimpleNamespace(pool=lambda name: pool, backends=lambda name: {})
     steering = PoolSteering(cluster, "shop", None, None, drain_s=0, move_s=0, finish_s=0)
     assert list(steering._fit_max_connections({"full": 1}, "old", ("full", "idle"))) == [target]
+
+
+@pytest.mark.parametrize(("cut_after_s", "expected"), [(None, [None]), (0, ["keep", "cut"])])
+def test_a_failed_release_loses_its_streams_with_or_without_a_cut(cut_after_s, expected):
+    backends = {
+        "bad": decode(BackendView, {"name": "bad", "order": {"state": "maintenance", "at": "now"}}),
+        "good": decode(BackendView, {"name": "good", "state": "up", "weight": 1}),
+    }
+    remainder = decode(RemainderView, {"in_flight": 1, "unable_to_cut": []})
+    cluster = Mock(backends=lambda _: backends, remainder=lambda *_: remainder)
+    cluster.send.return_value = {"moved": 0}
+    journal = SimpleNamespace(progress=RolloutProgress(held={"bad": ["now"]}))
+    narrator = Mock(report=SimpleNamespace(moved=0))
+    times = {"drain_s": 0, "move_s": 0, "finish_s": 0, "cut_after_s": cut_after_s}
+    PoolSteering(cluster, "shop", journal, narrator, **times).close_connections("bad")
+    assert [call.kwargs["body"].get("streams") for call in cluster.send.mock_calls] == expected

@@ -84,6 +84,11 @@ def test_requests_are_cut_only_after_their_time_and_then_repeatedly(pauses: list
     assert sum(pauses) == pytest.approx(30 + 2)
 
 
+def test_cutting_is_refused_if_the_asked_node_is_too_old_to_say_who_can() -> None:
+    with pytest.raises(NodeRefusedError, match="older release: this node"):
+        Draining(cut_after_s=30)
+
+
 def test_without_the_option_no_request_is_cut_and_the_advice_names_it(pauses, capsys) -> None:
     node = Draining(in_flight=1, order="maintenance")
     assert node.wait.until_empty(timeout_s=0, move_s=0, finish_s=2) == 3
