@@ -26,6 +26,7 @@ from meshlb.wire.versions import (
     ALL_FEATURES,
     NO_FEATURES,
     OUR_VERSIONS,
+    TERM_SHIFT,
     VERSION_MAX,
     Dialect,
     Feature,
@@ -131,7 +132,7 @@ def test_a_peer_that_does_not_belong_is_refused_with_the_reason(
     ("one", "other", "agreed"),
     [
         (OUR_VERSIONS, OUR_VERSIONS, Dialect(VERSION_MAX, ALL_FEATURES)),
-        (Versions(2, 7, Feature(2**40 - 1)), OUR_VERSIONS, Dialect(2, ALL_FEATURES)),
+        (Versions(2, 7, Feature(2**TERM_SHIFT - 1)), OUR_VERSIONS, Dialect(2, ALL_FEATURES)),
         (Versions(1, 2, NO_FEATURES), OUR_VERSIONS, Dialect(2)),
     ],
 )
