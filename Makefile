@@ -31,7 +31,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # What `make bench` measures: http, https, deployed, options, bytecode, bodies, kinds, crowds, workers,
 # growth, websocket, idle_tunnels, rooms, room_costs, editors, race, sessions, visibility, join, restart,
 # crash, replacement, upgrades, stored, backup, losses, express, latency, sites, addresses, acme, limits,
-# clients, limited, ingresses, memory, scale, overload, pause, functions or start.
+# clients, limited, ingresses, memory, scale, overload, pause, functions, mqtt or start.
 BENCH      ?= http
 BENCH_ARGS ?=
 # `https` and `deployed` run in a root of Debian 13 where the machine has another release:
@@ -297,14 +297,14 @@ soak: $(STAMP)
 model: $(STAMP)
 	$(BIN)/python protocol/model/check.py
 
-# Fuzz with atheris: TARGET=codec, fast_frames, fast_http2, fast_path, http, imports, json_ids,
-# members, names, pins, redis, scripts, sealing, soap, turns, merges, certificates, backups, tables
-# (default: all, one on each core), SECONDS=600 each.
+# Fuzz with atheris: TARGET=codec, fast_frames, fast_http2, fast_path, first_bytes, http, imports,
+# json_ids, members, names, pins, redis, scripts, sealing, soap, turns, merges, certificates, backups,
+# tables (default: all, one on each core), SECONDS=600 each.
 fuzz: $(STAMP)
 	@$(BIN)/python -c 'import atheris' 2>/dev/null || $(BIN)/pip install --quiet --disable-pip-version-check \
 			--only-binary=atheris 'atheris>=3' \
 		|| { echo "fuzz: nothing is fuzzed, as there is no atheris for $$($(BIN)/python --version)" >&2; exit; }; \
-	printf '%s\n' $(or $(TARGET),codec fast_frames fast_http2 fast_path http imports json_ids members names pins redis scripts sealing soap turns merges certificates backups tables) \
+	printf '%s\n' $(or $(TARGET),codec fast_frames fast_http2 fast_path first_bytes http imports json_ids members names pins redis scripts sealing soap turns merges certificates backups tables) \
 		| xargs --max-procs=$$(nproc) -I{} sh -c '$(BIN)/python -m tests.fuzz {} --seconds $(or $(SECONDS),600) \
 			|| { echo "fuzz: found a fault in {}; its input is in tests/fuzz/found" >&2; exit 1; }'
 

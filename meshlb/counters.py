@@ -137,6 +137,8 @@ class ListenerCounters:
     handshakes_resumed: int = 0
     handshakes_failed: Counter[str] = field(default_factory=Counter)
     """Failed TLS handshakes, by one of `tls_handshake.FAILURES`."""
+    connection_keys: Counter[str] = field(default_factory=Counter)
+    """TCP clients in whose first bytes a key was looked for, by `first_bytes.WaitOutcome`."""
     malformed: int = 0
     """Requests that this node has answered with a 4xx status because of their syntax or size."""
     unrouted: int = 0

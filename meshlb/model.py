@@ -177,3 +177,5 @@ class StickyBy(enum.StrEnum):
     SOAP = "soap"
     CERTIFICATE = "certificate"
     URL_PATH = "url-path"
+    MQTT = "mqtt"
+    RDP = "rdp"

@@ -1001,7 +1001,8 @@ class PinView:
     pool: str
     backend: str
     by: str
-    """Where the key comes from; a `url-path` rule has `path` here, and `certificate` `header`."""
+    """Where the key comes from; a `url-path` rule has `path` here. Rules by `certificate`, `mqtt`
+    and `rdp` have `header`."""
     rule: str = ""
     """The `by` of the `sticky` rule; the same as `by` if several rules may have made the pin."""
     epoch: int

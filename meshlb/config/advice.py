@@ -54,6 +54,7 @@ def _warnings_for_merged_settings(settings: Settings) -> Iterator[str]:
     if settings.cluster is not None:
         yield from _mixed_ip_families(settings.cluster)
     yield from _ineffective_sticky_rules(settings)
+    yield from _unused_rules_on_first_bytes(settings)
     yield from _sticky_rules_on_added_headers(settings)
     yield from _forbidden_tls_1_2(settings)
     yield from _lowered_security_level(settings)
@@ -158,19 +159,21 @@ def _ineffective_sticky_rules(settings: Settings) -> Iterator[str]:
         if listener.protocol == "http":
             http_pools.update(listener.pools)
             continue
-        # With the other protocols, a sticky rule can identify a client only by its address or its
-        # certificate. A rule's `carrier` says where it finds its key.
+        # With the other protocols, a sticky rule can identify a client only by its address, its
+        # certificate or its first bytes. A rule's `carrier` says where it finds its key.
         for name in listener.pools:
             non_http_pools.add(name)
             rules = settings.pools[name].sticky
             usable_carriers = {KeyCarrier.ADDRESS}
             if listener.tls is not None:
                 usable_carriers.add(KeyCarrier.CERTIFICATE)
+            if name in _pools_with_readable_bytes(listener):
+                usable_carriers.add(KeyCarrier.FIRST_BYTES)
             if rules and usable_carriers.isdisjoint(rule.kind.carrier for rule in rules):
                 yield (
-                    f'listener[{index}]: pool.{name} has no rule `by = "source-ip"`, the only kind '
-                    f'that works with `protocol = "{listener.protocol}"`, so the clients of this '
-                    "listener are not pinned"
+                    f'listener[{index}]: pool.{name} has no rule `by = "source-ip"`, and its other '
+                    f'rules find no key with `protocol = "{listener.protocol}"`, so the clients of '
+                    "this listener are not pinned"
                 )
 
     for name, pool in settings.pools.items():
@@ -199,6 +202,36 @@ def _ineffective_sticky_rules(settings: Settings) -> Iterator[str]:
                 yield (
                     f"pool.{name}.sticky[{index}]: keeps each client at its own backend, so those "
                     "of a `shared` key do not meet; put the `shared` rule first"
+                )
+
+
+def _pools_with_readable_bytes(listener: ListenerSettings) -> tuple[PoolName, ...]:
+    """Return the pools for whose TCP clients `listener` can read the first bytes unencrypted."""
+    passes_all_tls_through = listener.sni and listener.tls is None
+    if listener.protocol != "tcp" or passes_all_tls_through:
+        return ()
+    if listener.split is not None:
+        return tuple(listener.split.pools)
+    return () if listener.pool is None else (listener.pool,)
+
+
+def _unused_rules_on_first_bytes(settings: Settings) -> Iterator[str]:
+    """Find rules such as `mqtt` that no client reaches."""
+    used = {name for listener in settings.listeners for name in listener.pools}
+    readable = {name for each in settings.listeners for name in _pools_with_readable_bytes(each)}
+    for name, pool in settings.pools.items():
+        for index, rule in enumerate(pool.sticky):
+            if name not in used or rule.kind.carrier is not KeyCarrier.FIRST_BYTES:
+                continue
+            if name not in readable:
+                yield (
+                    f'pool.{name}.sticky[{index}]: `by = "{rule.by}"` finds no key in HTTP, UDP or'
+                    ' passed-through TLS; use the pool in a listener with `protocol = "tcp"`'
+                )
+            elif any(earlier.kind.is_always_found for earlier in pool.sticky[:index]):
+                yield (
+                    f"pool.{name}.sticky[{index}]: is never used, because `source-ip` matches every"
+                    " client; put that rule last"
                 )
 
 

@@ -34,7 +34,10 @@ _ADDED_AFTER_0_5_1: Final = (
     "pool.*.sticky.*.shared",
 )
 
+_VALUES_ADDED_AFTER_0_8_1: Final = (("pool.*.sticky.*.by", "mqtt"), ("pool.*.sticky.*.by", "rdp"))
+
 _VALUES_ADDED_AFTER_0_5_1: Final = (
+    *_VALUES_ADDED_AFTER_0_8_1,
     ("pool.*.balance", "least-sessions"),
     ("pool.*.sticky.*.by", "url-path"),
 )
@@ -43,6 +46,9 @@ VALUES_UNKNOWN_TO: Final[Mapping[str, tuple[tuple[str, str | int], ...]]] = {
     "0.4.1": _VALUES_ADDED_AFTER_0_5_1,
     "0.5.0": (*_VALUES_ADDED_AFTER_0_5_1, ("pool.*.old_proxy.hash", "nginx-consistent")),
     "0.5.1": (*_VALUES_ADDED_AFTER_0_5_1, ("pool.*.old_proxy.hash", "nginx-consistent")),
+    **dict.fromkeys(
+        ("0.6.0", "0.6.1", "0.7.0", "0.7.1", "0.8.0", "0.8.1"), _VALUES_ADDED_AFTER_0_8_1
+    ),
 }
 """For each release, the (option, value) pairs whose option it knows, but not the value."""
 

@@ -452,6 +452,7 @@ NOT_MEASURED = {
     "These are for other listeners than those of HTTP": (
         "listener.split",
         "pool.transparent",
+        *("pool.sticky.by = mqtt", "pool.sticky.by = rdp"),
         *("listener.protocol", "listener.sni", "listener.from", "listener.not_from"),
         *("listener.access", "listener.request_limit"),
         *("listener.allow", "listener.users_file", "listener.parent"),

@@ -15,6 +15,7 @@ from pathlib import Path
 TARGETS = (
     *("codec", "fast_frames", "fast_http2", "fast_path", "http", "imports", "members", "names"),
     *("soap", "pins", "redis", "scripts", "sealing", "turns", "merges", "certificates", "backups"),
+    "first_bytes",
     "json_ids",
     "tables",
 )

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from meshlb.core.pins.replica import Replica
+from meshlb.core.protocols.first_bytes import NoKey, read_rdp_user
 from meshlb.core.protocols.tls.certificate_names import read_names
 from meshlb.errors import WireError
 from meshlb.foreign_config.source import SourceKind
@@ -29,6 +30,7 @@ from tests.fuzz import (
     certificates,
     codec,
     fast_path,
+    first_bytes,
     http,
     imports,
     members,
@@ -107,6 +109,13 @@ def test_the_target_of_the_fast_path_notices_a_request_that_is_not_all_read() ->
         return head[: head.index(b"Cookie")], b"app.test", b"0123-abc", b"", True, False, 0, False
 
     assert finds_a_fault(fast_path, hasty)
+
+
+def test_the_target_of_first_bytes_notices_a_key_that_is_cut_off() -> None:
+    def hasty(received: bytes) -> bytes | NoKey:
+        return read_rdp_user(received + b"\r\n") if len(received) > 28 else NoKey.YET
+
+    assert finds_a_fault(first_bytes, [hasty])
 
 
 def test_the_target_of_http_notices_a_reader_that_takes_what_others_refuse() -> None:

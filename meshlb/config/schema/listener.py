@@ -60,7 +60,10 @@ class TimeoutSettings(Table):
 
     head_s: Annotated[float, duration("100ms", "10m")] = Field(default=10.0, alias="head")
     """How long a client may take to send request headers, from their first byte. After that it gets
-    408. Keep this short to limit slowloris attacks."""
+    408. Keep this short to limit slowloris attacks.
+
+    It is also how long an `mqtt` or `rdp` sticky rule waits for a TCP client's key.
+    """
 
     idle_s: Annotated[float, duration("100ms", "1d")] = Field(default=60.0, alias="idle")
     """How long a connection may make no progress before it is closed. This covers idle keep-alive

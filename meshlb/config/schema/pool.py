@@ -98,6 +98,10 @@ class StickySettings(Table):
     (`path`), an element in the SOAP Header of the body (`soap`), or the SHA-256 fingerprint of the
     client's certificate (`certificate`), which also works at TCP listeners with `tls`.
 
+    At TCP listeners, the key can also come from [a connection's first
+    bytes](stickiness.md#keys-in-a-tcp-connection): the client id of MQTT (`mqtt`), or the user name
+    of RDP (`rdp`).
+
     Keys are also learned from responses, and pinned to the backend that sent them: from
     `Set-Cookie: NAME=` for `app-cookie`, `query` and `path` rules with that name, from the
     response's header for `header`, and from its SOAP Header for `soap`. Unless the pool
@@ -115,7 +119,7 @@ class StickySettings(Table):
     name: Annotated[str, _STICKY_NAME] | None = if_unset("`MESHLB` for `cookie`, else none")
     """The name of the cookie, header or parameter (`jsessionid` for `;jsessionid=`). For
     `soap` it is the element's name, as `{namespace}local`. It is optional for `cookie`, not allowed
-    for `source-ip`, `url-path` and `certificate`, and required otherwise.
+    for `source-ip`, `url-path`, `certificate`, `mqtt` and `rdp`, and required otherwise.
 
     If several pools use the same cookie name on the same host name, even on different ports, the
     second cookie is named `NAME+POOL`. If a site is served by both HTTPS and plain HTTP, the cookie

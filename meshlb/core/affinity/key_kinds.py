@@ -17,7 +17,14 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final, Protocol
 from urllib.parse import unquote_to_bytes
 
-from meshlb.core.affinity.key_form import decode_parameter, decode_path
+from meshlb.core.affinity.key_form import KeyForm, decode_parameter, decode_path
+from meshlb.core.protocols.first_bytes import (
+    KeyReader,
+    key_of,
+    read_mqtt_client_id,
+    read_rdp_user,
+    without_key,
+)
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_cookie
 from meshlb.core.protocols.http.set_cookie import SetCookie
@@ -36,6 +43,7 @@ class KeyCarrier(enum.Enum):
     BODY = enum.auto()
     ADDRESS = enum.auto()
     CERTIFICATE = enum.auto()
+    FIRST_BYTES = enum.auto()
 
 
 class KeyOptions(Protocol):
@@ -60,6 +68,10 @@ class KeyOptions(Protocol):
     @property
     def is_by_host(self) -> bool:
         """Whether the key is the request's host, which an absolute-form target may give."""
+
+    @property
+    def form(self) -> KeyForm:
+        """The steps that turn the text which the rule has found into its key."""
 
 
 _FindIssued = Callable[[KeyOptions, Iterable[SetCookie], Mapping[str, bytes]], list[bytes]]
@@ -104,6 +116,8 @@ class KeyKind:
     """Returns the raw key in a request."""
     find_in_client: Callable[[KeyOptions, bytes], bytes] | None = None
     """Returns the key from the client's connection instead, so that the kind works without HTTP."""
+    read_first_bytes: KeyReader | None = None
+    """Finds the key in what a TCP client sends first; None if the key is elsewhere."""
     target_regex: bytes = b"%b"
     """A regex that finds the key in a target, from its start, in linear time. `%b` stands for the
     rule's name.
@@ -137,6 +151,8 @@ class KeyKind:
     @property
     def is_text(self) -> bool:
         """Whether the key is a text that a client or an application has chosen."""
+        if self.carrier is KeyCarrier.FIRST_BYTES:
+            return True
         return self.find_in_client is None and self.carrier is not KeyCarrier.LB_COOKIE
 
 
@@ -169,6 +185,20 @@ def _issued_for_links(
     """
     name = rule.token.lower()
     return [cookie.value.strip(b'"') for cookie in cookies if cookie.name.lower() == name]
+
+
+def _kind_in_first_bytes(reader: KeyReader, *, name: str, described_as: str) -> KeyKind:
+    """Return the kind whose keys `reader` finds; `name` keeps them apart from all other keys."""
+    return KeyKind(
+        carrier=KeyCarrier.FIRST_BYTES,
+        recorded_as=KeySource.HEADER,
+        name_syntax=None,
+        default_name=name,
+        described_as=described_as,
+        read_first_bytes=reader,
+        find_in_client=lambda rule, client: rule.form.key_in(key_of(client, reader)),
+        is_personal=True,
+    )
 
 
 _TOKEN: Final = NameSyntax(
@@ -219,7 +249,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
         name_syntax=None,
         default_name="(certificate)",
         described_as="the client's certificate",
-        find_in_client=lambda _, client: identity_of(client).fingerprint,
+        find_in_client=lambda _, client: identity_of(without_key(client)).fingerprint,
         is_personal=True,
     ),
     StickyBy.URL_PATH: KeyKind(
@@ -271,6 +301,12 @@ KINDS: Final[Mapping[str, KeyKind]] = {
         find_issued=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
         is_issued=True,
         is_echoed=True,
+    ),
+    StickyBy.MQTT: _kind_in_first_bytes(
+        read_mqtt_client_id, name="(mqtt)", described_as="the MQTT client id"
+    ),
+    StickyBy.RDP: _kind_in_first_bytes(
+        read_rdp_user, name="(rdp)", described_as="the RDP user name"
     ),
 }
 

@@ -12,6 +12,7 @@ from itertools import dropwhile, takewhile
 
 from meshlb.core.affinity import issued_session_ids
 from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.protocols.first_bytes import KeyReader
 from meshlb.model import StickyBy
 
 
@@ -60,6 +61,12 @@ def http_routing_rules(
         yield rule
         if rule.kind.is_always_found:
             return
+
+
+def first_bytes_readers(rules: Sequence[KeyRule]) -> tuple[KeyReader, ...]:
+    """Return the readers of the reachable rules whose key is in a TCP client's first bytes."""
+    reachable = takewhile(lambda rule: not rule.kind.is_always_found, rules)
+    return tuple(filter(None, (rule.kind.read_first_bytes for rule in reachable)))
 
 
 def rules_for_application_keys(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:

@@ -177,7 +177,8 @@ def extract_key(rule: KeyRule, request: RequestHead | None, client: bytes) -> by
 
     Args:
         request: the head; None for a plain TCP connection, which has only its `client`.
-        client: the client's IP address, as text; a `TlsClient` also carries its certificate.
+        client: the client's IP address, as text; a `TlsClient` also carries its certificate, and a
+            `KeyedClient` the key from its first bytes.
 
     Returns:
         The value; None if it is missing or empty.

@@ -40,6 +40,7 @@ from meshlb.node.config.parts import ConfigParts
 from meshlb.node.serving import Serving
 from meshlb.outcomes import REDIS_PORT, Reason
 from meshlb.proxy.admission.overload_queue import SHED_REASONS
+from meshlb.proxy.listeners.first_bytes import WaitOutcome
 from meshlb.proxy.listeners.handshakes import FAILURES
 from meshlb.text.terminal import legible
 from meshlb.upstream.backend import is_endpoint
@@ -99,6 +100,9 @@ counter meshlb_tls_handshakes{listener, kind}: TLS handshakes completed with cli
   resumed.
 counter meshlb_tls_handshakes_failed{listener, reason}: Failed TLS handshakes with clients,
   including ClientHellos that could not be read for passthrough.
+counter meshlb_connection_keys{listener, outcome}: TCP clients in whose first bytes an `mqtt` or
+  `rdp` rule has `found` a key. The next rule decides if the key is `absent`, `too-far` (beyond 16
+  KiB) or `timed-out`. Clients that have `broken-off` or were `crowded-out` reach no backend.
 gauge meshlb_certificate_expiry_timestamp_seconds{path}: Expiry of each certificate that this node
   presents to clients, members or backends, in Unix time. It follows the certificate in use.
 gauge meshlb_acme_certificate_expiry_timestamp_seconds{name}: Expiry of the ACME certificate for a
@@ -476,6 +480,12 @@ def _listener_metrics(proxy: ProxyCounters) -> dict[str, MetricValues]:
             ((name, reason), stats.handshakes_failed[reason])
             for name, stats in listeners.items()
             for reason in FAILURES
+        ],
+        "meshlb_connection_keys": [
+            ((name, outcome.value), stats.connection_keys[outcome.value])
+            for name, stats in listeners.items()
+            if stats.connection_keys  # Most listeners read no keys, and need no series.
+            for outcome in WaitOutcome
         ],
         "meshlb_accepting_paused": {name: stats.pauses for name, stats in listeners.items()},
         "meshlb_accepting_full": [

@@ -505,9 +505,13 @@ class ConfigPusher:
         )
 
     def _explain_fault(self, name: NodeName, fault: str) -> str:
-        """Return a member's error message, reworded if its cause is a release up to 0.3.2."""
+        """Return a member's error message, reworded if its cause is an earlier release."""
         if ": include: unknown key" in fault:
             return f"runs {self._release_of(name)}, which has no `include`: upgrade it first"
+        # This node has accepted the same choice, so the member's release does not know it yet.
+        setting, is_unknown_choice, _ = fault.partition(": expected one of ")
+        if is_unknown_choice and ".sticky[" in setting:
+            return f"{setting}: {self._release_of(name)} lacks this value: upgrade the node first"
         return fault
 
     def _release_of(self, name: NodeName) -> str:

@@ -141,7 +141,7 @@ class RequestRecorder:
         self.connection_log.log_refusal(protocol, client, reason, self._reactor.now)
 
     def log_failed_handshake(self, client: str, reason: Reason, ended_by: EndedBy) -> None:
-        """Log a failed TLS handshake, if this is a TCP listener with an access log.
+        """Log a failed handshake, if this is a TCP listener with an access log.
 
         Such a listener logs a line for every connection.
         """

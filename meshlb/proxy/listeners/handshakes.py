@@ -5,8 +5,9 @@ ClientHello names the server. Each step owns the socket until it has its result,
 both. It knows the listener's context, but not the next step. A client that disconnects without
 sending a byte has only checked whether the port is open.
 
-A client has `timeouts.idle` for each step. Only the client's own time counts: the clock stops while
-the node has not read what the client has sent, because thousands may arrive at once.
+A client has `timeouts.idle` for each of these steps. Only the client's own time counts: the clock
+stops while the node has not read what the client has sent, because thousands may arrive at once.
+The module `first_bytes` has one more step, for TCP clients.
 
 Under load, expensive steps are queued, and the scheduler later runs each by calling `take_turn`.
 Before its first step, a client waits in the listener's `OverloadQueue`, which may shed it, that is,
@@ -23,7 +24,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.core.protocols.proxy_protocol import (
@@ -63,7 +64,7 @@ from meshlb.proxy.fast_path.loading import enable_fast_path_for_tls
 from meshlb.records import dataclass
 
 HANDSHAKES_SHARE: Final = 0.5
-"""The share of a full listener's clients that may be in a TLS handshake.
+"""The share of a full listener's clients that may be in a TLS handshake, or yet to send their key.
 
 Beyond it, the oldest stalled handshakes are evicted in favour of waiting clients, so that silent
 connections cannot keep others out. A listener that is not full closes none.
@@ -116,18 +117,24 @@ class Handshake(ReactorStream, Generic[Result]):
     __slots__ = ("_context", "_deadline", "_on_done", "_tcp_sock")
 
     def __init__(
-        self, context: ListenerContext, sock: socket.socket, on_done: Callable[[Result], None]
+        self,
+        context: ListenerContext,
+        sock: socket.socket,
+        on_done: Callable[[Result], None],
+        *,
+        timeout_s: float | None = None,
     ) -> None:
         """Own `sock` until `on_done` is called with the result.
 
-        The subclass has to register the socket with the reactor.
+        The subclass has to register the socket with the reactor. `timeout_s` is the client's time
+        for this step, if that is not `timeouts.idle`.
         """
         super().__init__(context.reactor, sock)
         self._context = context
         self._on_done = on_done
         self._tcp_sock = sock
         """The TCP socket itself. `_sock` becomes the TLS channel once a TLS handshake has begun."""
-        self._deadline = self._reactor.now + context.settings.timeouts.idle_s
+        self._deadline = self._reactor.now + (timeout_s or context.settings.timeouts.idle_s)
         self.schedule_check(self._deadline)
 
     @abstractmethod
@@ -170,6 +177,11 @@ class Handshake(ReactorStream, Generic[Result]):
             return now + STALLED_AFTER_S
         self.fail(TIMED_OUT)
         return None
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the client, and not this node, has made no progress for `STALLED_AFTER_S`."""
+        return self._reactor.now >= self.progress_at + STALLED_AFTER_S and not self._has_unread()
 
     def _has_unread(self) -> bool:
         """Return whether the client has sent bytes that this node has not read yet."""
@@ -382,16 +394,16 @@ to answer with, if the client has sent plain HTTP.
 """
 
 
-class TlsHandshakes:
-    """The TLS handshakes of one listener that are in progress."""
+class ListenerHandshakes:
+    """The TLS handshakes and the waits for a key that are in progress at one listener."""
 
     def __init__(self) -> None:
-        self._in_progress: dict[TlsHandshake, None] = {}
+        self._in_progress: dict[Handshake[Any], None] = {}
         """The handshakes, oldest first; the dictionary serves as an ordered set."""
         self.passes_through: Callable[[str], object] | None = None
         """Says whether TLS is passed through for an SNI name; None without any passthrough."""
 
-    def add(self, handshake: "TlsHandshake") -> None:
+    def add(self, handshake: Handshake[Any]) -> None:
         """Add a handshake."""
         self._in_progress[handshake] = None
 
@@ -415,7 +427,7 @@ class TlsHandshakes:
         for handshake in list(islice(stalled, slots_needed)):
             handshake.fail(CROWDED_OUT)
 
-    def remove(self, handshake: "TlsHandshake") -> None:
+    def remove(self, handshake: Handshake[Any]) -> None:
         """Remove a handshake that has ended."""
         self._in_progress.pop(handshake, None)
 
@@ -482,7 +494,7 @@ class TlsHandshake(Handshake[TlsResult]):
         *,
         client: str,
         tls: ServerTls,
-        listener_handshakes: TlsHandshakes,
+        listener_handshakes: ListenerHandshakes,
         handoff: FastPathHandshake | None,
     ) -> None:
         """Take ownership of `sock`, and start or continue its handshake.
@@ -526,9 +538,8 @@ class TlsHandshake(Handshake[TlsResult]):
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the client, and not this node, has made no progress for `STALLED_AFTER_S`."""
-        is_late = self._reactor.now >= self.progress_at + STALLED_AFTER_S
-        return is_late and not self._is_queued and not self._has_unread()
+        """Whether the client has stalled; a handshake that is queued waits for this node."""
+        return not self._is_queued and super().is_stalled
 
     def _has_unread(self) -> bool:
         """Return whether the client has sent new bytes; those already peeked at do not count."""

@@ -1,8 +1,8 @@
 """Leads a new connection through its first steps, to the object that serves it.
 
 The order is: a PROXY header, the listener's admission checks (`NewClientGate`), a TLS handshake or
-reading the SNI name, and then HTTP/1, HTTP/2 or a tunnel. `handshakes` performs the steps; a reload
-may happen during any of them.
+reading the SNI name, and then HTTP/1, HTTP/2 or a tunnel, which may first wait for its session key.
+`handshakes` and `first_bytes` perform the steps; a reload may happen during any of them.
 
 Throughout, `client` is the client's IP address, as the PROXY header gives it if there is one.
 `address_pair` is the source and destination in that header; None means those of the socket. The
@@ -15,7 +15,9 @@ from functools import partial
 from typing import Final
 
 from meshlb.config.schema import ListenerSettings
+from meshlb.core.affinity.rule_order import first_bytes_readers
 from meshlb.core.affinity.split import Split
+from meshlb.core.protocols.first_bytes import FoundKey, KeyReader
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
 from meshlb.net.containment import abort_after_bug
@@ -27,14 +29,15 @@ from meshlb.proxy.admission.access_policy import credentials_of
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http2.connection import Http2Connection
+from meshlb.proxy.listeners.first_bytes import FirstBytes, FirstBytesHandshake
 from meshlb.proxy.listeners.forward_proxy import ForwardConnection
 from meshlb.proxy.listeners.handshakes import (
     FastPathHandshake,
+    ListenerHandshakes,
     ProxyHandshake,
     ServerNameResult,
     SniHandshake,
     TlsHandshake,
-    TlsHandshakes,
     TlsResult,
     drop_client_after_bug,
 )
@@ -48,6 +51,11 @@ NO_HELLO: Final = ServerNameResult(None, b"")
 """The ClientHello of a client whose TLS is not passed through: no SNI name, no bytes read."""
 
 
+def _key_readers_of(target: Pool | Split[Pool]) -> tuple[KeyReader, ...]:
+    # The pools of a split have the same sticky rules.
+    return first_bytes_readers((target if isinstance(target, Pool) else target.pools[0]).rules)
+
+
 class ProtocolChoice:
     """Sets up the new connections of one listener, and hands them to the C fast path if it can.
 
@@ -59,7 +67,7 @@ class ProtocolChoice:
         """Start without handshakes. Call `apply` next."""
         self._context = context
         self._reactor = context.reactor
-        self._handshakes = TlsHandshakes()
+        self._handshakes = ListenerHandshakes()
 
     def apply(
         self, settings: ListenerSettings, pools: ListenerPools, *, tls: ServerTls | None
@@ -74,6 +82,8 @@ class ProtocolChoice:
             settings.proxy_protocol or settings.sni or tls or self._context.gate.checks_address
         )
         """Whether a new connection speaks HTTP/1 at once, without any handshake or check."""
+        self._key_readers = _key_readers_of(pools.target) if settings.protocol == "tcp" else ()
+        """The readers for a TCP client's first bytes; empty if no sticky rule needs those."""
 
         context = self._context
         self._tcp_plan = tcp_plan = TcpPlan(
@@ -82,7 +92,7 @@ class ProtocolChoice:
         can_use_tcp_plan = (
             self._reactor.fast_path is not None
             and settings.protocol == "tcp"
-            and not (settings.sni or tls)
+            and not (settings.sni or tls or self._key_readers)
             and isinstance(pools.target, Pool)
             and tcp_plan.use_pool(pools.target)
         )
@@ -272,8 +282,39 @@ class ProtocolChoice:
             self._start_stream(
                 sock, partial(self._make_http1_connection, sock, client, address_pair)
             )
+        elif self._key_readers:
+            self._await_key(sock, client, address_pair)
         else:
             self._start_tunnel(sock, client, address_pair, self._pools.target, NO_HELLO)
+
+    def _await_key(
+        self, sock: SocketChannel, client: str, address_pair: AddressPair | None
+    ) -> None:
+        """Read the session key from a TCP client's first bytes, and then start its tunnel."""
+        assert isinstance(sock, socket.socket)
+        context = self._context
+        began_at = self._reactor.now
+        expected_proxy_header = context.settings.proxy_protocol
+
+        def on_done(first_bytes: FirstBytes) -> None:
+            if context.settings.proxy_protocol != expected_proxy_header:
+                self._deny(sock, client)  # Since a reload, `client` may be the wrong address.
+            elif self._is_still_admitted(sock, client, began_at):
+                target = self._pools.target
+                sent = ServerNameResult(None, first_bytes.received)
+                self._start_tunnel(sock, client, address_pair, target, sent, key=first_bytes.key)
+
+        self._start_stream(
+            sock,
+            lambda: FirstBytesHandshake(
+                context,
+                sock,
+                on_done,
+                client=client,
+                readers=self._key_readers,
+                listener_handshakes=self._handshakes,
+            ),
+        )
 
     def _make_http1_connection(
         self, sock: SocketChannel, client: str, address_pair: AddressPair | None
@@ -290,15 +331,18 @@ class ProtocolChoice:
         pool: Pool | Split[Pool],
         hello: ServerNameResult,
         failed_attempt: FailedAttempt | None = None,
+        *,
+        key: FoundKey | None = None,
     ) -> None:
         """Start a tunnel to `pool` for a client that has already sent `hello`.
 
         `failed_attempt` is the attempt to connect that the C code has already made, if any.
+        `key` is the session key in the client's first bytes, if one was found.
         """
         self._start_stream(
             sock,
             lambda: TcpClient(
-                self._tcp_plan, sock, client, address_pair, pool, hello, failed_attempt
+                self._tcp_plan, sock, client, address_pair, pool, hello, failed_attempt, key
             ),
         )
 

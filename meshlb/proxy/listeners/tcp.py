@@ -1,6 +1,6 @@
 """Serves a client of a TCP listener: chooses a backend once, then starts a tunnel.
 
-The client's bytes are not read before the backend is connected, so nothing has to be buffered. If
+Nothing is read from the client here; what an earlier step has read is sent to the backend first. If
 the C fast path is compiled, it makes the first attempt to connect (see `tcp_plan`). All other
 attempts run in a trio task, which follows `Dispatch`, the state machine for retries and failover.
 
@@ -24,6 +24,7 @@ from meshlb.core.affinity.dispatch import (
 )
 from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
+from meshlb.core.protocols.first_bytes import FoundKey, KeyedClient
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import Cause
 from meshlb.net.containment import abort_after_bug, run_or_abort
@@ -75,6 +76,7 @@ class TcpClient(ReactorStream):
         target: Pool | Split[Pool],
         hello: ServerNameResult,
         failed_attempt: FailedAttempt | None = None,
+        key: FoundKey | None = None,
     ) -> None:
         """Take ownership of `sock`, and start choosing a backend immediately.
 
@@ -83,8 +85,9 @@ class TcpClient(ReactorStream):
             client: the client's IP address.
             address_pair: the source and destination in the client's PROXY header, if any.
             target: the client's pool, or a weighted split between several pools.
-            hello: with TLS passthrough, the SNI name and the bytes that were read to find it.
+            hello: the bytes that have been read already, and with TLS passthrough the SNI name.
             failed_attempt: the attempt to connect that the C code has already made, if any.
+            key: the session key in the bytes that have been read, if any.
         """
         context = plan.context
         super().__init__(context.reactor, sock)
@@ -100,6 +103,8 @@ class TcpClient(ReactorStream):
         credentials = credentials_of(context, self._client, sock, secure=not self.is_plain)
         self._credentials = credentials._replace(target=hello.name) if hello.name else credentials
         """What the access rules check. Its `target` is the SNI name, with TLS passthrough."""
+        if key is not None:  # Only the sticky rules get the key; the tunnel keeps just its hash.
+            self._client = KeyedClient.of(self._client, key)
         self._started_at = self.progress_at
         self._context = context
         self._plan = plan

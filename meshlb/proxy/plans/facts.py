@@ -188,7 +188,8 @@ _is_plain_name = re.compile(rb"[\w.~-]+").fullmatch
 def fact_of_rule(rule: KeyRule) -> Piece | None:
     """Return a fact that determines the session key that the sticky `rule` extracts.
 
-    Return None if the key is in the body, so that the request's head does not determine it.
+    Return None if the key is not in the request's head: it is in the body, or only TCP clients have
+    one.
     """
     # The carrier is the part of the request that has the key; `rule.token` is the name to look for
     # there.
@@ -201,6 +202,7 @@ def fact_of_rule(rule: KeyRule) -> Piece | None:
         KeyCarrier.ADDRESS: Piece(Fact.ADDRESS),
         KeyCarrier.CERTIFICATE: CERTIFICATE_FINGERPRINT,
         KeyCarrier.BODY: None,
+        KeyCarrier.FIRST_BYTES: None,
     }[carrier]
     # These rules derive the key from the value, so the fact is the derived key.
     if rule.regex is not None or rule.is_by_host:

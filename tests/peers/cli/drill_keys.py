@@ -2,6 +2,8 @@
 
 from tests.fakes.soap import GROUP_ID
 
+MQTT = r"send = '\x10\x22\x00\x04MQTT\x04\x00\x00\x00\x00\x16{session}'"
+RDP = r"send = '\x03\x00\x00\x34\x2f\xe0\x00\x00\x00\x00\x00Cookie: mstshash={session}\r\n'"
 ROOMS = "\nroom_size = 2"
 KEYS = [
     ("cookie", "", ""),
@@ -13,6 +15,8 @@ KEYS = [
     ("path", ', name = "id"', 'path = "/cart;id={session}.a"'),
     ("soap", f', name = "{GROUP_ID}"', 'path = "/digest"\nsend = "@call.xml"'),
     ("certificate", "", ""),
+    ("mqtt", "", MQTT),
+    ("rdp", "", RDP),
     ("url-path", ", shared = true", 'path = "/doc-{session}?a=1"' + ROOMS),
     ("url-path", ", regex = '^/rooms/([^/]+)'", 'path = "/rooms/a.{session}/b"' + ROOMS),
 ]

@@ -4,11 +4,12 @@ import json
 from pathlib import Path
 from typing import Any
 
+from meshlb.core.affinity.key_kinds import KINDS, KeyCarrier
 from tests.fakes.certificates import Authority
 from tests.fakes.soap import GROUP_ID, element, envelope
 from tests.peers.cli.drill_keys import KEYS
 from tests.peers.conftest import StartBackends, StartNode
-from tests.peers.harness.backends import Backend
+from tests.peers.harness.backends import Backend, python_backend, start
 from tests.peers.harness.child import PYTHON, Child
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.ports import free_port
@@ -45,10 +46,17 @@ def test_every_kind_of_sticky_rule_can_be_drilled(
     backends, authority = start_backends("plain", 2), Authority(tmp_path)
     site, agent = authority.sign("shop.example"), authority.sign("agent")
     (tmp_path / "call.xml").write_text(envelope(element(GROUP_ID, "urn:{session}")))
-    tables, text = "", 'seconds = 1\ntimeout = 60\nbackend_header = "X-Backend"\n'
+    tables, text = "", "seconds = 1\ntimeout = 60\n"
+    echoes = [python_backend("named_echo", name, tmp_path) for name in ("e1", "e2")]
+    start(echoes)
     for number, (by, options, traffic) in enumerate(KEYS):
         name, tls = f"{by}-{number}", ""
         text += f'[[traffic]]\nname = "{name}"\nlistener = "{name}"\npool = "{name}"\n{traffic}\n'
+        if KINDS[by].carrier is KeyCarrier.FIRST_BYTES:
+            text += "backend_pattern = '^(e.)\\n'\n"
+            tables += listener_and_pool(name, f'by = "{by}"', echoes, 'protocol = "tcp"')
+            continue
+        text += 'backend_header = "X-Backend"\n'
         if by == "certificate":
             tls = f'tls.cert = "{site.cert}"\ntls.key = "{site.key}"\n'
             tls += f'tls.client_ca = "{authority.ca}"'

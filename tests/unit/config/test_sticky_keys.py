@@ -26,6 +26,7 @@ REFUSED = {
     "max_age: would move": pool('{ by = "url-path", shared = true, max_age = "1d" }'),
     "save_time: has no effect": pool('{ by = "url-path", save_time = "1s" }'),
     "name: not used": pool('{ by = "url-path", name = "a" }'),
+    'not used with `by = "mqtt"`': pool('{ by = "mqtt", name = "username" }'),
     "regex: only for": pool('{ by = "source-ip", regex = "a" }'),
     "learn: only for": pool('{ by = "app-cookie", name = "a", learn = "id" }'),
     "learn: the `cookie` rule": pool('{ by = "cookie" }, { by = "url-path", learn = "id" }'),
@@ -82,3 +83,29 @@ def test_values_that_an_earlier_release_lacks_are_named() -> None:
     app = {"balance": "least-sessions", "sticky": [{"by": "path"}, {"by": "url-path"}]}
     faults = unknown_options("0.5.1", {"pool": {"app": app}}, Path())
     assert [each.split()[0] for each in faults] == ["pool.app.balance", "pool.app.sticky[1].by"]
+
+
+TCP = 'protocol = "tcp"\npool = "a"'
+DEVICE = '{ by = "mqtt", ignore_case = true }'
+
+
+@pytest.mark.parametrize(
+    ("listener", "rules", "expected"),
+    [
+        (TCP, DEVICE, []),
+        ('protocol = "tcp"\nsplit = { a = 1, b = 1 }', DEVICE, []),
+        (TCP, f'{{ by = "source-ip" }}, {DEVICE}', ["is never used"]),
+        ('pool = "a"', DEVICE, ["finds no key"]),
+        ('protocol = "udp"\npool = "a"\nfrom = ["10.0.0.0/8"]', DEVICE, ["not pinned", "no key"]),
+        (f'{TCP}\nsni = [{{ names = ["a.test"], pool = "a" }}]', DEVICE, ["not pinned", "no key"]),
+    ],
+)
+def test_a_rule_on_first_bytes_that_no_client_reaches_gets_a_warning(
+    tmp_path: Path, listener: str, rules: str, expected: list[str]
+) -> None:
+    file = tmp_path / "node.toml"
+    pools = pool(rules, 'health.protocol = "tcp"') + pool(rules, name="b")
+    file.write_text(f'[[listener]]\nname = "a"\nbind = "127.0.0.1:1883"\n{listener}\n{pools}')
+    found = [warning for warning in warnings(load(file)) if "pool.a" in warning]
+    assert len(found) == len(expected), found
+    assert all(part in warning for part, warning in zip(expected, found, strict=True))

@@ -23,6 +23,7 @@ from meshlb.config.loader import parse
 from meshlb.config.schema import ListenerSettings, PoolSettings, Table
 from meshlb.config.schema.route import ACTIONS, POOL_SPLIT_OR_FILES
 from meshlb.config.values.kinds import ValueKind, show_duration, show_size
+from meshlb.core.affinity.key_kinds import KINDS
 from meshlb.errors import ConfigError
 from tests.peers.twins.origins import PROBE_PATH
 
@@ -340,7 +341,7 @@ def _complete(document: Document) -> None:
         for rule in pool.get("sticky", ()):
             if rule["by"] == "soap":
                 rule["name"] = "{urn:app}sid"
-            if rule["by"] not in ("cookie", "source-ip", "certificate", "url-path"):
+            if KINDS[rule["by"]].default_name is None:
                 rule.setdefault("name", "X-Session" if rule["by"] == "header" else "sid")
             if rule.get("partitioned"):
                 rule["same_site"] = "none"

@@ -325,7 +325,7 @@ class HandshakeInProgress:
     [(tls_handshake.EXAMINED_MAX - 1, True), (tls_handshake.EXAMINED_MAX, False)],
 )
 def test_only_the_oldest_handshakes_are_searched_for_a_stalled_one(older, is_found):
-    handshakes = tls_handshake.TlsHandshakes()
+    handshakes = tls_handshake.ListenerHandshakes()
     for _ in range(older):
         handshakes.add(HandshakeInProgress(is_stalled=False))
     handshakes.add(stalled := HandshakeInProgress(is_stalled=True))
@@ -338,7 +338,7 @@ def test_only_the_oldest_handshakes_are_searched_for_a_stalled_one(older, is_fou
     [(5, 5, 0), (8, 2, 3), (2_000, 0, tls_handshake.EVICTED_AT_ONCE_MAX)],
 )
 def test_a_full_listener_closes_only_the_handshakes_beyond_their_share(stalled, others, closed):
-    handshakes = tls_handshake.TlsHandshakes()
+    handshakes = tls_handshake.ListenerHandshakes()
     begun = [HandshakeInProgress(is_stalled=True) for _ in range(stalled)]
     for each in begun:
         handshakes.add(each)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config.schema import PoolSettings
+from meshlb.core.protocols.first_bytes import FoundKey, KeyedClient
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, TlsClient
 from meshlb.model import StickyBy
 from meshlb.upstream.pool import _make_key_rules
@@ -28,6 +29,8 @@ def recorded(options: dict) -> dict[str, str]:
     head.soap_elements = {"{urn:a}Id": b"K%20l"}
     client = TlsClient(b"192.0.2.1")
     client.identity = ClientIdentity(fingerprint=b"0123abcd")
+    if (reader := rule.kind.read_first_bytes) is not None:
+        client = KeyedClient.of(client, FoundKey(reader, b"M%20n"))
     pool = FakePool(rule)
     pool.table.is_strict = True  # So that the key of a new cookie is proposed, too.
     proposal = pool.chooser.route(head, client, NOW).proposal
