@@ -52,6 +52,7 @@ NO_EFFECT: Final = {
             stick store-\S+; http-request wait-for-handshake;
             http-request set-header X-Forwarded-Proto https if \{ ssl_fc \};
             tcp-request inspect-delay; tcp-request content accept if \{ req.ssl_hello_type 1 \};
+            tcp-request content accept if RDP_COOKIE;
             server: (check-send-proxy|(check-)?sni-auto|stick|ws auto)""",
         DISABLES_ABSENT_FEATURE: r"""
             no (?!option (redispatch|abortonclose))\S+; option disable-h2-upgrade;

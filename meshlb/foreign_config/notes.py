@@ -43,7 +43,7 @@ _LABELS: Final = (ROUTE_LOST, CLOSED, NOT_STICKY, _OPEN_NOW)
 """The labels, in the order in which their notes are printed."""
 
 _AFFINITY_OPTIONS: Final = re.compile(
-    r"(?:use-server|persist|balance rdp-cookie"  # HAProxy
+    r"(?:use-server|persist"  # HAProxy
     r"|jvm_route|session_sticky|consistent_hash|balancer_by_lua\w*"  # modules of nginx
     r"|persistence_(?:granularity|engine)|carp|(?:source|user)hash)(?![\w-])"  # keepalived, Squid
 )
@@ -209,7 +209,11 @@ def _abbreviated_list(texts: list[str], count_max: int) -> str:
 NO_COUNTERPART: Final = "has no counterpart in meshlb"
 
 SUPPORTED_KEYS_ADVICE: Final = NOT_STICKY + (
-    "meshlb recognises clients by a cookie, a header, a parameter, the path or their address"
+    "meshlb recognises clients by a cookie, a header, a parameter, the path, their address, an MQTT"
+    " client id or an RDP user name"
+)
+ROUTING_TOKEN_ADVICE: Final = NOT_STICKY + (
+    'meshlb follows no routing token of an RDP connection broker; `by = "rdp"` reads the user name'
 )
 SAME_KEY_NAME_ADVICE: Final = "meshlb finds a key only under the name that it was set with"
 DASHBOARD_ADVICE: Final = "the dashboard and the metrics are at http://127.0.0.1:7900/"

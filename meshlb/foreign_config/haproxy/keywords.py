@@ -23,9 +23,9 @@ from meshlb.foreign_config.notes import (
     REDIRECT_PREFIX_ADVICE,
     RESOLVER_ADVICE,
     ROUTE_LOST,
+    ROUTING_TOKEN_ADVICE,
     SESSION_TICKETS_ADVICE,
     SOURCE_ADDRESS_ADVICE,
-    SUPPORTED_KEYS_ADVICE,
     advice_table,
 )
 from meshlb.foreign_config.source import SourceKind
@@ -100,7 +100,7 @@ PROXY_KEYWORDS: Final = advice_table(
         "ignore-persist": "stickiness applies to every request of a pool",
         "log-format": defaults.LOG_FORMAT_ADVICE + HARMLESS,
         "monitor monitor-net monitor-uri": _MONITOR_ADVICE,
-        "persist": SUPPORTED_KEYS_ADVICE,
+        "persist": ROUTING_TOKEN_ADVICE,
         "rate-limit": NO_RATE_LIMIT_ADVICE,
         "retry-on": "meshlb repeats a request only if no backend can have started to process it",
         "source": SOURCE_ADDRESS_ADVICE,

@@ -573,17 +573,19 @@ class _PoolReader:
             rules.append({"by": "source-ip", "ttl": HASHED_TTL_S})
         elif algorithm == "uri":
             self._read_uri_hash(rules, line)
-        elif algorithm in ("hash", "url_param") or "(" in algorithm:  # `(` is as in `hdr(NAME)`.
+        elif algorithm in ("hash", "url_param", "rdp-cookie") or "(" in algorithm:  # `hdr(NAME)`
             self._read_hash(rules, line)
         elif algorithm not in ("roundrobin", "static-rr", "random"):
             self.notes.add_for_line(line, "meshlb sends new sessions to the backends in turn")
 
     def _read_hash(self, rules: list[Options], line: Line) -> None:
-        """Convert `balance hash SAMPLE`, `balance url_param NAME` or `balance hdr(NAME)`."""
+        """Convert `balance` with `hash SAMPLE`, `url_param NAME`, `hdr(NAME)` or `rdp-cookie`."""
         argument = "".join(line.words[2:3])
-        sample = {"hash": argument, "url_param": f"urlp({argument})"}.get(
-            line.first_argument, line.first_argument
-        )
+        sample = {
+            "hash": argument,
+            "url_param": f"urlp({argument})",
+            "rdp-cookie": "rdp_cookie(mstshash)",
+        }.get(line.first_argument, line.first_argument.replace("rdp-cookie(", "rdp_cookie("))
         if argument == "use_domain_only":  # Hash only the `example` of `www.example.com`.
             sample += ",field(-2,.)"
         keys = self._keys_of_sample(sample)

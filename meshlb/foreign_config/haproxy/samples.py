@@ -17,7 +17,7 @@ from typing import Final
 
 from meshlb.foreign_config.haproxy.conditions import acls_of
 from meshlb.foreign_config.haproxy.syntax import Line, word_after
-from meshlb.foreign_config.notes import NOT_STICKY
+from meshlb.foreign_config.notes import NOT_STICKY, ROUTING_TOKEN_ADVICE
 from meshlb.foreign_config.session_keys import (
     HOST,
     PATH,
@@ -57,7 +57,7 @@ _LAST_GROUP: Final = re.compile(r"(.*)\((?:\.\*|\[\^((?:\\.|[^]\\])+)\]\+)\)")
 """Splits a key's regular expression that ends with `(.*)` or `([^…]+)` into what precedes that
 group, and the characters that the group excludes.
 """
-_may_find_nothing = re.compile(r"(?:req[._])?(?:cook|f?hdr|urlp|url_param)").match
+_may_find_nothing = re.compile(r"(?:req[._])?(?:cook|f?hdr|urlp|url_param|payload|rdp)").match
 """Matches the fetches that find nothing in some requests."""
 _CLIENT_ADDRESS: Final = ForeignKey("source-ip")
 _FORWARDED_ADVICE: Final = (
@@ -191,12 +191,25 @@ def keys_of(sample: str, assigned: AssignedValues) -> Keys:
         (name, *(word.strip("\"'") for word in _ARGUMENT.findall(f"{arguments},") if arguments))
         for name, arguments in _CALL.findall(sample)
     ] or [("",)]
-    keys = _keys_of_fetch((re.sub(r"^req[._]", "", fetch[0]), *fetch[1:]), assigned)
+    fetch = (re.sub(r"^req[._]", "", fetch[0]), *fetch[1:])
+    if fetch[:2] == ("payload", "0") and converters and _is_mqtt_client_id(converters[0]):
+        keys: Keys = [ForeignKey("mqtt")]
+        del converters[0]
+    else:
+        keys = _keys_of_fetch(fetch, assigned)
     for converter in converters:
         keys = distinct_keys(
             converted for key in keys for converted in _apply_converter(key, converter)
         )
     return keys
+
+
+def _is_mqtt_client_id(call: Sequence[str]) -> bool:
+    """Return whether a converter reads the client id of a CONNECT packet, whose type is 1."""
+    return [word.lower() for word in call] in (
+        ["mqtt_field_value", "connect", "client_identifier"],
+        ["mqtt_field_value", "1", "client_identifier"],
+    )
 
 
 def _keys_of_fetch(call: Sequence[str], assigned: AssignedValues) -> Keys:
@@ -230,6 +243,10 @@ def _keys_of_fetch(call: Sequence[str], assigned: AssignedValues) -> Keys:
             return keys_of_concatenation([[HOST], [TARGET]])
         case ("query",):
             return [QUERY]
+        case ("rdp_cookie", name) if name.lower() == "mstshash":
+            return [ForeignKey("rdp")]
+        case ("rdp_cookie",):
+            return [ForeignKey("rdp", note=ROUTING_TOKEN_ADVICE)]
         case ("str" | "int", *_):
             return []  # A constant comes from no part of the request.
     return [UNKNOWN]

@@ -87,7 +87,7 @@ def test_harmless_lines_have_notes_but_are_not_losses(text: str) -> None:
         "global\n ssl-default-server-ciphers AES256\n",
         LOGGING_HAPROXY % "http-response set-header A %[res.ver]",
         LOGGING_HAPROXY % "http-request deny if { src_conn_cur gt 9 }",
-        LOGGING_HAPROXY % "" + " balance rdp-cookie\n",
+        LOGGING_HAPROXY % "" + " persist rdp-cookie\n",
         LOGGING_NGINX % "limit_conn a 1;",
         LOGGING_NGINX % "log_unknown a;",
         LOGGING_NGINX % "types { text/plain html; }",
