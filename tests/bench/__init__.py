@@ -13,6 +13,7 @@ run, unless another peer is named. `frame` says what a bench is.
 - Whole visits at three nodes (`visits`): CPU of each kind 1.0, of HAProxy, nginx or Squid.
 - 10,000 devices that send by UDP (`datagrams`): CPU of a datagram 0.7 of nginx, and at least its
   rate without loss, also with `transparent`.
+- A known MQTT device (`mqtt`): CPU of a connection 1.5 of HAProxy with the same rule.
 - With buffers, another request waits 1.0 of its time behind nginx (`slow_clients`).
 - WebSockets: added round trip and CPU of a message 1.0; bulk for a second of CPU 2; memory of an
   idle one with a pin 1,000 bytes.
