@@ -354,6 +354,7 @@ def _main_metrics(
         ],
         **_http_metrics(counters.proxy),
         **_listener_metrics(counters.proxy),
+        **_handshake_metrics(counters.proxy),
         **_overload_queue_metrics(counters.proxy),
         **_certificate_metrics(sources.config),
         **_backend_metrics(sources.serving, counters),
@@ -465,6 +466,31 @@ def _listener_metrics(proxy: ProxyCounters) -> dict[str, MetricValues]:
         ],
         "meshlb_http2_floods": sum(stats.floods for stats in listeners.values()),
         "meshlb_udp_dropped": proxy.datagrams_dropped,
+        "meshlb_accepting_paused": {name: stats.pauses for name, stats in listeners.items()},
+        "meshlb_accepting_full": [
+            ((name, reason), count)
+            for name, stats in listeners.items()
+            for reason, count in (
+                ("limit", stats.full_by_limit),
+                ("descriptors", stats.full_by_descriptors),
+            )
+        ],
+        "meshlb_requests_aborted": {name: stats.aborted for name, stats in listeners.items()},
+        "meshlb_connections_unserved": {name: stats.unserved for name, stats in listeners.items()},
+        "meshlb_relayed_bytes": {
+            "upstream": proxy.relayed_up_bytes,
+            "downstream": proxy.relayed_down_bytes,
+        },
+        "meshlb_access_log_lines_lost": proxy.access_lines_lost,
+        "meshlb_spans_lost": proxy.spans_lost,
+        "meshlb_internal_errors": bugs.total,
+        "meshlb_log_lines_dropped": proxy.log_lines_dropped + log_output.dropped(),
+    }
+
+
+def _handshake_metrics(proxy: ProxyCounters) -> dict[str, MetricValues]:
+    listeners = proxy.listeners
+    return {
         "meshlb_proxy_headers_refused": sum(
             stats.proxy_headers_refused for stats in listeners.values()
         ),
@@ -487,25 +513,6 @@ def _listener_metrics(proxy: ProxyCounters) -> dict[str, MetricValues]:
             if stats.connection_keys  # Most listeners read no keys, and need no series.
             for outcome in WaitOutcome
         ],
-        "meshlb_accepting_paused": {name: stats.pauses for name, stats in listeners.items()},
-        "meshlb_accepting_full": [
-            ((name, reason), count)
-            for name, stats in listeners.items()
-            for reason, count in (
-                ("limit", stats.full_by_limit),
-                ("descriptors", stats.full_by_descriptors),
-            )
-        ],
-        "meshlb_requests_aborted": {name: stats.aborted for name, stats in listeners.items()},
-        "meshlb_connections_unserved": {name: stats.unserved for name, stats in listeners.items()},
-        "meshlb_relayed_bytes": {
-            "upstream": proxy.relayed_up_bytes,
-            "downstream": proxy.relayed_down_bytes,
-        },
-        "meshlb_access_log_lines_lost": proxy.access_lines_lost,
-        "meshlb_spans_lost": proxy.spans_lost,
-        "meshlb_internal_errors": bugs.total,
-        "meshlb_log_lines_dropped": proxy.log_lines_dropped + log_output.dropped(),
     }
 
 

@@ -505,8 +505,8 @@ class ConfigPusher:
         )
 
     def _explain_fault(self, name: NodeName, fault: str) -> str:
-        """Return a member's error message, reworded if its cause is an earlier release."""
-        if ": include: unknown key" in fault:
+        """Return a member's error message, reworded if its cause is the member's release."""
+        if ": include: unknown key" in fault:  # Releases up to 0.3.2 say this.
             return f"runs {self._release_of(name)}, which has no `include`: upgrade it first"
         # This node has accepted the same choice, so the member's release does not know it yet.
         setting, is_unknown_choice, _ = fault.partition(": expected one of ")

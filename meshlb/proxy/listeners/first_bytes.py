@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from meshlb.core.protocols.first_bytes import FIRST_BYTES_MAX, FoundKey, KeyReader, NoKey, find_key
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.stream import ADDRESS_MOVE_IDLE_S
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
@@ -74,10 +75,13 @@ class FirstBytesHandshake(Handshake[FirstBytes]):
         self._readers = readers
         self._received = b""
         self._listener_handshakes = listener_handshakes
-        self._read()  # The first packet has often arrived already, which saves an event.
-        if not self.closed:
-            self.open()
-            listener_handshakes.add(self)
+        try:
+            self._read()  # The first packet has often arrived already, which saves an event.
+            if not self.closed:
+                self.open()
+                listener_handshakes.add(self)
+        except Exception:
+            abort_after_bug(self)
 
     def _read(self) -> None:
         try:

@@ -339,6 +339,8 @@ def _complete(document: Document) -> None:
         if "hash_by" in pool and "sticky" not in pool:
             pool["balance"] = "rendezvous"
         for rule in pool.get("sticky", ()):
+            if listener.get("protocol") == "tcp" and KINDS[rule["by"]].read_first_bytes:
+                rule["by"] = "source-ip"  # Idle connections would get their backend by a time-out.
             if rule["by"] == "soap":
                 rule["name"] = "{urn:app}sid"
             if KINDS[rule["by"]].default_name is None:
