@@ -19,6 +19,7 @@ MeshlbError
 ├── DownstreamError      the client: bad syntax, limits, time-outs        (has an HTTP status)
 ├── UpstreamError        the backend: refused, reset, invalid or late     (has an HTTP status)
 │   ├── SharedKeyError       many clients share its session, so no other backend may take over
+│   ├── LockedOutError       its sessions have `failover = false`, so no other may take over
 │   └── LongResponseHeadError
 ├── ValuesError          the cluster: it cannot read or change replicated data  (has a code)
 │   ├── NoMajorityError
@@ -32,6 +33,7 @@ MeshlbError
 import enum
 from collections.abc import Collection, Iterable, Sequence
 
+from meshlb.model import BackendName
 from meshlb.outcomes import Reason
 
 
@@ -227,6 +229,22 @@ class SharedKeyError(UpstreamError):
 
     def __init__(self, reason: str, *, outcome: Reason = Reason.NO_BACKEND) -> None:
         super().__init__(503, reason, outcome=outcome)
+
+
+class LockedOutError(UpstreamError):
+    """The backend of a session cannot be used, and its sticky rule has `failover = false`.
+
+    Attributes:
+        backend: the name of that backend.
+    """
+
+    def __init__(self, backend: BackendName, cause: UpstreamError | None = None) -> None:
+        """Describe the refusal; `cause` is the failure to connect, if the backend was tried."""
+        reason = f"the session's backend {backend} cannot be used, and its rule has no failover"
+        super().__init__(
+            503, reason if cause is None else f"{reason}: {cause}", outcome=Reason.LOCKED_OUT
+        )
+        self.backend = backend
 
 
 class LongResponseHeadError(UpstreamError):

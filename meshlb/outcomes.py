@@ -106,6 +106,7 @@ class Reason(enum.Enum):
     FILE_FAILED = _SERVICE, "files cannot be read"
     NO_QUORUM = _SERVICE, "the node reaches no majority of the cluster"
     NO_BACKEND = _SERVICE, "no backend is available"
+    LOCKED_OUT = _SERVICE, "the clients' backend cannot be used, and their rule has no failover"
 
     # On the way to the backend
     QUEUE_FULL = _SERVICE, "the backend is at `max_connections`, and its queue is full"

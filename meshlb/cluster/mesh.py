@@ -33,7 +33,13 @@ from typing import Final, TypeVar
 
 import trio
 
-from meshlb.cluster.backends.overrides import OverrideLimitError, Overrides, Setting, ages_file
+from meshlb.cluster.backends.overrides import (
+    POOL_MAINTENANCE,
+    OverrideLimitError,
+    Overrides,
+    Setting,
+    ages_file,
+)
 from meshlb.cluster.dispatcher import Dispatcher
 from meshlb.cluster.fitness import Fitness, Transport
 from meshlb.cluster.member_loop import RealTimeLoop
@@ -391,6 +397,19 @@ class Mesh:
         return await self._apply_and_replicate(
             self.overrides.make(pool, backends, state, wall_ms=wall_ms())
         )
+
+    async def set_pool_maintenance(
+        self, pool: PoolName, backends: Sequence[BackendName]
+    ) -> Receipt:
+        """Put all `backends` of a pool into a maintenance that keeps the pins without failover.
+
+        The result and the errors are those of `set_backend_states`.
+        """
+        stamp_ms = self.overrides.next_common_stamp(pool, backends, wall_ms=wall_ms())
+        # Members need the setting first, or they would move pins until it arrives.
+        setting_receipt = await self.override_setting(POOL_MAINTENANCE, pool, "", stamp_ms)
+        states = self.overrides.make(pool, backends, BackendState.MAINTENANCE, wall_ms=stamp_ms)
+        return merge_receipts([setting_receipt, await self._apply_and_replicate(states)])
 
     async def override_setting(
         self, setting: Setting[T], scope: str, name: str, value: T | None

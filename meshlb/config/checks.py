@@ -961,6 +961,74 @@ def _check_pools_of_udp_listeners(document: Document) -> Iterator[str]:
             )
 
 
+def _check_rules_without_failover(document: Document) -> Iterator[str]:
+    """Refuse `failover = false` in a sticky rule whose pins something else would move."""
+    pools = _as_table(document.get("pool"))
+    for option_path, rule in paths.find(document, "pool.*.sticky.*"):
+        if _fails_over(_as_table(rule)):
+            continue
+        where = paths.show(option_path, "failover")
+        name = str(option_path[1])  # The path is ("pool", NAME, "sticky", INDEX).
+        if obstacle := _why_pins_would_move(document, name, rule):
+            yield f"{where} = false: {obstacle}; remove one of them"
+        for pool_name in _pools_with_same_sessions(document, name):
+            for subpath, other in paths.find(_as_table(pools.get(pool_name)), "sticky.*"):
+                other_path = ("pool", pool_name, *subpath)
+                is_earlier = pool_name == name and int(subpath[-1]) < int(option_path[-1])
+                if _fails_over(_as_table(other)) and _may_move_pins_of(
+                    rule, _as_table(other), is_earlier=is_earlier
+                ):
+                    yield (
+                        f"{where} = false: expected the same in {paths.show(other_path)}, which"
+                        " would move the same sessions; set it in both rules, or in neither"
+                    )
+
+
+def _fails_over(rule: Document) -> bool:
+    return rule.get("failover") is not False
+
+
+def _why_pins_would_move(document: Document, pool_name: str, rule: Document) -> str:
+    """Return which setting cannot keep the clients of `rule` at a failed backend; else empty."""
+    pool = _as_table(document["pool"][pool_name])
+    if pool.get("close_backups"):
+        return f"pool.{pool_name}.close_backups has to move the sessions of backups"
+    for option_path, listener in paths.find(document, "listener.*"):
+        protocol = _as_table(listener).get("protocol")
+        if pool_name not in _pools_of(listener):
+            continue
+        if protocol == "forward":
+            return f"{paths.show(option_path)} tries another parent proxy if one fails"
+        if protocol == "udp" and rule.get("by") == "source-ip":
+            return f"{paths.show(option_path)} uses this rule for UDP, whose flows always fail over"
+    return ""
+
+
+def _pools_with_same_sessions(document: Document, pool_name: str) -> list[str]:
+    """Return a pool, those that are in a split with it, and those that share its sessions."""
+    names = {pool_name}
+    for option in SPLIT_OPTIONS:
+        for _, split in paths.find(document, f"listener.*.{option}"):
+            if pool_name in _as_table(split):
+                names.update(split)
+    owner = _as_table(document["pool"][pool_name]).get("sessions_of", pool_name)
+    names.update(
+        name
+        for name, pool in document["pool"].items()
+        if _as_table(pool).get("sessions_of", name) == owner
+    )
+    return sorted(names)
+
+
+def _may_move_pins_of(rule: Document, other: Document, *, is_earlier: bool) -> bool:
+    """Return whether the sticky rule `other` may decide on the sessions that `rule` has begun."""
+    if is_earlier and other.get("by") == "cookie":
+        return True  # The client gets a cookie that carries the key of the later rule.
+    if rule.get("shared") and other.get("shared"):
+        return True  # A room has one key under all shared rules.
+    return _describe_key_source(rule) == _describe_key_source(other)
+
+
 def _check_health_checks(document: Document) -> Iterator[str]:
     body_options = ("expect", "expect_regex", "reject", "reject_regex")
     for option_path, health in paths.find(document, "pool.*.health"):
@@ -1076,6 +1144,7 @@ CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (
     _pools_have_backends,
     _check_sticky_rules,
     _check_shared_sessions,
+    _check_rules_without_failover,
     _check_hash_by,
     _check_old_proxies,
     _check_http2_pools,

@@ -14,7 +14,9 @@ from meshlb.config import paths
 from meshlb.config.checks import Document, pools_reached_only_by_udp
 from meshlb.config.loader import read_token
 
-_ADDED_AFTER_0_7_1: Final = ("pool.*.sticky.*.learn", "pool.*.transparent")
+_ADDED_AFTER_0_8_1: Final = ("pool.*.sticky.*.failover",)
+
+_ADDED_AFTER_0_7_1: Final = (*_ADDED_AFTER_0_8_1, "pool.*.sticky.*.learn", "pool.*.transparent")
 
 _ADDED_AFTER_0_6_1: Final = (
     *_ADDED_AFTER_0_7_1,
@@ -71,8 +73,8 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.6.1": _ADDED_AFTER_0_6_1,
     "0.7.0": _ADDED_AFTER_0_7_1,
     "0.7.1": _ADDED_AFTER_0_7_1,
-    "0.8.0": (),
-    "0.8.1": (),
+    "0.8.0": _ADDED_AFTER_0_8_1,
+    "0.8.1": _ADDED_AFTER_0_8_1,
 }
 """For each release, the patterns of the options that it does not have."""
 

@@ -13,7 +13,14 @@ from datetime import UTC, datetime
 import structlog
 
 from meshlb.cluster.backends.mute_overrides import MUTE
-from meshlb.cluster.backends.overrides import WEIGHT, LocalTarget, Overrides, is_reset, target_of
+from meshlb.cluster.backends.overrides import (
+    POOL_MAINTENANCE,
+    WEIGHT,
+    LocalTarget,
+    Overrides,
+    is_reset,
+    target_of,
+)
 from meshlb.cluster.backends.split_overrides import SPLIT, split_override_of, split_overrides
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.model import BackendName, BackendState, PoolName
@@ -65,9 +72,10 @@ class AppliedOverrides:
             target_exists = override.scope in self._split_names
         else:
             # Mutes (silenced findings) are stored in slots that are reused, so their target always
-            # exists. The target of a rollout exists while its pool does.
+            # exists. The target of a rollout or a pool's maintenance exists while the pool does.
             target_exists = override.setting == MUTE.name or (
-                override.setting == "rollout" and override.scope in plane.pools
+                override.setting in ("rollout", POOL_MAINTENANCE.name)
+                and override.scope in plane.pools
             )
         return LocalTarget() if target_exists else None
 
@@ -94,6 +102,8 @@ class AppliedOverrides:
             self._apply_weight(override)
         elif override.setting == SPLIT.name:
             self._apply_split(override)
+        elif override.setting == POOL_MAINTENANCE.name:
+            self._apply_pool_maintenance(PoolName(override.scope))
         elif override.setting == MUTE.name:
             _log_mute(override)
 
@@ -104,7 +114,7 @@ class AppliedOverrides:
         self._overrides.note_discovery(pool.name)
         for backend in new_backends:
             if (override := self._overrides.latest(pool.name, backend.name)) is not None:
-                backend.set_admin_state(override.state, override.stamp_ms / 1_000)
+                self._set_state(backend, override)
             weight = self._overrides.setting(WEIGHT, pool.name, backend.name)
             backend.override_weight(WEIGHT.value_of(weight))
 
@@ -172,7 +182,20 @@ class AppliedOverrides:
             by=override.by,
             at=_time_of(override),
         )
-        backend.set_admin_state(override.state, override.stamp_ms / 1_000)
+        self._set_state(backend, override)
+
+    def _set_state(self, backend: Backend, override: BackendOverride) -> None:
+        backend.set_admin_state(
+            override.state,
+            override.stamp_ms / 1_000,
+            is_pool_maintenance=self._overrides.is_pool_maintenance(override),
+        )
+
+    def _apply_pool_maintenance(self, pool: PoolName) -> None:
+        """Apply the states of a pool's backends again, in case they have arrived first."""
+        for (_, name), backend in self._serving.backends([pool]):
+            if (override := self._overrides.latest(pool, name)) is not None:
+                self._set_state(backend, override)
 
     def _apply_weight(self, override: SettingOverride) -> None:
         backend = self._serving.backend(PoolName(override.scope), BackendName(override.name))

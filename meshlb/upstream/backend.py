@@ -133,6 +133,8 @@ class Backend:
         startup_grace_until: the end of the grace period in which it may be down without an alarm,
             because it may still be starting; in seconds of the monotonic clock.
         drained_at: the wall-clock time at which an operator started its drain; else 0.
+        is_pool_maintenance: whether its maintenance was ordered for the whole pool, by `--all`. It
+            is recorded only in pools that have a sticky rule with `failover = false`.
         presence: see `DnsPresence`; `set_presence` changes it.
         is_falling: whether it has failed, but is not marked down yet, because the node's processes
             are still closing their connections to it.
@@ -223,6 +225,7 @@ class Backend:
         "health",
         "idle",
         "is_falling",
+        "is_pool_maintenance",
         "is_sticky",
         "name",
         "occupancy",
@@ -278,6 +281,7 @@ class Backend:
         self.asks_for_drain = self.passed_standby_check = False
         self.startup_grace_until = time.monotonic() + STARTUP_GRACE_S
         self.drained_at = 0.0
+        self.is_pool_maintenance = False
         self.presence = DnsPresence.PRESENT
         self.cut_off_ips: tuple[str, ...] = ()
         # Share of new sessions
@@ -378,7 +382,9 @@ class Backend:
             any(endpoint.healthy for endpoint in endpoints) or (has_unprobed and self.healthy)
         )
 
-    def set_admin_state(self, state: BackendState, ordered_at: float = 0.0) -> None:
+    def set_admin_state(
+        self, state: BackendState, ordered_at: float = 0.0, *, is_pool_maintenance: bool = False
+    ) -> None:
         """Apply the state that an operator has set: `UP`, `DRAINING` or `MAINTENANCE`.
 
         `ordered_at` is the wall-clock time of the operator's command.
@@ -388,6 +394,7 @@ class Backend:
             self.startup_grace_until = time.monotonic() + STARTUP_GRACE_S
         self._admin_state = state
         self.drained_at = ordered_at if state is BackendState.DRAINING else 0.0
+        self.is_pool_maintenance = is_pool_maintenance
         for endpoint in self.endpoints:
             endpoint.set_admin_state(state)
         self._recompute_state()
@@ -464,6 +471,14 @@ class Backend:
     def is_retired(self) -> bool:
         """Whether the backend has been removed: it gets no requests, whatever the probes find."""
         return self._retired
+
+    @property
+    def keeps_pins(self) -> bool:
+        """Whether pins with `failover = false` stay, as no operator has sent its sessions away.
+
+        A retired backend keeps them until it leaves its pool, since it may yet return to DNS.
+        """
+        return self._admin_state is not BackendState.MAINTENANCE or self.is_pool_maintenance
 
     @property
     def is_worth_waiting_for(self) -> bool:

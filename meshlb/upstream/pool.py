@@ -587,6 +587,7 @@ def _make_key_rules(settings: PoolSettings, related: Sequence[PoolName]) -> list
             name=sticky.key_name,
             ttl_s=sticky.ttl_s,
             max_age_s=sticky.max_age_s,
+            fails_over=sticky.failover,
             is_shared=sticky.shared,
             shared_rules_before=sum(earlier.shared for earlier in settings.sticky[:index]),
             regex=sticky.regex,

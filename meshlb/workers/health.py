@@ -139,6 +139,7 @@ class HealthFeed:
                     backend.cut_off_ips,
                     backend.drained_at,
                     backend.asks_for_drain,
+                    backend.is_pool_maintenance,
                 )
 
     def _take_sent(self, pool_names: ChangedPools) -> set[BackendSnapshot]:

@@ -88,6 +88,8 @@ class BackendSnapshot(NamedTuple):
     """The wall-clock time at which an operator started to drain the backend; otherwise 0."""
     asks_for_drain: bool = False
     """Whether the backend has answered its health check with the configured `drain_status`."""
+    is_pool_maintenance: bool = False
+    """Whether its maintenance was ordered for the whole pool."""
 
 
 class BackendStates(NamedTuple):

@@ -383,6 +383,7 @@ class Worker:
                 cut_off_ips,
                 drained_at,
                 asks_for_drain,
+                is_pool_maintenance,
             ) = state
             known_pool = self._plane.pools.get(pool)
             backend = known_pool.backends.get(name) if known_pool is not None else None
@@ -390,7 +391,9 @@ class Worker:
                 apply_endpoint_states(backend, endpoints)
                 backend.asks_for_drain = asks_for_drain
                 backend.set_healthy(healthy)
-                backend.set_admin_state(admin_state, drained_at)
+                backend.set_admin_state(
+                    admin_state, drained_at, is_pool_maintenance=is_pool_maintenance
+                )
                 backend.override_weight(weight)
                 backend.set_warmth(warmth)
                 # All connections to these IP addresses of the backend have to be closed.

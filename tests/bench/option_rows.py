@@ -364,6 +364,7 @@ POOL_ROWS = {
     },
     "sticky-network": Row(sticky='{ by = "source-ip", ipv4_prefix = 24, ipv6_prefix = 64 }'),
     "sticky-source-ip": Row(sticky='{ by = "source-ip" }'),
+    "sticky-no-failover": Row(sticky='{ by = "source-ip", failover = false }'),
     "sticky-header": Row(sticky='{ by = "header", name = "X-Session" }', load=MANY),
     "sticky-query": Row(
         sticky='{ by = "query", name = "sid" }', load=asking("/cart/{page}?sid={session}")

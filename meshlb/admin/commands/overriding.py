@@ -12,6 +12,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.errors import AdminError, too_old
 from meshlb.model import BackendName, BackendState, PoolName
+from meshlb.upstream.pool import Pool
 from meshlb.wire.versions import Feature
 
 T = TypeVar("T")
@@ -42,6 +43,17 @@ async def override_states(
     """Set the state of backends, cluster-wide; return which members have acknowledged that."""
     try:
         return await mesh.set_backend_states(pool, backends, state)
+    except OverrideLimitError as error:
+        raise AdminError(409, "too_many", str(error)) from None
+
+
+async def override_pool_states(mesh: Mesh, pool: Pool, state: BackendState) -> Receipt:
+    """Set the state of all backends of `pool`, like `override_states`."""
+    backends = list(pool.backends)
+    if state is not BackendState.MAINTENANCE or all(rule.fails_over for rule in pool.rules):
+        return await override_states(mesh, pool.name, backends, state)
+    try:
+        return await mesh.set_pool_maintenance(pool.name, backends)
     except OverrideLimitError as error:
         raise AdminError(409, "too_many", str(error)) from None
 

@@ -11,6 +11,7 @@ from typing import Final
 from meshlb.admin.call import Call
 from meshlb.admin.commands.overriding import (
     ReceiptView,
+    override_pool_states,
     override_setting,
     override_states,
     receipt_view,
@@ -100,7 +101,7 @@ async def _set_all_states(call: Call) -> PoolOrder:
     pool = call.pool()  # Look it up again, as a reload may have replaced it meanwhile.
     receipt = await _override_in_each(
         (pool, *pool.partners),
-        lambda partner: override_states(call.mesh, partner.name, list(partner.backends), state),
+        lambda partner: override_pool_states(call.mesh, partner, state),
     )
     return {"pool": pool.name, "state": state, **receipt_view(receipt)}
 

@@ -101,6 +101,13 @@ class Setting(PayloadCodec[T]):
 WEIGHT: Final = Setting("weight", int, lambda weight: weight <= WEIGHT_MAX)
 """The setting for a backend's weight. An override's scope is the pool, its name the backend."""
 
+POOL_MAINTENANCE: Final = Setting("pool-maintenance", int)
+"""The setting that tells `meshlb maintenance --all` from the maintenance of single backends.
+
+An override's scope is the pool, and its value the stamp of the states that this command has set.
+The states alone do not show it: they reach other members one by one, and may be undone one by one.
+"""
+
 OverrideTarget = tuple[str, ...]
 """The key of an override: `("app", "web1")` for the state of backend web1 in pool app, or
 `("weight", "app", "web1")` for a setting, with its scope and name.
@@ -305,6 +312,20 @@ class Overrides:
         """Return a stamp that beats the target's present override, even if the clock is behind."""
         present = self.of(target)
         return min(max(wall_ms, present.stamp_ms + 1 if present else 0), STAMP_MS_MAX)
+
+    def next_common_stamp(
+        self, pool: PoolName, backends: Iterable[BackendName], *, wall_ms: int
+    ) -> int:
+        """Return a stamp that beats the present overrides of all these backends' states."""
+        return max((self._next_stamp((pool, name), wall_ms) for name in backends), default=wall_ms)
+
+    def is_pool_maintenance(self, override: BackendOverride) -> bool:
+        """Return whether `override` is a maintenance that was ordered for its whole pool."""
+        stamp_ms = POOL_MAINTENANCE.value_of(self.setting(POOL_MAINTENANCE, override.pool, ""))
+        if override.state is not BackendState.MAINTENANCE or stamp_ms is None:
+            return False
+        # An earlier stamp is from an earlier `--all`, whose states are about to be replaced.
+        return override.stamp_ms <= stamp_ms
 
     def merge(self, overrides: Iterable[Override], *, is_in_use: bool = False) -> list[Override]:
         """Add overrides of other members, and return the new ones. `save` writes them to disk.

@@ -181,6 +181,12 @@ class StickySettings(Table):
     backend after its `shared` key has moved. Then it gets 504. Shorten it for long polls by POST,
     as in BOSH. The longest time of a pool's shared rules applies."""
 
+    failover: Annotated[bool, FLAG] = True
+    """Whether a session moves when its backend is down or unreachable. With `false` its [pin
+    stays](stickiness.md#sessions-that-must-not-move): HTTP clients get 503 and TCP clients a reset,
+    until the backend is back, an operator moves the pin, or it expires. New sessions go to other
+    backends. Not for UDP, parent proxies, or pools with `close_backups`."""
+
     persistent: Annotated[bool, FLAG] = False
     """Let the cookie survive a restart of the browser, for about the `ttl`. With `false` the
     session ends when the browser is closed. Only for `by = "cookie"`."""

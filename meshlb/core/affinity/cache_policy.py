@@ -70,6 +70,7 @@ class CachePolicy(Generic[B]):
             or rule is None
             or depends_on_id != with_id
             or decision.has_unknown_id
+            or decision.has_new_pin  # later requests must not move it
             or decision.cookie is not None  # the response has to set a cookie
             or pin.rank is not Rank.QUORATE  # the pin was not agreed on with a quorum
             or decision.backend is None

@@ -18,8 +18,8 @@ set show which kind of decision it is:
 
 Once the pin of a minted key is stored, only the flag `minted` distinguishes its decision from a
 pinned one. If a stand-in decision has a pin, that pin normally names another backend. There is also
-no backend if this pool may not move the key; see `BackendChooser.redispatch` and
-`BackendChooser.choose_stand_in`.
+no backend if this pool may not move the key; see `BackendChooser.redispatch`,
+`BackendChooser.choose_stand_in` and the module `lockout`.
 """
 
 from typing import Generic, TypeVar
@@ -73,6 +73,17 @@ class Decision(Generic[B]):
     """Whether a rule with the option `learn` has ignored a key in the request, because no backend
     is known to have issued it. That may yet change, so the decision is not cached.
     """
+    has_new_pin: bool = False
+    """Whether this client's own claim has just made `pin`, so that the backend has no session for
+    it yet. It is set only for a rule with `failover = false`, and the decision is not cached.
+    """
+
+    @property
+    def forbids_failover(self) -> bool:
+        """Whether the session has begun, and has a rule with `failover = false`."""
+        if self.rule is None or self.rule.fails_over:
+            return False
+        return not (self.minted or self.has_new_pin)
 
     @property
     def is_shared(self) -> bool:

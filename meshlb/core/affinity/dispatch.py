@@ -16,7 +16,7 @@ or UDP reports to a `Dispatch` how each wait has ended, and then carries out the
 
 Suppose a session is pinned to web1, which is down. The steps are CONNECT, CLAIM to move the pin,
 and CONNECT to web2. If web2 fails too, CHOOSE leads to another pool of the split; without one,
-REFUSE follows.
+REFUSE follows. With `failover = false`, REFUSE follows as soon as web1 has failed.
 
 A client that need not wait gets no `Dispatch`, and neither does one that the C fast path serves.
 
@@ -31,7 +31,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.split import Split, SplitPool
 from meshlb.core.upstream.balancing import Routable
-from meshlb.errors import SharedKeyError, UpstreamError
+from meshlb.errors import LockedOutError, SharedKeyError, UpstreamError
 from meshlb.model import BackendName
 from meshlb.outcomes import Reason
 from meshlb.records import dataclass
@@ -295,7 +295,7 @@ class Dispatch(Generic[P, B]):
         """Set the step that `decision` needs."""
         decision = self.decision
         if self.is_last_attempt:
-            self.fail(_final_error(decision, self.failed))
+            self._give_up_in_pool()
             return
         if decision.backend is not None and decision.backend.name in self.failed:
             # The cluster has answered with a pin to a backend that this client could not reach.
@@ -310,6 +310,15 @@ class Dispatch(Generic[P, B]):
         elif decision.backend is not None:
             self._attempt_count += 1
             self.step = CONNECT
+        else:
+            self._give_up_in_pool()
+
+    def _give_up_in_pool(self) -> None:
+        """Fail, because the client has no backend left to try in its pool."""
+        decision = self.decision
+        pin = decision.pin
+        if pin is not None and not decision.refusal and self.pool.chooser.keeps_pin(decision):
+            self.fail(LockedOutError(pin.backend, self.failed.get(pin.backend)))
         else:
             self.fail(_final_error(decision, self.failed))
 
@@ -342,6 +351,8 @@ class Dispatch(Generic[P, B]):
         pool = self.pool
         split = None if self._find_route is None else self._find_route().split
         if split is None or pool in self.failed_pools or not _is_failure_of_pool(pool, self.error):
+            return False
+        if pool.chooser.keeps_pin(self.decision):
             return False
         # With fixed shares, a pool without backends still gets its share of the clients that have
         # no session cookie.

@@ -8,6 +8,7 @@ that cannot rely on its cookie.
 Spec: protocol/spec/pins.md.
 """
 
+from dataclasses import replace
 from typing import Final, Generic, TypeVar
 
 from meshlb.core.affinity.address_pins import renew_address
@@ -23,6 +24,9 @@ from meshlb.model import PoolName, SessionKey
 WITHOUT_PIN_S_MAX: Final = 5.0
 """How long a session's first request may run before `renew` stores its pin. Most requests end
 earlier, and store no pin even if a timer calls `renew` while they run."""
+
+RESTORED_TTL_S_MIN: Final = 1.0
+"""The shortest lifetime of a restored pin, which has to be live for the request at hand."""
 
 B = TypeVar("B", bound=Routable)
 
@@ -49,18 +53,25 @@ class PinKeeper(Generic[B]):
                 propose_pin(self._pool, rule, key, backend.name)
             )
 
-    def restore_from_cookie(self, rule: KeyRule, cookie: LbCookie, now: float) -> Pin | None:
+    def restore_from_cookie(
+        self, rule: KeyRule, cookie: LbCookie, now: float, *, is_use: bool = True
+    ) -> Pin | None:
         """Store and return the pin that `cookie` describes; None if it has expired or was unpinned.
 
         The pin is stored even if its backend cannot be used. It then moves like any other pin, and
         gets a higher epoch (version number). So it cannot conflict with the pin that a node which
         still reaches the backend restores from the same cookie.
+
+        Args:
+            is_use: whether the request extends the session. If not, the pin ends with the cookie.
         """
         if has_expired(rule, cookie, now):
             return None
-        pin = self._table.create_unclaimed(
-            propose_pin(self._pool, rule, cookie.key, cookie.backend), epoch=cookie.epoch
-        )
+        proposal = propose_pin(self._pool, rule, cookie.key, cookie.backend)
+        if not is_use:
+            cookie_left_s = cookie.refreshed_at + rule.ttl_s + rule.reseal_s - now
+            proposal = replace(proposal, ttl_s=max(cookie_left_s, RESTORED_TTL_S_MIN))
+        pin = self._table.create_unclaimed(proposal, epoch=cookie.epoch)
         return pin if pin.is_live(now) else None
 
     def restore_outranked(self, outranked: FoundSession, now: float) -> bool:

@@ -79,7 +79,7 @@ def rules_for_issued_ids(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
     """Yield a rule for each parameter or header that carries the ids of Socket.IO, SignalR or MCP.
 
     It is the configured rule if there is one. Otherwise, a pool with a `cookie` rule gets an
-    implicit rule with the cookie's lifetime.
+    implicit rule with the cookie's lifetime and `failover`.
     """
     reachable = list(takewhile(lambda rule: not rule.kind.is_always_found, rules))
     cookie_rule = next((rule for rule in reachable if rule.by is StickyBy.COOKIE), None)
@@ -88,7 +88,13 @@ def rules_for_issued_ids(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
         # The temporary rule only serves to spell the name as a configured rule's `token` does.
         rule = configured.get((by, KeyRule(by, name, 0.0).token))
         if rule is None and cookie_rule is not None:
-            rule = KeyRule(by, name, cookie_rule.ttl_s, cookie_rule.max_age_s)
+            rule = KeyRule(
+                by,
+                name,
+                cookie_rule.ttl_s,
+                cookie_rule.max_age_s,
+                fails_over=cookie_rule.fails_over,
+            )
         if rule is not None:
             yield rule
 

@@ -97,6 +97,8 @@ class KeyRule:
     is_shared: bool = False
     """Whether many clients have the same key (a room), and must all be at the backend of its pin.
     """
+    fails_over: bool = True
+    """Whether a pin moves when its backend fails; if not, see `lockout`."""
     regex: str | None = None
     """The expression that finds the key within the text that the rule reads."""
     ignores_case: bool = False

@@ -29,11 +29,11 @@ from meshlb.core.affinity.rule_order import (
 )
 from meshlb.core.affinity.session_key import KeyRule, extract_key, key_in_target
 from meshlb.core.affinity.table import StickTable, change_count_of
-from meshlb.core.pins.pin import Pin
+from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_further_cookies
 from meshlb.core.upstream.balancing import Routable
-from meshlb.model import PoolName, SessionKey, StickyBy
+from meshlb.model import BackendName, PoolName, SessionKey, StickyBy
 from meshlb.records import dataclass
 
 COOKIES_TRIED_MAX: Final = 180
@@ -103,6 +103,7 @@ class SessionFinder:
         hash_value: Callable[[KeyRule, bytes, PoolName | None], SessionKey],
         earlier_keys: Callable[[KeyRule, bytes], Iterable[SessionKey]],
         usable_backend: Callable[[Pin], Routable | None],
+        keeps_pin_at: Callable[[KeyRule, BackendName, float], bool],
         has_moved_here: Callable[[FoundSession, float], bool],
         has_non_http_clients: bool,
     ) -> None:
@@ -112,6 +113,7 @@ class SessionFinder:
             hash_value: returns the session key of a value; see `KeyHasher.hash`.
             earlier_keys: yields the keys that a room's name may have had under other settings.
             usable_backend: returns the backend of a pin, or None if that backend cannot be used.
+            keeps_pin_at: see `BackendChooser.keeps_pin_at`.
             has_moved_here: returns whether another pool of a split, which divides sessions between
                 pools, has passed a session to this one.
             sealer: decrypts the load-balancer cookie.
@@ -123,6 +125,7 @@ class SessionFinder:
         self._sealer = sealer
         self._hash = hash_value
         self._usable_backend = usable_backend
+        self._keeps_pin_at = keeps_pin_at
         self._has_moved_here = has_moved_here
         self._earlier_keys = earlier_keys
 
@@ -432,11 +435,12 @@ class SessionFinder:
 
         It need not if both lead to the same address, which is uncertain if the backend has several
         (`has_many_endpoints`). If the id's backend cannot be used, that session is lost anyway, and
-        the request follows its cookie.
+        the request follows its cookie. With `failover = false` it stays with the id.
         """
         assert issued.pin is not None
         if (backend := self._usable_backend(issued.pin)) is None:
-            return False
+            since = issued.pin.stamp_ms / MS_PER_S
+            return self._keeps_pin_at(issued.rule, issued.pin.backend, since)
         pin = by_cookie.pin
         return pin is None or pin.backend != issued.pin.backend or backend.has_many_endpoints
 

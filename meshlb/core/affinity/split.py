@@ -378,7 +378,11 @@ class Split(Generic[V]):
         """Return whether `session` can stay in `pool`."""
         if pool in failed or self.loses_sessions(pool):
             return False
-        return pool.chooser.can_serve_session(session.backend, session.pinned_at)
+        chooser = pool.chooser
+        if chooser.can_serve_session(session.backend, session.pinned_at):
+            return True
+        rule = session.found.cookie_rule or session.found.rule
+        return chooser.keeps_pin_at(rule, session.backend, session.pinned_at)
 
     def _usable_pool_named(self, name: BackendName, failed: Collection[V]) -> V | None:
         """Return the pool that a version pin names, if a session can begin there."""

@@ -74,6 +74,10 @@ class Routable(Candidate, Protocol):
         """Whether sessions that are already pinned to this backend may still use it."""
 
     @property
+    def keeps_pins(self) -> bool:
+        """Whether the pins of rules with `failover = false` stay here while it cannot be used."""
+
+    @property
     def healthy(self) -> bool:
         """Whether it passes its health checks, whatever an operator's override says."""
 

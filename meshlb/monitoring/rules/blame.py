@@ -27,6 +27,7 @@ NO_BACKEND_LABELS: Final = frozenset(
     reason.label
     for reason in (
         Reason.NO_BACKEND,
+        Reason.LOCKED_OUT,
         Reason.CONNECT_REFUSED,
         Reason.CONNECT_FAILED,
         Reason.CONNECT_TIMEOUT,

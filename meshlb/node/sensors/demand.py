@@ -40,7 +40,7 @@ from meshlb.upstream.backend import probe_targets
 from meshlb.upstream.parent_proxies import parents_of
 from meshlb.upstream.pool import Pool
 
-_REFUSED: Final = labels(Reason.NO_BACKEND, Reason.NO_QUORUM)
+_REFUSED: Final = labels(Reason.NO_BACKEND, Reason.LOCKED_OUT, Reason.NO_QUORUM)
 """The outcomes of clients that were refused because their session has to stay at a lost backend."""
 _FAILED: Final = labels(
     *(each for each in Reason if each.blame is Blame.SERVICE),

@@ -74,7 +74,7 @@ from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.core.protocols.http.websocket import agreed_protocols
-from meshlb.errors import Cause, DownstreamError, UpstreamError
+from meshlb.errors import Cause, DownstreamError, LockedOutError, UpstreamError
 from meshlb.logs.bugs import report_bug
 from meshlb.net.containment import run_or_abort
 from meshlb.outcomes import Reason
@@ -343,6 +343,8 @@ class Exchange(ResponseReceiver):
     def refuse_without_backend(self, error: UpstreamError, request: RequestHead) -> None:
         """Log that no backend is available, and refuse the request."""
         pool = self.state.route.pool
+        if isinstance(error, LockedOutError):
+            self.state.failed_backend = error.backend  # The refusal is counted for that backend.
         reporting.log_failure(self.state, error)
         self.refuse((pool.settings.refusal_status if pool else None) or error.status)
 
@@ -910,6 +912,8 @@ class Exchange(ResponseReceiver):
             state.retries = state.retries or Retries()
             if not error.is_unprocessed:
                 state.note_maybe_processed()
+                if state.decision is not None:
+                    state.decision.has_new_pin = False  # The backend may have a session by now.
             if buffered_body is not None:
                 # A backend without the whole body is taken not to have acted on the request.
                 closed_during_upload = unanswered and not upload_complete

@@ -26,7 +26,7 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.core.protocols.first_bytes import FoundKey, KeyedClient
 from meshlb.core.protocols.proxy_protocol import AddressPair
-from meshlb.errors import Cause
+from meshlb.errors import Cause, LockedOutError
 from meshlb.net.containment import abort_after_bug, run_or_abort
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
@@ -59,6 +59,7 @@ class TcpClient(ReactorStream):
         "_failed_backends",
         "_failure",
         "_initial_cache",
+        "_locked_out_of",
         "_plan",
         "_pool",
         "_spent_in_c_s",
@@ -96,6 +97,8 @@ class TcpClient(ReactorStream):
         """Who has ended the connection, for the access log, unless `_failure` is set."""
         self._failure: Reason | None = None
         self._failed_backends: list[Backend] = []
+        self._locked_out_of: Backend | None = None
+        """The backend that keeps the client's pin, if `failover = false` has refused the client."""
         self._target = target
         self._pool = target if isinstance(target, Pool) else None
         self._early_bytes = hello.early_bytes
@@ -218,6 +221,8 @@ class TcpClient(ReactorStream):
             error = dispatch.error
             context.listener_counters.unserved += 1
             self._failure = error.outcome
+            if isinstance(error, LockedOutError):
+                self._locked_out_of = dispatch.pool.backends.get(error.backend)
             context.failure_log.log_failed_connection(str(error), now=self._reactor.now)
             self.abort()
             return
@@ -356,7 +361,7 @@ class TcpClient(ReactorStream):
                 has_waited = self._reactor.now - self._started_at >= GAVE_UP_AFTER_S
                 reason = self._failure or (Reason.GAVE_UP if has_waited else Reason.CLIENT_LEFT)
                 last_failed = self._failed_backends[-1] if self._failed_backends else None
-                labels = labels_of(self._pool, last_failed)
+                labels = labels_of(self._pool, self._locked_out_of or last_failed)
                 self._context.listener_counters.count(reason, labels)
                 if (line := self._access_log_line(None, None)) is not None:
                     ended_by = self._ended_by if self._failure is None else EndedBy.NODE

@@ -350,6 +350,7 @@ class Connector:
         retry = copy(decision)
         backend = decision.backend
         assert backend is not None
+        retry.has_new_pin = False  # The backend has responded, so it may have a session by now.
         may_change_backend = _has_no_session(decision) and decision.pin is None
         if may_change_backend and self._chooser.balancer.has_alternative(backend, tried):
             self._chooser.redispatch(retry, tried)
@@ -569,7 +570,7 @@ class Connector:
         has_no_session = _has_no_session(decision)
         requirements = replace(
             requirements,
-            may_use_any_backend=has_no_session or bool(dispatch.failed),
+            may_use_any_backend=has_no_session or decision.has_new_pin or bool(dispatch.failed),
             # On its last attempt, a request stays in the queue of its backend.
             may_redispatch=has_no_session and not dispatch.is_last_attempt,
         )

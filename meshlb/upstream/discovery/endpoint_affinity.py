@@ -8,7 +8,7 @@ all nodes must send a session to the same endpoint:
 - A node that finds no such pin chooses an endpoint by rendezvous hashing, which does not depend on
   the order of the DNS answer. It then claims the pin, that is, has the cluster agree on it.
 - If the endpoint fails, or the name no longer has its address, the session moves to the next
-  endpoint by the same hashing.
+  endpoint by the same hashing. With `failover = false`, it moves only in the second case.
 
 A pin refers to an endpoint by a short code and not by its address, because the stick table's store
 keeps every name that it has ever seen, and each new container may bring a new address. No
@@ -22,13 +22,14 @@ from typing import Final
 
 from meshlb.core.affinity.cookie import LbCookie
 from meshlb.core.affinity.decision import Decision, pinned_at
+from meshlb.core.affinity.lockout import pin_until_grace_ends
 from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key
 from meshlb.core.pins.quota import is_trial_pin
 from meshlb.core.upstream.balancing import FindOffset, no_offset, score
-from meshlb.errors import NoQuorumError, SharedKeyError
+from meshlb.errors import LockedOutError, NoQuorumError, SharedKeyError
 from meshlb.model import PoolName, SessionKey
 from meshlb.upstream.backend import NOT_PROBED, Backend, Endpoint
 from meshlb.upstream.discovery.unknown_backends import FirstSeen
@@ -175,6 +176,7 @@ class EndpointChooser:
         Raises:
             SharedKeyError: a key that many clients share stays pinned to an endpoint that this node
                 cannot use.
+            LockedOutError: the same for a session whose rule has `failover = false`.
         """
         backend = decision.backend
         key = decision.key
@@ -191,6 +193,17 @@ class EndpointChooser:
         chosen = _choose_by_hash(candidates, key, decision.pin, decision.client_cookie)
         if not backend.has_many_endpoints:
             return chosen
+
+        if decision.forbids_failover:
+            kept_pin = pin_until_grace_ends(
+                self._table, decision.rule, endpoint_key(key), self._table_now()
+            )
+            if (
+                kept_pin is not None
+                and _has_pinned_address(backend, kept_pin)
+                and _pinned_endpoint(backend, kept_pin, candidates, failed) is None
+            ):
+                raise LockedOutError(backend.name)
 
         pin = self._table.look_up(endpoint_key(key), self._table_now())
         if (
@@ -258,7 +271,10 @@ def _unpinned_substitute(decision: Decision[Backend], endpoint: Endpoint) -> End
 
     Raises:
         SharedKeyError: many clients share the key, and must all stay at the pinned endpoint.
+        LockedOutError: the session's rule has `failover = false`.
     """
+    if decision.forbids_failover:
+        raise LockedOutError(endpoint.name)
     if decision.is_shared:
         raise SharedKeyError("the address that this shared key is pinned to cannot be used")
     return endpoint

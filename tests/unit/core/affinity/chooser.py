@@ -31,6 +31,7 @@ class Backend:
     name: BackendName
     accepts_new: bool = True
     accepts_pinned: bool = True
+    keeps_pins: bool = True
     is_full: bool = False
     precedence: tuple[int, bool] = (0, False)
     is_sticky: bool = True

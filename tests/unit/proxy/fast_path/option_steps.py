@@ -134,6 +134,7 @@ POOL_OPTIONS: Final[Mapping[str, Entry]] = {
             ("shared", "regex", "ignore_case", "ipv4_prefix", "ipv6_prefix"), (Do.SEND,)
         ),
         "learn": (Do.SEND, Do.LEARN_IF_POST),
+        "failover": (Do.SEND,),
         **dict.fromkeys(("save_time_s", "finish_time_s"), (Do.SEND,)),
     },
     "old_proxy": {

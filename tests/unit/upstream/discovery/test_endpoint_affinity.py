@@ -4,13 +4,14 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
+import trio
 
 from meshlb.config.schema import BackendSettings
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import endpoint_key
-from meshlb.errors import SharedKeyError
+from meshlb.errors import LockedOutError, SharedKeyError
 from meshlb.model import BackendState, PoolName, SessionKey, StickyBy
 from meshlb.upstream.backend import (
     NOT_PROBED,
@@ -254,3 +255,26 @@ async def test_a_shared_key_gets_no_stand_in_for_an_address_that_is_news() -> No
     decision = replace(behind.decision(0), rule=replace(RULE, is_shared=True))
     with pytest.raises(SharedKeyError):
         await behind.chooser.find(decision, ())
+
+
+async def test_without_failover_a_session_leaves_its_address_only_when_dns_drops_it(
+    autojump_clock,
+) -> None:
+    node = Node(DictTable(), A, B)
+    ip = await node.place(1)
+    (other_ip,) = {A, B} - {ip}
+    (endpoint,) = (each for each in node.backend.endpoints if each.ip == ip)
+    decision = node.decision(1)
+    decision.rule = replace(RULE, fails_over=False)
+    with pytest.raises(LockedOutError):
+        await node.chooser.find(decision, [endpoint])
+
+    endpoint.set_healthy(False)
+    for wait_s in (0, RULE.ttl_s + 1):  # In the grace period, a claim would renew the pin.
+        await trio.sleep(wait_s)
+        with pytest.raises(LockedOutError):
+            await node.chooser.find(decision, ())
+    assert len(node.table.claims) == 1
+
+    node.lead(other_ip)
+    assert (await node.chooser.find(decision, ())).ip == other_ip
