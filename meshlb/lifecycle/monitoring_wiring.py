@@ -10,6 +10,7 @@ from meshlb.monitoring.facts.cluster_traffic import (
     local_member_report,
 )
 from meshlb.monitoring.facts.headroom import EarlyWarnings
+from meshlb.monitoring.facts.lockouts import Lockouts
 from meshlb.monitoring.facts.member_parts import MemberParts
 from meshlb.monitoring.facts.outage_watch import STEP_S, OutageWatch
 from meshlb.monitoring.facts.reached_limits import LimitedParts, ReachedLimits
@@ -65,11 +66,7 @@ def build_monitor(
         folder=node.parts.directory.path,
         may_jump=partial(_may_counts_jump, node),
     )
-    sessions = SessionStatistics(mesh, lambda: serving.counters().proxy.sessions)
-    warnings = EarlyWarnings(mesh, node.voting, node.addresses, own.limits)
-    leftovers = LeftoverOverrides(mesh.overrides, lambda: serving.plane.pools)
-    rule_checks = RuleChecks(state.rule_faults)
-    sources = LiveSources(member, serving, warnings, leftovers, rule_checks, sessions, webhook)
+    sources = _live_sources(node, member, own, webhook)
     local_report = partial(local_member_report, own, traffic)
 
     monitor = Monitor(
@@ -84,8 +81,8 @@ def build_monitor(
         cluster_traffic=ClusterTraffic(mesh, traffic.periods),
         member_details=MemberDetails(mesh, local_report, cluster_findings.current),
         rooms=RoomSurvey(mesh, serving.rooms.connections_of),
-        sessions=sessions,
-        rule_checks=rule_checks,
+        sessions=sources.sessions,
+        rule_checks=sources.rule_checks,
         pools=PoolViews(
             mesh,
             node.store,
@@ -94,7 +91,7 @@ def build_monitor(
             cluster_findings=cluster_findings,
             traffic=traffic,
             outages=outages,
-            sessions=sessions,
+            sessions=sources.sessions,
         ),
         members=partial(
             member_views, mesh, node.releases, node.zones, node.wall_clocks, has_cluster=has_cluster
@@ -104,6 +101,26 @@ def build_monitor(
     # Subscribe last: a build that fails is repeated, and must not leave a subscriber behind.
     cluster_findings.subscribe(FindingEvents().observe)
     return monitor
+
+
+def _live_sources(
+    node: Node, member: MemberParts, own: StatusSources, webhook: Webhook
+) -> LiveSources:
+    """Return the parts of `node` that the monitoring rules read."""
+    mesh = node.mesh
+    serving = node.serving
+    sessions = SessionStatistics(mesh, lambda: serving.counters().proxy.sessions)
+    warnings = EarlyWarnings(mesh, node.voting, node.addresses, own.limits)
+    leftovers = LeftoverOverrides(mesh.overrides, lambda: serving.plane.pools)
+    rule_checks = RuleChecks(node.parts.monitoring.rule_faults)
+    lockouts = Lockouts(
+        lambda: serving.counters().proxy.listeners,
+        lambda: serving.plane.pools,
+        may_jump=partial(_may_counts_jump, node),
+    )
+    return LiveSources(
+        member, serving, warnings, leftovers, rule_checks, sessions, webhook, lockouts
+    )
 
 
 def _status_sources(node: Node) -> StatusSources:

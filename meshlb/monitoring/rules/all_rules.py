@@ -10,6 +10,7 @@ it also wakes when it loses the majority.
 """
 
 import operator
+import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -42,6 +43,7 @@ from meshlb.net.containment import Contained
 
 if TYPE_CHECKING:
     from meshlb.monitoring.facts.headroom import EarlyWarnings
+    from meshlb.monitoring.facts.lockouts import Lockouts
     from meshlb.monitoring.facts.member_parts import MemberParts
     from meshlb.monitoring.facts.stickiness import RuleChecks, SessionStatistics
     from meshlb.monitoring.messages.webhook import Webhook
@@ -65,6 +67,8 @@ class LiveSources(NamedTuple):
     sessions: "SessionStatistics"
     """The recent counts of known, new and moved sessions of all nodes."""
     webhook: "Webhook"
+    lockouts: "Lockouts"
+    """Finds the backends whose clients are refused because of `failover = false`."""
 
 
 class Rule(NamedTuple):
@@ -93,6 +97,11 @@ RULES: Final = (
     ),
     Rule(members.clock_findings),
     Rule(backends.backend_findings),
+    Rule(
+        from_live_node=lambda sources, _: backends.lockout_findings(
+            sources.lockouts.current(time.monotonic())
+        )
+    ),
     Rule(backends.split_findings),
     Rule(storage.storage_findings, wakes_witness=lambda member: member.has_disk_fault()),
     Rule(reloads.config_change_findings, wakes_witness=lambda member: member.has_failed_change()),

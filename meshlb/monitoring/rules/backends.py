@@ -8,6 +8,7 @@ another wording of the same problem, whose findings keep their id.
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from meshlb.model import BackendId
 from meshlb.monitoring.findings.finding import (
     ERROR,
     ONLY_IF_OPEN,
@@ -38,6 +39,14 @@ BACKEND_FLAPPING: Final = BACKEND_DOWN.stage(
     WARNING,
     "Backend {backend} of pool {pool} keeps failing and coming back",
     detail="{reason}; look for crashes in its log",
+)
+LOCKED_OUT: Final = FindingType(
+    "locked_out",
+    ERROR,
+    "{pool}/{backend}",
+    text="Clients of backend {backend} of pool {pool} are locked out",
+    detail="their sticky rule has failover = false; bring the backend back, or move them with"
+    " `meshlb maintenance {backend} --pool {pool}`",
 )
 PANIC: Final = FindingType(
     "panic",
@@ -139,6 +148,12 @@ def backend_findings(evidence: Evidence) -> Iterator[Finding]:
         yield BACKEND_FLAPPING(pool=pool, backend=backend_name, reason=reason)
     for pool, reason in evidence.panics:
         yield PANIC(pool=pool, reason=reason)
+
+
+def lockout_findings(backends: Iterable[BackendId]) -> Iterator[Finding]:
+    """Yield a finding for each backend whose clients are refused because of `failover = false`."""
+    for pool, backend in backends:
+        yield LOCKED_OUT(pool=pool, backend=backend)
 
 
 def split_findings(evidence: Evidence) -> Iterator[Finding]:
