@@ -128,7 +128,9 @@ _UNCONVERTED_ARGUMENTS: Final = {
     r"http-check send-state": "probes do not tell backends their state",
     r"mode (?!http|tcp)": "listeners serve HTTP, or pass TCP on",
     r"no option abortonclose": defaults.HALF_CLOSE_ADVICE,
-    r"no option redispatch|retries 0": "meshlb tries another backend if one does not accept",
+    r"no option redispatch|retries 0": (
+        "meshlb tries another backend if one does not accept: see `failover` of `sticky`"
+    ),
     r"http-reuse never": "clients share idle connections to backends, except after NTLM",
     r"option forwardfor .*(?:except|if-none)": "list the proxies in front in `trusted_proxies`",
     r"(?i)(?:http-response replace-\w+|rspi?rep) \^?location\b": REDIRECT_PREFIX_ADVICE,
@@ -149,7 +151,7 @@ OPTIONS: Final = advice_table(
         "h1-case-adjust-bogus-client h1-case-adjust-bogus-server": _HEADER_NAMES_ADVICE,
         "http-restrict-req-hdr-names": _HEADER_NAMES_ADVICE,
         "forwarded": "applications get X-Forwarded-For and X-Forwarded-Proto instead",
-        "persist": "a session moves when its backend is down",
+        "persist": "a session moves when its backend is down: see `failover` of `sticky`",
         "httplog httpslog tcplog": defaults.LOG_FORMAT_ADVICE + HARMLESS,
         "originalto": "meshlb does not tell applications to which address a client connected",
     },

@@ -201,3 +201,10 @@ def test_a_partner_without_old_proxy_gets_a_warning(removed: int, warned: list[s
     text = imported(nginx("ip_hash") + nginx("ip_hash", "b", 81)).text
     settings = parse(text.replace("\nold_proxy", "\n#", removed), directory=Path())
     assert [it.split(":")[0] for it in advice.warnings(settings) if "old_proxy" in it] == warned
+
+
+@pytest.mark.parametrize("line", ["option persist", "no option redispatch"])
+def test_an_import_mentions_failover_but_does_not_set_it(line: str) -> None:
+    found = imported(haproxy(f"stick on src | {line}"))
+    assert "see `failover` of `sticky`" in "\n".join(found.notes.lines())
+    assert "failover" not in tomllib.loads(found.text)["pool"]["a"]["sticky"][0]
