@@ -33,7 +33,6 @@ MeshlbError
 import enum
 from collections.abc import Collection, Iterable, Sequence
 
-from meshlb.model import BackendName
 from meshlb.outcomes import Reason
 
 
@@ -238,7 +237,7 @@ class LockedOutError(UpstreamError):
         backend: the name of that backend.
     """
 
-    def __init__(self, backend: BackendName, cause: UpstreamError | None = None) -> None:
+    def __init__(self, backend: str, cause: UpstreamError | None = None) -> None:
         """Describe the refusal; `cause` is the failure to connect, if the backend was tried."""
         reason = f"the session's backend {backend} cannot be used, and its rule has no failover"
         super().__init__(

@@ -27,6 +27,7 @@ from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.core.protocols.first_bytes import FoundKey, KeyedClient
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import Cause, LockedOutError
+from meshlb.model import BackendName
 from meshlb.net.containment import abort_after_bug, run_or_abort
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
@@ -222,7 +223,7 @@ class TcpClient(ReactorStream):
             context.listener_counters.unserved += 1
             self._failure = error.outcome
             if isinstance(error, LockedOutError):
-                self._locked_out_of = dispatch.pool.backends.get(error.backend)
+                self._locked_out_of = dispatch.pool.backends.get(BackendName(error.backend))
             context.failure_log.log_failed_connection(str(error), now=self._reactor.now)
             self.abort()
             return

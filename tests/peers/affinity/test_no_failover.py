@@ -75,8 +75,10 @@ health = {{ interval = "300ms", timeout = "3s", rise = 1, fall = 2 }}
     def wait_until_served(self, session: Session) -> str:
         """Return the backend that serves `session` once no node refuses it."""
         wait_until(lambda: REFUSED not in self.answers(session), "the session is served")
-        (backend,) = self.answers(session)
-        return backend
+        backends = self.answers(session)
+        # A client that has moved to another pool gets a new cookie, which these clients ignore.
+        assert len(backends) == 1 or "Cookie" in session
+        return min(backends)
 
     def stop(self, backend: str) -> None:
         def is_down_at(node: Node) -> bool:

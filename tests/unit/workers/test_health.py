@@ -35,6 +35,7 @@ class Backend:
     cut_off_ips: tuple[str, ...] = ()
     drained_at: float = 0.0
     asks_for_drain: bool = False
+    is_pool_maintenance: bool = False
 
 
 @dataclass
