@@ -1,6 +1,5 @@
 """A real mosquitto restarts with its sessions on disk, behind a rule with `failover = false`."""
 
-import getpass
 import subprocess
 from collections import Counter
 from functools import partial
@@ -9,32 +8,21 @@ from pathlib import Path
 import pytest
 
 from tests.peers.conftest import StartMesh
-from tests.peers.harness.backends import Backend, require, start, tool
+from tests.peers.harness.backends import require, start, tool
 from tests.peers.harness.child import Child, wait_until
 from tests.peers.harness.mesh import Node
-from tests.peers.harness.ports import free_port
+from tests.peers.harness.mosquitto import mosquitto
 
-RULE = '{ by = "source-ip", ttl = "1d", failover = false }'
+RULE = '{ by = "mqtt", ttl = "1d", failover = false }'
 DEVICES = range(1, 10)
 NEW_DEVICES = range(101, 107)
 UNTIL_SUBSCRIBED = ("-E",)
 UNTIL_A_MESSAGE = ("-C", "1")
 
 
-def persistent_broker(name: str, root: Path) -> Backend:
-    folder, port = root / name, free_port()
-    folder.mkdir()
-    config = folder / "mosquitto.conf"
-    config.write_text(
-        f"user {getpass.getuser()}\nlistener {port} 127.0.0.1\nallow_anonymous true\n"
-        f"persistence true\npersistence_location {folder}/\n"
-    )
-    return Backend(name, [tool("mosquitto"), "-c", str(config)], folder, port)
-
-
 def connect(node: Node, device: int, *options: str) -> Child:
     """Start a device with a persistent session; it reconnects every second while it is refused."""
-    words = f"-h 127.0.0.1 -p {node.port} -A 127.0.1.{device} -c -i meter-{device} -q 1 -t commands"
+    words = f"-h 127.0.0.1 -p {node.port} -c -i meter-{device} -q 1 -t commands"
     argv = [tool("mosquitto_sub"), *words.split(), *options]
     child = Child(f"meter-{device}", argv, node.folder / f"meter-{device}.log")
     child.start()
@@ -46,7 +34,7 @@ def test_the_devices_of_a_broker_that_restarts_get_the_messages_that_it_has_queu
     start_mesh: StartMesh, tmp_path: Path, workers: int, kills_node: bool
 ) -> None:
     require("mosquitto", "mosquitto_sub", "mosquitto_pub")
-    brokers = [persistent_broker(name, tmp_path) for name in ("s1", "s2", "s3")]
+    brokers = [mosquitto(name, tmp_path, is_persistent=True) for name in ("s1", "s2", "s3")]
     start(brokers)
     mesh = start_mesh(backends=brokers, protocol="tcp", sticky=[RULE], workers=workers)
     first, second, third = mesh.nodes
