@@ -8,18 +8,20 @@ that cannot rely on its cookie.
 Spec: protocol/spec/pins.md.
 """
 
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final, Generic, TypeVar
 
 from meshlb.core.affinity.address_pins import renew_address
 from meshlb.core.affinity.cookie import LbCookie
 from meshlb.core.affinity.decision import Decision, propose_pin
+from meshlb.core.affinity.lockout import locks_out
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.sessions import FoundSession, has_expired
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import Pin, endpoint_key
 from meshlb.core.upstream.balancing import Routable
-from meshlb.model import PoolName, SessionKey
+from meshlb.model import BackendName, PoolName, SessionKey
 
 WITHOUT_PIN_S_MAX: Final = 5.0
 """How long a session's first request may run before `renew` stores its pin. Most requests end
@@ -34,8 +36,11 @@ B = TypeVar("B", bound=Routable)
 class PinKeeper(Generic[B]):
     """Creates the pins of one pool in the stick table, and postpones their expiry."""
 
-    def __init__(self, pool: PoolName, table: StickTable) -> None:
+    def __init__(
+        self, pool: PoolName, table: StickTable, backends: Mapping[BackendName, B]
+    ) -> None:
         self._pool = pool
+        self._backends = backends
         self._table = table
 
     def store_minted(self, decision: Decision[B]) -> None:
@@ -53,22 +58,18 @@ class PinKeeper(Generic[B]):
                 propose_pin(self._pool, rule, key, backend.name)
             )
 
-    def restore_from_cookie(
-        self, rule: KeyRule, cookie: LbCookie, now: float, *, is_use: bool = True
-    ) -> Pin | None:
+    def restore_from_cookie(self, rule: KeyRule, cookie: LbCookie, now: float) -> Pin | None:
         """Store and return the pin that `cookie` describes; None if it has expired or was unpinned.
 
         The pin is stored even if its backend cannot be used. It then moves like any other pin, and
         gets a higher epoch (version number). So it cannot conflict with the pin that a node which
         still reaches the backend restores from the same cookie.
-
-        Args:
-            is_use: whether the request extends the session. If not, the pin ends with the cookie.
         """
         if has_expired(rule, cookie, now):
             return None
         proposal = propose_pin(self._pool, rule, cookie.key, cookie.backend)
-        if not is_use:
+        if not rule.fails_over and locks_out(rule, self._backends, cookie.backend):
+            # An attempt of a locked-out client is not a use, so the pin ends with the cookie.
             cookie_left_s = cookie.refreshed_at + rule.ttl_s + rule.reseal_s - now
             proposal = replace(proposal, ttl_s=max(cookie_left_s, RESTORED_TTL_S_MIN))
         pin = self._table.create_unclaimed(proposal, epoch=cookie.epoch)

@@ -22,11 +22,24 @@ from tests.unit.core.affinity.chooser import (
 KEPT_HEADER = replace(HEADER, fails_over=False)
 KEPT_COOKIE = replace(COOKIE, fails_over=False)
 ANN = b"X-Key: ann"
+SID = b"A" * 20
+POLL = b"/socket.io/?EIO=4&transport=polling&sid=" + SID
 GRACE_ENDS_AT = NOW + HEADER.ttl_s + touch_interval_s(HEADER.ttl_s) + GRACE_MARGIN_S
 
 
 def take_down(pool: FakePool, name: str = "s1") -> None:
     pool.backends[name].accepts_new = pool.backends[name].accepts_pinned = False
+
+
+def create_pins_at(pool: FakePool, now: float) -> None:
+    """Make the fake table give restored pins the lifetime of their proposals."""
+
+    def create_unclaimed(proposal, *, epoch):
+        pin = pin_of(proposal.backend, expires_at=now + proposal.ttl_s)
+        pool.table.pins[proposal.key] = pin
+        return pin
+
+    pool.table.create_unclaimed = create_unclaimed
 
 
 def is_refused(decision) -> bool:
@@ -105,24 +118,28 @@ def test_the_pin_that_a_locked_out_cookie_restores_ends_with_that_cookie(after_s
     pool = FakePool(KEPT_COOKIE)
     first = pool.ask()
     take_down(pool, first.backend.name)
-    restored = []
-
-    def create_unclaimed(proposal, *, epoch):
-        restored.append(proposal.ttl_s)
-        return pin_of(proposal.backend, expires_at=NOW + after_s + proposal.ttl_s)
-
-    pool.table.create_unclaimed = create_unclaimed
+    create_pins_at(pool, NOW + after_s)
     assert is_refused(pool.ask(cookie_field(first), now=NOW + after_s))
-    assert restored == [ttl_s]
+    assert pool.table.pins[first.key].expires_at == NOW + after_s + ttl_s
+
+
+def test_the_restored_pin_also_ends_with_its_cookie_if_an_issued_id_outranks_it():
+    pool = FakePool(KEPT_COOKIE)
+    first = pool.ask()
+    issue(pool, first.backend.name, sid=SID)
+    take_down(pool, first.backend.name)
+    later = NOW + 1_000
+    create_pins_at(pool, later)
+    assert is_refused(pool.ask(cookie_field(first), target=POLL, now=later))
+    assert pool.table.pins[first.key].expires_at == NOW + COOKIE.ttl_s + COOKIE.reseal_s
 
 
 def test_an_issued_id_does_not_follow_its_cookie_to_another_backend():
     pool = FakePool(KEPT_COOKIE)
     first = pool.ask()
     assert backend_name(first) != "s3"
-    issue(pool, "s3", sid=b"A" * 20)
+    issue(pool, "s3", sid=SID)
     take_down(pool, "s3")
-    target = b"/socket.io/?EIO=4&transport=polling&sid=" + b"A" * 20
-    assert is_refused(pool.ask(cookie_field(first), target=target))
-    assert pool.chooser.inquiry(request(target.decode()), GRACE_ENDS_AT - 1) is None
-    assert pool.chooser.inquiry(request(target.decode()), GRACE_ENDS_AT) is not None
+    assert is_refused(pool.ask(cookie_field(first), target=POLL))
+    assert pool.chooser.inquiry(request(POLL.decode()), GRACE_ENDS_AT - 1) is None
+    assert pool.chooser.inquiry(request(POLL.decode()), GRACE_ENDS_AT) is not None
