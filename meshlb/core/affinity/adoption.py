@@ -68,6 +68,11 @@ class OldProxySessions(Generic[B]):
         self._random_bytes = random_bytes
         self._usable_backend = usable_backend
 
+    @property
+    def has_hash(self) -> bool:
+        """Whether the old proxy balances by a hash, which names a backend for any client."""
+        return self._old_hash is not None
+
     def backend_of(
         self,
         session: FoundSession,

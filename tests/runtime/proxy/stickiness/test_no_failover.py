@@ -19,6 +19,7 @@ from tests.runtime.proxy.sticky import (
 
 NO_FAILOVER = "\nfailover = false"
 RULE = BY_HEADER + NO_FAILOVER
+OLD_PROXY = "\n[pool.app.old_proxy]\n"
 
 
 def pinned_to(rig: Rig) -> list[str]:
@@ -128,6 +129,27 @@ async def test_a_browser_without_a_cookie_leaves_a_backend_that_refuses_it(tmp_p
     async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE + NO_FAILOVER) as rig:
         rig.origins["s1"].close()
         await served(rig, "s2")
+
+
+async def test_a_session_of_the_old_proxy_waits_for_its_backend_to_restart(tmp_path):
+    sticky = BY_COOKIE + NO_FAILOVER + OLD_PROXY + 'cookie = "SRV"'
+    async with scripted(tmp_path, "s1", "s2", sticky=sticky) as rig:
+        rig.origins["s2"].close()
+        client = await rig.exchange(get(b"/", b"Cookie: SRV=s2"))
+        await request_waits(rig, "s2")
+        rig.origins["s2"].open()
+        await (await rig.accept_request("s2")).answer(client)
+        assert pinned_to(rig) == ["s2"]
+
+
+async def test_a_new_session_leaves_the_refusing_backend_of_the_old_proxys_hash(tmp_path):
+    sticky = BY_ADDRESS + NO_FAILOVER + OLD_PROXY + 'hash = "haproxy"'
+    async with scripted(tmp_path, "s1", "s2", sticky=sticky) as rig:
+        hashed = rig.plane.pools["app"].chooser.route(None, b"127.0.0.1", 0.0).proposal.backend
+        (other,) = {"s1", "s2"} - {hashed}
+        rig.origins[hashed].close()
+        await served(rig, other)
+        assert [claim.backend for claim in rig.table.claims] == [hashed, other]
 
 
 async def test_a_drain_keeps_the_pin_and_maintenance_moves_it(tmp_path):
