@@ -44,6 +44,9 @@ class Lockouts:
 
     def current(self, now: float) -> list[BackendId]:
         """Return the backends that lock clients out at `now`, on the monotonic clock."""
+        if all(rule.fails_over for pool in self._pools().values() for rule in pool.rules):
+            self._refused_at = {}
+            return []  # This saves adding up the counters of all processes.
         counts = Counter[BackendId]()
         for counters in self._listeners().values():
             for row in counters.outcome_rows():

@@ -73,3 +73,11 @@ def test_counts_from_before_an_upgrade_are_not_held_against_a_backend_that_is_up
     assert node.lockouts.current(NOW) == []
     node.is_upgrading = False
     assert node.lockouts.current(NOW + 1) == []
+
+
+def test_a_node_without_the_option_does_not_add_up_its_counters() -> None:
+    pool = SimpleNamespace(rules=[SimpleNamespace(fails_over=True)])
+    lockouts = Lockouts(
+        lambda: pytest.fail("the counters were read"), lambda: {"app": pool}, lambda: False
+    )
+    assert lockouts.current(NOW) == []
