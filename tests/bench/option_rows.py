@@ -364,6 +364,7 @@ POOL_ROWS = {
     },
     "sticky-network": Row(sticky='{ by = "source-ip", ipv4_prefix = 24, ipv6_prefix = 64 }'),
     "sticky-source-ip": Row(sticky='{ by = "source-ip" }'),
+    "sticky-no-failover": Row(sticky='{ by = "source-ip", failover = false }'),
     "sticky-header": Row(sticky='{ by = "header", name = "X-Session" }', load=MANY),
     "sticky-jwt": Row(
         sticky='{ by = "header", name = "X-Token", jwt_claim = "sub" }',
@@ -456,6 +457,7 @@ NOT_MEASURED = {
     "These are for other listeners than those of HTTP": (
         "listener.split",
         "pool.transparent",
+        *("pool.sticky.by = mqtt", "pool.sticky.by = rdp"),
         *("listener.protocol", "listener.sni", "listener.from", "listener.not_from"),
         *("listener.access", "listener.request_limit"),
         *("listener.allow", "listener.users_file", "listener.parent"),

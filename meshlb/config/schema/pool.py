@@ -99,6 +99,10 @@ class StickySettings(Table):
     (`path`), an element in the SOAP Header of the body (`soap`), or the SHA-256 fingerprint of the
     client's certificate (`certificate`), which also works at TCP listeners with `tls`.
 
+    At TCP listeners, the key can also come from [a connection's first
+    bytes](stickiness.md#keys-in-a-tcp-connection): the client id of MQTT (`mqtt`), or the user name
+    of RDP (`rdp`).
+
     Keys are also learned from responses, and pinned to the backend that sent them: from
     `Set-Cookie: NAME=` for `app-cookie`, `query` and `path` rules with that name, from the
     response's header for `header`, and from its SOAP Header for `soap`. Unless the pool
@@ -115,7 +119,7 @@ class StickySettings(Table):
     name: Annotated[str, _STICKY_NAME] | None = if_unset("`MESHLB` for `cookie`, else none")
     """The name of the cookie, header or parameter (`jsessionid` for `;jsessionid=`). For
     `soap` it is the element's name, as `{namespace}local`. It is optional for `cookie`, not allowed
-    for `source-ip`, `url-path` and `certificate`, and required otherwise.
+    for `source-ip`, `url-path`, `certificate`, `mqtt` and `rdp`, and required otherwise.
 
     If several pools use the same cookie name on the same host name, even on different ports, the
     second cookie is named `NAME+POOL`. If a site is served by both HTTPS and plain HTTP, the cookie
@@ -182,6 +186,12 @@ class StickySettings(Table):
     """How long a request that cannot be repeated, such as a POST, can stay unanswered at the old
     backend after its `shared` key has moved. Then it gets 504. Shorten it for long polls by POST,
     as in BOSH. The longest time of a pool's shared rules applies."""
+
+    failover: Annotated[bool, FLAG] = True
+    """Whether a session moves when its backend is down or unreachable. With `false` its [pin
+    stays](stickiness.md#sessions-that-must-not-move): HTTP clients get 503 and TCP clients a reset,
+    until the backend is back, an operator moves the pin, or it expires. New sessions go to other
+    backends. Not for UDP, parent proxies, or pools with `close_backups`."""
 
     persistent: Annotated[bool, FLAG] = False
     """Let the cookie survive a restart of the browser, for about the `ttl`. With `false` the

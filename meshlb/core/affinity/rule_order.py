@@ -12,6 +12,7 @@ from itertools import dropwhile, takewhile
 
 from meshlb.core.affinity import issued_session_ids
 from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.protocols.first_bytes import KeyReader
 from meshlb.model import StickyBy
 
 
@@ -62,6 +63,12 @@ def http_routing_rules(
             return
 
 
+def first_bytes_readers(rules: Sequence[KeyRule]) -> tuple[KeyReader, ...]:
+    """Return the readers of the reachable rules whose key is in a TCP client's first bytes."""
+    reachable = takewhile(lambda rule: not rule.kind.is_always_found, rules)
+    return tuple(filter(None, (rule.kind.read_first_bytes for rule in reachable)))
+
+
 def rules_for_application_keys(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
     """Return the reachable rules whose keys a response issues under the rule's name."""
     reachable = takewhile(lambda rule: not rule.kind.is_always_found, rules)
@@ -72,7 +79,7 @@ def rules_for_issued_ids(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
     """Yield a rule for each parameter or header that carries the ids of Socket.IO, SignalR or MCP.
 
     It is the configured rule if there is one. Otherwise, a pool with a `cookie` rule gets an
-    implicit rule with the cookie's lifetime.
+    implicit rule with the cookie's lifetime and `failover`.
     """
     reachable = list(takewhile(lambda rule: not rule.kind.is_always_found, rules))
     cookie_rule = next((rule for rule in reachable if rule.by is StickyBy.COOKIE), None)
@@ -81,7 +88,13 @@ def rules_for_issued_ids(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
         # The temporary rule only serves to spell the name as a configured rule's `token` does.
         rule = configured.get((by, KeyRule(by, name, 0.0).token))
         if rule is None and cookie_rule is not None:
-            rule = KeyRule(by, name, cookie_rule.ttl_s, cookie_rule.max_age_s)
+            rule = KeyRule(
+                by,
+                name,
+                cookie_rule.ttl_s,
+                cookie_rule.max_age_s,
+                fails_over=cookie_rule.fails_over,
+            )
         if rule is not None:
             yield rule
 

@@ -97,6 +97,8 @@ class KeyRule:
     is_shared: bool = False
     """Whether many clients have the same key (a room), and must all be at the backend of its pin.
     """
+    fails_over: bool = True
+    """Whether a pin moves when its backend fails; if not, see `lockout`."""
     regex: str | None = None
     """The expression that finds the key within the text that the rule reads."""
     ignores_case: bool = False
@@ -188,7 +190,8 @@ def extract_key(rule: KeyRule, request: RequestHead | None, client: bytes) -> by
 
     Args:
         request: the head; None for a plain TCP connection, which has only its `client`.
-        client: the client's IP address, as text; a `TlsClient` also carries its certificate.
+        client: the client's IP address, as text; a `TlsClient` also carries its certificate, and a
+            `KeyedClient` the key from its first bytes.
 
     Returns:
         The value; None if it is missing or empty.

@@ -23,9 +23,9 @@ from meshlb.foreign_config.notes import (
     REDIRECT_PREFIX_ADVICE,
     RESOLVER_ADVICE,
     ROUTE_LOST,
+    ROUTING_TOKEN_ADVICE,
     SESSION_TICKETS_ADVICE,
     SOURCE_ADDRESS_ADVICE,
-    SUPPORTED_KEYS_ADVICE,
     advice_table,
 )
 from meshlb.foreign_config.source import SourceKind
@@ -100,7 +100,7 @@ PROXY_KEYWORDS: Final = advice_table(
         "ignore-persist": "stickiness applies to every request of a pool",
         "log-format": defaults.LOG_FORMAT_ADVICE + HARMLESS,
         "monitor monitor-net monitor-uri": _MONITOR_ADVICE,
-        "persist": SUPPORTED_KEYS_ADVICE,
+        "persist": ROUTING_TOKEN_ADVICE,
         "rate-limit": NO_RATE_LIMIT_ADVICE,
         "retry-on": "meshlb repeats a request only if no backend can have started to process it",
         "source": SOURCE_ADDRESS_ADVICE,
@@ -128,7 +128,9 @@ _UNCONVERTED_ARGUMENTS: Final = {
     r"http-check send-state": "probes do not tell backends their state",
     r"mode (?!http|tcp)": "listeners serve HTTP, or pass TCP on",
     r"no option abortonclose": defaults.HALF_CLOSE_ADVICE,
-    r"no option redispatch|retries 0": "meshlb tries another backend if one does not accept",
+    r"no option redispatch|retries 0": (
+        "meshlb tries another backend if one does not accept: see `failover` of `sticky`"
+    ),
     r"http-reuse never": "clients share idle connections to backends, except after NTLM",
     r"option forwardfor .*(?:except|if-none)": "list the proxies in front in `trusted_proxies`",
     r"(?i)(?:http-response replace-\w+|rspi?rep) \^?location\b": REDIRECT_PREFIX_ADVICE,
@@ -149,7 +151,7 @@ OPTIONS: Final = advice_table(
         "h1-case-adjust-bogus-client h1-case-adjust-bogus-server": _HEADER_NAMES_ADVICE,
         "http-restrict-req-hdr-names": _HEADER_NAMES_ADVICE,
         "forwarded": "applications get X-Forwarded-For and X-Forwarded-Proto instead",
-        "persist": "a session moves when its backend is down",
+        "persist": "a session moves when its backend is down: see `failover` of `sticky`",
         "httplog httpslog tcplog": defaults.LOG_FORMAT_ADVICE + HARMLESS,
         "originalto": "meshlb does not tell applications to which address a client connected",
     },

@@ -40,6 +40,7 @@ from meshlb.node.config.parts import ConfigParts
 from meshlb.node.serving import Serving
 from meshlb.outcomes import REDIS_PORT, Reason
 from meshlb.proxy.admission.overload_queue import SHED_REASONS
+from meshlb.proxy.listeners.first_bytes import WaitOutcome
 from meshlb.proxy.listeners.handshakes import FAILURES
 from meshlb.text.terminal import legible
 from meshlb.upstream.backend import is_endpoint
@@ -99,6 +100,9 @@ counter meshlb_tls_handshakes{listener, kind}: TLS handshakes completed with cli
   resumed.
 counter meshlb_tls_handshakes_failed{listener, reason}: Failed TLS handshakes with clients,
   including ClientHellos that could not be read for passthrough.
+counter meshlb_connection_keys{listener, outcome}: TCP clients in whose first bytes an `mqtt` or
+  `rdp` rule has `found` a key. The next rule decides if the key is `absent`, `too-far` (beyond 16
+  KiB) or `timed-out`. Clients that have `broken-off` or were `crowded-out` reach no backend.
 gauge meshlb_certificate_expiry_timestamp_seconds{path}: Expiry of each certificate that this node
   presents to clients, members or backends, in Unix time. It follows the certificate in use.
 gauge meshlb_acme_certificate_expiry_timestamp_seconds{name}: Expiry of the ACME certificate for a
@@ -350,6 +354,7 @@ def _main_metrics(
         ],
         **_http_metrics(counters.proxy),
         **_listener_metrics(counters.proxy),
+        **_handshake_metrics(counters.proxy),
         **_overload_queue_metrics(counters.proxy),
         **_certificate_metrics(sources.config),
         **_backend_metrics(sources.serving, counters),
@@ -461,22 +466,6 @@ def _listener_metrics(proxy: ProxyCounters) -> dict[str, MetricValues]:
         ],
         "meshlb_http2_floods": sum(stats.floods for stats in listeners.values()),
         "meshlb_udp_dropped": proxy.datagrams_dropped,
-        "meshlb_proxy_headers_refused": sum(
-            stats.proxy_headers_refused for stats in listeners.values()
-        ),
-        "meshlb_tls_handshakes": [
-            ((name, kind), count)
-            for name, stats in listeners.items()
-            for kind, count in (
-                ("full", stats.handshakes - stats.handshakes_resumed),
-                ("resumed", stats.handshakes_resumed),
-            )
-        ],
-        "meshlb_tls_handshakes_failed": [
-            ((name, reason), stats.handshakes_failed[reason])
-            for name, stats in listeners.items()
-            for reason in FAILURES
-        ],
         "meshlb_accepting_paused": {name: stats.pauses for name, stats in listeners.items()},
         "meshlb_accepting_full": [
             ((name, reason), count)
@@ -496,6 +485,34 @@ def _listener_metrics(proxy: ProxyCounters) -> dict[str, MetricValues]:
         "meshlb_spans_lost": proxy.spans_lost,
         "meshlb_internal_errors": bugs.total,
         "meshlb_log_lines_dropped": proxy.log_lines_dropped + log_output.dropped(),
+    }
+
+
+def _handshake_metrics(proxy: ProxyCounters) -> dict[str, MetricValues]:
+    listeners = proxy.listeners
+    return {
+        "meshlb_proxy_headers_refused": sum(
+            stats.proxy_headers_refused for stats in listeners.values()
+        ),
+        "meshlb_tls_handshakes": [
+            ((name, kind), count)
+            for name, stats in listeners.items()
+            for kind, count in (
+                ("full", stats.handshakes - stats.handshakes_resumed),
+                ("resumed", stats.handshakes_resumed),
+            )
+        ],
+        "meshlb_tls_handshakes_failed": [
+            ((name, reason), stats.handshakes_failed[reason])
+            for name, stats in listeners.items()
+            for reason in FAILURES
+        ],
+        "meshlb_connection_keys": [
+            ((name, outcome.value), stats.connection_keys[outcome.value])
+            for name, stats in listeners.items()
+            if stats.connection_keys  # Most listeners read no keys, and need no series.
+            for outcome in WaitOutcome
+        ],
     }
 
 

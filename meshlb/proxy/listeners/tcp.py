@@ -1,6 +1,6 @@
 """Serves a client of a TCP listener: chooses a backend once, then starts a tunnel.
 
-The client's bytes are not read before the backend is connected, so nothing has to be buffered. If
+Nothing is read from the client here; what an earlier step has read is sent to the backend first. If
 the C fast path is compiled, it makes the first attempt to connect (see `tcp_plan`). All other
 attempts run in a trio task, which follows `Dispatch`, the state machine for retries and failover.
 
@@ -24,8 +24,10 @@ from meshlb.core.affinity.dispatch import (
 )
 from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
+from meshlb.core.protocols.first_bytes import FoundKey, KeyedClient
 from meshlb.core.protocols.proxy_protocol import AddressPair
-from meshlb.errors import Cause
+from meshlb.errors import Cause, LockedOutError
+from meshlb.model import BackendName
 from meshlb.net.containment import abort_after_bug, run_or_abort
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
@@ -58,6 +60,7 @@ class TcpClient(ReactorStream):
         "_failed_backends",
         "_failure",
         "_initial_cache",
+        "_locked_out_of",
         "_plan",
         "_pool",
         "_spent_in_c_s",
@@ -75,6 +78,7 @@ class TcpClient(ReactorStream):
         target: Pool | Split[Pool],
         hello: ServerNameResult,
         failed_attempt: FailedAttempt | None = None,
+        key: FoundKey | None = None,
     ) -> None:
         """Take ownership of `sock`, and start choosing a backend immediately.
 
@@ -83,8 +87,9 @@ class TcpClient(ReactorStream):
             client: the client's IP address.
             address_pair: the source and destination in the client's PROXY header, if any.
             target: the client's pool, or a weighted split between several pools.
-            hello: with TLS passthrough, the SNI name and the bytes that were read to find it.
+            hello: the bytes that have been read already, and with TLS passthrough the SNI name.
             failed_attempt: the attempt to connect that the C code has already made, if any.
+            key: the session key in the bytes that have been read, if any.
         """
         context = plan.context
         super().__init__(context.reactor, sock)
@@ -93,6 +98,8 @@ class TcpClient(ReactorStream):
         """Who has ended the connection, for the access log, unless `_failure` is set."""
         self._failure: Reason | None = None
         self._failed_backends: list[Backend] = []
+        self._locked_out_of: Backend | None = None
+        """The backend that keeps the client's pin, if `failover = false` has refused the client."""
         self._target = target
         self._pool = target if isinstance(target, Pool) else None
         self._early_bytes = hello.early_bytes
@@ -100,6 +107,8 @@ class TcpClient(ReactorStream):
         credentials = credentials_of(context, self._client, sock, secure=not self.is_plain)
         self._credentials = credentials._replace(target=hello.name) if hello.name else credentials
         """What the access rules check. Its `target` is the SNI name, with TLS passthrough."""
+        if key is not None:  # Only the sticky rules get the key; the tunnel keeps just its hash.
+            self._client = KeyedClient.of(self._client, key)
         self._started_at = self.progress_at
         self._context = context
         self._plan = plan
@@ -213,6 +222,8 @@ class TcpClient(ReactorStream):
             error = dispatch.error
             context.listener_counters.unserved += 1
             self._failure = error.outcome
+            if isinstance(error, LockedOutError):
+                self._locked_out_of = dispatch.pool.backends.get(BackendName(error.backend))
             context.failure_log.log_failed_connection(str(error), now=self._reactor.now)
             self.abort()
             return
@@ -351,7 +362,7 @@ class TcpClient(ReactorStream):
                 has_waited = self._reactor.now - self._started_at >= GAVE_UP_AFTER_S
                 reason = self._failure or (Reason.GAVE_UP if has_waited else Reason.CLIENT_LEFT)
                 last_failed = self._failed_backends[-1] if self._failed_backends else None
-                labels = labels_of(self._pool, last_failed)
+                labels = labels_of(self._pool, self._locked_out_of or last_failed)
                 self._context.listener_counters.count(reason, labels)
                 if (line := self._access_log_line(None, None)) is not None:
                     ended_by = self._ended_by if self._failure is None else EndedBy.NODE

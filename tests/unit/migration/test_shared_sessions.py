@@ -27,6 +27,11 @@ KEPT = {
     haproxy("stick on req.hdr(X-User),lower"): "header",
     haproxy("stick on urlp(jsessionid,;)"): "path",
     haproxy("stick match req.cook(S) | stick store-response res.cook(S)"): "app-cookie",
+    haproxy("stick on req.payload(0,0),mqtt_field_value(CONNECT,client_identifier)"): "mqtt",
+    haproxy("balance hash req.payload(0,0),mqtt_field_value(1,client_identifier)"): "mqtt",
+    haproxy("stick on rdp_cookie(MSTSHASH),lower"): "rdp",
+    haproxy("balance rdp-cookie"): "rdp",
+    haproxy("balance rdp-cookie(mstshash)"): "rdp",
     haproxy("balance source"): "source-ip",
     haproxy("balance url_param id"): "query",
     haproxy("balance hdr(X-User)"): "header",
@@ -50,7 +55,9 @@ LOST = [
     haproxy("stick on src,ipmask(255.0.255.0)"),
     haproxy("stick on req.cook(S),field(1,:)"),
     haproxy("stick match req.hdr(X-Id) | stick store-response res.cook(S)"),
-    haproxy("balance rdp-cookie"),
+    haproxy("balance rdp-cookie(msts)"),
+    haproxy("stick on req.rdp_cookie"),
+    haproxy("stick on req.payload(0,0),mqtt_field_value(connect,username)"),
     haproxy("balance url_param id check_post"),
     haproxy("persist rdp-cookie"),
     haproxy("use-server a1 if { urlp(node) 1 }"),
@@ -194,3 +201,10 @@ def test_a_partner_without_old_proxy_gets_a_warning(removed: int, warned: list[s
     text = imported(nginx("ip_hash") + nginx("ip_hash", "b", 81)).text
     settings = parse(text.replace("\nold_proxy", "\n#", removed), directory=Path())
     assert [it.split(":")[0] for it in advice.warnings(settings) if "old_proxy" in it] == warned
+
+
+@pytest.mark.parametrize("line", ["option persist", "no option redispatch"])
+def test_an_import_mentions_failover_but_does_not_set_it(line: str) -> None:
+    found = imported(haproxy(f"stick on src | {line}"))
+    assert "see `failover` of `sticky`" in "\n".join(found.notes.lines())
+    assert "failover" not in tomllib.loads(found.text)["pool"]["a"]["sticky"][0]

@@ -135,6 +135,7 @@ POOL_OPTIONS: Final[Mapping[str, Entry]] = {
         ),
         "learn": (Do.SEND, Do.EXPECT_ID, Do.LEARN_IF_POST),
         "jwt_claim": (Do.SEND,),
+        "failover": (Do.SEND,),
         **dict.fromkeys(("save_time_s", "finish_time_s"), (Do.SEND,)),
     },
     "old_proxy": {
