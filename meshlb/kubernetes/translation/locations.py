@@ -98,7 +98,15 @@ def regex_match(path: IngressPath, *, wants_regex: bool) -> Options:
 
 def literal_prefix(text: str) -> str:
     """Return the literal prefix of a path expression, valid or not: `/api/` for `/api/(.*)`."""
-    # An alternative outside of all parentheses, as in `/a|/b`, may match paths with any prefix.
+    if has_outer_alternative(text):  # It may match paths with any prefix.
+        return "/"
+    prefix = _LITERAL_PREFIX.match(text)
+    # The prefix is cut so that it stays short enough for the `path` of a route.
+    return prefix[0][: PATH_CHARACTERS_MAX // 2] if prefix else "/"
+
+
+def has_outer_alternative(text: str) -> bool:
+    """Return whether an expression has a `|` outside of all parentheses, as `/a|/b` has."""
     depth = 0
     is_escaped = False
     is_in_class = False
@@ -110,10 +118,8 @@ def literal_prefix(text: str) -> str:
         elif character in "()":
             depth += 1 if character == "(" else -1
         elif character == "|" and depth <= 0:
-            return "/"
-    prefix = _LITERAL_PREFIX.match(text)
-    # The prefix is cut so that it stays short enough for the `path` of a route.
-    return prefix[0][: PATH_CHARACTERS_MAX // 2] if prefix else "/"
+            return True
+    return False
 
 
 def rewrite_options(target: str, match: Options) -> Options:

@@ -23,6 +23,7 @@ from meshlb.kubernetes.translation.drafts import (
     Location,
     RouteDraft,
 )
+from meshlb.kubernetes.translation.locations import has_outer_alternative
 from meshlb.kubernetes.translation.objects import (
     Finding,
     Options,
@@ -377,7 +378,10 @@ def _redirect_route(match: Options, redirect: Options) -> Options:
     if "path_regex" not in redirect or not match:
         return {**match, **redirect}
     if "path_regex" in match:
-        expression = f"(?i)^/((?:{match['path_regex'].removeprefix('(?i)^/')}).*)"
+        after_slash = match["path_regex"].removeprefix("(?i)^/")
+        if has_outer_alternative(after_slash) or after_slash.startswith(("?", "*", "+", "{")):
+            return _redirect_with_whole_path(f"^/{after_slash}", redirect)
+        expression = f"(?i)^/((?:{after_slash}).*)"
     elif "*" in match["path"] and not match.get("exact"):
         # As in a route's `path`, a `*` anywhere but at the end makes the match ignore case.
         flags = "(?i)" if "*" in match["path"][:-1] else ""
@@ -387,3 +391,15 @@ def _redirect_route(match: Options, redirect: Options) -> Options:
         subpaths = "" if match.get("exact") else "(?:/.*)?"
         expression = f"^/({re.escape(match['path'][1:])}{subpaths})$"
     return {**redirect, "path_regex": expression}
+
+
+def _redirect_with_whole_path(expression: str, redirect: Options) -> Options:
+    """Return the route of a redirect whose group 1 includes the first slash of the path.
+
+    That is for expressions such as `^/?a` and `^/a|/b`, from which this slash cannot be split off.
+    """
+    address = redirect["redirect"].removesuffix("/{1}{query}")
+    # An address without a path keeps the request's path and query anyway.
+    if "/" in address.partition("://")[2]:
+        address += "{1}{query}"
+    return {**redirect, "redirect": address, "path_regex": f"(?i)^(.*?(?:{expression}).*)"}

@@ -95,3 +95,25 @@ def test_a_redirect_that_appends_the_path_matches_wildcards(
     assert answers(made, redirected) == [f"https://b.test/x{redirected}"]
     if other:
         assert answers(made, other) == ["rest"]
+
+
+@pytest.mark.parametrize("base", ["https://b.test/x", "https://b.test/"])
+@pytest.mark.parametrize(
+    ("path", "redirected"),
+    [
+        ("/a|/b", ["/a/1", "/b", "/c/b"]),
+        ("/a|^/b", ["/a", "/b/1"]),
+        (r"/a|\.php$", ["/a", "/c/d.php"]),
+        ("/?a", ["/a/1"]),
+        ("/+a", ["/a"]),
+        ("/{1,2}a", ["/a"]),
+        ("/(a|b)", ["/a", "/b/1"]),
+    ],
+)
+def test_a_redirect_that_appends_the_path_matches_all_that_its_expression_does(
+    base: str, path: str, redirected: list[str]
+) -> None:
+    annotations = {"permanent-redirect": f"{base}$request_uri", "use-regex": "true"}
+    made = translated(ingress("app", path, annotations), ingress("rest", "/"))
+    expected = [base.removesuffix("/") + each for each in redirected]
+    assert answers(made, *redirected, "/other") == [*expected, "rest"]
