@@ -254,9 +254,7 @@ def _acme_faults(document: Document, directory: Path) -> Iterator[str]:
         if isinstance(names, list) and not 1 <= len(names) <= ACME_NAMES_MAX:
             yield f"{acme_path}.names: expected 1 to {ACME_NAMES_MAX} names, but found {len(names)}"
 
-        default_challenge = (
-            "http-01" if _serves_plain_http(document, bind_suffix=":80") else "tls-alpn-01"
-        )
+        default_challenge = "http-01" if _serves_plain_http(document, port="80") else "tls-alpn-01"
         challenge = "dns-01" if "dns" in acme else acme.get("challenge", default_challenge)
         yield from dns_challenge.faults(document, acme, acme_path, directory)
         tls = document["listener"][option_path[1]]["tls"]
@@ -275,13 +273,13 @@ def _acme_faults(document: Document, directory: Path) -> Iterator[str]:
         yield from _read_file_option(_load_cas, (*option_path, "ca_file"), acme, directory)
 
 
-def _serves_plain_http(document: Document, *, bind_suffix: str = "") -> bool:
-    """Return whether there is an HTTP listener without TLS whose `bind` has the given suffix."""
+def _serves_plain_http(document: Document, *, port: str | None = None) -> bool:
+    """Return whether there is an HTTP listener without TLS, at `port` if that is given."""
     return any(
         isinstance(listener, Mapping)
         and listener.get("protocol", "http") == "http"
         and "tls" not in listener
-        and str(listener.get("bind")).endswith(bind_suffix)
+        and port in (None, str(listener.get("bind")).rpartition(":")[2].lstrip("0"))
         for _, listener in paths.find(document, "listener.*")
     )
 

@@ -207,3 +207,13 @@ def test_invalid_acme_settings_are_reported(
     found = faults_of(f'node = {{ data_dir = "state" }}\n{text}')
     assert [fault in each for each in found] == [True] if fault else found == []
     assert any("requires `node.data_dir`" in each for each in faults_of(text))
+
+
+@pytest.mark.parametrize(("port", "is_valid"), [("80", True), ("080", True), ("180", False)])
+def test_acme_with_client_certificates_needs_plain_http_at_port_80(
+    faults_of: Callable[[str], list[str]], port: str, is_valid: bool
+) -> None:
+    secure = listener(f'tls = {{ acme = {{ {ACME} }}, client_ca = "authority.pem" }}')
+    plain = f'[[listener]]\nname = "plain"\nbind = "127.0.0.1:{port}"\npool = "app"\n'
+    found = faults_of(f'node = {{ data_dir = "state" }}\n{plain}{secure}')
+    assert ["the CA cannot validate" in each for each in found] == ([] if is_valid else [True])
