@@ -149,7 +149,7 @@ class AdminClient:
 
         Raises:
             CommandUsageError: `address` or `token` is malformed.
-            NodeRefusedError: there is no such Unix socket.
+            NodeUnreachableError: there is no such Unix socket.
         """
         self.address = address
         self._token = token

@@ -199,12 +199,11 @@ def _with_admin_options(function: Callable[..., R], *, is_repeatable: bool) -> C
         new_client = functools.partial(
             AdminClient, token=token, tls=tls, for_programs=kwargs["as_json"]
         )
-        if is_repeatable:
-            kwargs["clients"] = [new_client(url) for url in admin]
-        else:
-            kwargs["client"] = new_client(admin)
-
         try:
+            if is_repeatable:
+                kwargs["clients"] = [new_client(url) for url in admin]
+            else:
+                kwargs["client"] = new_client(admin)
             result = function(*args, **kwargs)
             # A command that waits for its change has newer information than the client, and
             # returns an exit code of its own instead of None.

@@ -5,6 +5,7 @@ from click.testing import CliRunner, Result
 from meshlb.admin.commands.invitations import invite
 from meshlb.cli.commands import main
 from meshlb.cli.options import SecondsRange
+from meshlb.cli.setup.new_node import advice_for_unreachable_node
 from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke, one_line
 
@@ -53,3 +54,9 @@ def test_the_token_of_a_cluster_comes_from_stdin_or_the_environment(tmp_path: Pa
         CliRunner().invoke(main, words, env={"MESHLB_JOIN": token}),
     ):
         assert "expired" in given.stderr
+
+
+def test_a_missing_socket_of_the_local_node_comes_with_advice(invoke: Invoke, monkeypatch) -> None:
+    monkeypatch.setattr("meshlb.cli.options.read_variables", lambda: {"MESHLB_ADMIN": "unix:/no"})
+    line = one_line(invoke("members", "--admin", "unix:/no"))
+    assert line.endswith(f"there is no such socket; {advice_for_unreachable_node()}")
