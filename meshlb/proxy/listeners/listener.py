@@ -13,12 +13,14 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.native_clients import NativeClient, take_from_c
 from meshlb.net.tls.to_clients import ServerTls
+from meshlb.outcomes import Reason
 from meshlb.proxy.admission.access_policy import AccessPolicy, DenyAllPolicy
 from meshlb.proxy.admission.client_register import Client
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http2.connection import Http2Connection
 from meshlb.proxy.listeners.acceptor import AcceptBalancer, Acceptor
+from meshlb.proxy.listeners.handshakes import Handshake
 from meshlb.proxy.listeners.http_opening import is_same_protocol
 from meshlb.proxy.listeners.protocol_choice import ProtocolChoice
 from meshlb.proxy.listeners.tcp import TcpClient
@@ -134,9 +136,13 @@ class StreamListener:
         self.context.gate.add_unchecked(-1)
         # A client that exists only as a C struct gets its Python object for this.
         client = handle.to_python() if hasattr(handle, "to_python") else handle
-        # Clients of other types are in a handshake, after which `ProtocolChoice` checks them.
         if isinstance(client, (Http1Connection, Http2Connection, TcpClient)):
             client.review(access_policy or self.access_policy)
+        elif isinstance(client, Handshake) and isinstance(access_policy, DenyAllPolicy):
+            # `ProtocolChoice` applies other rules after the handshake, but it cannot tell by then
+            # that the client's address may be wrong.
+            self.context.listener_counters.count(Reason.DENIED)
+            client.close()
 
     def _recheck_tunnel(self, handle: Tunnel | NativeClient) -> None:
         if (tunnel := as_python_tunnel(handle)) is not None:

@@ -154,12 +154,8 @@ class ProtocolChoice:
             return
 
         def on_done(address_pair: AddressPair | None) -> None:
-            if self._context.settings.proxy_protocol:
-                self._admit(
-                    sock, peer if address_pair is None else address_pair.source.host, address_pair
-                )
-            else:  # Since a reload, PROXY headers are not trusted any more.
-                self._deny(sock, peer)
+            client = peer if address_pair is None else address_pair.source.host
+            self._admit(sock, client, address_pair)
 
         self._start_stream(sock, lambda: ProxyHandshake(self._context, sock, on_done))
 
@@ -189,11 +185,6 @@ class ProtocolChoice:
         else:
             self.serve(sock, client, address_pair)
 
-    def _deny(self, sock: SocketChannel, client: str) -> None:
-        """Close a connection that is no longer admitted after its handshake."""
-        self._context.gate.count_refused(client, Reason.DENIED)
-        self._close(sock)
-
     def _close(self, sock: SocketChannel) -> None:
         self._reactor.unregister(sock.fileno())
         sock.close()
@@ -214,7 +205,8 @@ class ProtocolChoice:
         if not self._context.gate.access_policy.admit_connection(
             credentials._replace(target=server_name)
         ):
-            self._deny(sock, client)
+            self._context.gate.count_refused(client, Reason.DENIED)
+            self._close(sock)
             return False
         return True
 
@@ -292,14 +284,10 @@ class ProtocolChoice:
     ) -> None:
         """Read the session key from a TCP client's first bytes, and then start its tunnel."""
         assert isinstance(sock, socket.socket)
-        context = self._context
         began_at = self._reactor.now
-        expected_proxy_header = context.settings.proxy_protocol
 
         def on_done(first_bytes: FirstBytes) -> None:
-            if context.settings.proxy_protocol != expected_proxy_header:
-                self._deny(sock, client)  # Since a reload, `client` may be the wrong address.
-            elif self._is_still_admitted(sock, client, began_at):
+            if self._is_still_admitted(sock, client, began_at):
                 target = self._pools.target
                 sent = ServerNameResult(None, first_bytes.received)
                 self._start_tunnel(sock, client, address_pair, target, sent, key=first_bytes.key)
@@ -307,7 +295,7 @@ class ProtocolChoice:
         self._start_stream(
             sock,
             lambda: FirstBytesHandshake(
-                context,
+                self._context,
                 sock,
                 on_done,
                 client=client,

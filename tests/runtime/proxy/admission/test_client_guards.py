@@ -200,6 +200,22 @@ async def test_an_idle_client_leaves_once_its_proxy_header_is_no_longer_trusted(
         await client.gone()
 
 
+@pytest.mark.parametrize("step", ["proxy header", "tls", "server name"])
+async def test_a_client_in_a_handshake_leaves_once_its_proxy_header_is_no_longer_trusted(
+    tmp_path, site, step
+):
+    more = (
+        'sni = [{ names = ["a.test"], pool = "app" }]' if step == "server name" else site.listener
+    )
+    listener = f'proxy_protocol = true\ntimeouts = {{ idle = "1h" }}\n{more}'
+    header = b"PROXY TCP4 10.0.0.1 10.0.0.2 1 2\r\n"
+    async with scripted(tmp_path, protocol="tcp", listener=listener) as rig:
+        client = await rig.exchange(header[:8] if step == "proxy header" else header)
+        await client.silent()
+        await rig.reload(("proxy_protocol = true", ""))
+        await client.gone()
+
+
 async def test_a_response_in_progress_may_end_and_an_endless_one_is_cut(tmp_path, unhurried):
     async with scripted(tmp_path, listener=TO_APP) as rig:
         short, for_short = await rig.asked()

@@ -138,6 +138,16 @@ async def test_a_client_that_leaves_before_its_key_gets_no_pin(tmp_path):
         assert not rig.table.pins
 
 
+async def test_a_client_that_half_closes_after_its_key_gets_its_answer(tmp_path):
+    async with brokers(tmp_path) as rig:
+        for _ in ("new", "known"):
+            client = await rig.exchange(CONNECT + b"more")
+            await client.fin()
+            backend = await rig.accept()
+            assert await backend.rest() == CONNECT + b"more"
+            await backend.pass_to(client, b"answer")
+
+
 async def test_the_first_bytes_reach_the_next_backend_if_one_refuses(tmp_path):
     async with brokers(tmp_path, "s1", "s2") as rig:
         rig.origins["s1"].close()
@@ -261,7 +271,7 @@ async def test_a_waiting_client_that_a_reload_refuses_reaches_no_backend(tmp_pat
     async with brokers(tmp_path, listener="proxy_protocol = true\n# more") as rig:
         client = await waiting(rig, PROXY_HEADER % 1)
         await rig.reload(changes[change])
-        await client.say(CONNECT[BEFORE_KEY:])
+        await client.say_in_vain(CONNECT[BEFORE_KEY:])
         await client.gone()
         assert not rig.table.claims
 
