@@ -16,7 +16,34 @@ READERS = (read_mqtt_client_id, read_rdp_user)
 RDP_EXAMPLE = bytes.fromhex("0300002c27e00000000000") + b"Cookie: mstshash=eltons\r\n"
 """The start of the example in section 4.1.1 of MS-RDPBCGR."""
 
+FREERDP = {
+    "/u:ann /sec:nla": (
+        b"\x03\0\0\x29\x24\xe0\0\0\0\0\0Cookie: mstshash=ann\r\n\x01\0\x08\0\x03\0\0\0",
+        b"ann",
+    ),
+    "/u:ann /sec:rdp": (b"\x03\0\0\x21\x1c\xe0\0\0\0\0\0Cookie: mstshash=ann\r\n", b"ann"),
+    "/u:ann@corp.example": (
+        b"\x03\0\0\x36\x31\xe0\0\0\0\0\0Cookie: mstshash=ann@corp.example\r\n"
+        b"\x01\0\x08\0\x03\0\0\0",
+        b"ann@corp.example",
+    ),
+    "/u:annabelle.featherstonehaugh /d:engineering": (
+        b"\x03\0\0\x41\x3c\xe0\0\0\0\0\0Cookie: mstshash=annabelle.featherstonehaugh\r\n"
+        b"\x01\0\x08\0\x03\0\0\0",
+        b"annabelle.featherstonehaugh",
+    ),
+    "/u:jürgen": (
+        b"\x03\0\0\x2d\x28\xe0\0\0\0\0\0Cookie: mstshash=j\xc3\xbcrgen\r\n\x01\0\x08\0\x03\0\0\0",
+        "jürgen".encode(),
+    ),
+}
+"""The first packets that xfreerdp 2.11.7 has sent with these options, and their keys.
+
+It sent the first of them also without `/sec`, and for `/u:ann /d:corp` and `/u:corp\\ann`.
+"""
+
 WITH_KEY = {
+    **FREERDP,
     "MQTT 3.1": (mqtt_connect("meter-7", 3), b"meter-7"),
     "MQTT 3.1.1": (mqtt_connect("meter-7", 4), b"meter-7"),
     "MQTT 5": (mqtt_connect("zähler", 5), "zähler".encode()),
@@ -62,6 +89,11 @@ def test_a_key_is_found_as_soon_as_it_is_complete(packet: bytes, key: bytes) -> 
 @pytest.mark.parametrize("sent", WITHOUT_KEY.values(), ids=WITHOUT_KEY)
 def test_a_client_without_a_key_is_not_kept_waiting(sent: bytes) -> None:
     assert find_key(READERS, sent) is NoKey.NONE
+
+
+def test_the_packets_of_other_tests_are_those_of_freerdp() -> None:
+    packet, _ = FREERDP["/u:ann /sec:nla"]
+    assert rdp_request("ann") == packet
 
 
 def test_a_key_has_to_end_within_the_limit() -> None:
