@@ -59,14 +59,6 @@ Host.
 To convert one safely, it must be known whether a match admits or refuses the request.
 """
 
-ONLY_REQUIRES_MQTT: Final = re.compile(
-    r"tcp-request content reject (?:unless |if ! ?)\{ req\.payload\(0,0\),mqtt_is_valid \}"
-)
-"""Matches the rule by which HAProxy waits for an MQTT packet, and refuses other protocols.
-
-Any client can pass it, so it is not access control, and its loss does not close the listener.
-"""
-
 
 def rule_phase_of(line: Line) -> int:
     """Return the phase in which HAProxy evaluates a rule, from 1; 0 if the line is not a rule.

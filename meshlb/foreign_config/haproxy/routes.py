@@ -568,9 +568,6 @@ class ListenerRoutes:
                 pass
             elif access.action_of(line) in ("allow", "accept"):
                 allow_rules.append(line)
-            elif access.ONLY_REQUIRES_MQTT.fullmatch(line.text) and not parses_http:
-                advice = "meshlb passes other protocols on, so the broker has to refuse them"
-                self.draft.notes.add_for_line(line, advice, exposes=True)
             elif (phase or not used_lines.is_marked(line, section.lines)) and (
                 line.words[0] == UNREADABLE_RULE or access.may_refuse(line)
             ):

@@ -199,6 +199,7 @@ def test_a_lost_limit_or_page_closes_nothing(rules: str) -> None:
         f"tcp-request content switch-mode http; {DENY} if {{ path /a }}",
         "tcp-request content reject if { path /a }",
         "tcp-request content reject unless HTTP",
+        "tcp-request content reject unless { req.payload(0,0),mqtt_is_valid }",
         f"use_backend b unless {OFFICE} => backend b; server s 10.0.0.2:80",
     ],
 )
