@@ -1,4 +1,4 @@
-"""Draws the README's first picture from a demo that runs: `python -m tests.demo_picture FILE`.
+"""Draws the README's picture of the demo from a running one: `python -m tests.demo_picture FILE`.
 
 The picture is what the terminal shows once clients of a killed backend have come to another one.
 """
