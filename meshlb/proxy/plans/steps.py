@@ -145,6 +145,7 @@ class Do(IntEnum):
     """Check whether the request may ask for a new session id, by the `IdRequests` in `first`.
 
     If so, and if it accepts a coding that is not among those in `second`, Python writes the head.
+    A request for a WebSocket skips this step.
     """
     CHECK_WITHIN = auto()
     """Check the connection again within `first` seconds, for a short time-out or `ttl`."""

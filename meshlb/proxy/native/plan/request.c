@@ -347,7 +347,9 @@ run_request_step(FastPath *self, PlanRun *run, PyObject *step)
     case DO_LOOK_FOR_ID:
         return find_issued_id(self, run, first, second);
     case DO_EXPECT_ID:
-        expect_id(facts, &run->head, first, second);
+        /* A WebSocket keeps its codings, and Python sees every response to it except a 101. */
+        if (!request->opens_websocket)
+            expect_id(facts, &run->head, first, second);
         return 1;
     case DO_CHECK_WITHIN: /* The route has a short time-out, or its sessions a short lifetime. */
         return check_by(self, run->client->connection, self->now_s + PyFloat_AsDouble(first));

@@ -1,9 +1,12 @@
 """Only a request whose response is searched for an id loses the codings that hide that id."""
 
+import cProfile
+
 import pytest
 
 from meshlb.native import is_compiled
-from tests.runtime.proxy.fast_path.traffic import BY_PYTHON, asked, by_python, exchange
+from meshlb.proxy.fast_path.callbacks import request_head
+from tests.runtime.proxy.fast_path.traffic import BY_PYTHON, WEBSOCKET, asked, by_python, exchange
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import scripted
@@ -90,3 +93,20 @@ async def test_a_handshake_that_loses_codings_stays_in_c(tmp_path):
         by_python(rig)
         await exchange(client, backend, get(b"/?EIO=4", ACCEPTS_ALL), ok(b'0{"sid":"a"}'))
         assert (by_python(rig), len(rig.table.pins)) == ({}, 1)
+
+
+@pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
+@pytest.mark.parametrize("is_websocket", [False, True])
+async def test_python_writes_the_head_of_a_handshake_unless_it_opens_a_websocket(
+    tmp_path, is_websocket
+):
+    fields = WEBSOCKET if is_websocket else ()
+    async with scripted(tmp_path, pool=COOKIE) as rig:
+        with cProfile.Profile() as profile:
+            client, backend = await rig.asked(get(b"/?EIO=4", ACCEPTS_ALL, *fields))
+        called = [entry.code for entry in profile.getstats()]
+        assert (request_head.__code__ in called) is not is_websocket
+        # An id is found even if the backend declines the upgrade.
+        await backend.say(ok(b'0{"sid":"a"}'))
+        await client.message()
+        assert any(pin.by == "query" for pin in rig.table.pins.values())
