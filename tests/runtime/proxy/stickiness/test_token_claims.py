@@ -44,10 +44,11 @@ async def test_users_keep_their_backends_with_new_tokens_of_any_length(
 
 
 @in_c_and_python
-async def test_a_token_in_the_query_is_read_and_a_regex_searches_its_claim(tmp_path, field):
+async def test_a_long_token_in_the_query_is_read_and_a_regex_searches_its_claim(tmp_path, field):
     rule = 'by = "query", name = "token", jwt_claim = "email", regex = "@(.+)", ignore_case = true'
     emails = ("ann@a.example", "bob@A.example", "ann@b.example", "cy@b.example")
-    requests = [get(b"/?token=" + new_token(email=each).encode(), field) for each in emails]
+    tokens = [new_token(roles="?" * 5_000, email=email) for email in emails]
+    requests = [get(b"/?token=" + token.encode(), field) for token in tokens]
     async with scripted(tmp_path, "s1", "s2", pool=f"sticky = [{{ {rule} }}]") as rig:
         assert await backends_of(rig, *requests) == ["s1", "s1", "s2", "s2"]
 
