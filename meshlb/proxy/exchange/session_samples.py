@@ -27,12 +27,18 @@ def add_sample(state: RequestState, status: int, lines: bytes, sampled_at: float
     pool = state.route.pool
     if request is None or decision is None or pool is None or decision.backend is None:
         return
-    # Skip a backend that is not sticky, and a new session in a pool with a single backend.
-    if not decision.backend.is_sticky or (len(pool.backends) < 2 and not state.pinned_to):
+    if not decision.backend.is_sticky:
+        return
+    cookies = issued_cookies(lines, state.table_now)
+    taken_cookie = ""
+    for rule in pool.rules:
+        if any(pool.chooser.cookies.is_overwritten_by(rule, cookie) for cookie in cookies):
+            taken_cookie = rule.name
+    # A single backend cannot lose a session to another one, but it can lose its cookie.
+    if len(pool.backends) < 2 and not (state.pinned_to or taken_cookie):
         return
 
     client = state.client_of(request)
-    cookies = issued_cookies(lines, state.table_now)
     sampled_exchange = SampledExchange(
         request, host_of(request.host), client, status, cookies, pool.rules
     )
@@ -60,7 +66,6 @@ def add_sample(state: RequestState, status: int, lines: bytes, sampled_at: float
         and old_proxy_cookie.names_none_of(pool.backends, request)
     ):
         sample = sample._replace(stray_cookie=old_proxy_cookie.name.decode())
-    for rule in pool.rules:
-        if any(pool.chooser.cookies.is_overwritten_by(rule, cookie) for cookie in cookies):
-            sample = sample._replace(taken_cookie=rule.name)
+    if taken_cookie:
+        sample = sample._replace(taken_cookie=taken_cookie)
     state.connector.samples.append(sample)

@@ -68,6 +68,15 @@ async def test_a_backends_cookie_with_the_name_of_the_cookie_rule_is_reported(
         assert findings_after(2 * APP_SESSION_TTL_S) == []
 
 
+async def test_a_taken_cookie_name_is_sampled_also_in_a_pool_with_one_backend(tmp_path):
+    async with scripted(tmp_path, sticky='sticky = [{ by = "cookie", name = "shop" }]') as rig:
+        client, backend = await rig.answered()
+        for _ in range(3):
+            await client.ask(backend, get(b"/", b"Cookie: shop=a1b2c3"))
+            await backend.answer(client, b"", b"Set-Cookie: shop=a1b2c3")
+        assert [sample.taken_cookie for sample in rig.plane.samples.take()] == ["shop"] * 3
+
+
 async def test_each_tcp_connection_counts_once(tmp_path):
     async with scripted(tmp_path, protocol="tcp", sticky='sticky = [{ by = "source-ip" }]') as rig:
         for _ in range(4):
