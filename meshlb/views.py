@@ -748,6 +748,8 @@ class RemainderView(KeepsJson):
     """The missing nodes that are too old to give one."""
     unable_to_cut: tuple[str, ...] | None = None
     """The nodes that are too old for `streams` in a move. Releases up to 0.8.1 omit this field."""
+    is_locking_out: bool = False
+    """Whether it keeps its sessions in maintenance, by `failover = false`, until they are moved."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -120,6 +120,7 @@ class DrainCommands:
             missing=missing,
             older=tuple(name for name in replies.older if name not in ignored),
             unable_to_cut=tuple(self._mesh.members_lacking(Feature.DRAIN_STREAMS)),
+            is_locking_out=backend.is_pool_maintenance,
         )
 
     def _override_state(self, pool: Pool, backend: Backend) -> BackendState:

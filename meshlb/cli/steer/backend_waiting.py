@@ -260,7 +260,13 @@ class BackendWait:
         """
         try:
             is_empty = self._poll_until_empty(timeout_s)
-            if not is_empty and move_s is not None:
+            # A backend in `maintenance --all` counts as empty, but may still have sessions.
+            is_locking_out = any(remainder.is_locking_out for remainder in self._remainders)
+            if move_s is not None and (is_locking_out or not is_empty):
+                self._print(
+                    f"{'' if is_empty else 'timed out; '}moving the remaining sessions within"
+                    f" {plain_text.format_duration(move_s)}"
+                )
                 self._move_sessions(move_s)
                 remainders = wait_after_move(
                     self._poll_drained,
@@ -436,10 +442,6 @@ class BackendWait:
 
     def _move_sessions(self, spread_s: float) -> None:
         """Move the sessions at an even pace, and put the backends into maintenance."""
-        self._print(
-            "timed out; moving the remaining sessions within"
-            f" {plain_text.format_duration(spread_s)}"
-        )
         streams = streams_during_move(self._cut_after_s)
         for start, end in paced_key_ranges(
             max(remainder.pins for remainder in self._remainders), spread_s

@@ -153,6 +153,16 @@ def test_a_drain_frees_the_clients_only_with_move(site: Site) -> None:
     assert site.answers(pinned) == site.answers(unpinned) == {"s2"}
 
 
+def test_a_move_frees_the_clients_of_a_backend_in_maintenance_of_its_pool(site: Site) -> None:
+    pinned, unpinned = site.session_at("s1"), site.session_at("s1", by_cookie=True)
+    site.run("maintenance", "--all", "--pool", "blue")
+    site.run("ready", "s2")
+    site.run("drain", "s1", "--timeout", "5s")
+    assert site.answers(pinned) == site.answers(unpinned) == {REFUSED}
+    site.run("drain", "s1", "--timeout", "0s", "--move", "1s")
+    assert site.answers(pinned) == site.answers(unpinned) == {"s2"}
+
+
 def test_a_split_frees_the_clients_only_with_move(site: Site) -> None:
     session = site.session_at("s3")
     site.stop("s3")
