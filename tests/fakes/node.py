@@ -241,6 +241,7 @@ class FakeNode:
         for pool in pools.values():
             pool.partners, pool.pools_sharing_backend = (), lambda backend, pool=pool: [pool]
             pool.has_rooms = False
+            pool.rules = ()
         members = [
             SimpleNamespace(name=each.name, state=MemberState[each.state.upper()])
             for each in self.members()

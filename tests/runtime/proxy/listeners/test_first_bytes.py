@@ -1,6 +1,7 @@
 """TCP clients that are pinned by a key in their first bytes."""
 
 import gc
+import secrets
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -217,14 +218,17 @@ def buffers_of_product() -> Iterator[bytes | bytearray]:
 
 
 async def test_an_open_tunnel_keeps_neither_the_password_nor_the_id(tmp_path):
+    # The objects of other tests' clients may not have been collected yet, so the id is unique.
+    unique_id = secrets.token_hex(4)[:7].encode()
+    packet = CONNECT.replace(b"meter-7", unique_id)
     async with brokers(tmp_path, listener=LOGGED) as rig:
         client = await waiting(rig)
         await eventually(lambda: CONNECT[:BEFORE_KEY] in buffers_of_product())
-        await client.say(CONNECT[BEFORE_KEY:])
+        await client.say(packet[BEFORE_KEY:])
         backend = await rig.accept()
-        await backend.hear(CONNECT)
+        await backend.hear(packet)
         assert await goes_on(client, backend)
-        assert not [each for each in buffers_of_product() if b"meter-7" in each]
+        assert not [each for each in buffers_of_product() if unique_id in each]
 
 
 async def test_stalled_clients_make_room_at_a_full_listener(tmp_path, unhurried):

@@ -34,7 +34,9 @@ async def remainder(
         by="b", state=BackendState.DRAINING, stamp_ms=1e3 * (time.time() - drained_s)
     )
     mesh = SimpleNamespace(
-        overrides=SimpleNamespace(latest=lambda *_: order), clock=SimpleNamespace(now=lambda: NOW)
+        overrides=SimpleNamespace(latest=lambda *_: order),
+        clock=SimpleNamespace(now=lambda: NOW),
+        members_lacking=lambda _: [],
     )
     store = SimpleNamespace(search=lambda *_: ([(bytes(16), pin)], None))
     chooser = SimpleNamespace(old_proxy=SimpleNamespace(cookie=old))
@@ -42,7 +44,7 @@ async def remainder(
     pool.pools_sharing_backend, pool.has_rooms = lambda _: [pool], False
     return await DrainCommands(
         mesh, store, SimpleNamespace(ask=ask), lambda _: ahead_s
-    ).remaining_use(pool, SimpleNamespace(name="s1", is_sticky=True))
+    ).remaining_use(pool, SimpleNamespace(name="s1", is_sticky=True, is_pool_maintenance=False))
 
 
 @pytest.mark.parametrize(
