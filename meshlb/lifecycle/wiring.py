@@ -934,9 +934,7 @@ class Node:
         with trio.move_on_after(JOURNAL_FLUSH_S_MAX) as flush_scope:
             while self.store.checkpoint_next_slice():  # noqa: ASYNC110 - later, clients would wait for it
                 await trio.sleep(READY_POLL_S / 10)
-        if flush_scope.cancelled_caught or (
-            self.store.degraded_reason and self.store.is_disk_busy()
-        ):
+        if flush_scope.cancelled_caught or (self.store.degraded and self.store.is_disk_busy()):
             reason = "the disk is too slow to take the latest pins: try again"
             log.error("upgrade failed; this process keeps serving", reason=reason, faults=[])
             raise UpgradeError(reason)

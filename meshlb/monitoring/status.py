@@ -200,8 +200,8 @@ def _kubernetes_view(kubernetes: NodeKubernetes) -> KubernetesView | None:
 
 def _store_view(store: LmdbPins) -> StoreView:
     return StoreView(
-        written=store.degraded_reason is None,
-        reason=store.degraded_reason or "",
+        written=store.degraded is None,
+        reason=store.degraded or "",
         waiting=store.uncommitted_count,
         forgotten=store.dropped_pins,
     )

@@ -177,7 +177,7 @@ class Supervisor:
         )
         # A store is degraded while some pins are only in this process's memory.
         store.on_degraded = self._scoreboard.set_degraded
-        store.on_degraded(store.degraded_reason is not None)
+        store.on_degraded(store.degraded is not None)
         self._scoreboard.set_reader_table(store.environment.reader_table_id)
 
     def _make_backend(self, pool: PoolName, settings: BackendSettings) -> Backend:

@@ -494,7 +494,7 @@ class FakeNode:
             config=_config_parts(),
             store=SimpleNamespace(
                 counts=lambda: {(POOL, "s1"): 1},
-                degraded_reason=None,
+                degraded=None,
                 uncommitted_count=0,
                 dropped_pins=0,
             ),

@@ -337,5 +337,5 @@ async def _flush_pins(stores: BackupParts) -> None:
     flushed_or_hung = trio.Event()
     stores.mesh.disk.call_when_done(flushed_or_hung.set)
     await flushed_or_hung.wait()
-    if fault and stores.store.degraded_reason is None:
+    if fault and stores.store.degraded is None:
         raise AdminError(503, "not_ready", f"the pins are not on this node's disk: {fault}")

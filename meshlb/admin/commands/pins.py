@@ -154,7 +154,7 @@ class PinCommands:
         if not self._remove_pins(pool, key):
             return False
         store = self._store
-        if (why_not_saved := store.degraded_reason) is None:
+        if (why_not_saved := store.degraded) is None:
             try:
                 await trio.to_thread.run_sync(store.sync)
             except (StoreError, RuntimeError) as error:  # RuntimeError: no thread can be started.

@@ -695,7 +695,7 @@ def _stick_table_metrics(sources: StatusSources, proxy: ProxyCounters) -> dict[s
         "meshlb_records_refused": claims.refused,
         "meshlb_heals": healed.count,
         "meshlb_heal_pins_moved": healed.moved_count,
-        "meshlb_store_written": store.degraded_reason is None,
+        "meshlb_store_written": store.degraded is None,
         "meshlb_store_waiting_pins": store.uncommitted_count,
         "meshlb_store_forgotten_pins": store.dropped_pins,
     }

@@ -30,7 +30,7 @@ again. A thread waits for the flushes of this cycle (`BackgroundWriter`). Whatev
 cannot take goes directly to LMDB while the caller waits: a commit after a failed write or with
 freed name numbers, the end of a peer's copy, `close`, and all commits before `allow_journal`.
 
-On a full disk the node continues from memory: reads and writes still work, `degraded_reason` has
+On a full disk the node continues from memory: reads and writes still work, `degraded` has
 the reason, the log reports it, and `commit` tries again from time to time.
 
 The free disk space limits the number of records. Pins beyond that quota stay in memory, in `quota`,
@@ -205,7 +205,7 @@ class LmdbPins:
     """The stick table on disk, which implements `core.pins.replica.PinStore`.
 
     Attributes:
-        degraded_reason: why pins cannot be written at present; None while writing works.
+        degraded: why pins cannot be written at present; None while writing works.
         dropped_pins: the number of pins dropped from memory because they could not be written.
         on_expiring_tombstone: called with each tombstone that expires soon; returns True if it has
             prolonged the tombstone, lest an absent member bring the old pin back.
@@ -234,7 +234,7 @@ class LmdbPins:
             UnusableStoreError: the store is damaged, or belongs to another cluster.
             StoreError: the store cannot be opened; the message says what to do.
         """
-        self.degraded_reason: str | None = None
+        self.degraded: str | None = None
         self.on_degraded: Callable[[bool], None] = lambda is_degraded: None
         """Called with True when a write has failed, and with False when writing works again."""
         self._next_sweep_at = 0.0
@@ -382,7 +382,7 @@ class LmdbPins:
         """Record that this node is in the majority of a cluster with `members` members.
 
         Unless that number has changed, the record may wait until `CONTACT_SAVE_INTERVAL_S` has
-        passed, the next write or `close`. Never raises; see `degraded_reason`.
+        passed, the next write or `close`. Never raises; see `degraded`.
         """
         must_commit = now >= self._save_contact_at or members != self.last_member_count()
         now_ms = round(now * MS_PER_S)
@@ -391,7 +391,7 @@ class LmdbPins:
         # The saved clock offset is valid only together with the last contact, so it is saved again.
         if self._clock_offset_ms:
             self._set_clock_offset_record(now_ms)
-        if must_commit or self.degraded_reason is not None:
+        if must_commit or self.degraded is not None:
             self._commit()
             self._save_contact_at = now + CONTACT_SAVE_INTERVAL_S
 
@@ -695,7 +695,7 @@ class LmdbPins:
         self.commit()
 
     def commit(self) -> None:
-        """Make every `put` so far durable. Never raises; see `degraded_reason`."""
+        """Make every `put` so far durable. Never raises; see `degraded`."""
         is_saved = self._tables.counts.is_saved and not self.names.has_freed_numbers
         if self._uncommitted or not is_saved or self._must_drop_replaced:
             self._save_contact_at = -math.inf  # The next `note_contact` is saved at once.
@@ -709,7 +709,7 @@ class LmdbPins:
             to_tables: write directly to LMDB, together with the whole batch, not to the journal.
             ends_journal: do the same, and stop using the journal.
         """
-        if self.degraded_reason is not None and time.monotonic() < self._retry_at:
+        if self.degraded is not None and time.monotonic() < self._retry_at:
             self._limit_uncommitted()
             return
 
@@ -724,7 +724,7 @@ class LmdbPins:
             return
 
         self._uncommitted.clear()
-        if self.degraded_reason is not None:
+        if self.degraded is not None:
             self._recover()
         if not to_tables and self._needs_checkpoint():
             self._rows_since_slice += len(rows)
@@ -887,25 +887,25 @@ class LmdbPins:
 
     def _degrade(self, reason: str) -> None:
         """Continue from memory after a failed write, and try again after `RETRY_S`."""
-        if self.degraded_reason is None:
+        if self.degraded is None:
             _log.error(
                 "cannot write the stick table to disk: new pins are lost if this node stops",
                 why=reason,
             )
-        self.degraded_reason = reason
+        self.degraded = reason
         self.on_degraded(True)
         self._retry_at = time.monotonic() + RETRY_S
         self._limit_uncommitted()
 
     def _recover(self) -> None:
         """Leave the degraded state if all pins are written, and notify the workers."""
-        if self.degraded_reason is not None and not self._uncommitted:
+        if self.degraded is not None and not self._uncommitted:
             log_event = _log.warning if self.dropped_pins else _log.info
             log_event(
                 "writing the stick table to disk works again; `forgotten` counts the pins lost",
                 forgotten=self.dropped_pins,
             )
-            self.degraded_reason = None
+            self.degraded = None
             self.on_degraded(False)
             self.environment.on_write(True)
 
@@ -954,7 +954,7 @@ class LmdbPins:
     @property
     def wants_journal(self) -> bool:
         """Whether no journal is in use, and it is time to prepare and begin one."""
-        is_running_or_degraded = self._batch.generation or self.degraded_reason
+        is_running_or_degraded = self._batch.generation or self.degraded
         return not is_running_or_degraded and time.monotonic() >= self._journal_allowed_at
 
     def prepare_journal(self) -> bool:
@@ -1010,7 +1010,7 @@ class LmdbPins:
             not self._batch.generation
             or journal is None
             or names.has_freed_numbers
-            or self.degraded_reason
+            or self.degraded
         ):
             return False
 
@@ -1067,7 +1067,7 @@ class LmdbPins:
         limit = limit or min(SLICE_PINS + 8 * self._rows_since_slice, 16 * SLICE_PINS)
         rows = batch.between(batch.checkpointed_upto, None, limit)
         # The last slice, which is shorter, is left to `_switch_journal`.
-        if len(rows) < limit or self.degraded_reason:
+        if len(rows) < limit or self.degraded:
             return False
 
         def on_committed(outcome: bool | StoreError) -> None:
@@ -1091,7 +1091,7 @@ class LmdbPins:
         The steps are: write the full slices, prepare the other journal file, and switch to that
         file. All pins have to be committed before this is called.
         """
-        if not self._writer.finish(0) or not self._needs_checkpoint() or self.degraded_reason:
+        if not self._writer.finish(0) or not self._needs_checkpoint() or self.degraded:
             return
         journal = self._journal
         if journal is None or not journal.is_writable:
@@ -1192,7 +1192,7 @@ class LmdbPins:
     def _activate_copy(self, copy: tables.TableSet, checksums: Sequence[int]) -> None:
         """Make a complete copy the table in use, and keep the old table as `_replaced_tables`."""
         self._commit(to_tables=True)
-        if self._uncommitted or self.quota.counts or self.degraded_reason:
+        if self._uncommitted or self.quota.counts or self.degraded:
             raise StoreError("pins that are only in memory cannot be replaced")
 
         def activate(transaction: Any) -> None:
@@ -1245,9 +1245,7 @@ class LmdbPins:
 
     def needs_sweep(self, now: float) -> bool:
         """Return whether `sweep` may have anything to do."""
-        has_pending_writes = bool(
-            self._uncommitted or self._must_drop_replaced or self.degraded_reason
-        )
+        has_pending_writes = bool(self._uncommitted or self._must_drop_replaced or self.degraded)
         has_pending_writes = has_pending_writes or self._needs_checkpoint()
         return now >= self._next_sweep_at or self._sweep_cursor is not None or has_pending_writes
 
@@ -1261,11 +1259,11 @@ class LmdbPins:
         deleted.
         """
         self.commit()
-        if self.degraded_reason is None:
+        if self.degraded is None:
             self._continue_checkpoint()
         elif self._batch.generation:
             self._commit()
-        if self.degraded_reason is not None or self.has_replaced:
+        if self.degraded is not None or self.has_replaced:
             return 0
 
         stored, last_key = self._committed_page(self._sweep_cursor, limit)
@@ -1287,7 +1285,7 @@ class LmdbPins:
             if should_free_names:
                 # Write the batch first: old records in LMDB that it replaces may use those names.
                 self._commit(to_tables=True)
-            if not self._batch.generation or (should_free_names and not self.degraded_reason):
+            if not self._batch.generation or (should_free_names and not self.degraded):
                 self._free_names()
 
         for key in result.provisional:
@@ -1295,7 +1293,7 @@ class LmdbPins:
         # Checksums and pins have to be committed together, so commit what the callbacks have put,
         # such as prolonged tombstones, before the removals.
         self.commit()
-        if result and self.degraded_reason is None:
+        if result and self.degraded is None:
             self._commit_expired(result)
         return len(result)
 

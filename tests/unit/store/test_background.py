@@ -82,15 +82,15 @@ def test_pins_wait_in_memory_if_the_journal_fills_while_the_disk_hangs(store, di
         for number in range(400):
             store.put(a_key(number), a_pin())
             store.commit()
-        assert "too slow" in store.degraded_reason
+        assert "too slow" in store.degraded
         disk.set()
         store._writer.finish()
         store.commit()
-        assert store.degraded_reason, "the caller waits for no disk whose last commit was slow"
+        assert store.degraded, "the caller waits for no disk whose last commit was slow"
         store._writer.finish()
         monkeypatch.setattr(lmdb_pins, "BUSY_S_MAX", 60.0)
         store.sweep(NOW)
-    assert (store.degraded_reason, store.uncommitted_count, len(store.scan(None, 500))) == (
+    assert (store.degraded, store.uncommitted_count, len(store.scan(None, 500))) == (
         None,
         0,
         400,
@@ -121,7 +121,7 @@ def test_a_store_without_a_bridge_still_has_a_journal(tmp_path, disk):
         for number in range(200):
             store.put(a_key(number), a_pin())
             store.commit()
-        assert (store.degraded_reason, len(store.scan(None, 500))) == (None, 200)
+        assert (store.degraded, len(store.scan(None, 500))) == (None, 200)
 
 
 def test_a_job_is_awaited_until_the_timeout_or_else_until_it_ends() -> None:

@@ -90,10 +90,10 @@ failures = 0
 for number in range(12):
     store.put(a_key(number), a_pin(f"s{number}"))
     store.commit()
-    failures += store.degraded_reason is not None
+    failures += store.degraded is not None
     assert store.get(a_key(100)) is None
 store.commit()
-print(failures, store.degraded_reason, len(store))
+print(failures, store.degraded, len(store))
 store.close()
 """
 

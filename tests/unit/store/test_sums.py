@@ -82,7 +82,7 @@ def test_sums_stay_correct_after_a_failed_write(
     with monkeypatch.context() as patch:
         patch.setattr(store.environment, "write", refuse)
         put(store, 2, 3)
-    assert store.degraded_reason
+    assert store.degraded
     monkeypatch.setattr(store, "_retry_at", 0.0)
     put(store, 4)
     store = reopened(store, tmp_path)

@@ -323,4 +323,4 @@ def test_a_full_disk_ends_a_copy_and_not_the_table(
         copy.abandon()
     put(taker, {spread(98): a_pin("own")})
     assert table(taker).keys() == {spread(98), spread(99)}
-    assert taker.degraded_reason is None
+    assert taker.degraded is None

@@ -188,13 +188,13 @@ def test_a_node_goes_on_from_memory_when_the_disk_is_full_and_recovers(
         refuse_writes(patch)
         store.put(a_key(2), a_pin("s2"))
         store.commit()
-        assert store.degraded_reason == "cannot write: no space left on device"
+        assert store.degraded == "cannot write: no space left on device"
         assert store.get(a_key(1)) == a_pin()
         assert store.get(a_key(2)) == a_pin("s2")
         assert store.sweep(NOW + 10 * TTL_S) == 0
         assert len(store) == 2
     store.commit()
-    assert store.degraded_reason is None
+    assert store.degraded is None
     forget_cache(store)
     assert store.get(a_key(2)) == a_pin("s2")
 
@@ -205,16 +205,16 @@ def test_a_node_without_new_pins_notices_too_that_the_disk_has_room_again(
     with monkeypatch.context() as patch:
         refuse_writes(patch)
         store.note_contact(NOW)
-        assert store.degraded_reason is not None
+        assert store.degraded is not None
         store.put(a_key(1), a_pin())
         store.commit()
         assert store.uncommitted_count == 1
     store.note_contact(NOW)
-    assert store.degraded_reason is not None, "a pin still waits"
+    assert store.degraded is not None, "a pin still waits"
     monkeypatch.setattr(pins_module, "RETRY_S", 0.0)
     store._retry_at = 0.0
     store.note_contact(NOW)
-    assert (store.degraded_reason, store.uncommitted_count) == (None, 0)
+    assert (store.degraded, store.uncommitted_count) == (None, 0)
 
 
 def test_names_that_could_not_be_written_are_written_before_the_pins_that_use_them(
@@ -246,7 +246,7 @@ def test_a_sweep_that_cannot_be_written_counts_nothing_twice(
         store.sweep(NOW + 10 * TTL_S)
         assert len(store) == 1
     store.sweep(NOW + 10 * TTL_S)
-    assert (len(store), store.degraded_reason) == (0, None)
+    assert (len(store), store.degraded) == (0, None)
 
 
 def test_memory_stays_bounded_while_the_disk_is_full(
@@ -503,7 +503,7 @@ def transactions(store: LmdbPins) -> int:
 def uses_journal(store: LmdbPins) -> bool:
     before = transactions(store)
     store.note_contact(NOW, members=store.last_member_count() + 1)
-    return transactions(store) == before and store.degraded_reason is None
+    return transactions(store) == before and store.degraded is None
 
 
 def test_counts_and_sums_follow_each_kind_of_change(either: LmdbPins) -> None:
@@ -593,7 +593,7 @@ def test_a_start_on_a_full_disk_reports_it_and_keeps_the_pins(either: LmdbPins) 
     either.note_wall_clock(NOW, NOW + 100)
     with full_disk() as logs:
         either.shift_to_wall_clock(NOW + 100)
-    assert [line["why"] for line in logs] == [either.degraded_reason]
+    assert [line["why"] for line in logs] == [either.degraded]
     kept = {key: pin.backend for key, pin in either.scan(None, 9)}
     assert kept == {key: pin.backend for key, pin in records.items()}
 
@@ -613,9 +613,7 @@ def test_a_full_disk_is_reported_once_and_tried_again_after_a_pause(either, cloc
     assert either.needs_sweep(NOW)
     clock.now += 2
     announced = []
-    either.environment.on_write = lambda is_done: announced.append(
-        (is_done, either.degraded_reason)
-    )
+    either.environment.on_write = lambda is_done: announced.append((is_done, either.degraded))
     with capture_logs() as logs:
         either.sweep(NOW)
     assert [(line["log_level"], line["forgotten"]) for line in logs] == [("info", 0)]
@@ -648,7 +646,7 @@ def test_a_sweep_on_a_full_disk_changes_nothing_and_is_repeated(either, clock) -
     records = commit(either, some_pins([1], expires_at=0))
     with full_disk():
         either.sweep(NOW)
-    assert either.degraded_reason
+    assert either.degraded
     assert either.quota.records == 1
     assert_holds(either, records)
     clock.now += RETRY_S
@@ -818,11 +816,11 @@ def test_a_journal_that_has_failed_is_begun_again_later(journaled, clock, step) 
             store.begin_journal()
         else:
             store.note_contact(NOW)
-    assert bool(store.degraded_reason) == (step != "prepare")
+    assert bool(store.degraded) == (step != "prepare")
     if step == "append":
         clock.now += RETRY_S
         store.sweep(NOW)
-        assert store.degraded_reason is None
+        assert store.degraded is None
     assert not store.wants_journal
     store.begin_journal()
     assert not uses_journal(store)
@@ -843,7 +841,7 @@ def test_a_batch_that_the_tables_refuse_is_kept(journaled, clock, step) -> None:
             journaled.checkpoint_next_slice(5)
         else:
             journaled.sweep(NOW)
-    assert journaled.degraded_reason
+    assert journaled.degraded
     assert not journaled.checkpoint_next_slice(5)
     clock.now += RETRY_S
     journaled.sweep(NOW)
@@ -876,7 +874,7 @@ def test_a_store_that_cannot_open_its_journal_says_so_and_works(tmp_path: Path) 
         assert [line["log_level"] for line in logs] == ["warning"]
         assert not store.wants_journal
         assert_holds(store, commit(store, some_pins([1])))
-        assert (store.uncommitted_count, store.degraded_reason) == (0, None)
+        assert (store.uncommitted_count, store.degraded) == (0, None)
 
 
 def test_a_slice_whose_groups_a_power_cut_has_lost_is_counted_again(journaled, tmp_path) -> None:
@@ -1057,10 +1055,10 @@ def test_after_a_slow_commit_pins_wait_until_a_quick_one_or_a_stop(durable, cloc
     records = commit(durable, some_pins([1]))
     with capture_logs():
         records |= commit(durable, some_pins([2]))
-        assert "too slow" in durable.degraded_reason
+        assert "too slow" in durable.degraded
         clock.now += RETRY_S
         durable.commit()
-    assert durable.degraded_reason is None
+    assert durable.degraded is None
     durable.put(a_key(), a_pin())
     durable.close()
     assert_saved(durable, records | {a_key(): a_pin()})

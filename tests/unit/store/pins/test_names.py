@@ -35,7 +35,7 @@ def test_after_three_times_as_many_names_as_fit_a_store_is_like_a_new_one(
                 store.commit()
         store.sweep(LATER)
         store.sweep(LATER)
-        assert (store.degraded_reason, store.dropped_pins) == (None, 0)
+        assert (store.degraded, store.dropped_pins) == (None, 0)
         assert store.scan(None, 10) == [(a_key(100), lasting)]
     assert rows(tmp_path, b"names") == [b"n1", b"app", b"s1"]
     assert rows(tmp_path, b"counts") == [b"1"]

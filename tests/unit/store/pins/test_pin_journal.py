@@ -153,8 +153,8 @@ def test_a_full_disk_keeps_the_journal_through_a_stop_and_a_start(store: LmdbPin
                 found = len(again.scan(None, 9_000))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    assert store.degraded_reason is not None
-    assert again.degraded_reason is not None
+    assert store.degraded is not None
+    assert again.degraded is not None
     assert found == pins_in(store.environment.directory) == 3_000
 
 
