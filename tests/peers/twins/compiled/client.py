@@ -44,9 +44,9 @@ class Call:
     sending: asyncio.Task[None] | None = None
 
     @classmethod
-    def failed(cls) -> "Call":
+    def failed(cls, failure: str = "no connection") -> "Call":
         response = Message()
-        response.end("no connection")
+        response.end(failure)
         return cls([response])
 
 
@@ -69,7 +69,14 @@ class Client:
 
     async def ask(self, request: Request, proceed: asyncio.Event) -> Call:
         """Begin to send a request; the late part of its body waits for `proceed`."""
-        connection = await self._connection_for(request)
+        try:
+            connection = await self._connection_for(request)
+        except (ConnectionResetError, BrokenPipeError):
+            if self._listener.get("protocol") != "tcp" or "tls" in self._listener:
+                raise
+            # Without a backend, a TCP listener resets a client as soon as it has accepted it.
+            # Timing decides whether the client notices that here, or at its first read.
+            return Call.failed("disconnected")
         scheme = "https" if "tls" in self._listener else "http"
         target = request.path + request.parameter + request.query
         version = "HTTP/1.0" if request.protocol == "HTTP/1.0" else "HTTP/1.1"
