@@ -490,6 +490,8 @@ class PubsubCounters:
     """Messages published at other nodes."""
     delivered: int = 0
     """Messages sent to clients of this node, counted once for each client."""
+    missed: int = 0
+    """Messages that were dropped before a member got them, counted once for each member."""
     cut_off: int = 0
     """Clients disconnected because they did not read the messages of their subscriptions."""
 

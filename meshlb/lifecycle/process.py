@@ -40,6 +40,7 @@ from meshlb.net.memory import manage_memory
 from meshlb.net.reactor import Reactor
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
+from meshlb.node.redis_service import disconnect_subscribers
 from meshlb.node.serving import workers_wanted
 from meshlb.node.supervision.sd_notify import turn_watchdog_off
 from meshlb.node.supervision.signals import SuccessorProcess, Supervision
@@ -229,6 +230,7 @@ def _preload_modules(settings: Settings) -> None:
         import meshlb.node.values
     if settings.redis_or_pubsub is not None:
         import meshlb.redis.clients.server
+        import meshlb.redis.pubsub.mesh_wiring
     if cluster is not None and not cluster.witness:
         import meshlb.node.config.pushing
         import meshlb.node.config.rotations  # noqa: F401 - imported only to have it loaded
@@ -367,6 +369,8 @@ async def _hand_over(
         )
     except UpgradeError as error:
         parts.upgrader.record_failure(str(error), error.faults)
+        if successor.has_served:
+            parts.redis_clients = disconnect_subscribers(parts.redis_clients)
         return False
     for sock, _ in parts.redis_clients:
         sock.close()

@@ -522,6 +522,7 @@ class Node:
             shared_values,
             self.parts.reactor,
             gate=gate,
+            previous_state=self.parts.state.redis,
         )
 
     def _new_addresses(self) -> FloatingAddresses:
@@ -781,6 +782,7 @@ class Node:
         keep("Kubernetes", parts.kubernetes.serve, refresh, self._has_lowest_name, listeners)
         keep("DNS server", self.dns.run)
         keep("Redis clients", self.redis.run)
+        keep("Redis clients", self.redis.run_pubsub_upkeep)
         keep("upgrades", self.upgrades_on_request.run)
         keep("certificates", self.certificates.run, self.serving_started)
         keep("admin API", parts.serve_operators, self)

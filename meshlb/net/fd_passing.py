@@ -29,8 +29,11 @@ import trio
 from meshlb.errors import HandOverError
 from meshlb.records import dataclass
 
-MESSAGE_BYTES_MAX: Final = 64 << 20
-"""The largest content; a larger one is refused before memory is allocated."""
+MESSAGE_BYTES_MAX: Final = 128 << 20
+"""The largest content; a larger one is refused before memory is allocated.
+
+A node's state may have 32 MiB of Lua scripts and as much of published messages.
+"""
 
 DESCRIPTORS_MAX: Final = 250
 """How many descriptors are sent at a time; the kernel takes 253. A message may have any number."""

@@ -47,6 +47,7 @@ class RedisService:
     """
 
     _server: "RedisServer | None" = None
+    _missed_before = 0
     address: Address | None = None
     floating_addresses: Collection[str] = ()
 
@@ -59,6 +60,7 @@ class RedisService:
         reactor: Reactor,
         *,
         gate: RedisGate,
+        previous_state: dict[str, Any] | None = None,
     ) -> None:
         """Create the server, and subscribe to the broadcasts and the peers of `mesh`.
 
@@ -68,6 +70,7 @@ class RedisService:
             port: the listening socket; None if the node serves no Redis clients.
             values: the replicated store for Redis keys; None if clients cannot store any.
             gate: applies the address rules and the rate limit to clients, and logs them.
+            previous_state: the `state` of the previous service in an upgrade; `open` needs it too.
         """
         self.ports: Sequence[socket] = ()
         self.counters = PubsubCounters()
@@ -75,19 +78,17 @@ class RedisService:
             return
         # This imports some forty modules, and most nodes need none of them.
         from meshlb.redis.clients.server import RedisServer
-        from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
+        from meshlb.redis.pubsub.mesh_wiring import hub_on
 
         self.ports = (port,)
         self.address = address_of(port)
         self._may_accept = trio.Event()
-        self._hub = hub = Hub(mesh.best_effort.post)  # The hub routes pub/sub messages.
+        self._hub = hub = hub_on(mesh, reactor)  # The hub routes pub/sub messages.
+        if previous_state is not None:
+            hub.restore(previous_state.get("hub"))
         self.counters = hub.counters
         self._gate = gate
         self._server = RedisServer(hub, values, reactor=reactor, password=None, gate=gate)
-        mesh.broadcasts.handle(PUBLICATIONS, hub.on_publication)
-        mesh.broadcasts.handle(SUBSCRIPTIONS, hub.on_subscriber_counts)
-        mesh.best_effort.batch(PUBLICATIONS, reactor.call_after_batch)
-        mesh.best_effort.watch(opened=hub.on_peer_connected, closed=hub.on_peer_disconnected)
         self._mesh = mesh
         self._is_fit = True
         """False while this node is sick (degraded), and leaves the Redis clients to other nodes."""
@@ -117,6 +118,13 @@ class RedisService:
             if self.ports[0].fileno() >= 0:  # `close` may have come first.
                 await self._server.run(*self.ports)
 
+    async def run_pubsub_upkeep(self) -> None:
+        """Acknowledge and expire the published messages between members, until cancelled."""
+        if self._server is not None:
+            from meshlb.redis.pubsub.mesh_wiring import run_upkeep
+
+            await run_upkeep(self._hub, self._mesh)
+
     def open(self, state: dict[str, Any] | None = None) -> None:
         """Accept clients, now that the node is ready; `state` is that of the previous service."""
         if self._server is None:
@@ -127,10 +135,11 @@ class RedisService:
             shared_state.restore(self._server.counters, state)
             # Releases up to 0.6.1 do not count remote clients separately, so take all clients.
             self._gate.remote_clients = state.get("remote_clients", self.accepted)
+            self._missed_before = state.get("messages", {}).get("missed", 0)
             for name, count in state.get("messages", {}).items():
                 # Another release may have other counters.
                 if hasattr(self.counters, name):
-                    setattr(self.counters, name, count)
+                    setattr(self.counters, name, getattr(self.counters, name) + count)
         self._may_accept.set()
 
     def apply_settings(self, settings: PubsubSettings | None, secrets: NodeSecrets) -> None:
@@ -177,12 +186,16 @@ class RedisService:
         return parked
 
     def state(self) -> dict[str, Any] | None:
-        """Return the cached scripts and the counters, for `open` of the next service."""
+        """Return the cached scripts, the counters and the kept messages, for the next service."""
         if self._server is None:
             return None
         from meshlb.redis.upgrade import shared_state
 
-        service_state = {"messages": asdict(self.counters), "remote_clients": self.remote_clients}
+        service_state = {
+            "hub": self._hub.pack(),
+            "messages": asdict(self.counters),
+            "remote_clients": self.remote_clients,
+        }
         return shared_state.state_of(self._server.counters) | service_state
 
     def adopt(self, clients: Iterable[tuple[socket, dict[str, Any]]]) -> None:
@@ -256,6 +269,11 @@ class RedisService:
         return 0 if self._server is None else self._server.counters.logins_refused
 
     @property
+    def missed_messages(self) -> int:
+        """The number of published messages that members have missed since this service began."""
+        return self.counters.missed - self._missed_before
+
+    @property
     def subscriptions(self) -> int:
         """The number of channels and patterns to which this node's Redis clients subscribe."""
         return 0 if self._server is None else self._hub.local_subscription_count()
@@ -267,3 +285,18 @@ class RedisService:
         return PubsubView(
             address=str(self.address), clients=self.clients, subscriptions=self.subscriptions
         )
+
+
+def disconnect_subscribers(clients: "Sequence[ParkedClient]") -> "list[ParkedClient]":
+    """Close the parked clients that have subscriptions, and return the others.
+
+    This is for an upgrade whose new process has served them and then ended. Nobody knows which
+    messages it has sent them.
+    """
+    others = []
+    for client in clients:
+        if any(client.state["subscriptions"].values()):
+            client.sock.close()
+        else:
+            others.append(client)
+    return others

@@ -96,6 +96,13 @@ class JobQueue:
                 pass
         self._run_slice()
 
+    def finish_all(self) -> None:
+        """Run all queued jobs to their end now, regardless of the time slice."""
+        while self._jobs:
+            self._steps_left = STEPS_PER_SLICE
+            self._cpu_left_s = TIME_SLICE_S_MAX
+            self._run_slice()
+
     async def run(self) -> None:
         """Run the queued jobs, one time slice after another, until cancelled."""
         # If an earlier call of `run` has failed, it may have left jobs behind.

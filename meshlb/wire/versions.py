@@ -88,6 +88,8 @@ class Feature(enum.IntFlag):
     """This member checks on request whether another machine already uses a new floating IP."""
     DRAIN_STREAMS = 2199023255552
     """This member can keep a drained backend's event streams open, and cut its requests."""
+    REPLAY = 4398046511104
+    """This member sends pub/sub messages only on request, and then also those that were missed."""
 
 
 TERM_SHIFT: Final = 48
@@ -129,6 +131,7 @@ ALL_FEATURES: Final = (
     | Feature.TIES
     | Feature.ADDRESS_USE
     | Feature.DRAIN_STREAMS
+    | Feature.REPLAY
 )
 NO_FEATURES: Final = Feature(0)
 """The empty set of features."""

@@ -10,6 +10,7 @@ from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol.resp import RESP2, ReplyDialect
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.transactions.multi_key_commit import Commits
+from tests.fakes.peer_links import NoLinks
 from tests.fakes.values import ValuesInMemory
 
 PATIENCE_S = 120
@@ -17,7 +18,7 @@ PATIENCE_S = 120
 
 def nobody() -> Hub:
     """The hub of a node that stands alone; until the test ends, it continues its long work."""
-    hub = Hub(lambda topic, *payloads, to=None: None)
+    hub = Hub(NoLinks())
     trio.lowlevel.spawn_system_task(hub.jobs.run)
     return hub
 

@@ -18,6 +18,7 @@ from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol.resp import Request, RequestError, RequestReader
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.transactions.multi_key_commit import Commits
+from tests.fakes.peer_links import NoLinks
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.redis.key_transcripts import KEY_TRANSCRIPTS, TRANSACTIONS
 from tests.runtime.redis.kit import request
@@ -80,7 +81,7 @@ def check(given: bytes, reply_to: Answer = reply_to) -> None:
 
 
 async def _ask(found: list[Request], reply_to: Answer) -> None:
-    hub = Hub(lambda topic, *payloads, to=None: None)
+    hub = Hub(NoLinks())
     keyspace = Keyspace(Commits(ValuesInMemory()), hub)
     client = ClientState(
         hub,

@@ -8,7 +8,8 @@
   with a link, in order, and only when the link's outbox has space, so that a flood of them does not
   delay the agreement on pins. A member that reads too slowly misses the payloads that are queued
   for it. Once it has caught up, the callbacks of `watch` treat it like a member with a new link, so
-  that the sender can first bring it up to date.
+  that the sender can first bring it up to date. A sender that keeps its payloads itself uses
+  `offer` instead, which never queues or drops them.
 
 Both kinds are received by the handlers that `Broadcasts.handle` registers.
 
@@ -21,7 +22,7 @@ Spec: protocol/spec/broadcast.md.
 """
 
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import field
 from typing import Any, Final, TypeVar
 
@@ -348,6 +349,8 @@ class BestEffortBroadcasts:
         self._backlogs: dict[NodeName, _Backlog] = defaultdict(_Backlog)
         self._on_opened: list[OnPeer] = []
         self._on_closed: list[OnPeer] = []
+        self._on_new_link: list[Callable[[Link], object]] = []
+        self._on_space: list[Callable[[], object]] = []
         self._batched: dict[TopicName, Deferral] = {}
         """The topics that were passed to `batch`, each with the function that defers its flush."""
         self._is_flush_scheduled = False
@@ -368,6 +371,40 @@ class BestEffortBroadcasts:
         """
         self._on_opened.append(opened)
         self._on_closed.append(closed)
+
+    def watch_links(
+        self, *, opened: Callable[[Link], object], has_space: Callable[[], object]
+    ) -> None:
+        """Call `opened` with each new link, after the callbacks of `watch`.
+
+        `has_space` is called when an `offer` that a link has refused may succeed.
+        """
+        self._on_new_link.append(opened)
+        self._on_space.append(has_space)
+
+    def offer(self, topic: Topic[T], item: T, to: Collection[NodeName]) -> Sequence[NodeName]:
+        """Send a message to those of `to` whose link has space now, and return the others."""
+        if not to or self._is_refused(topic):
+            return tuple(to)
+        encoded = encode_message(Broadcast(BEST_EFFORT_NUMBER, topic.name, topic.pack(item)))
+        defer = self._batched.get(topic.name)
+        skipped = list(to)
+        for link in self._links():
+            # The message must not overtake those in the backlog.
+            if link.name in to and link.has_outbox_space and not self._backlogs[link.name].encoded:
+                self._enqueue(link, encoded, defer)
+                skipped.remove(link.name)
+        return skipped
+
+    def _enqueue(self, link: Link, encoded: bytes, defer: Deferral | None) -> None:
+        """Put a message into the link's outbox, and flush that now or when `defer` calls back."""
+        link.enqueue(encoded)
+        if defer is not None and not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            defer(self._flush_batch)
+        # Flush a full outbox now: senders that wait for space are woken only by socket events.
+        if defer is None or not link.has_outbox_space:
+            link.flush()
 
     def post(self, topic: Topic[T], *items: T, to: NodeName | None = None) -> None:
         """Send messages to every member that has a stream, or only to `to`.
@@ -391,14 +428,7 @@ class BestEffortBroadcasts:
                 # A single message on a batched topic goes straight to the outbox, which is flushed
                 # later.
                 if defer and has_space and len(encoded) == 1:
-                    link.enqueue(encoded[0])
-                    if not self._is_flush_scheduled:
-                        self._is_flush_scheduled = True
-                        defer(self._flush_batch)
-                    # Flush a full outbox now: senders that wait for space are woken only by socket
-                    # events.
-                    if not link.has_outbox_space:
-                        link.flush()
+                    self._enqueue(link, encoded[0], defer)
                     continue
                 backlog.encoded += encoded
                 backlog.size_bytes += sum(map(len, encoded))
@@ -419,6 +449,9 @@ class BestEffortBroadcasts:
         """Notify the watchers that `peer` has a new stream, and may have missed messages."""
         self._backlogs.pop(peer, None)
         self._notify_opened(peer)
+        for link in self._links():
+            if link.name == peer:
+                call_each(_COMPONENT, self._on_new_link, link)
 
     def on_link_closed(self, peer: NodeName) -> None:
         """Drop messages queued for `peer`, as its stream has closed, and notify the watchers."""
@@ -434,6 +467,7 @@ class BestEffortBroadcasts:
             elif backlog is not None and backlog.has_overflowed and link.has_outbox_space:
                 backlog.has_overflowed = False
                 self._notify_opened(link.name)
+        call_each(_COMPONENT, self._on_space)
 
     def _notify_opened(self, peer: NodeName) -> None:
         call_each(_COMPONENT, self._on_opened, peer)

@@ -324,6 +324,7 @@ def limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:
     proxy = parts.serving.counters().proxy
     yield from _client_limit_usages(parts, proxy)
     yield from _udp_flow_limit_usages(parts)
+    yield from _missed_messages_usage(parts)
 
     def gauge_limit(limit: str, most: int, used: int, beyond: str) -> LimitUsage:
         """Describe a limit of the whole node by how much of it is in use now."""
@@ -382,6 +383,19 @@ def limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:
             redis_data.counters.refused["OOM"],
             "writes are refused",
         )
+
+
+def _missed_messages_usage(parts: LimitedParts) -> Iterator[LimitUsage]:
+    """Yield the usage of the limits on published messages that a member has not received."""
+    if missed := parts.ports.redis.missed_messages:
+        from meshlb.redis.pubsub.replay_log import LOG_BYTES_MAX
+
+        beyond = (
+            "they are dropped, as are those older than a minute, so the member's subscribers miss"
+            " them; the log names the member"
+        )
+        limit = "bytes of published messages that wait for a member"
+        yield LimitUsage(limit, "", LOG_BYTES_MAX, False, missed, beyond)
 
 
 def _dns_limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:

@@ -209,7 +209,7 @@ counter meshlb_dns_questions{outcome}: Queries to the node's name server, by out
 gauge meshlb_pubsub_clients: Connected Redis clients.
 gauge meshlb_pubsub_subscriptions: Channels and patterns that Redis clients are subscribed to.
 counter meshlb_pubsub_messages{kind}: Pub/sub messages: `published` on this node, `received` from
-  other nodes, `delivered` to clients, or `missed` by members that were too slow.
+  other nodes, `delivered` to clients, or `missed` by members that were too slow or absent.
 counter meshlb_pubsub_cut_off: Redis clients disconnected because they did not read their messages.
 counter meshlb_pins{outcome}: Decisions on session keys, by outcome. `conflict` stays 0 unless there
   is a double fault. `provisional` grows while neither the primary nor the backup of a key responds.
@@ -650,7 +650,7 @@ def _address_dns_and_pubsub_metrics(
             "published": redis.counters.published,
             "received": redis.counters.received,
             "delivered": redis.counters.delivered,
-            "missed": sources.mesh.best_effort.missed,
+            "missed": redis.counters.missed + sources.mesh.best_effort.missed,
         },
         "meshlb_pubsub_cut_off": redis.counters.cut_off,
     }

@@ -255,12 +255,14 @@ class Successor:
         accepts_flows: whether it can continue UDP flows; releases up to 0.3.2 cannot.
         feeds_watchdog: whether it feeds systemd's watchdog under load; releases up to 0.6.0 may
             not.
+        has_served: whether it has reported that it serves clients.
     """
 
     def __init__(self, program: NewProgram, channel: FdChannel) -> None:
         self.program = program
         self._channel = channel
         self.admin: str | None = None
+        self.has_served = False
         self.redis_abilities: set[str] = set()
         self.supports_lingering = self.accepts_flows = self.feeds_watchdog = False
         self._their_control_sockets: list[socket.socket] = []
@@ -305,6 +307,7 @@ class Successor:
         try:
             sockets_message = _sockets_message(serving, listening, directory, state)
             ready = await self._send_state(serving, sockets_message, other_messages)
+            self.has_served = True
             log.info("upgrade: the new process is serving", pid=self.pid)
 
             deadline = trio.current_time() + timeout_s

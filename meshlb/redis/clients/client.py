@@ -61,6 +61,7 @@ class ClientState:
         may_have_lost_scripts: the client was taken over from a process of a release up to
             0.2.0.dev0, which has not handed over its cached Lua scripts.
         is_connected: returns whether a reply can still reach the client.
+        disconnect: ends the client's connection at once.
         wait_until_gone: waits until the client disconnects, or the node has to disconnect it.
     """
 
@@ -75,9 +76,11 @@ class ClientState:
         counters: RedisCounters | None = None,
         until_gone: Callable[[], Awaitable[None]] = trio.sleep_forever,
         is_connected: Callable[[], bool] = lambda: True,
+        disconnect: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the state of a new client; `send` queues bytes for it, and never waits."""
         self.send = send
+        self.disconnect = disconnect
         self.wait_until_gone = until_gone
         self.is_connected = is_connected
         self.number = number

@@ -212,6 +212,7 @@ class Connection:
             counters=counters,
             until_gone=self._wait_until_gone,
             is_connected=self._liveness.is_reachable,
+            disconnect=self.cut,
         )
         self.address = address
         self.tally = ConnectionTally(self.client, address)

@@ -211,8 +211,15 @@ class RedisServer:
 
     async def _accept(self, listening: socket.socket, clients: trio.Nursery) -> None:
         self._start_adopted_clients(clients)
+        clients.start_soon(run_once, COMPONENT, self._resume_hub)
         serve = partial(run_once, COMPONENT, self._serve_stream)
         await accept_streams(listening, serve, clients, backlog=BACKLOG_CONNECTIONS)
+
+    async def _resume_hub(self) -> None:
+        """End the pause of an upgrade, once the adopted clients have their subscriptions again."""
+        # They restore these in their first step, which is in the same pass of trio's loop as ours.
+        await trio.lowlevel.checkpoint()
+        self._hub.resume()
 
     async def pause_for_upgrade(
         self,
@@ -259,6 +266,7 @@ class RedisServer:
                     if not connection.client.has_subscriptions
                 }
                 await self.drain_clients(mode, timeout_s=timeout_s, only=non_subscribers)
+            self._hub.pause()
             await self.drain_clients(mode, timeout_s=timeout_s)
             nursery.cancel_scope.cancel()
         return [

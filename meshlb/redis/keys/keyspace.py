@@ -534,7 +534,9 @@ class Keyspace:
             self.values.delete_hidden(self._key_prefix + key)
             events = [event for event in events if event != DELETED_BY_NAME]
         if not self._hub.has_subscribers:
-            return
+            if not self._hub.has_absent_nodes:
+                return
+            events = [event for event in events if isinstance(event, Publication)]
         for event in events:
             if isinstance(event, Publication):
                 self._publish(event)

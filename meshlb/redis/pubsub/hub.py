@@ -3,7 +3,10 @@
 The hub keeps the subscriptions of this node's clients, and the subscriber counts that the other
 members report for their clients. Every change of a count is sent immediately, on the same streams
 as published messages: a member that receives a client's message already knows that client's
-subscriptions.
+subscriptions. `sender` and `receiver` carry the messages, also across a gap in a link.
+
+In an upgrade, the old process pauses its hub before it hands the subscribers over, and the new one
+resumes once it has them. In between they count as an absent peer, here and at the other nodes.
 
 Work that may concern thousands of subscribers or names is written as generators, in which each
 `yield` ends a step. These jobs run in time slices, in the order in which they were queued.
@@ -11,28 +14,37 @@ Work that may concern thousands of subscribers or names is written as generators
 Spec: protocol/spec/broadcast.md, "Topics".
 """
 
+import math
 import re
-from collections import defaultdict
+import secrets
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from itertools import repeat
-from typing import Final, Protocol, TypeVar
+from itertools import chain, repeat
+from typing import Any, Final, Protocol
 
 import structlog
 import trio
 
 from meshlb.counters import PubsubCounters
+from meshlb.logs.throttle import LogThrottle
 from meshlb.model import NodeName
 from meshlb.records import dataclass
 from meshlb.redis.protocol import resp
 from meshlb.redis.protocol.resp import ReplyDialect
+from meshlb.redis.pubsub.event_demand import EVENT_PREFIX, EventDemand
 from meshlb.redis.pubsub.payloads import (
+    SUBSCRIPTIONS,
+    LatePart,
     Publication,
-    PublicationJoiner,
     PublicationPart,
-    PublicationSplitter,
+    ReplayRequest,
+    ReplayStart,
     SubscriberCounts,
     count_payloads,
 )
+from meshlb.redis.pubsub.peer_links import PeerLinks
+from meshlb.redis.pubsub.receiver import Loss, PublicationReceiver
+from meshlb.redis.pubsub.sender import LOSS_LOG_EVERY_S, THIS_NODE, PublicationSender
 from meshlb.redis.pubsub.subscriptions import (
     RemoteSubscribers,
     SubscribedName,
@@ -40,14 +52,12 @@ from meshlb.redis.pubsub.subscriptions import (
     Subscriptions,
 )
 from meshlb.redis.time_slices import Job, JobQueue, TaskPace, in_batches
-from meshlb.wire.topics import Topic
 
-PUBLICATIONS: Final = Topic("publications", PublicationPart, in_lockdown=True)
-"""The broadcasts that carry published messages.
+UPKEEP_EVERY_S: Final = 1.0
+"""How often `Hub.upkeep` has to be called."""
 
-`in_lockdown` keeps a topic working while the cluster's stolen secrets are being replaced.
-"""
-SUBSCRIPTIONS: Final = Topic("subscriptions", SubscriberCounts, in_lockdown=True)
+STALL_S: Final = 3.0
+"""The time without `Hub.upkeep` from which this process counts as having been stalled."""
 
 MESSAGE_HEADS: Final = {
     SubscriptionKind.CHANNEL: b"3\r\n" + resp.bulk(b"message"),
@@ -56,8 +66,6 @@ MESSAGE_HEADS: Final = {
 """The start of a message to a subscriber, after the type byte: its item count and first item."""
 PATTERN_HEAD: Final = b"4\r\n" + resp.bulk(b"pmessage")
 """The same for a message to the subscriber of a pattern."""
-
-T = TypeVar("T")
 
 log = structlog.get_logger("meshlb.redis")
 
@@ -71,12 +79,8 @@ class Subscriber(Protocol):
         """Queue bytes for the client; never waits."""
         ...
 
-
-class Broadcast(Protocol):
-    """Sends payloads to the other members of the cluster, without a guarantee of delivery."""
-
-    def __call__(self, topic: Topic[T], *payloads: T, to: NodeName | None = None) -> None:
-        """Send to all members, or only to `to`, without waiting for any."""
+    def disconnect(self) -> None:
+        """End the client's connection; never waits."""
         ...
 
 
@@ -94,36 +98,42 @@ class Hub:
     """Publish and subscribe for the clients of one node.
 
     Attributes:
+        subscriptions: those of this node's clients; only the hub adds and removes them.
         jobs: the queue of jobs, such as deliveries, that run in time slices. A job that outlasts
             its first slice continues only while the queue's `run` is running.
     """
 
-    def __init__(self, broadcast: Broadcast) -> None:
-        self._broadcast = broadcast
-        self._local: Subscriptions[Subscriber] = Subscriptions()
+    def __init__(self, links: PeerLinks, *, now: Callable[[], float] = time.monotonic) -> None:
+        """Start without clients or peers; `now` must also be the clock of the next process."""
+        self._links = links
+        self._now = now
+        self.counters = PubsubCounters()
+        self.subscriptions: Subscriptions[Subscriber] = Subscriptions()
         self._remote = RemoteSubscribers()
-        self._splitter = PublicationSplitter()
-        """Splits a long message into parts that each fit into one broadcast."""
-        self._joiners: dict[NodeName, PublicationJoiner] = defaultdict(PublicationJoiner)
-        """For each peer, the parts that have arrived of a long message."""
+        self._event_demand = EventDemand()
+        run_id = secrets.randbits(63) + 1  # 0 is the id in `NO_POSITION`.
+        self._sender = PublicationSender(links, self.counters, run_id=run_id, now=now)
+        self._receiver = PublicationReceiver(links, now=now)
+        self._upkeep_at = now()
+        self._loss_throttle = LogThrottle(LOSS_LOG_EVERY_S)
         self.clients: set[Subscriber] = set()
         """All clients that are connected to this node, with or without subscriptions."""
-        self.counters = PubsubCounters()
         self.jobs = JobQueue()
 
     # Called for clients ------------------------------------------------------------------
 
     def has_capacity(self, more_bytes: int) -> bool:
         """Return whether further subscriptions that take `more_bytes` fit into the memory limit."""
-        return self._local.has_capacity(more_bytes)
+        return self.subscriptions.has_capacity(more_bytes)
 
     def subscribe(self, client: Subscriber, names: Iterable[SubscribedName]) -> None:
         """Subscribe `client` to `names`; it must not be subscribed to any of them yet."""
-        self._update_subscriptions(self._local.add, client, names)
+        now = self._now()
+        self._update_subscriptions(lambda name: self.subscriptions.add(client, name, now), names)
 
     def unsubscribe(self, client: Subscriber, names: Iterable[SubscribedName]) -> None:
         """End the subscriptions of `client` to `names`, all of which must exist."""
-        self._update_subscriptions(self._local.remove, client, names)
+        self._update_subscriptions(lambda name: self.subscriptions.remove(client, name), names)
 
     def publish(self, publication: Publication) -> int | Awaitable[int]:
         """Send a message to all subscribers: now as far as the time slice allows, else later.
@@ -133,15 +143,19 @@ class Hub:
             other nodes, the number follows their last reports.
         """
         self.counters.published += 1
-        self._broadcast(PUBLICATIONS, *self._splitter.split(publication))
         delivery = _Delivery()
         self.jobs.submit(self._deliver(publication, delivery))
         return _wait_for_count(delivery) if delivery.receivers is None else delivery.receivers
 
     @property
     def has_subscribers(self) -> bool:
-        """Whether any client of any node has a subscription."""
-        return bool(self._local.total or self._remote.counts())
+        """Whether any client of any node is known to have a subscription."""
+        return bool(self.subscriptions.total or self._remote.counts() or self._event_demand)
+
+    @property
+    def has_absent_nodes(self) -> bool:
+        """Whether messages are kept for a node, whose clients may have subscribed meanwhile."""
+        return bool(self._sender.absent_since)
 
     def publish_without_count(self, publication: Publication) -> None:
         """Publish a message for which no client awaits a count, such as a keyspace notification."""
@@ -149,7 +163,7 @@ class Hub:
 
     def subscriber_count(self, name: SubscribedName) -> int:
         """Return how many clients of all nodes subscribe to exactly `name`."""
-        return self._local.count(name) + self._remote.counts().get(name, 0)
+        return self.subscriptions.count(name) + self._remote.counts().get(name, 0)
 
     async def subscribed_names(
         self, kind: SubscriptionKind, pattern: re.Pattern[bytes]
@@ -157,7 +171,7 @@ class Hub:
         """Return the names of one kind that match `pattern` and have a subscriber at any node."""
         found: dict[bytes, None] = {}
         pace = TaskPace()
-        for name in [*self._local.names(), *self._remote.counts()]:
+        for name in [*self.subscriptions.names(), *self._remote.counts()]:
             if name.kind is kind and pattern.fullmatch(name.text):
                 found[name.text] = None
             await pace.yield_if_due()
@@ -165,18 +179,37 @@ class Hub:
 
     def local_subscription_count(self) -> int:
         """Return how many subscriptions this node's clients have."""
-        return self._local.total
+        return self.subscriptions.total
 
     # Called for other members ------------------------------------------------------------
 
-    def on_peer_connected(self, peer: NodeName) -> None:
-        """Send all subscriber counts to `peer`, which has just connected and may not know them."""
-        self.jobs.submit(self._send_snapshot(peer))
+    def on_link_opened(self, peer: NodeName, *, has_replay: bool) -> None:
+        """Continue the exchange of messages with `peer`, which has just connected.
 
-    def on_peer_disconnected(self, peer: NodeName) -> None:
-        """Drop the subscriber counts of `peer`, which cannot be reached any more."""
-        self.jobs.submit(self._remote.forget(peer))
-        self._joiners.pop(peer, None)
+        Call `send_counts` first.
+
+        Args:
+            has_replay: whether the peer's release sends and asks for missed messages.
+        """
+        self._sender.on_link_opened(peer, has_replay=has_replay)
+        self._receiver.on_link_opened(peer, has_replay=has_replay)
+        self.jobs.submit(self._forget_counts(peer))  # The link may have replaced an open one.
+        self.jobs.submit(self._request(peer))
+
+    def on_link_closed(self, peer: NodeName) -> None:
+        """Keep messages for `peer`, which cannot be reached any more, and drop its counts."""
+        self._sender.on_link_closed(peer)
+        self._receiver.on_link_closed(peer)
+        self.jobs.submit(self._forget_counts(peer))
+
+    def on_link_space(self) -> None:
+        """Send what has waited for space in a link."""
+        self._receiver.send_due_requests()
+        self._sender.catch_up()
+
+    def send_counts(self, peer: NodeName) -> None:
+        """Send all subscriber counts to `peer`, which may have missed some."""
+        self.jobs.submit(self._send_snapshot(peer))
 
     def on_publication(self, peer: NodeName, part: PublicationPart) -> None:
         """Receive a part of a message that a client of another node has published.
@@ -184,38 +217,158 @@ class Hub:
         Raises:
             ValueError: the part is malformed.
         """
-        publication = self._joiners[peer].join(part)
+        publication = self._receiver.on_part(peer, part)
         if publication is not None:
             self.counters.received += 1
             self.jobs.submit(self._deliver(publication))
+
+    def on_late_publication(self, peer: NodeName, late: LatePart) -> None:
+        """Do as `on_publication`, but leave out subscriptions that are younger than the message."""
+        publication = self._receiver.on_part(peer, late.part)
+        if publication is not None:
+            self.counters.received += 1
+            published_by = self._receiver.published_by(peer, late.published_at_ms)
+            self.jobs.submit(self._deliver(publication, published_by=published_by))
+
+    def on_replay_request(self, peer: NodeName, request: ReplayRequest) -> None:
+        """Send `peer` the messages that it has missed; its subscriber counts have come before."""
+        self._sender.on_request(peer, request)
+        self.jobs.submit(self._event_demand.forget(peer))
+
+    def on_replay_start(self, peer: NodeName, start: ReplayStart) -> None:
+        """Note where the messages of `peer` continue, and whether it has dropped any."""
+        self._notice_stall()  # After a stall, the links may be read before `upkeep` runs.
+        if (loss := self._receiver.on_start(peer, start)) is not None:
+            self.jobs.submit(self._report_loss(peer, loss))
+
+    def on_acknowledged(self, peer: NodeName, number: int) -> None:
+        """Note that `peer` has this node's messages through `number`."""
+        self._sender.on_acknowledged(peer, number)
 
     def on_subscriber_counts(self, peer: NodeName, report: SubscriberCounts) -> None:
         """Receive the subscriber counts of another node."""
         self.jobs.submit(self._apply_counts(peer, report.by_name(), is_snapshot=report.is_snapshot))
 
+    def upkeep(self, *, is_in_majority: bool) -> None:
+        """Acknowledge messages, and drop those that need not be kept; see `UPKEEP_EVERY_S`."""
+        self._notice_stall()
+        if not is_in_majority or self._receiver.is_paused:
+            self._receiver.note_away(since=self._upkeep_at)
+        self._upkeep_at = self._now()
+
+        self._receiver.acknowledge()
+        self.on_link_space()  # A link that drains within one flush does not report its space.
+        for peer in self._sender.expire():
+            self.jobs.submit(self._event_demand.forget(peer))
+
+    def _notice_stall(self) -> None:
+        if self._now() - self._upkeep_at > STALL_S:
+            self._receiver.note_away(since=self._upkeep_at)
+
+    # Called in an upgrade ----------------------------------------------------------------
+
+    def pause(self) -> None:
+        """Keep further messages back, so that the subscribers can move to the next process."""
+        self._receiver.is_paused = True
+        self._receiver.note_away(since=self._now())
+        self._sender.keep_for_own_subscribers()
+        self.jobs.submit(self._event_demand.add(THIS_NODE, self.subscriptions.names()))
+
+    def pack(self) -> dict[str, Any]:
+        """Return the state of the paused hub for the node's next process."""
+        for peer in self._receiver.linked_peers:
+            self.jobs.submit(self._event_demand.add(peer, self._remote.names_of(peer)))
+        self.jobs.finish_all()
+        return {
+            "sender": self._sender.pack(),
+            "receiver": self._receiver.pack(),
+            "event_demand": self._event_demand.pack(),
+        }
+
+    def restore(self, state: dict[str, Any] | None) -> None:
+        """Start paused, before any link has opened; releases up to 0.8.1 leave no `state`."""
+        if state is not None:
+            self._sender.restore(state["sender"])
+            self._receiver.restore(state["receiver"])
+            self._event_demand.restore(state["event_demand"])
+        self.pause()
+
+    def resume(self) -> None:
+        """Deliver what was kept back, as all subscribers of the previous process are here."""
+        if self._receiver.is_paused:
+            self.jobs.submit(self._resume())
+
+    def _resume(self) -> Job:
+        publications, lost = self._sender.take_for_own_subscribers()
+        self._receiver.note_away(since=self._upkeep_at)
+        self._receiver.is_paused = False
+        for peer in self._receiver.linked_peers:
+            yield from self._send_snapshot(peer)
+            self._receiver.request(peer)
+        if lost:
+            self.counters.missed += lost
+            yield from self._report_loss(THIS_NODE, Loss(lost, math.inf, was_away=True))
+        for publication in publications:
+            yield from self._deliver(publication)
+            yield
+        yield from self._event_demand.forget(THIS_NODE)
+
+    # Jobs --------------------------------------------------------------------------------
+
     def _update_subscriptions(
-        self,
-        update: Callable[[Subscriber, SubscribedName], None],
-        client: Subscriber,
-        names: Iterable[SubscribedName],
+        self, update: Callable[[SubscribedName], None], names: Iterable[SubscribedName]
     ) -> None:
         """Add or remove subscriptions with `update`, and broadcast the new counts."""
         new_counts = {}
         for name in names:
-            update(client, name)
-            new_counts[name] = self._local.count(name)
-        if new_counts:
-            self._broadcast(SUBSCRIPTIONS, *count_payloads(new_counts))
+            update(name)
+            new_counts[name] = self.subscriptions.count(name)
+        # Subscribers that only move to the next process must not seem to have left.
+        if new_counts and not self._receiver.is_paused:
+            self._links.post(SUBSCRIPTIONS, *count_payloads(new_counts))
+
+    def _request(self, peer: NodeName) -> Job:
+        """Ask `peer` for its messages; as a job, this follows the snapshot of the counts."""
+        self._receiver.request(peer)
+        yield
+
+    def _forget_counts(self, peer: NodeName) -> Job:
+        """Drop the counts of a link that has ended, but go on keeping the events that they want."""
+        if peer in self._sender.absent_since:
+            yield from self._event_demand.add(peer, self._remote.names_of(peer))
+        else:
+            yield from self._event_demand.forget(peer)
+        yield from self._remote.forget(peer)
+
+    def _report_loss(self, peer: NodeName, loss: Loss) -> Job:
+        """Log a loss; if it is due to this node, disconnect the subscribers, so that they know."""
+        affected: set[Subscriber] = set()
+        for client in self.subscriptions.clients_subscribed_by(loss.published_by):
+            if client is not None:
+                affected.add(client)
+            yield
+        # A healthy node keeps its subscribers, or any peer's fault would disconnect them all.
+        disconnected = affected if loss.was_away else ()
+        for client in disconnected:
+            client.disconnect()
+        if affected and (disconnected or self._loss_throttle.due(self._now())):
+            log.warning(
+                "subscribers of this node have missed messages",
+                member=peer or None,
+                messages=loss.messages,
+                subscribers=len(affected),
+                disconnected=len(disconnected),
+            )
 
     def _send_snapshot(self, peer: NodeName) -> Job:
         """Send all subscriber counts to `peer`; they replace all that it has from this node."""
-        names = self._local.names()
+        names = self.subscriptions.names()
         is_snapshot = True
         # Without any names, an empty snapshot is sent, which clears the peer's counts.
         for batch in in_batches(names) if names else [names]:
             # Counts that change between the batches are also broadcast separately.
-            counts = {name: self._local.count(name) for name in batch}
-            self._broadcast(
+            counts = {name: self.subscriptions.count(name) for name in batch}
+            self._links.post(
                 SUBSCRIPTIONS, *count_payloads(counts, is_snapshot=is_snapshot), to=peer
             )
             is_snapshot = False
@@ -230,19 +383,36 @@ class Hub:
         yield from repeat(None, len(counts))  # Charge the time slice one step for each name.
 
     def _publish_uncounted(self, publication: Publication) -> Job:
-        """Deliver a message here, and broadcast it only if another node has a subscriber for it."""
+        """Deliver a message here, and send it on only if another node may have a subscriber."""
+        channel = publication.channel
+        # Only keyspace events are too many to be kept for subscriptions that nobody knows of.
+        is_wanted = self.has_absent_nodes and not channel.text.startswith(EVENT_PREFIX)
         # There is a count for each name that is compared with the channel; 0 if it does not match.
-        for remote_count in self._remote.receiver_counts(publication.channel):
-            if remote_count:
-                self._broadcast(PUBLICATIONS, *self._splitter.split(publication))
+        counts = self._remote.receiver_counts(channel)
+        if self._event_demand:
+            counts = chain(counts, self._event_demand.receiver_counts(channel))
+        for count in counts:
+            if count:
+                is_wanted = True
                 break
             yield
-        yield from self._deliver(publication)
 
-    def _deliver(self, publication: Publication, delivery: _Delivery | None = None) -> Job:
-        """Send a published message to this node's subscribers.
+        if is_wanted or self._receiver.is_paused:
+            self._sender.send(publication)
+        if not self._receiver.is_paused:
+            yield from self._deliver(publication)
 
-        If `delivery` is given, store in it the number of subscribers at all nodes.
+    def _deliver(
+        self,
+        publication: Publication,
+        delivery: _Delivery | None = None,
+        *,
+        published_by: float = math.inf,
+    ) -> Job:
+        """Send a message to those of this node's subscribers that subscribed by `published_by`.
+
+        `delivery` is given for a message from a client of this node. The message then also goes to
+        the other nodes, and `delivery` gets the number of subscribers at all nodes.
         """
         channel, message = publication
         # The message is encoded once for each subscribed name and version of RESP.
@@ -250,8 +420,13 @@ class Hub:
         encoded_name = channel
         count = 0
         try:
-            for receiver in self._local.receivers(channel):
-                if receiver is not None:  # None is a pattern that was compared and did not match.
+            is_kept_back = delivery is not None and self._receiver.is_paused
+            if delivery is not None:
+                self._sender.send(publication)
+            for receiver in self.subscriptions.receivers(channel, published_by):
+                if is_kept_back:
+                    count += receiver is not None
+                elif receiver is not None:  # None is a name or subscription that does not match.
                     name, client = receiver
                     if name is not encoded_name:
                         by_push_type = {}

@@ -1,8 +1,9 @@
-"""The payloads with which nodes exchange published messages and subscriber counts.
+"""The topics and payloads with which nodes exchange published messages and subscriber counts.
 
 Both are split into parts, so that each part fits into one broadcast, a message of limited size to
 the other nodes. The parts from one sender arrive in order; if a part is missing, the whole
-publication is lost.
+publication is lost. The topics set `in_lockdown`, so that they keep working while the cluster's
+stolen secrets are being replaced.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -13,7 +14,7 @@ from typing import Final, NamedTuple
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.paging import paginate
-from meshlb.wire.topics import PayloadCodec
+from meshlb.wire.topics import PayloadCodec, Topic
 
 # Publications ------------------------------------------------------------------------------
 
@@ -46,6 +47,8 @@ class PublicationPart(NamedTuple):
     data: bytes
 
 
+PUBLICATIONS: Final = Topic("publications", PublicationPart, in_lockdown=True)
+
 _PUBLICATION_CODEC: Final = PayloadCodec(tuple[SubscriptionKind, bytes, bytes])
 """Encodes a publication before it is split: the channel's kind, its name, and the message."""
 
@@ -58,26 +61,28 @@ def make_publication(kind: SubscriptionKind, channel: bytes, message: bytes) -> 
     return _new_tuple(Publication, (_new_tuple(SubscribedName, (kind, channel)), message))
 
 
-class PublicationSplitter:
-    """Splits the publications of this node's clients into parts; one per node."""
+def encode_publication(publication: Publication) -> bytes:
+    """Return the bytes that the parts of a publication carry together."""
+    (kind, text), message = publication
+    return _PUBLICATION_CODEC.pack((kind, text, message))
 
-    def __init__(self) -> None:
-        self._number = 0
 
-    def split(self, publication: Publication) -> list[PublicationPart]:
-        """Return the parts of a publication, in the order in which they have to arrive."""
-        (kind, text), message = publication
-        packed = _PUBLICATION_CODEC.pack((kind, text, message))
-        self._number += 1
-        if len(packed) <= PART_BYTES:
-            return [_new_tuple(PublicationPart, (self._number, 0, 1, packed))]
-        count = -(-len(packed) // PART_BYTES)  # Divide, rounding up.
-        return [
-            PublicationPart(
-                self._number, index, count, packed[index * PART_BYTES : (index + 1) * PART_BYTES]
-            )
-            for index in range(count)
-        ]
+def decode_publication(encoded: bytes) -> Publication:
+    """Return the publication in `encoded`.
+
+    Raises:
+        ValueError: the bytes are malformed.
+    """
+    return make_publication(*_PUBLICATION_CODEC.unpack(encoded))
+
+
+def part_of(encoded: bytes, number: int, index: int) -> PublicationPart:
+    """Return one part of the encoded publication `number`; it also says how many there are."""
+    if len(encoded) <= PART_BYTES:
+        return _new_tuple(PublicationPart, (number, 0, 1, encoded))
+    count = -(-len(encoded) // PART_BYTES)  # Divide, rounding up.
+    start = index * PART_BYTES
+    return PublicationPart(number, index, count, encoded[start : start + PART_BYTES])
 
 
 class PublicationJoiner:
@@ -98,7 +103,7 @@ class PublicationJoiner:
             raise ValueError("the index or count of a part is out of range")
         if count == 1:
             self._parts.clear()
-            return make_publication(*_PUBLICATION_CODEC.unpack(data))
+            return decode_publication(data)
 
         if index == 0:
             self._number = number
@@ -111,7 +116,63 @@ class PublicationJoiner:
             return None
         packed = b"".join(self._parts)
         self._parts = []
-        return make_publication(*_PUBLICATION_CODEC.unpack(packed))
+        return decode_publication(packed)
+
+
+# Replay ------------------------------------------------------------------------------------
+
+
+class Position(NamedTuple):
+    """A place in the sequence of one node's publications."""
+
+    log_id: int
+    """The random id of the sequence, which goes on through the node's upgrades."""
+    run_id: int
+    """The random id of the start of the node that has sent the publication.
+
+    After a failed upgrade, the old process uses the numbers of the failed one again.
+    """
+    number: int
+    """The last publication before this place."""
+
+
+NO_POSITION: Final = Position(0, 0, 0)
+"""The position of a node that has never heard from a peer's log."""
+
+
+class ReplayRequest(NamedTuple):
+    """Asks a peer, once on each link, for all its publications after `position`."""
+
+    position: Position
+    running_ms: int
+    """How long the asking process has run. If the position is of no use, it wants nothing older."""
+
+
+class ReplayStart(NamedTuple):
+    """Says that the publications after `position` follow."""
+
+    position: Position
+    log_age_ms: int
+    """How long ago the sender's log began."""
+    lost: int
+    """How many publications before `position` the receiver will never get."""
+    lost_at_ms: int
+    """When the last of these was published, since the log began."""
+
+
+class LatePart(NamedTuple):
+    """A part of a publication that was made while the receiver was absent."""
+
+    published_at_ms: int
+    """The time of the publication, since the sender's log began."""
+    part: PublicationPart
+
+
+REPLAY_REQUESTS: Final = Topic("publications-wanted", ReplayRequest, in_lockdown=True)
+REPLAY_STARTS: Final = Topic("publications-start", ReplayStart, in_lockdown=True)
+LATE_PUBLICATIONS: Final = Topic("publications-late", LatePart, in_lockdown=True)
+ACKNOWLEDGEMENTS: Final = Topic("publications-received", int, in_lockdown=True)
+"""The broadcasts with the number of the last publication that has arrived."""
 
 
 # Subscriptions -----------------------------------------------------------------------------
@@ -144,6 +205,9 @@ class SubscriberCounts(NamedTuple):
         if not all(0 <= count.number <= COUNT_MAX for count in self.changed):
             raise ValueError("a subscription count is out of range")
         return {SubscribedName(kind, text): number for kind, text, number in self.changed}
+
+
+SUBSCRIPTIONS: Final = Topic("subscriptions", SubscriberCounts, in_lockdown=True)
 
 
 def count_payloads(

@@ -1,5 +1,6 @@
 """The subscriptions of a node's clients, and the subscriber counts that other nodes report."""
 
+import math
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -102,8 +103,8 @@ class Subscriptions(Generic[Client]):
     """The subscriptions of this node's clients."""
 
     def __init__(self) -> None:
-        self._clients: dict[SubscribedName, dict[Client, None]] = {}
-        """The subscribers of each name; each inner dict is an ordered set."""
+        self._clients: dict[SubscribedName, dict[Client, float]] = {}
+        """The subscribers of each name, each with the time at which it has subscribed."""
         self._patterns = Patterns()
         self._size_bytes = 0
         self.total = 0
@@ -113,14 +114,14 @@ class Subscriptions(Generic[Client]):
         """Return whether further subscriptions that take `more_bytes` fit into the memory limit."""
         return self._size_bytes + more_bytes <= SUBSCRIPTIONS_BYTES_MAX
 
-    def add(self, client: Client, name: SubscribedName) -> None:
+    def add(self, client: Client, name: SubscribedName, now: float) -> None:
         """Subscribe `client` to `name`, to which it does not subscribe yet."""
         clients = self._clients.get(name)
         if clients is None:
             clients = self._clients[name] = {}
             if name.kind is SubscriptionKind.PATTERN:
                 self._patterns.add(name)
-        clients[client] = None
+        clients[client] = now
         self._size_bytes += subscription_bytes(name)
         self.total += 1
 
@@ -135,6 +136,23 @@ class Subscriptions(Generic[Client]):
             if name.kind is SubscriptionKind.PATTERN:
                 self._patterns.remove(name)
 
+    def subscribed_at(self, client: Client, name: SubscribedName) -> float:
+        """Return when `client` has subscribed to `name`."""
+        return self._clients[name][client]
+
+    def backdate(self, client: Client, name: SubscribedName, subscribed_at: float) -> None:
+        """Set the time of an existing subscription that was made in the node's previous process."""
+        self._clients[name][client] = subscribed_at
+
+    def clients_subscribed_by(self, time: float) -> Iterator[Client | None]:
+        """Yield, for each subscription, its client if it was made by `time`, and else None.
+
+        Clients may subscribe and unsubscribe during the iteration.
+        """
+        for clients in tuple(self._clients.values()):
+            for client, subscribed_at in tuple(clients.items()):
+                yield client if subscribed_at <= time and client in clients else None
+
     def names(self) -> list[SubscribedName]:
         """Return all channels and patterns that have a subscriber."""
         return list(self._clients)
@@ -143,11 +161,14 @@ class Subscriptions(Generic[Client]):
         """Return how many clients subscribe to `name`."""
         return len(self._clients.get(name, ()))
 
-    def receivers(self, channel: SubscribedName) -> Iterator[tuple[SubscribedName, Client] | None]:
+    def receivers(
+        self, channel: SubscribedName, published_by: float = math.inf
+    ) -> Iterator[tuple[SubscribedName, Client] | None]:
         """Yield each client that gets what is published on `channel`, as (subscribed name, client).
 
-        A None stands for a pattern that was compared but does not match, so that the caller can
-        count that work too. Clients may subscribe and unsubscribe during the iteration.
+        A None stands for a pattern that does not match, or for a subscription that was made after
+        `published_by`, so that the caller can count that work too. Clients may subscribe and
+        unsubscribe during the iteration.
         """
         for name in self._patterns.matching(channel):
             if name is None:
@@ -155,8 +176,9 @@ class Subscriptions(Generic[Client]):
                 continue
             clients = self._clients.get(name, {})
             for client in tuple(clients):
-                if client in clients:  # It may have unsubscribed during a `yield`.
-                    yield name, client
+                # It may have unsubscribed during a `yield`.
+                if (subscribed_at := clients.get(client)) is not None:
+                    yield (name, client) if subscribed_at <= published_by else None
 
 
 class RemoteSubscribers:
@@ -196,6 +218,18 @@ class RemoteSubscribers:
         for name, count in self._by_member.pop(member, {}).items():
             self._add_to_total(name, -count)
             yield
+
+    def members(self) -> list[NodeName]:
+        """Return the members that have reported any counts."""
+        return list(self._by_member)
+
+    def names_of(self, member: NodeName) -> list[SubscribedName]:
+        """Return the channels and patterns that have a subscriber at `member`."""
+        return list(self._by_member.get(member, ()))
+
+    def size_bytes(self, member: NodeName) -> int:
+        """Return approximately how much memory the names of `member` take."""
+        return self._sizes_bytes[member]
 
     def counts(self) -> Mapping[SubscribedName, int]:
         """Return the sums over all other nodes; names without subscribers are left out."""

@@ -6,6 +6,8 @@ the rest. A client whose state cannot be handed over in full is disconnected, as
 Redis.
 """
 
+import math
+import time
 from socket import socket
 from typing import Any, Final, NamedTuple
 
@@ -15,7 +17,7 @@ from meshlb.redis.clients.draining import DrainMode
 from meshlb.redis.commands.dispatch import COMMANDS, look_up_call
 from meshlb.redis.commands.running import Call
 from meshlb.redis.protocol.resp import DIALECTS
-from meshlb.redis.pubsub.subscriptions import SubscriptionKind
+from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.redis.transactions.snapshot import KeyVersion
 
 STATE_BYTES_MAX: Final = 6 << 10
@@ -29,6 +31,12 @@ _WORD_OVERHEAD_BYTES: Final = 4
 """The overhead that is counted for each subscribed name, and for each argument in a transaction."""
 _WATCHED_OVERHEAD_BYTES: Final = 40
 """The overhead that is counted for each watched key, which is sent with its version."""
+
+AGE_MS_MAX: Final = 65_535
+"""The highest age of a subscription that is handed over; such a number takes three bytes.
+
+An older subscription counts as older than any message, since messages are kept for only a minute.
+"""
 
 PASSWORD_KEY: Final = "password"
 """The key in a handed-over client's state that holds the digest of the password that it gave.
@@ -93,8 +101,19 @@ def _subscriptions(client: ClientState) -> dict[str, list[bytes]]:
     return {kind.name: client.subscribed_names(kind, limit) for kind in SubscriptionKind}
 
 
+def _recent_ages_ms(client: ClientState, now: float) -> dict[str, list[int]]:
+    """Return the ages of the client's recent subscriptions, which are the last of their kind."""
+    ages_ms = {}
+    for kind, texts in _subscriptions(client).items():
+        names = [SubscribedName(SubscriptionKind[kind], text) for text in texts]
+        ages_s = [now - client.hub.subscriptions.subscribed_at(client, name) for name in names]
+        ages_ms[kind] = [math.ceil(age_s * 1000) for age_s in ages_s if age_s * 1000 <= AGE_MS_MAX]
+    return ages_ms
+
+
 def state_of(client: ClientState, pending_input: bytes) -> dict[str, Any]:
     """Return a client's state for the next process; `pending_input` is the input to parse first."""
+    now = time.monotonic()
     transaction = client.transaction
     return {
         "number": client.number,
@@ -106,6 +125,7 @@ def state_of(client: ClientState, pending_input: bytes) -> dict[str, Any]:
         "has_waited": client.has_blocked,
         "waited_s": client.blocked_s,
         "subscriptions": _subscriptions(client),
+        "subscription_ages": (now, _recent_ages_ms(client, now)),
         "has_scripts": not client.may_have_lost_scripts,
         "multi": transaction.is_open,
         # A command was refused after MULTI, so EXEC will fail.
@@ -135,13 +155,23 @@ def restore(client: ClientState, state: dict[str, Any]) -> bytes:
     if client.keyspace is not None:
         client.keyspace = client.keyspace.database(state["database"])
     _restore_transaction(client, state)
-
-    for kind, names in state.get("subscriptions", {}).items():
-        if names and client.subscribe_now(SubscriptionKind[kind], names) is None:
-            # The memory limit is reached; the client must not wait for messages in vain.
-            client.is_leaving = True
+    _restore_subscriptions(client, state)
     pending_input: bytes = state["begun"]
     return pending_input
+
+
+def _restore_subscriptions(client: ClientState, state: dict[str, Any]) -> None:
+    parked_at, ages_ms = state.get("subscription_ages", (0.0, {}))  # Releases up to 0.8.1 lack it.
+    for kind_name, texts in state.get("subscriptions", {}).items():
+        kind = SubscriptionKind[kind_name]
+        if texts and client.subscribe_now(kind, texts) is None:
+            # The memory limit is reached; the client must not wait for messages in vain.
+            client.is_leaving = True
+            continue
+        recent = [parked_at - age_ms / 1000 for age_ms in ages_ms.get(kind_name, ())]
+        times = [-math.inf] * (len(texts) - len(recent)) + recent
+        for text, subscribed_at in zip(texts, times, strict=True):
+            client.hub.subscriptions.backdate(client, SubscribedName(kind, text), subscribed_at)
 
 
 def _restore_transaction(client: ClientState, state: dict[str, Any]) -> None:

@@ -12,7 +12,9 @@ from meshlb.net.sockets.tcp import address_of, bind_tcp
 from meshlb.redis.clients.server import RedisServer
 from meshlb.redis.clients.tls import RedisTls
 from meshlb.redis.protocol import resp as replies
-from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
+from meshlb.redis.pubsub.hub import Hub
+from meshlb.redis.pubsub.mesh_wiring import hub_on
+from tests.fakes.peer_links import NoLinks
 from tests.runtime.cluster.kit import PATIENCE_S, Node
 from tests.runtime.proxy.patience import patient_reactor
 from tests.tasks import running_tasks
@@ -82,7 +84,7 @@ async def serving(
     reactor: Reactor | None = None,
 ) -> AsyncIterator[Address]:
     """A server; without a `hub` that of a node that stands alone."""
-    alone = Hub(lambda topic, *payloads, to=None: None)
+    alone = Hub(NoLinks())
     reactor = patient_reactor() if reactor is None else reactor
     with bind_tcp(FREE) as sock, closing(reactor):
         server = RedisServer(hub or alone, values, reactor=reactor, password=password)
@@ -95,9 +97,7 @@ async def serving(
 
 def hub_of(node: Node) -> Hub:
     """A hub, wired to the mesh of `node` as a node does it."""
-    hub = Hub(node.mesh.best_effort.post)
-    node.mesh.broadcasts.handle(PUBLICATIONS, hub.on_publication)
-    node.mesh.broadcasts.handle(SUBSCRIPTIONS, hub.on_subscriber_counts)
-    node.mesh.best_effort.batch(PUBLICATIONS, node._reactor.call_after_batch)
-    node.mesh.best_effort.watch(opened=hub.on_peer_connected, closed=hub.on_peer_disconnected)
+    hub = hub_on(node.mesh, node._reactor)
+    for link in node.part.dispatcher.links.all():  # These have opened before there was a hub.
+        link.close("broken")
     return hub

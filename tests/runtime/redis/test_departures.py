@@ -21,6 +21,7 @@ from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.transactions.transaction import Transaction
 from meshlb.redis.upgrade import shared_state
 from meshlb.redis.upgrade.client_handover import STATE_BYTES_MAX, ParkedClient
+from tests.fakes.peer_links import NoLinks
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.cluster.kit import PATIENCE_S, until
 from tests.runtime.redis.kit import FREE, Client, connected, request
@@ -41,7 +42,7 @@ def _no_scripts() -> None:
 async def leaving(*, for_good: bool) -> AsyncIterator[tuple[Address, Leave]]:
     """Where a server is, and what has all its clients go."""
     reactor = Reactor()
-    hub = Hub(lambda topic, *payloads, to=None: None)
+    hub = Hub(NoLinks())
     with bind_tcp(FREE) as sock, closing(reactor):
         server = RedisServer(hub, ValuesInMemory(), reactor=reactor, password=None)
         leave = (
@@ -168,7 +169,7 @@ async def test_another_process_goes_on_with_clients_that_notice_nothing(
     """`reply` ends what was begun; None: the client has to connect anew."""
     SCRIPTS.clear()  # With those of other tests, no client would move to such a process.
     values, reactor = ValuesInMemory(), Reactor()
-    hub = Hub(lambda topic, *payloads, to=None: None)
+    hub = Hub(NoLinks())
     with bind_tcp(FREE) as sock, closing(reactor):
         old, new = (RedisServer(hub, values, reactor=reactor, password=None) for _ in range(2))
         async with running_tasks(reactor.run) as nursery:
@@ -226,7 +227,7 @@ class Upgrades:
         self.server = self._new_server()
 
     def _new_server(self) -> RedisServer:
-        hub = Hub(lambda topic, *payloads, to=None: None)
+        hub = Hub(NoLinks())
         return RedisServer(hub, self._values, reactor=self._reactor, password=None)
 
     async def upgrade(
@@ -401,7 +402,7 @@ def test_all_state_of_a_client_is_either_passed_on_or_known_to_be_rebuilt() -> N
         "is_connected",
     }
     within_a_request = {"may_block", "is_leaving", "is_draining"}
-    hub = Hub(lambda topic, *payloads, to=None: None)
+    hub = Hub(NoLinks())
     client = ClientState(hub, number=1, password=None, send=lambda encoded: None)
     assert {*vars(client)} == passed_on | of_the_server | within_a_request
     assert {*vars(Transaction())} == {"is_open", "is_faulty", "calls", "watched", "size_bytes"}

@@ -6,7 +6,8 @@ from unittest.mock import Mock
 import trio
 
 from meshlb.node.redis_gate import RedisGate
-from meshlb.node.redis_service import ABILITIES, RedisService
+from meshlb.node.redis_service import ABILITIES, RedisService, disconnect_subscribers
+from meshlb.redis.upgrade.client_handover import ParkedClient
 
 
 async def test_a_disabled_redis_service_has_no_clients_and_no_status() -> None:
@@ -35,3 +36,11 @@ async def test_remote_clients_are_counted_apart_and_through_an_upgrade() -> None
         old, new = (RedisService(Mock(), Mock(), port, None, Mock(), gate=it) for it in gates)
     new.open(old.state())
     assert new.remote_clients == 1
+
+
+def test_after_a_new_process_has_served_and_ended_only_subscribers_are_disconnected() -> None:
+    states = [{"subscriptions": {}}, {"subscriptions": {"CHANNEL": [], "PATTERN": [b"n*"]}}]
+    with socket.socket() as writer, socket.socket() as subscriber:
+        clients = [*map(ParkedClient, (writer, subscriber), states)]
+        assert disconnect_subscribers(clients) == clients[:1]
+        assert (writer.fileno() >= 0, subscriber.fileno() >= 0) == (True, False)

@@ -9,11 +9,12 @@ from meshlb.redis.pubsub import subscriptions
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX
 from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX, SUBSCRIPTION_OVERHEAD_BYTES
+from tests.fakes.peer_links import NoLinks
 
 
 class LocalClient:
     def __init__(self, hub: Hub | None = None) -> None:
-        self.hub = hub or Hub(lambda topic, *payloads, to=None: None)
+        self.hub = hub or Hub(NoLinks())
         if hub is None:  # A publication that outlasts its time slice needs this task.
             trio.lowlevel.spawn_system_task(self.hub.jobs.run)
         self.client = ClientState(self.hub, number=7, password=None, send=lambda encoded: None)

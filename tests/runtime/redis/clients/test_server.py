@@ -17,9 +17,11 @@ from meshlb.node.redis_service import RedisService
 from meshlb.redis.clients import connection, server
 from meshlb.redis.clients.connection import ARGUMENTS_MAX, UNAUTHENTICATED_BYTES_MAX
 from meshlb.redis.protocol.resp import array, bulk
-from meshlb.redis.pubsub.hub import PUBLICATIONS, Hub
+from meshlb.redis.pubsub.hub import Hub
+from meshlb.redis.pubsub.payloads import PUBLICATIONS
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.redis.time_slices import STEPS_PER_SLICE, TIME_SLICE_S_MAX
+from tests.fakes.peer_links import NoLinks
 from tests.fakes.redis_client import Ear
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.cluster.kit import PATIENCE_S, until
@@ -31,7 +33,7 @@ NEWS = SubscribedName(SubscriptionKind.CHANNEL, b"news")
 
 
 def alone() -> Hub:
-    return Hub(lambda topic, *payloads, to=None: None)
+    return Hub(NoLinks())
 
 
 async def test_a_subscriber_that_does_not_read_is_cut_off_and_delays_nobody(
@@ -292,7 +294,7 @@ async def test_a_broken_connection_ends_its_subscriptions() -> None:
         await until(lambda: hub.local_subscription_count() == 0)
 
 
-class Turns:
+class Turns(NoLinks):
     """What a hub tells other nodes, by the turn of trio's loop in which it does."""
 
     def __init__(self, publication_s: float = 0.0) -> None:
@@ -315,7 +317,7 @@ class Turns:
 
 async def most_publications_in_a_turn(turns: Turns, count: int) -> int:
     async with (
-        serving(Hub(turns.post)) as address,
+        serving(Hub(turns)) as address,
         connected(address) as client,
         running_tasks(turns.count),
     ):
@@ -334,10 +336,11 @@ async def test_a_client_with_many_requests_lets_others_have_their_turn() -> None
 async def test_pipelined_publications_share_batches_of_a_limited_size() -> None:
     reactor, batches = patient_reactor(), Counter[int]()
 
-    def post(topic: object, *told: Any, to: NodeName | None = None) -> None:
-        batches[reactor.batch] += topic == PUBLICATIONS
+    class Counting(NoLinks):
+        def post(self, topic: object, *told: Any, to: NodeName | None = None) -> None:
+            batches[reactor.batch] += topic == PUBLICATIONS
 
-    async with serving(Hub(post), reactor=reactor) as address, connected(address) as client:
+    async with serving(Hub(Counting()), reactor=reactor) as address, connected(address) as client:
         await client.stream.send_all(request("PUBLISH", "a", "") * 2_000)
         await until(lambda: batches.total() == 2_000)
     assert 2 < max(batches.values()) <= 2 * connection.REQUESTS_PER_SLICE_MAX
@@ -345,7 +348,7 @@ async def test_pipelined_publications_share_batches_of_a_limited_size() -> None:
 
 async def test_a_client_with_many_subscriptions_lets_others_have_their_turn() -> None:
     turns = Turns()
-    hub = Hub(turns.post)
+    hub = Hub(turns)
     channels = [f"channel {number}" for number in range(10 * STEPS_PER_SLICE)]
     async with (
         serving(hub) as address,
@@ -355,7 +358,7 @@ async def test_a_client_with_many_subscriptions_lets_others_have_their_turn() ->
         for command in ("SUBSCRIBE", "UNSUBSCRIBE", "SUBSCRIBE"):
             answer = await client.ask(command, *channels)
             assert answer.count(command.lower().encode()) == len(channels)
-        hub.on_peer_connected(NodeName("b"))
+        hub.send_counts(NodeName("b"))
         await until(lambda: turns.names.total() == 4 * len(channels))
         await trio.aclose_forcefully(client.stream)
         await until(lambda: turns.names.total() == 5 * len(channels))

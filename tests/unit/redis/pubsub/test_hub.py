@@ -1,6 +1,8 @@
 """Hubs that tell each other everything at once, without a network."""
 
+from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -8,7 +10,8 @@ import pytest
 from meshlb.model import NodeName
 from meshlb.redis.protocol.patterns import compile_glob
 from meshlb.redis.protocol.resp import RESP3
-from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
+from meshlb.redis.pubsub.hub import Hub
+from meshlb.redis.pubsub.mesh_wiring import HANDLERS
 from meshlb.redis.pubsub.payloads import (
     Publication,
     PublicationPart,
@@ -18,6 +21,7 @@ from meshlb.redis.pubsub.payloads import (
 )
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.wire.topics import Topic
+from tests.fakes.peer_links import NoLinks
 from tests.fakes.redis_client import Ear
 
 A, B = NodeName("a"), NodeName("b")
@@ -33,19 +37,29 @@ class Pair:
 
     def __init__(self) -> None:
         self.told: list[tuple[NodeName, Topic[Any]]] = []
-        self.a, self.b = Hub(self._post(A)), Hub(self._post(B))
-        self.a.on_peer_connected(B)
-        self.b.on_peer_connected(A)
+        self.under_way: deque[Callable[[], None]] | None = deque()
+        self.a, self.b = Hub(Links(self, A)), Hub(Links(self, B))
+        self.a.on_link_opened(B, has_replay=True)
+        self.b.on_link_opened(A, has_replay=True)
+        while self.under_way:
+            self.under_way.popleft()()
+        self.under_way = None
 
-    def _post(self, sender: NodeName) -> Callable[..., None]:
-        def post(topic: Topic[Any], *said: Any, to: NodeName | None = None) -> None:
-            other = self.b if sender == A else self.a
-            hear = {PUBLICATIONS: other.on_publication, SUBSCRIPTIONS: other.on_subscriber_counts}
-            for each in said:
-                self.told.append((sender, topic))
-                hear[topic](sender, topic.unpack(topic.pack(each)))
 
-        return post
+class Links(NoLinks):
+    def __init__(self, pair: Pair, sender: NodeName) -> None:
+        self._pair, self._sender = pair, sender
+
+    def post(self, topic: Topic[Any], *said: Any, to: NodeName | None = None) -> None:
+        pair = self._pair
+        other = pair.b if self._sender == A else pair.a
+        for each in said:
+            pair.told.append((self._sender, topic))
+            hear = partial(HANDLERS[topic], other, self._sender, topic.unpack(topic.pack(each)))
+            if pair.under_way is None:
+                hear()
+            else:
+                pair.under_way.append(hear)
 
 
 async def test_a_publication_reaches_subscribers_of_both_nodes_in_their_own_dialects() -> None:
@@ -64,7 +78,7 @@ async def test_subscriptions_count_at_both_nodes_until_they_or_the_node_are_gone
     assert await pair.b.subscribed_names(SubscriptionKind.PATTERN, ANY) == [b"n*"]
     pair.a.unsubscribe(ear, [NEWS])
     assert (pair.a.subscriber_count(NEWS), pair.b.subscriber_count(NEWS)) == (0, 0)
-    pair.b.on_peer_disconnected(A)
+    pair.b.on_link_closed(A)
     assert await pair.b.subscribed_names(SubscriptionKind.PATTERN, ANY) == []
 
 
@@ -73,7 +87,7 @@ async def test_a_reconnected_peer_gets_all_subscriptions_again() -> None:
     [told] = count_payloads({SubscribedName(SubscriptionKind.CHANNEL, b"long gone"): 1})
     pair.b.on_subscriber_counts(A, told)
     pair.a.subscribe(ear, [NEWS])
-    pair.a.on_peer_connected(B)
+    pair.a.send_counts(B)
     assert await pair.b.subscribed_names(SubscriptionKind.CHANNEL, ANY) == [b"news"]
 
 

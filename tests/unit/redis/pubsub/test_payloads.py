@@ -3,19 +3,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS
 from meshlb.redis.pubsub.payloads import (
     COUNT_MAX,
     MESSAGE_BYTES_MAX,
     PART_BYTES,
     PARTS_MAX,
+    PUBLICATIONS,
+    SUBSCRIPTIONS,
     Publication,
     PublicationJoiner,
     PublicationPart,
-    PublicationSplitter,
     SubscriberCount,
     SubscriberCounts,
     count_payloads,
+    encode_publication,
+    part_of,
 )
 from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX, SubscribedName, SubscriptionKind
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
@@ -24,10 +26,15 @@ NEWS = SubscribedName(SubscriptionKind.CHANNEL, b"news")
 LONG = Publication(NEWS, b"x" * PART_BYTES * 3)
 
 
+def split(publication: Publication, number: int = 1) -> list[PublicationPart]:
+    encoded = encode_publication(publication)
+    return [part_of(encoded, number, index) for index in range(part_of(encoded, number, 0).parts)]
+
+
 @pytest.mark.parametrize("size", [0, 1, PART_BYTES - 10, PART_BYTES, 5 * PART_BYTES])
 def test_a_publication_arrives_as_it_was(size: int) -> None:
     sent = Publication(SubscribedName(SubscriptionKind.SHARD, b"\xff"), b"x" * size)
-    parts = PublicationSplitter().split(sent)
+    parts = split(sent)
     assert max(len(PUBLICATIONS.pack(part)) for part in parts) <= PAYLOAD_BYTES_MAX
     joiner = PublicationJoiner()
     assert [joiner.join(part) for part in parts] == [None] * (len(parts) - 1) + [sent]
@@ -36,14 +43,14 @@ def test_a_publication_arrives_as_it_was(size: int) -> None:
 def test_the_longest_message_can_be_joined() -> None:
     sent = Publication(NEWS, bytes(MESSAGE_BYTES_MAX - len(NEWS.text)))
     joiner = PublicationJoiner()
-    assert [joiner.join(part) for part in PublicationSplitter().split(sent)][-1] == sent
+    assert [joiner.join(part) for part in split(sent)][-1] == sent
 
 
 @given(st.sets(st.integers(0, 11)))
 def test_a_lost_part_loses_only_its_own_publication(lost: set[int]) -> None:
-    cutter, joiner = PublicationSplitter(), PublicationJoiner()
+    joiner = PublicationJoiner()
     sent = [Publication(NEWS, bytes([65 + number]) * PART_BYTES * 3) for number in range(3)]
-    parts = [part for each in sent for part in cutter.split(each)]
+    parts = [part for number, each in enumerate(sent, 1) for part in split(each, number)]
     assert len(parts) == 12
     heard = [joiner.join(part) for number, part in enumerate(parts) if number not in lost]
     whole = [each for at, each in enumerate(sent) if not lost & set(range(4 * at, 4 * at + 4))]
@@ -63,7 +70,7 @@ def test_a_malformed_part_is_refused(payload: bytes) -> None:
     joiner = PublicationJoiner()
     with pytest.raises(ValueError, match=r"has an unexpected type|of a part is out of range"):
         joiner.join(PUBLICATIONS.unpack(payload))
-    *_, heard = [joiner.join(part) for part in PublicationSplitter().split(LONG)]
+    *_, heard = [joiner.join(part) for part in split(LONG)]
     assert heard == LONG
 
 

@@ -37,7 +37,7 @@ def forget(table: RemoteSubscribers, member: NodeName) -> None:
 def test_a_publication_goes_to_the_channel_then_to_patterns_and_never_to_shards() -> None:
     table = Subscriptions[str]()
     for client, name in (("x", ALL), ("y", NEWS), ("x", NEWS), ("z", SHARD)):
-        table.add(client, name)
+        table.add(client, name, 0.0)
     assert receivers(table, NEWS) == [(NEWS, ["y", "x"]), (ALL, ["x"])]
     assert receivers(table, SHARD) == [(SHARD, ["z"])]
     assert {name: table.count(name) for name in table.names()} == {ALL: 1, NEWS: 2, SHARD: 1}
@@ -47,7 +47,7 @@ def test_a_publication_goes_to_the_channel_then_to_patterns_and_never_to_shards(
 def test_an_unsubscribed_client_gets_nothing_and_leaves_no_state() -> None:
     table = Subscriptions[str]()
     for name in (NEWS, ALL):
-        table.add("x", name)
+        table.add("x", name, 0.0)
         table.remove("x", name)
     assert (receivers(table, NEWS), table.names(), table.total) == ([], [], 0)
     assert table.has_capacity(SUBSCRIPTIONS_BYTES_MAX)
@@ -56,7 +56,7 @@ def test_an_unsubscribed_client_gets_nothing_and_leaves_no_state() -> None:
 def test_the_size_of_subscriptions_is_bounded() -> None:
     table = Subscriptions[str]()
     long = SubscribedName(SubscriptionKind.CHANNEL, bytes(SUBSCRIPTIONS_BYTES_MAX // 2 - 64))
-    table.add("x", long)
+    table.add("x", long, 0.0)
     assert table.has_capacity(subscription_bytes(long))
     assert not table.has_capacity(subscription_bytes(long) + subscription_bytes(NEWS))
 
@@ -66,7 +66,7 @@ def test_a_channel_meets_just_the_patterns_that_mean_it_however_many_there_are()
     texts += [b"*", b"*7#x", b"socket.io#/tenant-[67]#*", b"socket.io#/tenant-7#x", b"so\\cket*"]
     table = Subscriptions[str]()
     for text in texts:
-        table.add("x", SubscribedName(SubscriptionKind.PATTERN, text))
+        table.add("x", SubscribedName(SubscriptionKind.PATTERN, text), 0.0)
     channel = SubscribedName(SubscriptionKind.CHANNEL, b"socket.io#/tenant-7#x")
     wanted = {text for text in texts if compile_glob(text).fullmatch(channel.text)}
     assert len(wanted) == 6

@@ -1,0 +1,68 @@
+"""Remembers which keyspace events the subscribers of absent nodes have asked for.
+
+Nearly every write causes keyspace events, so they are only sent to other nodes if somebody
+subscribes to them. The subscriber counts of a node end with its link, but its events have to be
+kept while it is absent.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from meshlb.model import NodeName
+from meshlb.redis.protocol.patterns import literal_prefix
+from meshlb.redis.pubsub.subscriptions import RemoteSubscribers, SubscribedName, SubscriptionKind
+
+EVENT_PREFIX: Final = b"__key"
+"""How the channels of keyspace events begin: `__keyspace@0__:KEY`, `__keyevent@0__:EVENT`."""
+
+PACKED_BYTES_MAX: Final = 16 * 1024
+"""The size of one node's names in an upgrade. With more, all events are kept for that node."""
+
+_ALL_EVENTS: Final = SubscribedName(SubscriptionKind.PATTERN, EVENT_PREFIX + b"*")
+
+
+class EventDemand:
+    """The subscriptions of absent nodes that may match a keyspace event."""
+
+    def __init__(self) -> None:
+        self._subscribers = RemoteSubscribers()
+
+    def __bool__(self) -> bool:
+        """Return whether any absent node has such a subscription."""
+        return bool(self._subscribers.counts())
+
+    def add(self, node: NodeName, names: Iterable[SubscribedName]) -> Iterator[None]:
+        """Remember those of a node's `names` that may match an event; yields after each name."""
+        for name in names:
+            if _may_match_event(name):
+                self._subscribers.update(node, {name: 1})
+            yield
+
+    def forget(self, node: NodeName) -> Iterator[None]:
+        """Drop the names of a node that has returned or was given up; yields after each name."""
+        return self._subscribers.forget(node)
+
+    def receiver_counts(self, channel: SubscribedName) -> Iterator[int]:
+        """Yield a number for each name that is compared with `channel`; 0 if it does not match."""
+        return self._subscribers.receiver_counts(channel)
+
+    def pack(self) -> list[tuple[NodeName, list[tuple[int, bytes]]]]:
+        """Return the names of each node for the next process."""
+        packed = []
+        for node in self._subscribers.members():
+            is_small = self._subscribers.size_bytes(node) <= PACKED_BYTES_MAX
+            names = self._subscribers.names_of(node) if is_small else [_ALL_EVENTS]
+            packed.append((node, [(name.kind.value, name.text) for name in names]))
+        return packed
+
+    def restore(self, state: list[tuple[NodeName, list[tuple[int, bytes]]]]) -> None:
+        """Continue with the names that the previous process has packed."""
+        for node, names in state:
+            counts = {SubscribedName(SubscriptionKind(kind), text): 1 for kind, text in names}
+            self._subscribers.update(node, counts)
+
+
+def _may_match_event(name: SubscribedName) -> bool:
+    if name.kind is SubscriptionKind.PATTERN:
+        return EVENT_PREFIX.startswith(literal_prefix(name.text)[: len(EVENT_PREFIX)])
+    return name.kind is SubscriptionKind.CHANNEL and name.text.startswith(EVENT_PREFIX)

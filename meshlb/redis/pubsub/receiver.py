@@ -1,0 +1,247 @@
+"""Receives the publications of a node's peers, and asks for those that it has missed.
+
+The receiver remembers its position in each peer's log. On each new link it sends that position, and
+the peer continues from there, so no publication is skipped or repeated.
+
+A publication that comes late must not go to a subscription that was made after it. Clocks of two
+machines cannot be compared, so the peer says how old its log is. The log began at least that long
+before the message arrived. This gives the latest time, on this machine's clock, at which each of
+the log's publications can have been made.
+
+Spec: protocol/spec/broadcast.md, B144 to B148.
+"""
+
+import math
+from collections.abc import Callable
+from dataclasses import field
+from typing import Any, Final, NamedTuple
+
+from meshlb.bounded import keep_newest
+from meshlb.model import NodeName
+from meshlb.records import dataclass
+from meshlb.redis.pubsub.payloads import (
+    ACKNOWLEDGEMENTS,
+    NO_POSITION,
+    REPLAY_REQUESTS,
+    Position,
+    Publication,
+    PublicationJoiner,
+    PublicationPart,
+    ReplayRequest,
+    ReplayStart,
+)
+from meshlb.redis.pubsub.peer_links import PeerLinks
+
+SOURCES_MAX: Final = 1_024
+"""The most peers whose position is remembered; beyond it, the one that connected longest ago goes.
+
+That is more than a cluster may have members.
+"""
+
+CLOCK_DRIFT_S: Final = 0.06
+"""How far two clocks may drift apart while a publication is kept: a thousandth of a minute."""
+
+NOTICE_S_MAX: Final = 15.0
+"""How long after losing its links a node may notice that it is in a minority.
+
+A link that closed earlier than that has closed for another reason.
+"""
+
+RETURN_S_MAX: Final = 30.0
+"""How long a node may take to reach all peers again after a minority or a stall.
+
+A peer that reports a loss later than that was absent itself.
+"""
+
+
+class Loss(NamedTuple):
+    """Publications of a peer that were dropped before they reached this node."""
+
+    messages: int
+    published_by: float
+    """The latest time at which the last of them can have been published."""
+    was_away: bool
+    """Whether this node was in a minority, stalled or being upgraded, rather than the peer."""
+
+
+@dataclass(slots=True)
+class _Source:
+    """What this node knows of one peer's log."""
+
+    position: Position = NO_POSITION
+    """The position as of the last `ReplayStart`; `number` has advanced since."""
+    number: int = 0
+    acknowledged: int = 0
+    log_began_by: float = -math.inf
+    """The latest time at which the log can have begun, according to the present or last link."""
+    safe_log_began_by: float = -math.inf
+    """The later one of that time and the previous link's.
+
+    A machine's clock may stand still while it is suspended. The earlier link's time stays right if
+    this machine's clock has stood still, and the later link's if the peer's has.
+    """
+    interrupted_at: float | None = None
+    """When the last link ended; None while the peer sends its publications."""
+    was_away_at: float = -math.inf
+    """When this node was last found to be the cause of the interruption."""
+
+
+@dataclass(slots=True)
+class _Link:
+    """What lasts only as long as the link to a peer."""
+
+    source: _Source | None
+    """None for a peer of a release up to 0.8.1."""
+    has_requested: bool = False
+    is_request_due: bool = False
+    joiner: PublicationJoiner = field(default_factory=PublicationJoiner)
+
+
+class PublicationReceiver:
+    """The receiving side of one node's publications.
+
+    Attributes:
+        is_paused: whether the node is being upgraded. Its positions then stand still, so that the
+            next process is sent all that follows them.
+    """
+
+    def __init__(self, links: PeerLinks, *, now: Callable[[], float]) -> None:
+        """Start without peers; `now` reads the machine's monotonic clock."""
+        self._peer_links = links
+        self._now = now
+        self._started_at = now()
+        self._sources: dict[NodeName, _Source] = {}
+        self._links: dict[NodeName, _Link] = {}
+        self.is_paused = False
+
+    def on_link_opened(self, peer: NodeName, *, has_replay: bool) -> None:
+        """Note a new link; a peer that `has_replay` sends nothing on it before `request`."""
+        self.on_link_closed(peer)  # The new link may have replaced an open one.
+        source = self._sources.pop(peer, None) or _Source(interrupted_at=self._now())
+        if has_replay:
+            keep_newest(self._sources, peer, source, SOURCES_MAX)
+        self._links[peer] = _Link(source if has_replay else None)
+
+    def on_link_closed(self, peer: NodeName) -> None:
+        """Drop a publication of `peer` that has arrived only in part."""
+        link = self._links.pop(peer, None)
+        if link is not None and link.source is not None and link.source.interrupted_at is None:
+            link.source.interrupted_at = self._now()
+
+    @property
+    def linked_peers(self) -> list[NodeName]:
+        """The peers to which there is a link."""
+        return list(self._links)
+
+    def request(self, peer: NodeName) -> None:
+        """Ask `peer` for all that follows this node's position, once on each link."""
+        link = self._links.get(peer)
+        if link is None or link.source is None or link.has_requested or self.is_paused:
+            return
+        position = link.source.position._replace(number=link.source.number)
+        request = ReplayRequest(position, math.floor((self._now() - self._started_at) * 1000))
+        link.is_request_due = bool(self._peer_links.offer(REPLAY_REQUESTS, request, (peer,)))
+        link.has_requested = not link.is_request_due
+
+    def send_due_requests(self) -> None:
+        """Send the requests for which their link had no space."""
+        for peer, link in self._links.items():
+            if link.is_request_due:
+                self.request(peer)
+
+    def acknowledge(self) -> None:
+        """Tell each peer whose publications have arrived that it need not keep them."""
+        for peer, link in self._links.items():
+            source = link.source
+            if source is None or source.interrupted_at is not None:
+                continue
+            if source.number != source.acknowledged:
+                is_full = self._peer_links.offer(ACKNOWLEDGEMENTS, source.number, (peer,))
+                if not is_full:
+                    source.acknowledged = source.number
+
+    def on_start(self, peer: NodeName, start: ReplayStart) -> Loss | None:
+        """Continue at the position in `start`; return what `peer` has dropped before it, if any."""
+        link = self._links.get(peer)
+        if link is None or (source := link.source) is None or self.is_paused:
+            return None
+        now = self._now()
+        began_by = now - start.log_age_ms / 1000
+        if source.interrupted_at is not None:
+            is_same_log = start.position.log_id == source.position.log_id
+            source.safe_log_began_by = max(
+                began_by, source.log_began_by if is_same_log else -math.inf
+            )
+            source.log_began_by = began_by
+            source.interrupted_at = None
+        source.position = start.position
+        source.number = source.acknowledged = start.position.number
+        if not start.lost:
+            return None
+
+        # If this link has lasted for days, the clocks may have drifted since it opened.
+        lost_by = max(began_by, source.safe_log_began_by) + start.lost_at_ms / 1000 + CLOCK_DRIFT_S
+        return Loss(start.lost, lost_by, was_away=now - source.was_away_at <= RETURN_S_MAX)
+
+    def on_part(self, peer: NodeName, part: PublicationPart) -> Publication | None:
+        """Return the publication that `part` completes, if it is to be delivered.
+
+        Raises:
+            ValueError: the part is malformed.
+        """
+        link = self._links.get(peer)
+        if link is None:
+            return None
+        if link.source is None:  # The peer will not send it again, so even a paused node takes it.
+            return link.joiner.join(part)
+        if self.is_paused:
+            return None
+        publication = link.joiner.join(part)
+        if publication is not None:
+            link.source.number = part.number
+        return publication
+
+    def published_by(self, peer: NodeName, published_at_ms: int) -> float:
+        """Return the latest time on this machine's clock for a time in the log of `peer`."""
+        source = self._sources.get(peer)
+        if source is None:
+            return math.inf
+        return source.safe_log_began_by + published_at_ms / 1000 + CLOCK_DRIFT_S
+
+    def note_away(self, since: float) -> None:
+        """Note that this node has been in a minority, stalled or paused from `since` until now."""
+        now = self._now()
+        for source in self._sources.values():
+            was_following = (
+                source.interrupted_at is None or source.interrupted_at >= since - NOTICE_S_MAX
+            )
+            # An absence that is already put down to this node stays so while the node is away.
+            if was_following or source.was_away_at >= since - RETURN_S_MAX:
+                source.was_away_at = now
+
+    def pack(self) -> list[tuple[Any, ...]]:
+        """Return the positions for the node's next process."""
+        now = self._now()
+        return [
+            (
+                peer,
+                (source.position.log_id, source.position.run_id, source.number),
+                source.log_began_by,
+                now if source.interrupted_at is None else source.interrupted_at,
+                source.was_away_at,
+            )
+            for peer, source in self._sources.items()
+        ]
+
+    def restore(self, state: list[tuple[Any, ...]]) -> None:
+        """Continue with the positions of the previous process, before any link has opened."""
+        # A later release may add fields.
+        for peer, packed_position, log_began_by, interrupted_at, was_away_at, *_ in state:
+            position = Position(*packed_position)
+            self._sources[peer] = _Source(
+                position,
+                position.number,
+                log_began_by=log_began_by,
+                interrupted_at=interrupted_at,
+                was_away_at=was_away_at,
+            )

@@ -1,0 +1,301 @@
+"""Sends a node's publications to its peers, and sends again what a peer has missed.
+
+Each peer is in one of these states:
+
+    absent    it has no link, or has not yet said on its new link where to continue
+    behind    it is sent publications from the log, as fast as its link takes them
+    current   it is sent each publication at once
+
+A `ReplayRequest` takes a peer from absent to behind, and the end of the log from behind to current.
+A full link puts it behind again, so a slow peer needs no queue of its own.
+
+A peer of a release up to 0.8.1 has none of these states. It gets what is published while it has a
+link, and nothing is kept for it.
+
+Spec: protocol/spec/broadcast.md, B143 to B147.
+"""
+
+import math
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import structlog
+
+from meshlb.counters import PubsubCounters
+from meshlb.logs.throttle import LogThrottle
+from meshlb.model import NodeName
+from meshlb.records import dataclass
+from meshlb.redis.pubsub.payloads import (
+    LATE_PUBLICATIONS,
+    PUBLICATIONS,
+    REPLAY_STARTS,
+    LatePart,
+    Position,
+    Publication,
+    ReplayRequest,
+    ReplayStart,
+    decode_publication,
+    encode_publication,
+    part_of,
+)
+from meshlb.redis.pubsub.peer_links import PeerLinks
+from meshlb.redis.pubsub.replay_log import KEEP_S_MAX, ReplayLog
+
+KEEP_S_MIN: Final = 5.0
+"""How long a publication is kept although all known peers have it.
+
+A node that has just started may serve clients a moment before it has a link to every member.
+"""
+
+ABSENT_S_MAX: Final = 900.0
+"""How long publications are kept for a peer at all; then it is taken for dead.
+
+If it returns even so, it learns from its position how many it has lost.
+"""
+
+LOSS_LOG_EVERY_S: Final = 60.0
+
+THIS_NODE: Final = NodeName("")
+"""The name under which this node's own subscribers are absent during an upgrade."""
+
+log = structlog.get_logger("meshlb.redis")
+
+
+@dataclass(slots=True)
+class _Replay:
+    """The progress of a peer that is behind."""
+
+    number: int
+    """The publication that is being sent, or is to be sent next."""
+    late_through: int = 0
+    """The last publication that is sent as late, because the peer was absent at its time."""
+    is_start_due: bool = False
+    """Whether a `ReplayStart` has to be sent first."""
+    lost: int = 0
+    """How many publications were skipped since the last `ReplayStart`."""
+    begun: tuple[bytes, float] | None = None
+    """The log's entry for `number`. It is finished even if the log drops it meanwhile."""
+    part_index: int = 0
+
+
+class PublicationSender:
+    """The sending side of one node's publications."""
+
+    def __init__(
+        self,
+        links: PeerLinks,
+        counters: PubsubCounters,
+        *,
+        run_id: int,
+        now: Callable[[], float],
+    ) -> None:
+        """Begin an empty log.
+
+        Args:
+            run_id: a random number that identifies this object; see `Position`.
+            now: reads the machine's monotonic clock, which goes on in the node's next process.
+        """
+        self._links = links
+        self._counters = counters
+        self._now = now
+        self._log = ReplayLog()
+        self._log_id = self._run_id = run_id
+        self._began_at = now()
+        self._last_inherited = 0
+        """The last publication of the previous process."""
+        self._acknowledged: dict[NodeName, int] = {}
+        """The last publication that each absent, behind or current peer is known to have."""
+        self.absent_since: dict[NodeName, float] = {}
+        self._behind: dict[NodeName, _Replay] = {}
+        self._current: set[NodeName] = set()
+        self._without_replay: set[NodeName] = set()
+        """The linked peers of releases up to 0.8.1."""
+        self._loss_throttle = LogThrottle(LOSS_LOG_EVERY_S)
+
+    def send(self, publication: Publication) -> None:
+        """Send a publication to all peers, now or when they can take it; never waits."""
+        encoded = encode_publication(publication)
+        number = self._log.append(encoded, self._now() - self._began_at)
+        part = part_of(encoded, number, 0)
+        if self._without_replay:
+            parts = [part_of(encoded, number, index) for index in range(part.parts)]
+            for peer in self._without_replay:
+                self._links.post(PUBLICATIONS, *parts, to=peer)
+
+        if part.parts == 1:
+            left_behind = self._links.offer(PUBLICATIONS, part, self._current)
+        else:
+            left_behind = tuple(self._current)
+        for peer in left_behind:
+            self._current.remove(peer)
+            self._behind[peer] = _Replay(number)
+            self._catch_up(peer)
+
+    # Peers -------------------------------------------------------------------------------
+
+    def on_link_opened(self, peer: NodeName, *, has_replay: bool) -> None:
+        """Wait for the request of `peer`, unless its release makes none."""
+        self.on_link_closed(peer)  # The new link may have replaced an open one.
+        if not has_replay:
+            self._forget(peer)
+            self._without_replay.add(peer)
+
+    def on_link_closed(self, peer: NodeName) -> None:
+        """Keep from now on all that `peer` has not acknowledged."""
+        self._without_replay.discard(peer)
+        self._current.discard(peer)
+        self._behind.pop(peer, None)
+        if peer in self._acknowledged:
+            self.absent_since.setdefault(peer, self._now())
+
+    def on_request(self, peer: NodeName, request: ReplayRequest) -> None:
+        """Send `peer` all publications after its position, and then each new one."""
+        received = self._last_received(request)
+        self._acknowledged[peer] = received
+        self.absent_since.pop(peer, None)
+        self._current.discard(peer)
+        self._behind[peer] = _Replay(received + 1, late_through=self._log.last, is_start_due=True)
+        self._catch_up(peer)
+
+    def _last_received(self, request: ReplayRequest) -> int:
+        """Return the last publication that the sender of `request` has, or has no use for."""
+        position = request.position
+        if position.log_id != self._log_id:
+            # The peer does not know this log. Its subscribers may have got earlier publications
+            # from a process of an older release.
+            return self._log.last_before(self._now() - self._began_at - request.running_ms / 1000)
+        if position.run_id != self._run_id:
+            # Any higher numbers were given out by a process whose upgrade has failed.
+            return min(position.number, self._last_inherited)
+        return min(position.number, self._log.last)
+
+    def on_acknowledged(self, peer: NodeName, number: int) -> None:
+        """Note that `peer` has all publications through `number`."""
+        if peer in self._acknowledged:
+            self._acknowledged[peer] = min(number, self._log.last)
+
+    def catch_up(self) -> None:
+        """Send more to the peers that are behind, as their links may have space again."""
+        for peer in tuple(self._behind):
+            self._catch_up(peer)
+
+    def _catch_up(self, peer: NodeName) -> None:
+        """Send from the log until the link to `peer` is full, or the peer is current."""
+        replay = self._behind[peer]
+        while True:
+            if replay.begun is None:
+                if replay.number < self._log.first:
+                    replay.lost += self._log.first - replay.number
+                    replay.number = self._log.first
+                    replay.is_start_due = True
+                if replay.is_start_due and not self._send_start(peer, replay):
+                    return
+                if replay.number > self._log.last:
+                    del self._behind[peer]
+                    self._current.add(peer)
+                    return
+            if not self._send_next_part(peer, replay):
+                return
+
+    def _send_start(self, peer: NodeName, replay: _Replay) -> bool:
+        """Tell `peer` where the publications continue; return False if its link is full."""
+        now = self._now()
+        start = ReplayStart(
+            Position(self._log_id, self._run_id, replay.number - 1),
+            log_age_ms=math.floor((now - self._began_at) * 1000),
+            lost=replay.lost,
+            lost_at_ms=math.ceil(self._log.dropped_at_s * 1000),
+        )
+        if self._links.offer(REPLAY_STARTS, start, (peer,)):
+            return False
+        if replay.lost:
+            self._counters.missed += replay.lost
+            if count := self._loss_throttle.due(now, times=replay.lost):
+                log.warning(
+                    "a member was absent or slow for too long; its subscribers miss messages",
+                    member=peer,
+                    messages=count,
+                )
+        replay.lost = 0
+        replay.is_start_due = False
+        return True
+
+    def _send_next_part(self, peer: NodeName, replay: _Replay) -> bool:
+        """Send one part of a publication; return False if the link to `peer` is full."""
+        encoded, published_at_s = entry = replay.begun or self._log.get(replay.number)
+        part = part_of(encoded, replay.number, replay.part_index)
+        if replay.number <= replay.late_through:
+            late_part = LatePart(math.ceil(published_at_s * 1000), part)
+            is_full = self._links.offer(LATE_PUBLICATIONS, late_part, (peer,))
+        else:
+            is_full = self._links.offer(PUBLICATIONS, part, (peer,))
+        if is_full:
+            return False
+
+        if replay.part_index + 1 < part.parts:
+            replay.part_index += 1
+            replay.begun = entry
+        else:
+            replay.number += 1
+            replay.part_index = 0
+            replay.begun = None
+        return True
+
+    def expire(self) -> list[NodeName]:
+        """Drop acknowledged and old publications; return the peers that were given up."""
+        now = self._now()
+        dead = [peer for peer, since in self.absent_since.items() if now - since > ABSENT_S_MAX]
+        for peer in dead:
+            self._forget(peer)
+
+        now_s = now - self._began_at
+        unneeded = min(self._acknowledged_by_all, self._log.last_before(now_s - KEEP_S_MIN))
+        self._log.drop_through(max(unneeded, self._log.last_before(now_s - KEEP_S_MAX)))
+        return dead
+
+    @property
+    def _acknowledged_by_all(self) -> int:
+        return min(self._acknowledged.values(), default=self._log.last)
+
+    def _forget(self, peer: NodeName) -> None:
+        self._acknowledged.pop(peer, None)
+        self.absent_since.pop(peer, None)
+
+    # Upgrades ----------------------------------------------------------------------------
+
+    def keep_for_own_subscribers(self) -> None:
+        """Keep all further publications for this node's subscribers, as for an absent peer."""
+        self._acknowledged.setdefault(THIS_NODE, self._log.last)
+        self.absent_since.setdefault(THIS_NODE, self._now())
+
+    def take_for_own_subscribers(self) -> tuple[Iterator[Publication], int]:
+        """End `keep_for_own_subscribers`; return the kept publications, and how many were lost."""
+        first = self._acknowledged.get(THIS_NODE, self._log.last) + 1
+        self._forget(THIS_NODE)
+        numbers = range(max(first, self._log.first), self._log.last + 1)
+        kept = [self._log.get(number)[0] for number in numbers]
+        return map(decode_publication, kept), numbers.start - first
+
+    def pack(self) -> dict[str, Any]:
+        """Return the state for the node's next process, for which all peers are absent."""
+        self._log.drop_through(self._acknowledged_by_all)
+        now = self._now()
+        return {
+            "log_id": self._log_id,
+            "began_at": self._began_at,
+            "log": self._log.pack(),
+            "peers": [
+                (peer, number, self.absent_since.get(peer, now))
+                for peer, number in self._acknowledged.items()
+            ],
+        }
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Continue with the state of the previous process, before anything is published."""
+        self._log_id = state["log_id"]
+        self._began_at = state["began_at"]
+        self._log.restore(state["log"])
+        self._last_inherited = self._log.last
+        for peer, number, absent_since in state["peers"]:
+            self._acknowledged[peer] = number
+            self.absent_since[peer] = absent_since

@@ -1,0 +1,309 @@
+"""Subscribers that stay connected while their node is upgraded, cut off or stopped."""
+
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from redis import Redis, RedisError
+
+from tests.peers.harness import backends, socketio
+from tests.peers.harness.child import REPOSITORY, Child, wait_until
+from tests.peers.harness.history import RELEASES, compiled
+from tests.peers.harness.mesh import Mesh, Node, Plan, alive, new_secret
+from tests.peers.harness.network import Network
+from tests.peers.harness.upgrades import upgrade
+from tests.peers.harness.writers import redis_client
+
+PORT = 6379
+EVENTS = "__keyevent@0__:set"
+SCRIPT = "return redis.call('PUBLISH', KEYS[1], ARGV[1])"
+MEGABYTE = 1 << 20
+
+
+@pytest.fixture
+def network() -> Iterator[Network]:
+    with Network() as made:
+        yield made
+
+
+def mesh_on(network: Network, folder: Path, **options: object) -> Mesh:
+    """Three nodes on machines of their own, not started yet."""
+    plan = Plan(tables=lambda _: "", redis_port=PORT, secret=new_secret(), **options)
+    return Mesh(folder, plan, places=[network.host() for _ in range(3)])
+
+
+@pytest.fixture
+def mesh(network: Network, tmp_path: Path) -> Mesh:
+    made = mesh_on(network, tmp_path)
+    made.start_voting()
+    return made
+
+
+def client(node: Node) -> Redis:
+    """A client on the node's machine. It has one connection, and cannot open another."""
+    with node.place.entered():
+        return redis_client(node.redis_host, PORT, single_connection_client=True)
+
+
+class Subscriber(threading.Thread):
+    """Listens until its connection ends, and never reconnects."""
+
+    def __init__(self, node: Node, *channels: str) -> None:
+        super().__init__(daemon=True)
+        self.got: list[tuple[str, str]] = []
+        self._redis = client(node)
+        self._connection = self._redis.connection
+        self._connection.send_command("SUBSCRIBE", *channels)
+        for _ in channels:
+            self._connection.read_response(push_request=True)
+        self._connection._sock.settimeout(None)
+        self.start()
+
+    def run(self) -> None:
+        with suppress(RedisError, OSError, ValueError):
+            while True:
+                _, channel, message = self._connection.read_response(push_request=True)
+                self.got.append((channel, message[:40]))
+
+    def leave(self) -> None:
+        self._connection._sock.shutdown(socket.SHUT_RDWR)
+        self.join()
+
+    def from_node(self, node: Node, channel: str) -> list[str]:
+        return [text for at, text in self.got if at == channel and text.startswith(node.name)]
+
+
+class Publisher(threading.Thread):
+    """Causes a numbered message on each of three channels, again and again."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(daemon=True)
+        self.node = node
+        self.confirmed: dict[str, list[str]] = {"news": [], "scripts": [], EVENTS: []}
+        self.must_stop = threading.Event()
+        self._redis = client(node)
+        self.start()
+
+    def run(self) -> None:
+        actions: dict[str, Callable[[str], object]] = {
+            "news": lambda text: self._redis.publish("news", text),
+            "scripts": lambda text: self._redis.eval(SCRIPT, 1, "scripts", text),
+            EVENTS: lambda text: self._redis.set(text, 1),
+        }
+        number = 0
+        while not self.must_stop.wait(0.02):
+            number += 1
+            for channel, action in actions.items():
+                with suppress(RedisError):  # A write may time out while the majority changes.
+                    action(text := f"{self.node.name}:{number}")
+                    self.confirmed[channel].append(text)
+
+
+def counted(mesh: Mesh, channel: str, count: int) -> None:
+    for node in mesh.nodes:
+        with client(node) as redis:
+            wait_until(lambda at=redis: at.pubsub_numsub(channel)[0][1] == count, "all count")
+
+
+@contextmanager
+def all_hear_all(mesh: Mesh) -> Iterator[None]:
+    """Publish and subscribe at all nodes; in the end, each message must have come once to each."""
+    subscribers = [Subscriber(node, "news", "scripts", EVENTS) for node in mesh.nodes]
+    counted(mesh, EVENTS, len(subscribers))
+    publishers = [Publisher(node) for node in mesh.nodes]
+    try:
+        yield
+        time.sleep(2)
+    finally:
+        for publisher in publishers:
+            publisher.must_stop.set()
+    for publisher in publishers:
+        publisher.join()
+        for channel, confirmed in publisher.confirmed.items():
+            assert len(confirmed) > 10
+            for subscriber in subscribers:
+                has_all(subscriber, publisher.node, channel, confirmed)
+    assert all(subscriber.is_alive() for subscriber in subscribers)
+    for subscriber in subscribers:
+        subscriber.leave()
+
+
+def has_all(subscriber: Subscriber, node: Node, channel: str, confirmed: list[str]) -> None:
+    wait_until(lambda: confirmed[-1] in subscriber.from_node(node, channel), "the last has come")
+    # A write that has timed out may have taken effect too.
+    wanted = set(confirmed)
+    assert [text for text in subscriber.from_node(node, channel) if text in wanted] == confirmed
+
+
+@contextmanager
+def socketio_clients_hear_all(mesh: Mesh, folder: Path) -> Iterator[None]:
+    """The same for the clients of a Socket.IO server on each machine."""
+    script = [backends.tool("node"), str(socketio.FOLDER / "ticker.mjs")]
+    servers = [
+        Child(
+            f"server at {node.name}",
+            [*script, node.name, f"redis://{node.redis_host}:{PORT}"],
+            folder / f"{node.name}.ticks",
+            place=node.place,
+        )
+        for node in mesh.nodes
+    ]
+
+    def lines(server: Child, start: str) -> list[str]:
+        return [line.split()[-1] for line in server.output().splitlines() if line.startswith(start)]
+
+    for server in servers:
+        server.start()
+    wait_until(lambda: all(lines(server, "ready") for server in servers), "the clients connect")
+    counted(mesh, "socket.io-request#/#", len(servers))
+    for server in servers:
+        server.signal(signal.SIGUSR2)
+    yield
+    for server in servers:
+        server.signal(signal.SIGUSR2)
+    wait_until(lambda: all(lines(server, "stopped") for server in servers), "the ticks end")
+    for node, sender in zip(mesh.nodes, servers, strict=True):
+        sent = lines(sender, "sent")
+        for server in servers:
+            wait_until(lambda at=server, last=sent[-1]: last in lines(at, "got"), "the last tick")
+            assert lines(server, f"got {node.name}") == sent
+            assert not lines(server, "disconnected")
+
+
+def cut_off(network: Network, mesh: Mesh, node: Node, seconds: float) -> None:
+    network.cut([node.place], [other.place for other in mesh.nodes if other is not node])
+    time.sleep(seconds)
+    network.heal()
+    wait_until(lambda: all(len(alive(each)) == 3 for each in mesh.nodes), "the cut has healed")
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_rolling_upgrade_costs_no_message(network: Network, tmp_path: Path, workers: int) -> None:
+    socketio.install()
+    mesh = mesh_on(network, tmp_path, workers=workers)
+    mesh.start_voting()
+    with all_hear_all(mesh), socketio_clients_hear_all(mesh, tmp_path):
+        for node in mesh.nodes:
+            upgrade(node)
+
+
+@pytest.mark.parametrize("seconds", [3, 12, 40])
+def test_a_short_partition_costs_no_message(
+    network: Network, mesh: Mesh, tmp_path: Path, seconds: int
+) -> None:
+    socketio.install()
+    with all_hear_all(mesh), socketio_clients_hear_all(mesh, tmp_path):
+        time.sleep(1)
+        cut_off(network, mesh, mesh.nodes[2], seconds)
+
+
+def test_a_node_that_stands_still_costs_no_message(mesh: Mesh) -> None:
+    with all_hear_all(mesh):
+        time.sleep(1)
+        mesh.nodes[2].signal(signal.SIGSTOP)
+        time.sleep(12)
+        mesh.nodes[2].signal(signal.SIGCONT)
+
+
+def test_what_is_kept_for_an_absent_node_outlasts_the_publishers_upgrade(
+    network: Network, mesh: Mesh
+) -> None:
+    here, other, absent = mesh.nodes
+    subscriber = Subscriber(absent, "news", EVENTS)
+    counted(mesh, EVENTS, 1)
+    network.cut([absent.place], [here.place, other.place])
+    redis = client(here)
+    sent = [f"{here.name}:{number}".ljust(40) for number in range(30)]
+    for text in sent:
+        redis.publish("news", text + "x" * MEGABYTE)
+    wait_until(lambda: absent.name not in alive(here), "the node is missed")
+    late = Subscriber(absent, "news")
+    upgrade(here)
+    redis.set(f"{here.name}:key", 1)
+    redis.publish("news", f"{here.name}:last")
+    network.heal()
+
+    has_all(subscriber, here, "news", [*sent, f"{here.name}:last"])
+    assert subscriber.from_node(here, EVENTS) == [f"{here.name}:key"]
+    wait_until(lambda: bool(late.got), "the younger subscription gets the younger message")
+    assert late.got == [("news", f"{here.name}:last")]
+
+
+def test_past_the_limit_only_the_node_that_was_cut_off_disconnects_its_subscribers(
+    network: Network, mesh: Mesh
+) -> None:
+    here, other, absent = mesh.nodes
+    subscribers = [Subscriber(node, "news") for node in mesh.nodes]
+    idle = client(absent)
+    counted(mesh, "news", 3)
+    network.cut([absent.place], [here.place, other.place])
+    wait_until(lambda: alive(absent) == {absent.name}, "the node is alone")
+    for node in (here, absent):  # Both sides drop messages.
+        with client(node) as redis:
+            for _ in range(40):
+                redis.publish("others", "x" * MEGABYTE)
+    network.heal()
+
+    wait_until(lambda: not subscribers[2].is_alive(), "its subscriber is disconnected")
+    wait_until(lambda: "have missed messages" in other.output(), "a healthy node logs the loss")
+    assert here.metric("meshlb_pubsub_messages_total", kind="missed") == 9
+    assert "its subscribers miss messages" in here.output()
+    wait_until(lambda: "published messages" in str(here.status()), "the status has the limit")
+    assert idle.publish("news", f"{absent.name}:after") >= 0
+    for subscriber in subscribers[:2]:
+        has_all(subscriber, absent, "news", [f"{absent.name}:after"])
+
+
+def test_a_killed_node_disconnects_no_subscriber_of_another(mesh: Mesh) -> None:
+    here, other, killed = mesh.nodes
+    subscribers = [Subscriber(node, "news") for node in mesh.nodes]
+    counted(mesh, "news", 3)
+    killed.kill()
+    redis = client(here)
+    for _ in range(40):
+        redis.publish("others", "x" * MEGABYTE)
+    mesh.start_again([killed])
+    subscribers[2] = Subscriber(killed, "news")
+    counted(mesh, "news", 3)
+    redis.publish("news", f"{here.name}:after")
+    for subscriber in subscribers:
+        has_all(subscriber, here, "news", [f"{here.name}:after"])
+    assert [
+        node.metric("meshlb_pubsub_messages_total", kind="missed") for node in (here, other)
+    ] == [0, 0]
+
+
+def test_nodes_of_two_releases_exchange_messages_and_repeat_none_in_the_upgrade(
+    network: Network, tmp_path: Path
+) -> None:
+    mesh = mesh_on(network, tmp_path)
+    package = tmp_path / "program" / "meshlb"
+    package.parent.mkdir()
+    package.symlink_to(compiled(RELEASES["0.8.1"]) / "meshlb")
+    for node in mesh.nodes[1:]:
+        node.cwd = package.parent
+    mesh.start_voting()
+    with all_hear_all(mesh):
+        time.sleep(1)
+
+    subscribers = [Subscriber(node, "news") for node in mesh.nodes]
+    publishers = [Publisher(node) for node in mesh.nodes]
+    with ExitStack() as stack:
+        for publisher in publishers:
+            stack.callback(publisher.must_stop.set)
+        package.unlink()
+        package.symlink_to(REPOSITORY / "meshlb")
+        for node in mesh.nodes[1:]:
+            upgrade(node)
+    for subscriber in subscribers:
+        assert subscriber.is_alive()
+        assert len(set(subscriber.got)) == len(subscriber.got) > 0
+    for publisher in publishers:
+        publisher.join()
+    with all_hear_all(mesh):  # Only the new release passes this.
+        upgrade(mesh.nodes[1])

@@ -1,0 +1,231 @@
+"""Invariant 19: a short gap costs a connected subscriber no message, and a long one is told."""
+
+import pytest
+
+from meshlb.redis.pubsub import payloads
+from meshlb.redis.pubsub.hub import Hub
+from meshlb.redis.pubsub.replay_log import ENTRY_OVERHEAD_BYTES, KEEP_S_MAX, LOG_BYTES_MAX
+from meshlb.redis.pubsub.sender import ABSENT_S_MAX, KEEP_S_MIN
+from tests.sim.pubsub import EVENTS, NEWS, Cluster, Node, run_short_gaps
+
+MEGABYTE = 1 << 20
+
+
+def subscribed(seed: int = 1, **options: object) -> Cluster:
+    """Three nodes with fast links, each with a subscriber."""
+    cluster = Cluster(seed, **options)
+    cluster.delay_s, cluster.link_capacity = 0.0, 64
+    for node in cluster.nodes:
+        cluster.subscribe(node)
+    cluster.run(2)
+    return cluster
+
+
+def kept_bytes(node: Node) -> int:
+    return node.hub._sender._log.size_bytes
+
+
+def are_connected(cluster: Cluster) -> list[bool]:
+    return [subscriber.is_connected for subscriber in cluster.subscribers]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_subscribers_get_each_message_once_and_in_order_through_short_gaps(seed: int) -> None:
+    cluster = run_short_gaps(seed)
+    assert all(subscriber.got for subscriber in cluster.subscribers)
+
+
+def test_a_cut_of_nearly_a_minute_loses_nothing() -> None:
+    cluster = subscribed()
+    cluster.cut_off(cluster.nodes[0], KEEP_S_MAX - 2)
+    cluster.check()
+
+
+def test_a_long_cut_in_which_nothing_is_published_disconnects_nobody() -> None:
+    cluster = subscribed()
+    cluster.settle()
+    cluster.cut_off(cluster.nodes[0], 2 * KEEP_S_MAX)
+    cluster.messages_per_step = 0.1
+    cluster.run(2)
+    cluster.check()
+
+
+@pytest.mark.parametrize("fault", [Cluster.cut_off, Cluster.stall])
+def test_after_a_long_absence_only_the_absent_node_disconnects_its_subscribers(fault) -> None:
+    cluster = subscribed()
+    fault(cluster, cluster.nodes[0], KEEP_S_MAX + 20)
+    cluster.settle()
+    assert are_connected(cluster) == [False, True, True]
+    assert all(node.hub.counters.missed for node in cluster.nodes[1:])
+
+
+def test_the_count_of_lost_messages_is_what_subscribers_have_missed() -> None:
+    cluster = subscribed()
+    for node in cluster.nodes:
+        cluster.subscribe(node, EVENTS)
+    cluster.run(1)
+    cluster.cut_off(cluster.nodes[0], KEEP_S_MAX + 20)
+    cluster.settle()
+    missed = [cluster.missed(each) for each in cluster.subscribers if each.node != "a"]
+    assert cluster.nodes[0].hub.counters.missed == sum(map(len, missed)) > 0
+
+
+def test_a_subscriber_that_came_after_the_lost_messages_stays_connected() -> None:
+    cluster = subscribed()
+    cluster.begin_cut(cluster.nodes[0])
+    cluster.run(KEEP_S_MAX)
+    late = cluster.subscribe(cluster.nodes[0])
+    cluster.run(10)
+    cluster.heal(cluster.nodes[0])
+    cluster.settle()
+    assert are_connected(cluster) == [False, True, True, True]
+    assert cluster.missed(late) == []
+
+
+def test_a_node_that_was_upgraded_during_a_peers_long_absence_keeps_its_subscribers() -> None:
+    cluster = subscribed()
+    absent, upgraded, _ = cluster.nodes
+    cluster.begin_cut(absent)
+    cluster.run(KEEP_S_MAX)
+    cluster.upgrade(upgraded)
+    cluster.run(5)
+    cluster.heal(absent)
+    cluster.settle()
+    assert are_connected(cluster) == [False, True, True]
+
+
+@pytest.mark.parametrize("with_upgrade", [False, True])
+def test_a_late_message_skips_only_subscriptions_that_are_younger(with_upgrade: bool) -> None:
+    cluster = subscribed()
+    node = cluster.nodes[0]
+    cluster.begin_cut(node)
+    cluster.run(5)
+    young = cluster.subscribe(node)
+    if with_upgrade:
+        cluster.upgrade(node)
+    cluster.run(5)
+    cluster.heal(node)
+    cluster.check()
+    assert min(cluster.sent[number].at for number in young.got) > young.since - 0.2
+
+
+@pytest.mark.parametrize("frozen", [0, 1])
+def test_a_clock_that_stood_still_makes_no_subscription_seem_younger(frozen: int) -> None:
+    cluster = subscribed()
+    cluster.begin_cut(cluster.nodes[0])
+    cluster.subscribe(cluster.nodes[0])
+    cluster.run(3)
+    cluster.nodes[frozen].is_stalled = cluster.nodes[frozen].is_clock_frozen = True
+    cluster.run(20)
+    cluster.nodes[frozen].is_stalled = cluster.nodes[frozen].is_clock_frozen = False
+    cluster.heal(cluster.nodes[0])
+    cluster.check()
+
+
+def test_a_dead_peer_costs_bounded_memory_and_in_the_end_none() -> None:
+    cluster = subscribed()
+    dead, publisher, _ = cluster.nodes
+    dead.is_stalled = True
+    cluster.begin_cut(dead)
+    cluster.messages_per_step = 0
+    for _ in range(40):
+        cluster.publish(publisher, size=MEGABYTE)
+        cluster.run(0.2)
+    assert LOG_BYTES_MAX - 2 * MEGABYTE < kept_bytes(publisher) <= LOG_BYTES_MAX
+
+    cluster.time += ABSENT_S_MAX
+    cluster.publish(publisher)
+    cluster.run(KEEP_S_MIN + 2)
+    assert (kept_bytes(publisher), publisher.hub.has_absent_nodes) == (0, False)
+    assert are_connected(cluster) == [True] * 3
+
+    dead.is_stalled = False
+    cluster.heal(dead)
+    cluster.settle()
+    assert are_connected(cluster) == [False, True, True]
+
+
+def test_a_peer_whose_link_is_too_slow_loses_whole_messages_and_they_are_counted() -> None:
+    cluster = subscribed()
+    cluster.settle()
+    for _ in range(40):
+        cluster.publish(cluster.nodes[0], size=MEGABYTE)
+    cluster.settle()
+    missed = [cluster.missed(subscriber) for subscriber in cluster.subscribers]
+    assert [len(each) for each in missed] == [0, 8, 8]
+    assert cluster.nodes[0].hub.counters.missed == 16
+    assert are_connected(cluster) == [True] * 3
+
+
+def test_acknowledged_messages_are_not_kept() -> None:
+    cluster = subscribed()
+    cluster.settle()
+    cluster.publish(cluster.nodes[0])
+    cluster.run(KEEP_S_MIN - 1)
+    assert ENTRY_OVERHEAD_BYTES < kept_bytes(cluster.nodes[0]) < 100
+    cluster.run(3)
+    assert kept_bytes(cluster.nodes[0]) == 0
+
+
+def test_events_are_kept_only_for_an_absent_peer_that_subscribes_to_them() -> None:
+    cluster = subscribed()
+    cluster.settle()
+    cluster.begin_cut(cluster.nodes[0])
+    cluster.publish(cluster.nodes[1], EVENTS)
+    assert kept_bytes(cluster.nodes[1]) == 0
+
+
+def test_a_restarted_node_reaches_the_subscribers_of_a_peer_that_it_meets_later() -> None:
+    cluster = subscribed()
+    cluster.settle()
+    restarted = cluster.nodes[0]
+    cluster.close_links(restarted)
+    restarted.hub = Hub(restarted, now=restarted.now)
+    del cluster.subscribers[0]
+    cluster.rng.random = lambda: 0.9  # PUBLISH, and not a script.
+    cluster.publish(restarted)
+    cluster.run(KEEP_S_MIN - 1)
+    cluster.connect()
+    cluster.check()
+
+
+def test_next_to_an_older_node_messages_of_a_gap_are_lost_and_none_is_kept() -> None:
+    cluster = subscribed(older="a")
+    older = cluster.nodes[0]
+    cluster.run(5)
+    cut_at = cluster.time
+    cluster.cut_off(older, 12)
+    cluster.run(5)
+    cluster.settle()
+    for subscriber in cluster.subscribers:
+        missed = cluster.missed(subscriber)
+        assert all("a" in (sent.node, subscriber.node) for sent in missed)
+        assert missed
+        assert all(cut_at - 0.2 < sent.at < cut_at + 12.2 for sent in missed)
+    assert are_connected(cluster) == [True] * 3
+    assert not any(node.hub.has_absent_nodes for node in cluster.nodes)
+
+
+def test_a_node_that_comes_from_an_older_release_gets_no_message_twice() -> None:
+    cluster = subscribed(older="a")
+    node, [subscriber] = cluster.nodes[0], cluster.nodes[0].subscribers
+    cluster.run(5)
+    cluster.close_links(node)
+    cluster.run(0.3)
+    node.hub, node.has_replay = Hub(node, now=node.now), True
+    node.hub.restore(None)
+    started_at = cluster.time
+    cluster.connect()
+    cluster.run(2)
+    node.hub.subscribe(subscriber, [NEWS])
+    node.hub.subscriptions.backdate(subscriber, NEWS, -float("inf"))
+    node.hub.resume()
+    cluster.run(2)
+    cluster.settle()
+    assert all(sent.at <= started_at + 0.2 for sent in cluster.missed(subscriber))
+
+
+def test_the_longest_part_fits_into_a_late_payload() -> None:
+    part = payloads.PublicationPart(2**64 - 1, 1_000, 1_001, bytes(payloads.PART_BYTES))
+    late = payloads.LATE_PUBLICATIONS.pack(payloads.LatePart(2**64 - 1, part))
+    assert len(late) <= payloads.PAYLOAD_BYTES_MAX
