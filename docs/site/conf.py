@@ -48,6 +48,9 @@ NOT_SEARCHED = (
 )
 """Pages of the index that would crowd the answers for users out of the search results."""
 
+SEARCHED_DETAILS = ("protocol/behaviour/", "protocol/guarantees")
+"""Pages outside the guides that users search: they have the exact conditions."""
+
 
 @cache
 def indexed_pages() -> dict[str, tuple[str, str]]:
@@ -86,7 +89,8 @@ def mark_page(app: Sphinx, doctree: object) -> None:
     metadata = app.env.metadata[app.env.docname]
     metadata["orphan"] = ""
     name = app.env.docname
-    if name not in (root_doc, *indexed_pages()) or name.startswith(NOT_SEARCHED):
+    is_guide = name in (root_doc, *indexed_pages()) and not name.startswith(NOT_SEARCHED)
+    if not is_guide and not name.startswith(SEARCHED_DETAILS):
         metadata["no-search"] = ""
 
 

@@ -1,13 +1,20 @@
-"""Lists the metrics, the Kubernetes annotations and the Redis commands that the code has."""
+"""Lists the metrics, the alerts, the Kubernetes annotations and the Redis commands."""
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable
+from pathlib import Path
+
+import yaml
 
 from meshlb.kubernetes.translation import config_map
 from meshlb.kubernetes.translation.annotations import TABLE, Treatment
 from meshlb.monitoring.prometheus.metrics import FAMILIES
 from meshlb.redis.commands import dispatch
 from tests.manual.markdown import listed, table
+
+ALERT_RULES = Path(__file__).parents[2] / "docs" / "monitoring" / "alerts.yml"
+ALERT_TEXTS = ("summary", "description")
 
 REDIS_GROUPS = {
     "connection and server": ["clients"],
@@ -27,6 +34,24 @@ REDIS_GROUPS = {
 def metrics() -> str:
     rows = ((f"`{it.name}`", it.kind, ", ".join(it.labels), it.help) for it in FAMILIES)
     return table(("name", "type", "labels", "meaning"), rows)
+
+
+def alerts() -> str:
+    rows = []
+    for group in yaml.safe_load(ALERT_RULES.read_text("utf-8"))["groups"]:
+        for rule in group["rules"]:
+            severity = " or ".join(re.findall("page|ticket", rule["labels"]["severity"]))
+            summary, advice = (_untemplated(rule["annotations"][key]) for key in ALERT_TEXTS)
+            rows.append((f"`{rule['alert']}`", severity, rule.get("for", "–"), summary, advice))
+    return table(("alert", "severity", "after", "message", "what to do"), rows)
+
+
+def _untemplated(text: str) -> str:
+    """Write Prometheus' `{{ $labels.pool }}` as POOL, and its `{{ $value }}` as N."""
+    text = re.sub(r"\{\{ \$labels\.(\w+) \}\}", lambda match: match[1].upper(), text)
+    text = re.sub(r"\{\{ \$value[^}]*\}\}", "N", text)
+    assert "{{" not in text, f"this template has no plain form: {text}"
+    return text
 
 
 def redis_commands() -> str:

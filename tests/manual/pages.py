@@ -14,6 +14,7 @@ FILES = {
     "annotations.md": lists.annotations,
     "commands.md": commands.chapters,
     "configuration.md": options.chapters,
+    "monitoring/alerts.md": lists.alerts,
     "monitoring/metrics.md": lists.metrics,
     "openapi.json": lambda: json.dumps(openapi.document(), indent=1, ensure_ascii=False) + "\n",
     "protocols.md": protocols.markdown,

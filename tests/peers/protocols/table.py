@@ -56,7 +56,10 @@ ROWS = (
         dict.fromkeys((Tcp, Passthrough, Forward, Redis), "on request"),
         {
             Http: "HTTP clients open new connections often, and spread over the nodes that way.",
-            Udp: "UDP has no connection to close, so a node cannot send a client to another node.",
+            Udp: (
+                "A node cannot send a UDP client to another node. `rebalance --pool` does move"
+                " flows to other backends."
+            ),
         },
     ),
     Row(

@@ -36,10 +36,11 @@ from tests.peers.sick.releases.verdicts import (
     run_rounds,
 )
 
-LINE = "{:26} {:8} {:>12} {:>11} {:>9} {:>9} {:>14} {:>8}  {}"
+LINE = "{:26} {:8} {:>12} {:>11} {:>9} {:>9} {:>14} {:>8} {:>12} {:>8}  {}"
 LEGEND = """failed: requests; cut: connections; split: sessions with two backends;
 unready: seconds in which clients reach no ready node;
-waited: the longest wait of a new client, in seconds; twice: requests carried out twice"""
+waited: the longest wait of a new client, in seconds; twice: requests carried out twice;
+missed: messages that connected subscribers lack or got twice; ended: lost subscriptions"""
 START_GAP_S = 2.0
 """Sites start one after another, so that their busy phases do not coincide."""
 TRIES = 3

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.peers.harness.child import REPOSITORY
+from tests.peers.sick.releases.subscribers import Subscription, missed
 from tests.peers.sick.releases.table import ROWS
 from tests.peers.sick.releases.verdicts import (
     CHECKOUT,
@@ -47,6 +48,8 @@ def compare(runs: dict[str, list[Figures | None]]) -> list[RowVerdict]:
         ("waited", 0.1, 1.1, 2.1),
         ("waited", 4, 6, 7),
         ("twice", 0, 0, 1),
+        ("missed", 0, 2, 3),
+        ("ended", 0, 0, 1),
     ],
 )
 def test_a_figure_is_worse_only_beyond_its_noise(
@@ -94,3 +97,19 @@ def test_a_fault_of_an_older_release_is_shown_but_does_not_fail_the_checkout() -
 def test_each_trade_in_the_changelog_names_a_row_and_a_figure() -> None:
     named = trades((REPOSITORY / "CHANGELOG.md").read_text(), new=CHECKOUT, old="0")
     assert named <= {(row.name, figure) for row in ROWS for figure in Figures._fields}
+
+
+@pytest.mark.parametrize(
+    ("got", "has_ended", "count"),
+    [
+        ([2, 3, 4, 5], False, 0),
+        ([2, 4], False, 2),
+        ([2, 4], True, 1),
+        ([2, 3, 3, 4, 5], False, 1),
+    ],
+)
+def test_a_subscriber_misses_what_was_published_while_it_seemed_connected(
+    got: list[int], has_ended: bool, count: int
+) -> None:
+    subscription = Subscription("b", 2, got, has_ended)
+    assert len([*missed(subscription, {"a": [1, 2, 3, 4, 5]})]) == count

@@ -17,6 +17,7 @@ from typing import Any
 
 from tests.peers.harness.mesh import Node
 from tests.peers.sick.releases.shop import DATABASE_LISTENER_PORT, ORDER_S, ORDERS_PATH, Shop
+from tests.peers.sick.releases.subscribers import Subscribers
 from tests.peers.sick.releases.verdicts import Figures
 from tests.peers.sick.site import FLOATING, PASSWORD, REDIS_PORT, WEB_PORT, SickSite
 from tests.peers.site.machines import Cable
@@ -46,7 +47,7 @@ Work = Coroutine[Any, Any, object]
 
 
 class Users:
-    """Visitors, slow orders, clients of Redis and of a database, and long-lived connections.
+    """Visitors, slow orders, clients of Redis and a database, subscribers, and open connections.
 
     Their coroutines run in the thread of the site's crowd.
 
@@ -72,6 +73,7 @@ class Users:
         self._backends: dict[str, str] = {}
         self._split: set[str] = set()
         self._idle_redis: list[Streams] = []
+        self._subscribers = Subscribers(self._nodes, self._count)
         self._tasks: list[asyncio.Task[object]] = []
         self._is_over = False
 
@@ -81,12 +83,14 @@ class Users:
         """Open `held` connections at the floating address, and send visitors every `pause_s`."""
         for number in range(KNOWN_SESSIONS):
             await self._come_back(number)
+        self._subscribers.begin()
         hosts = [FLOATING] * held + sorted([*self._nodes] * HELD_AT_EACH_NODE)
         for number, host in enumerate(hosts):
             self.spawn(self._hold(host, number))
             await asyncio.sleep(OPENING_GAP_S)
         for action in (self._log_in, self._come_back, self._write):
             self.spawn(self.repeat(action, pause_s))
+        self.spawn(self.repeat(self._subscribers.publish, pause_s / 4))
         if has_database:
             self.spawn(self.repeat(self._query, pause_s / 2))
             self.spawn(self.repeat(self._fill_pool, pause_s / 2))
@@ -99,6 +103,7 @@ class Users:
         self._shop.is_closing.set()
         await self._crowd.finish()
         await asyncio.gather(*self._tasks)
+        await self._subscribers.finish()
         for _, writer in self._idle_redis:
             writer.close()
         counts = Counter(figure for _, figure, _ in self.harms)

@@ -30,6 +30,10 @@ class Figures(NamedTuple):
     """The longest wait of a new client, in seconds."""
     twice: int = 0
     """Requests that were carried out twice, because their client was invited to retry."""
+    missed: int = 0
+    """Published messages that a connected subscriber did not get, or got twice."""
+    ended: int = 0
+    """Connections of subscribers that were lost."""
 
 
 NOISE = {
@@ -39,6 +43,8 @@ NOISE = {
     "unready": (2, 1.0),
     "waited": (1.2, 0.5),
     "twice": (0, 0.5),
+    "missed": (2, 2.5),
+    "ended": (0, 0.5),
 }
 """A figure may rise by the first number, plus the second times the root of the older figure.
 
