@@ -349,7 +349,7 @@ def replaced_secret(cookie_key: bytes, until_s: int) -> bytes:
     """Pack the cookie key of a secret that was retired at `until_s`, for use only in decrypting.
 
     Its cookies count as sealed at `until_s` at the latest. So even cookies that are forged with
-    that secret later end with their `ttl`.
+    that secret later expire with their `ttl`. They are only ignored after the rule's `max_age`.
     """
     return _REPLACED_SECRET.pack(cookie_key, until_s)
 
