@@ -31,9 +31,10 @@ if TYPE_CHECKING:
     from meshlb.redis.keys.keyspace import Keyspace
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
-ABILITIES: Final = ("redis", "subscribers", "redis_state")
+ABILITIES: Final = ("redis", "subscribers", "redis_state", "messages")
 """What this program can take over in an upgrade: connections (`redis`), their subscriptions
-(`subscribers`), and transactions and scripts (`redis_state`)."""
+(`subscribers`), transactions and scripts (`redis_state`), and the published messages that wait for
+them (`messages`)."""
 
 
 class RedisService:
@@ -180,6 +181,7 @@ class RedisService:
             can_hand_over="redis" in abilities,
             with_subscriptions="subscribers" in abilities,
             with_all_state="redis_state" in abilities,
+            with_messages="messages" in abilities,
             timeout_s=timeout_s,
         )
         self._server.stop()

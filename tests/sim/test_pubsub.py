@@ -5,8 +5,8 @@ import pytest
 from meshlb.redis.pubsub import payloads
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.replay_log import ENTRY_OVERHEAD_BYTES, KEEP_S_MAX, LOG_BYTES_MAX
-from meshlb.redis.pubsub.sender import ABSENT_S_MAX, KEEP_S_MIN
-from tests.sim.pubsub import EVENTS, NEWS, Cluster, Node, run_short_gaps
+from meshlb.redis.pubsub.sender import ABSENT_S_MAX, KEEP_S_MIN, LATE_WINDOW
+from tests.sim.pubsub import EVENTS, NEWS, STEP_S, Cluster, Node, run_short_gaps
 
 MEGABYTE = 1 << 20
 
@@ -17,6 +17,9 @@ def subscribed(seed: int = 1, **options: object) -> Cluster:
     cluster.delay_s, cluster.link_capacity = 0.0, 64
     for node in cluster.nodes:
         cluster.subscribe(node)
+    cluster.time += KEEP_S_MAX  # In their first minute, nodes keep everything.
+    for node in cluster.nodes:
+        node.hub._upkeep_at = node.now()
     cluster.run(2)
     return cluster
 
@@ -175,17 +178,67 @@ def test_events_are_kept_only_for_an_absent_peer_that_subscribes_to_them() -> No
     assert kept_bytes(cluster.nodes[1]) == 0
 
 
-def test_a_restarted_node_reaches_the_subscribers_of_a_peer_that_it_meets_later() -> None:
+@pytest.mark.parametrize("seconds", [30, KEEP_S_MAX + 20])
+def test_a_restarted_node_reaches_the_subscribers_of_a_peer_that_it_meets_later(seconds) -> None:
     cluster = subscribed()
+    absent, restarted, _ = cluster.nodes
     cluster.settle()
-    restarted = cluster.nodes[0]
+    cluster.begin_cut(absent)
     cluster.close_links(restarted)
     restarted.hub = Hub(restarted, now=restarted.now)
-    del cluster.subscribers[0]
-    cluster.rng.random = lambda: 0.9  # PUBLISH, and not a script.
-    cluster.publish(restarted)
-    cluster.run(KEEP_S_MIN - 1)
+    del cluster.subscribers[1]
     cluster.connect()
+    for _ in range(10):
+        cluster.publish(restarted)
+    cluster.run(seconds)
+    cluster.heal(absent)
+    if seconds < KEEP_S_MAX:
+        cluster.check()
+    else:
+        cluster.settle()
+        assert are_connected(cluster) == [False, True]
+
+
+def test_a_downgrade_that_fails_neither_repeats_nor_loses_a_message() -> None:
+    cluster = subscribed()
+    node, [subscriber] = cluster.nodes[0], cluster.nodes[0].subscribers
+    cluster.run(5)
+    node.hub.pause()
+    state = node.hub.pack()
+    cluster.close_links(node)
+    node.hub, node.has_replay, node.is_stalled = Hub(node, now=node.now), False, True
+    cluster.connect()
+    cluster.run(2 * KEEP_S_MIN)
+
+    cluster.close_links(node)
+    node.hub, node.has_replay, node.is_stalled = Hub(node, now=node.now), True, False
+    node.hub.restore(state)
+    node.hub.subscribe(subscriber, [NEWS])
+    node.hub.subscriptions.backdate(subscriber, NEWS, -float("inf"))
+    node.hub.resume()
+    cluster.connect()
+    cluster.check()
+
+
+def test_a_backlog_is_sent_only_as_fast_as_the_peer_delivers_it() -> None:
+    cluster = subscribed()
+    cluster.link_capacity = 100_000
+    absent, publisher, _ = cluster.nodes
+    cluster.settle()
+    cluster.begin_cut(absent)
+    for _ in range(10 * LATE_WINDOW):
+        cluster.publish(publisher)
+    cluster.heal(absent)
+    for _ in range(15):
+        cluster.run(STEP_S)
+        assert len(publisher.outgoing[absent.name]) <= LATE_WINDOW + 3
+    assert cluster.missed(cluster.subscribers[0]) == [], "it waits for the upkeep"
+
+
+def test_a_second_request_on_one_link_is_ignored() -> None:
+    cluster = subscribed()
+    cluster.run(2)
+    cluster.nodes[0].hub.on_replay_request("b", payloads.ReplayRequest(payloads.NO_POSITION, 10**9))
     cluster.check()
 
 

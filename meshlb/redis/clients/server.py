@@ -228,6 +228,7 @@ class RedisServer:
         timeout_s: float,
         with_subscriptions: bool = False,
         with_all_state: bool = False,
+        with_messages: bool = False,
     ) -> list[ParkedClient]:
         """Stop accepting for a hot upgrade, and park or disconnect all clients.
 
@@ -236,6 +237,7 @@ class RedisServer:
             timeout_s: the time limit for each phase.
             with_subscriptions: whether that process can take over their subscriptions, too.
             with_all_state: whether it can take over transactions and scripts, too.
+            with_messages: whether it delivers the messages that this process keeps back.
 
         Returns:
             The parked connections. Send them to the next process, or give them back to `adopt`.
@@ -258,8 +260,9 @@ class RedisServer:
             # The modes are ordered: higher ones preserve more of a client's state.
             if mode >= DrainMode.HAND_OVER:
                 nursery.start_soon(keep_running, COMPONENT, self._keep_cutting_stuck_clients, mode)
-            if mode >= DrainMode.HAND_OVER_SUBSCRIPTIONS:
-                # Subscribers go last, so that they get all that the others publish until then.
+            if mode >= DrainMode.HAND_OVER_SUBSCRIPTIONS and not with_messages:
+                # In a downgrade to a release up to 0.8.1, subscribers go last, so that they get all
+                # that the others publish until then.
                 non_subscribers = {
                     connection
                     for connection in self._connections

@@ -5,12 +5,13 @@ subscribes to them. The subscriber counts of a node end with its link, but its e
 kept while it is absent.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from meshlb.model import NodeName
 from meshlb.redis.protocol.patterns import literal_prefix
 from meshlb.redis.pubsub.subscriptions import RemoteSubscribers, SubscribedName, SubscriptionKind
+from meshlb.redis.time_slices import in_batches
 
 EVENT_PREFIX: Final = b"__key"
 """How the channels of keyspace events begin: `__keyspace@0__:KEY`, `__keyevent@0__:EVENT`."""
@@ -31,11 +32,11 @@ class EventDemand:
         """Return whether any absent node has such a subscription."""
         return bool(self._subscribers.counts())
 
-    def add(self, node: NodeName, names: Iterable[SubscribedName]) -> Iterator[None]:
-        """Remember those of a node's `names` that may match an event; yields after each name."""
-        for name in names:
-            if _may_match_event(name):
-                self._subscribers.update(node, {name: 1})
+    def add(self, node: NodeName, names: Sequence[SubscribedName]) -> Iterator[None]:
+        """Remember those of a node's `names` that may match an event; yields now and then."""
+        for batch in in_batches(names):
+            if matching := dict.fromkeys(filter(_may_match_event, batch), 1):
+                self._subscribers.update(node, matching)
             yield
 
     def forget(self, node: NodeName) -> Iterator[None]:

@@ -19,6 +19,7 @@ import re
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 from itertools import chain, repeat
 from typing import Any, Final, Protocol
 
@@ -33,6 +34,7 @@ from meshlb.redis.protocol import resp
 from meshlb.redis.protocol.resp import ReplyDialect
 from meshlb.redis.pubsub.event_demand import EVENT_PREFIX, EventDemand
 from meshlb.redis.pubsub.payloads import (
+    LATE_PER_ACKNOWLEDGEMENT,
     SUBSCRIPTIONS,
     LatePart,
     Publication,
@@ -70,6 +72,9 @@ PATTERN_HEAD: Final = b"4\r\n" + resp.bulk(b"pmessage")
 log = structlog.get_logger("meshlb.redis")
 
 
+_since_boot: Final = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+
+
 class Subscriber(Protocol):
     """A client, as the hub sees it."""
 
@@ -99,14 +104,18 @@ class Hub:
 
     Attributes:
         subscriptions: those of this node's clients; only the hub adds and removes them.
+        now: reads the machine's clock, which goes on in a suspension and in the next process.
         jobs: the queue of jobs, such as deliveries, that run in time slices. A job that outlasts
             its first slice continues only while the queue's `run` is running.
     """
 
-    def __init__(self, links: PeerLinks, *, now: Callable[[], float] = time.monotonic) -> None:
-        """Start without clients or peers; `now` must also be the clock of the next process."""
+    def __init__(
+        self, links: PeerLinks, *, has_cluster: bool = True, now: Callable[[], float] = _since_boot
+    ) -> None:
+        """Start without clients or peers; a node without a cluster keeps no messages for any."""
         self._links = links
-        self._now = now
+        self._has_cluster = has_cluster
+        self.now = now
         self.counters = PubsubCounters()
         self.subscriptions: Subscriptions[Subscriber] = Subscriptions()
         self._remote = RemoteSubscribers()
@@ -128,7 +137,7 @@ class Hub:
 
     def subscribe(self, client: Subscriber, names: Iterable[SubscribedName]) -> None:
         """Subscribe `client` to `names`; it must not be subscribed to any of them yet."""
-        now = self._now()
+        now = self.now()
         self._update_subscriptions(lambda name: self.subscriptions.add(client, name, now), names)
 
     def unsubscribe(self, client: Subscriber, names: Iterable[SubscribedName]) -> None:
@@ -155,11 +164,14 @@ class Hub:
     @property
     def has_absent_nodes(self) -> bool:
         """Whether messages are kept for a node, whose clients may have subscribed meanwhile."""
-        return bool(self._sender.absent_since)
+        return self._receiver.is_paused or (self._has_cluster and bool(self._sender.absent_since))
 
     def publish_without_count(self, publication: Publication) -> None:
         """Publish a message for which no client awaits a count, such as a keyspace notification."""
-        self.jobs.submit(self._publish_uncounted(publication))
+        # Only keyspace events are too many to be kept for subscriptions that nobody knows of.
+        is_event = publication.channel.text.startswith(EVENT_PREFIX)
+        is_wanted = not is_event and self.has_absent_nodes
+        self.jobs.submit(self._publish_uncounted(publication, is_wanted=is_wanted))
 
     def subscriber_count(self, name: SubscribedName) -> int:
         """Return how many clients of all nodes subscribe to exactly `name`."""
@@ -193,18 +205,23 @@ class Hub:
         """
         self._sender.on_link_opened(peer, has_replay=has_replay)
         self._receiver.on_link_opened(peer, has_replay=has_replay)
-        self.jobs.submit(self._forget_counts(peer))  # The link may have replaced an open one.
+        self._keep_events_for(peer)  # The link may have replaced an open one.
         self.jobs.submit(self._request(peer))
 
     def on_link_closed(self, peer: NodeName) -> None:
         """Keep messages for `peer`, which cannot be reached any more, and drop its counts."""
         self._sender.on_link_closed(peer)
         self._receiver.on_link_closed(peer)
-        self.jobs.submit(self._forget_counts(peer))
+        self._keep_events_for(peer)
+        self.jobs.submit(self._remote.forget(peer))
+
+    def _keep_events_for(self, peer: NodeName) -> None:
+        """Go on sending the keyspace events to which `peer` subscribes, if it is absent now."""
+        if peer in self._sender.absent_since:
+            self.jobs.submit(self._note_event_demand(peer))
 
     def on_link_space(self) -> None:
         """Send what has waited for space in a link."""
-        self._receiver.send_due_requests()
         self._sender.catch_up()
 
     def send_counts(self, peer: NodeName) -> None:
@@ -229,6 +246,8 @@ class Hub:
             self.counters.received += 1
             published_by = self._receiver.published_by(peer, late.published_at_ms)
             self.jobs.submit(self._deliver(publication, published_by=published_by))
+            if late.part.number % LATE_PER_ACKNOWLEDGEMENT == 0:
+                self.jobs.submit(self._acknowledge(peer, late.part.number))
 
     def on_replay_request(self, peer: NodeName, request: ReplayRequest) -> None:
         """Send `peer` the messages that it has missed; its subscriber counts have come before."""
@@ -254,15 +273,18 @@ class Hub:
         self._notice_stall()
         if not is_in_majority or self._receiver.is_paused:
             self._receiver.note_away(since=self._upkeep_at)
-        self._upkeep_at = self._now()
+        self._upkeep_at = self.now()
 
-        self._receiver.acknowledge()
+        for peer in self._receiver.linked_peers:
+            self._receiver.acknowledge(peer)
+        for peer in self._receiver.unrequested_peers:  # The link was full at the last attempt.
+            self.jobs.submit(self._request(peer))
         self.on_link_space()  # A link that drains within one flush does not report its space.
         for peer in self._sender.expire():
             self.jobs.submit(self._event_demand.forget(peer))
 
     def _notice_stall(self) -> None:
-        if self._now() - self._upkeep_at > STALL_S:
+        if self.now() - self._upkeep_at > STALL_S:
             self._receiver.note_away(since=self._upkeep_at)
 
     # Called in an upgrade ----------------------------------------------------------------
@@ -270,14 +292,14 @@ class Hub:
     def pause(self) -> None:
         """Keep further messages back, so that the subscribers can move to the next process."""
         self._receiver.is_paused = True
-        self._receiver.note_away(since=self._now())
+        self._receiver.note_away(since=self.now())
         self._sender.keep_for_own_subscribers()
         self.jobs.submit(self._event_demand.add(THIS_NODE, self.subscriptions.names()))
 
     def pack(self) -> dict[str, Any]:
         """Return the state of the paused hub for the node's next process."""
         for peer in self._receiver.linked_peers:
-            self.jobs.submit(self._event_demand.add(peer, self._remote.names_of(peer)))
+            self.jobs.submit(self._note_event_demand(peer))
         self.jobs.finish_all()
         return {
             "sender": self._sender.pack(),
@@ -299,9 +321,9 @@ class Hub:
             self.jobs.submit(self._resume())
 
     def _resume(self) -> Job:
-        publications, lost = self._sender.take_for_own_subscribers()
-        self._receiver.note_away(since=self._upkeep_at)
         self._receiver.is_paused = False
+        self._receiver.note_away(since=self._upkeep_at)
+        publications, lost = self._sender.take_for_own_subscribers()
         for peer in self._receiver.linked_peers:
             yield from self._send_snapshot(peer)
             self._receiver.request(peer)
@@ -332,13 +354,13 @@ class Hub:
         self._receiver.request(peer)
         yield
 
-    def _forget_counts(self, peer: NodeName) -> Job:
-        """Drop the counts of a link that has ended, but go on keeping the events that they want."""
-        if peer in self._sender.absent_since:
-            yield from self._event_demand.add(peer, self._remote.names_of(peer))
-        else:
-            yield from self._event_demand.forget(peer)
-        yield from self._remote.forget(peer)
+    def _acknowledge(self, peer: NodeName, number: int) -> Job:
+        """Acknowledge late messages; as a job, this keeps pace with their delivery."""
+        self._receiver.acknowledge(peer, number)
+        yield
+
+    def _note_event_demand(self, peer: NodeName) -> Job:
+        yield from self._event_demand.add(peer, self._remote.names_of(peer))
 
     def _report_loss(self, peer: NodeName, loss: Loss) -> Job:
         """Log a loss; if it is due to this node, disconnect the subscribers, so that they know."""
@@ -351,7 +373,7 @@ class Hub:
         disconnected = affected if loss.was_away else ()
         for client in disconnected:
             client.disconnect()
-        if affected and (disconnected or self._loss_throttle.due(self._now())):
+        if affected and (disconnected or self._loss_throttle.due(self.now())):
             log.warning(
                 "subscribers of this node have missed messages",
                 member=peer or None,
@@ -382,11 +404,9 @@ class Hub:
         self._remote.update(peer, counts)
         yield from repeat(None, len(counts))  # Charge the time slice one step for each name.
 
-    def _publish_uncounted(self, publication: Publication) -> Job:
-        """Deliver a message here, and send it on only if another node may have a subscriber."""
+    def _publish_uncounted(self, publication: Publication, *, is_wanted: bool) -> Job:
+        """Deliver a message here; send it on if it `is_wanted`, or another node subscribes."""
         channel = publication.channel
-        # Only keyspace events are too many to be kept for subscriptions that nobody knows of.
-        is_wanted = self.has_absent_nodes and not channel.text.startswith(EVENT_PREFIX)
         # There is a count for each name that is compared with the channel; 0 if it does not match.
         counts = self._remote.receiver_counts(channel)
         if self._event_demand:
@@ -421,7 +441,7 @@ class Hub:
         count = 0
         try:
             is_kept_back = delivery is not None and self._receiver.is_paused
-            if delivery is not None:
+            if is_kept_back or (delivery is not None and self._has_cluster):
                 self._sender.send(publication)
             for receiver in self.subscriptions.receivers(channel, published_by):
                 if is_kept_back:

@@ -26,7 +26,7 @@ HANDLERS: Final[dict[Topic[Any], Callable[[Hub, NodeName, Any], None]]] = {
 def hub_on(mesh: Mesh, reactor: Reactor) -> Hub:
     """Return a hub that exchanges messages over `mesh`, which must not have any links yet."""
     links = mesh.best_effort
-    hub = Hub(links)
+    hub = Hub(links, has_cluster=mesh.keys is not None)
     for topic, handler in HANDLERS.items():
         mesh.broadcasts.handle(topic, partial(handler, hub))
     links.batch(payloads.PUBLICATIONS, reactor.call_after_batch)

@@ -168,6 +168,9 @@ class LatePart(NamedTuple):
     part: PublicationPart
 
 
+LATE_PER_ACKNOWLEDGEMENT: Final = 250
+"""How many late publications a node delivers before it acknowledges them, and so gets more."""
+
 REPLAY_REQUESTS: Final = Topic("publications-wanted", ReplayRequest, in_lockdown=True)
 REPLAY_STARTS: Final = Topic("publications-start", ReplayStart, in_lockdown=True)
 LATE_PUBLICATIONS: Final = Topic("publications-late", LatePart, in_lockdown=True)

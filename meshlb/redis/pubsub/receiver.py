@@ -93,7 +93,6 @@ class _Link:
     source: _Source | None
     """None for a peer of a release up to 0.8.1."""
     has_requested: bool = False
-    is_request_due: bool = False
     joiner: PublicationJoiner = field(default_factory=PublicationJoiner)
 
 
@@ -117,10 +116,11 @@ class PublicationReceiver:
     def on_link_opened(self, peer: NodeName, *, has_replay: bool) -> None:
         """Note a new link; a peer that `has_replay` sends nothing on it before `request`."""
         self.on_link_closed(peer)  # The new link may have replaced an open one.
-        source = self._sources.pop(peer, None) or _Source(interrupted_at=self._now())
-        if has_replay:
+        source = None
+        if has_replay:  # Otherwise the position stays, as the peer's downgrade may yet fail.
+            source = self._sources.get(peer) or _Source(interrupted_at=self._now())
             keep_newest(self._sources, peer, source, SOURCES_MAX)
-        self._links[peer] = _Link(source if has_replay else None)
+        self._links[peer] = _Link(source)
 
     def on_link_closed(self, peer: NodeName) -> None:
         """Drop a publication of `peer` that has arrived only in part."""
@@ -133,6 +133,15 @@ class PublicationReceiver:
         """The peers to which there is a link."""
         return list(self._links)
 
+    @property
+    def unrequested_peers(self) -> list[NodeName]:
+        """The peers that wait for a `request`."""
+        return [
+            peer
+            for peer, link in self._links.items()
+            if link.source is not None and not link.has_requested
+        ]
+
     def request(self, peer: NodeName) -> None:
         """Ask `peer` for all that follows this node's position, once on each link."""
         link = self._links.get(peer)
@@ -140,25 +149,19 @@ class PublicationReceiver:
             return
         position = link.source.position._replace(number=link.source.number)
         request = ReplayRequest(position, math.floor((self._now() - self._started_at) * 1000))
-        link.is_request_due = bool(self._peer_links.offer(REPLAY_REQUESTS, request, (peer,)))
-        link.has_requested = not link.is_request_due
+        is_full = self._peer_links.offer(REPLAY_REQUESTS, request, (peer,))
+        link.has_requested = not is_full
 
-    def send_due_requests(self) -> None:
-        """Send the requests for which their link had no space."""
-        for peer, link in self._links.items():
-            if link.is_request_due:
-                self.request(peer)
-
-    def acknowledge(self) -> None:
-        """Tell each peer whose publications have arrived that it need not keep them."""
-        for peer, link in self._links.items():
-            source = link.source
-            if source is None or source.interrupted_at is not None:
-                continue
-            if source.number != source.acknowledged:
-                is_full = self._peer_links.offer(ACKNOWLEDGEMENTS, source.number, (peer,))
-                if not is_full:
-                    source.acknowledged = source.number
+    def acknowledge(self, peer: NodeName, at_most: float = math.inf) -> None:
+        """Tell `peer` which of its publications have arrived, unless it knows."""
+        source = self._sources.get(peer)
+        if source is None or source.interrupted_at is not None:
+            return
+        number = int(min(source.number, at_most))
+        if number > source.acknowledged:
+            is_full = self._peer_links.offer(ACKNOWLEDGEMENTS, number, (peer,))
+            if not is_full:
+                source.acknowledged = number
 
     def on_start(self, peer: NodeName, start: ReplayStart) -> Loss | None:
         """Continue at the position in `start`; return what `peer` has dropped before it, if any."""

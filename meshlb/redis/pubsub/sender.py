@@ -26,6 +26,7 @@ from meshlb.logs.throttle import LogThrottle
 from meshlb.model import NodeName
 from meshlb.records import dataclass
 from meshlb.redis.pubsub.payloads import (
+    LATE_PER_ACKNOWLEDGEMENT,
     LATE_PUBLICATIONS,
     PUBLICATIONS,
     REPLAY_STARTS,
@@ -44,7 +45,7 @@ from meshlb.redis.pubsub.replay_log import KEEP_S_MAX, ReplayLog
 KEEP_S_MIN: Final = 5.0
 """How long a publication is kept although all known peers have it.
 
-A node that has just started may serve clients a moment before it has a link to every member.
+A peer that has just started may serve subscribers a moment before it has a link to this node.
 """
 
 ABSENT_S_MAX: Final = 900.0
@@ -53,7 +54,16 @@ ABSENT_S_MAX: Final = 900.0
 If it returns even so, it learns from its position how many it has lost.
 """
 
+LATE_WINDOW: Final = 4 * LATE_PER_ACKNOWLEDGEMENT
+"""How many late publications may be unacknowledged.
+
+A minute's backlog at once would stall this node's event loop, and the peer's even longer.
+"""
+
 LOSS_LOG_EVERY_S: Final = 60.0
+
+UNKNOWN_PEERS: Final = NodeName("*")
+"""The name under which a new log is kept for peers that were cut off when this node started."""
 
 THIS_NODE: Final = NodeName("")
 """The name under which this node's own subscribers are absent during an upgrade."""
@@ -103,9 +113,9 @@ class PublicationSender:
         self._began_at = now()
         self._last_inherited = 0
         """The last publication of the previous process."""
-        self._acknowledged: dict[NodeName, int] = {}
+        self._acknowledged: dict[NodeName, int] = {UNKNOWN_PEERS: 0}
         """The last publication that each absent, behind or current peer is known to have."""
-        self.absent_since: dict[NodeName, float] = {}
+        self.absent_since: dict[NodeName, float] = {UNKNOWN_PEERS: self._began_at}
         self._behind: dict[NodeName, _Replay] = {}
         self._current: set[NodeName] = set()
         self._without_replay: set[NodeName] = set()
@@ -136,8 +146,8 @@ class PublicationSender:
     def on_link_opened(self, peer: NodeName, *, has_replay: bool) -> None:
         """Wait for the request of `peer`, unless its release makes none."""
         self.on_link_closed(peer)  # The new link may have replaced an open one.
+        # If the peer was downgraded, it stays absent as well: the downgrade may yet fail.
         if not has_replay:
-            self._forget(peer)
             self._without_replay.add(peer)
 
     def on_link_closed(self, peer: NodeName) -> None:
@@ -150,10 +160,11 @@ class PublicationSender:
 
     def on_request(self, peer: NodeName, request: ReplayRequest) -> None:
         """Send `peer` all publications after its position, and then each new one."""
+        if peer in self._current or peer in self._behind:
+            return  # A correct peer asks only once on each link.
         received = self._last_received(request)
         self._acknowledged[peer] = received
         self.absent_since.pop(peer, None)
-        self._current.discard(peer)
         self._behind[peer] = _Replay(received + 1, late_through=self._log.last, is_start_due=True)
         self._catch_up(peer)
 
@@ -163,7 +174,8 @@ class PublicationSender:
         if position.log_id != self._log_id:
             # The peer does not know this log. Its subscribers may have got earlier publications
             # from a process of an older release.
-            return self._log.last_before(self._now() - self._began_at - request.running_ms / 1000)
+            started_at_s = self._now() - self._began_at - request.running_ms / 1000
+            return self._log.last_before(started_at_s) if started_at_s > 0 else 0
         if position.run_id != self._run_id:
             # Any higher numbers were given out by a process whose upgrade has failed.
             return min(position.number, self._last_inherited)
@@ -171,8 +183,10 @@ class PublicationSender:
 
     def on_acknowledged(self, peer: NodeName, number: int) -> None:
         """Note that `peer` has all publications through `number`."""
-        if peer in self._acknowledged:
-            self._acknowledged[peer] = min(number, self._log.last)
+        if peer in self._current or peer in self._behind:
+            self._acknowledged[peer] = min(max(number, self._acknowledged[peer]), self._log.last)
+        if peer in self._behind:
+            self._catch_up(peer)
 
     def catch_up(self) -> None:
         """Send more to the peers that are behind, as their links may have space again."""
@@ -180,7 +194,7 @@ class PublicationSender:
             self._catch_up(peer)
 
     def _catch_up(self, peer: NodeName) -> None:
-        """Send from the log until the link to `peer` is full, or the peer is current."""
+        """Send from the log until the link or `LATE_WINDOW` is full, or `peer` is current."""
         replay = self._behind[peer]
         while True:
             if replay.begun is None:
@@ -193,6 +207,8 @@ class PublicationSender:
                 if replay.number > self._log.last:
                     del self._behind[peer]
                     self._current.add(peer)
+                    return
+                if self._acknowledged[peer] + LATE_WINDOW < replay.number <= replay.late_through:
                     return
             if not self._send_next_part(peer, replay):
                 return
@@ -209,6 +225,7 @@ class PublicationSender:
         if self._links.offer(REPLAY_STARTS, start, (peer,)):
             return False
         if replay.lost:
+            self._acknowledged[peer] = replay.number - 1
             self._counters.missed += replay.lost
             if count := self._loss_throttle.due(now, times=replay.lost):
                 log.warning(
@@ -249,6 +266,8 @@ class PublicationSender:
             self._forget(peer)
 
         now_s = now - self._began_at
+        if now_s > KEEP_S_MAX:  # Any peer that is still unknown has been away for longer.
+            self._forget(UNKNOWN_PEERS)
         unneeded = min(self._acknowledged_by_all, self._log.last_before(now_s - KEEP_S_MIN))
         self._log.drop_through(max(unneeded, self._log.last_before(now_s - KEEP_S_MAX)))
         return dead
@@ -296,6 +315,7 @@ class PublicationSender:
         self._began_at = state["began_at"]
         self._log.restore(state["log"])
         self._last_inherited = self._log.last
+        self._forget(UNKNOWN_PEERS)
         for peer, number, absent_since in state["peers"]:
             self._acknowledged[peer] = number
             self.absent_since[peer] = absent_since

@@ -7,7 +7,6 @@ Redis.
 """
 
 import math
-import time
 from socket import socket
 from typing import Any, Final, NamedTuple
 
@@ -113,7 +112,7 @@ def _recent_ages_ms(client: ClientState, now: float) -> dict[str, list[int]]:
 
 def state_of(client: ClientState, pending_input: bytes) -> dict[str, Any]:
     """Return a client's state for the next process; `pending_input` is the input to parse first."""
-    now = time.monotonic()
+    now = client.hub.now()
     transaction = client.transaction
     return {
         "number": client.number,

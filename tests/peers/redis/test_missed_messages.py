@@ -9,10 +9,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from redis import Redis, RedisError
+from redis import Redis, RedisError, ResponseError
 
 from tests.peers.harness import backends, socketio
-from tests.peers.harness.child import REPOSITORY, Child, wait_until
+from tests.peers.harness.child import PATIENCE_S, REPOSITORY, Child, wait_until
 from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.mesh import Mesh, Node, Plan, alive, new_secret
 from tests.peers.harness.network import Network
@@ -47,7 +47,9 @@ def mesh(network: Network, tmp_path: Path) -> Mesh:
 def client(node: Node) -> Redis:
     """A client on the node's machine. It has one connection, and cannot open another."""
     with node.place.entered():
-        return redis_client(node.redis_host, PORT, single_connection_client=True)
+        return redis_client(
+            node.redis_host, PORT, answer_s_max=PATIENCE_S, single_connection_client=True
+        )
 
 
 class Subscriber(threading.Thread):
@@ -99,7 +101,7 @@ class Publisher(threading.Thread):
         while not self.must_stop.wait(0.02):
             number += 1
             for channel, action in actions.items():
-                with suppress(RedisError):  # A write may time out while the majority changes.
+                with suppress(ResponseError):  # A write may time out while the majority changes.
                     action(text := f"{self.node.name}:{number}")
                     self.confirmed[channel].append(text)
 
