@@ -97,6 +97,37 @@ def test_a_node_that_was_upgraded_during_a_peers_long_absence_keeps_its_subscrib
     assert are_connected(cluster) == [False, True, True]
 
 
+@pytest.mark.parametrize("is_before", [True, False])
+def test_an_upgrade_near_a_peers_short_absence_with_a_flood_disconnects_nobody(is_before) -> None:
+    cluster = subscribed()
+    absent, upgraded, _ = cluster.nodes
+    if is_before:
+        cluster.upgrade(upgraded)
+        cluster.run(1)
+    cluster.begin_cut(absent)
+    if not is_before:
+        cluster.upgrade(upgraded)
+    for _ in range(40):
+        cluster.publish(absent, size=MEGABYTE)
+    cluster.run(8)
+    cluster.heal(absent)
+    cluster.settle()
+    assert absent.hub.counters.missed
+    assert are_connected(cluster) == [True] * 3
+
+
+def test_a_flood_during_its_own_upgrade_makes_a_node_disconnect_its_subscribers() -> None:
+    cluster = subscribed()
+    upgraded, publisher, _ = cluster.nodes
+    upgraded.hub.pause()
+    cluster.link_capacity = 100_000
+    for _ in range(40):
+        cluster.publish(publisher, size=MEGABYTE)
+    cluster.upgrade(upgraded)
+    cluster.settle()
+    assert are_connected(cluster) == [False, True, True]
+
+
 @pytest.mark.parametrize("with_upgrade", [False, True])
 def test_a_late_message_skips_only_subscriptions_that_are_younger(with_upgrade: bool) -> None:
     cluster = subscribed()

@@ -301,6 +301,7 @@ class Hub:
         for peer in self._receiver.linked_peers:
             self.jobs.submit(self._note_event_demand(peer))
         self.jobs.finish_all()
+        self._receiver.note_away(since=self._upkeep_at)
         return {
             "sender": self._sender.pack(),
             "receiver": self._receiver.pack(),

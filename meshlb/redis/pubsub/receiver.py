@@ -47,10 +47,12 @@ NOTICE_S_MAX: Final = 15.0
 A link that closed earlier than that has closed for another reason.
 """
 
+RETURN_S_MIN: Final = 5.0
 RETURN_S_MAX: Final = 30.0
-"""How long a node may take to reach all peers again after a minority or a stall.
+"""How long a node may take to reach all peers again after a minority, a stall or an upgrade.
 
-A peer that reports a loss later than that was absent itself.
+Within these bounds, it may take as long as it was away. A peer that reports a loss later than that
+was absent itself.
 """
 
 
@@ -82,8 +84,8 @@ class _Source:
     """
     interrupted_at: float | None = None
     """When the last link ended; None while the peer sends its publications."""
-    was_away_at: float = -math.inf
-    """When this node was last found to be the cause of the interruption."""
+    own_fault_until: float = -math.inf
+    """Until when a loss that the peer reports is put down to this node's own absence."""
 
 
 @dataclass(slots=True)
@@ -111,6 +113,8 @@ class PublicationReceiver:
         self._started_at = now()
         self._sources: dict[NodeName, _Source] = {}
         self._links: dict[NodeName, _Link] = {}
+        self._away_since = self._away_until = -math.inf
+        """The present or last time in a minority, a stall or an upgrade."""
         self.is_paused = False
 
     def on_link_opened(self, peer: NodeName, *, has_replay: bool) -> None:
@@ -184,7 +188,7 @@ class PublicationReceiver:
 
         # If this link has lasted for days, the clocks may have drifted since it opened.
         lost_by = max(began_by, source.safe_log_began_by) + start.lost_at_ms / 1000 + CLOCK_DRIFT_S
-        return Loss(start.lost, lost_by, was_away=now - source.was_away_at <= RETURN_S_MAX)
+        return Loss(start.lost, lost_by, was_away=now <= source.own_fault_until)
 
     def on_part(self, peer: NodeName, part: PublicationPart) -> Publication | None:
         """Return the publication that `part` completes, if it is to be delivered.
@@ -214,13 +218,17 @@ class PublicationReceiver:
     def note_away(self, since: float) -> None:
         """Note that this node has been in a minority, stalled or paused from `since` until now."""
         now = self._now()
+        if since > self._away_until + RETURN_S_MIN:
+            self._away_since = since
+        self._away_until = now
+        return_s = min(max(now - self._away_since, RETURN_S_MIN), RETURN_S_MAX)
         for source in self._sources.values():
             was_following = (
                 source.interrupted_at is None or source.interrupted_at >= since - NOTICE_S_MAX
             )
             # An absence that is already put down to this node stays so while the node is away.
-            if was_following or source.was_away_at >= since - RETURN_S_MAX:
-                source.was_away_at = now
+            if was_following or source.own_fault_until >= since:
+                source.own_fault_until = max(source.own_fault_until, now + return_s)
 
     def pack(self) -> list[tuple[Any, ...]]:
         """Return the positions for the node's next process."""
@@ -231,7 +239,7 @@ class PublicationReceiver:
                 (source.position.log_id, source.position.run_id, source.number),
                 source.log_began_by,
                 now if source.interrupted_at is None else source.interrupted_at,
-                source.was_away_at,
+                source.own_fault_until >= now,
             )
             for peer, source in self._sources.items()
         ]
@@ -239,12 +247,12 @@ class PublicationReceiver:
     def restore(self, state: list[tuple[Any, ...]]) -> None:
         """Continue with the positions of the previous process, before any link has opened."""
         # A later release may add fields.
-        for peer, packed_position, log_began_by, interrupted_at, was_away_at, *_ in state:
+        for peer, packed_position, log_began_by, interrupted_at, is_own_fault, *_ in state:
             position = Position(*packed_position)
             self._sources[peer] = _Source(
                 position,
                 position.number,
                 log_began_by=log_began_by,
                 interrupted_at=interrupted_at,
-                was_away_at=was_away_at,
+                own_fault_until=self._now() + RETURN_S_MIN if is_own_fault else -math.inf,
             )

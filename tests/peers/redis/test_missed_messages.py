@@ -1,5 +1,6 @@
 """Subscribers that stay connected while their node is upgraded, cut off or stopped."""
 
+import operator
 import signal
 import socket
 import threading
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 from redis import Redis, RedisError, ResponseError
 
+from meshlb.redis.pubsub.receiver import RETURN_S_MIN
 from tests.peers.harness import backends, socketio
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, Child, wait_until
 from tests.peers.harness.history import RELEASES, compiled
@@ -118,16 +120,22 @@ def all_hear_all(mesh: Mesh) -> Iterator[None]:
     subscribers = [Subscriber(node, "news", "scripts", EVENTS) for node in mesh.nodes]
     counted(mesh, EVENTS, len(subscribers))
     publishers = [Publisher(node) for node in mesh.nodes]
+
+    def wait_for_more() -> None:
+        lists = [confirmed for each in publishers for confirmed in each.confirmed.values()]
+        goals = [len(confirmed) + 10 for confirmed in lists]
+        wait_until(lambda: all(map(operator.ge, map(len, lists), goals)), "all publish")
+
     try:
+        wait_for_more()
         yield
-        time.sleep(2)
+        wait_for_more()
     finally:
         for publisher in publishers:
             publisher.must_stop.set()
     for publisher in publishers:
         publisher.join()
         for channel, confirmed in publisher.confirmed.items():
-            assert len(confirmed) > 10
             for subscriber in subscribers:
                 has_all(subscriber, publisher.node, channel, confirmed)
     assert all(subscriber.is_alive() for subscriber in subscribers)
@@ -200,13 +208,11 @@ def test_a_short_partition_costs_no_message(
 ) -> None:
     socketio.install()
     with all_hear_all(mesh), socketio_clients_hear_all(mesh, tmp_path):
-        time.sleep(1)
         cut_off(network, mesh, mesh.nodes[2], seconds)
 
 
 def test_a_node_that_stands_still_costs_no_message(mesh: Mesh) -> None:
     with all_hear_all(mesh):
-        time.sleep(1)
         mesh.nodes[2].signal(signal.SIGSTOP)
         time.sleep(12)
         mesh.nodes[2].signal(signal.SIGCONT)
@@ -224,6 +230,7 @@ def test_what_is_kept_for_an_absent_node_outlasts_the_publishers_upgrade(
     for text in sent:
         redis.publish("news", text + "x" * MEGABYTE)
     wait_until(lambda: absent.name not in alive(here), "the node is missed")
+    time.sleep(5)  # A subscription is only certainly younger if no delay explains the difference.
     late = Subscriber(absent, "news")
     upgrade(here)
     redis.set(f"{here.name}:key", 1)
@@ -245,6 +252,7 @@ def test_past_the_limit_only_the_node_that_was_cut_off_disconnects_its_subscribe
     counted(mesh, "news", 3)
     network.cut([absent.place], [here.place, other.place])
     wait_until(lambda: alive(absent) == {absent.name}, "the node is alone")
+    time.sleep(RETURN_S_MIN)  # All nodes have just started, and so been away.
     for node in (here, absent):  # Both sides drop messages.
         with client(node) as redis:
             for _ in range(40):
