@@ -142,7 +142,7 @@ def get(client: Host, address: str, path: str, fields: dict[str, str]) -> HTTPRe
 
 
 def test_each_folder_of_examples_has_a_section() -> None:
-    assert sorted(path.name for path in EXAMPLES.iterdir()) == sorted(SECTIONS)
+    assert sorted(path.name for path in EXAMPLES.glob("*/")) == sorted(SECTIONS)
     assert re.findall(r"(?m)^## (.+)$", PAGE.read_text("utf-8")) == list(SECTIONS.values())
 
 
