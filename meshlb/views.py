@@ -476,6 +476,13 @@ class FindingView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FindingGroupView(FindingView):
+    """Several findings with one cause. `stands_for` counts them, and `id` cannot be muted."""
+
+    findings: tuple[FindingView, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EventView(KeepsJson):
     """A recent event: a sentence for people, and the text and the fields that it has in the log."""
 

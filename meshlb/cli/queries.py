@@ -10,6 +10,14 @@ def fetch_status(client: AdminClient) -> StatusView:
     return decode(StatusView, client.get("/v1/status"))
 
 
+def fetch_grouped_status(client: AdminClient) -> StatusView:
+    """Return the state of the node, with one finding for all that have the same cause.
+
+    Releases up to 0.8.1 ignore the parameter, and list the single findings.
+    """
+    return decode(StatusView, client.get("/v1/status", grouped="true"))
+
+
 def fetch_members(client: AdminClient) -> list[MemberView]:
     """Return the members as the node sees them."""
     return decode_each(MemberView, client.get("/v1/members")["members"])

@@ -5,7 +5,7 @@ admin API, and also for each status request.
 """
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -15,6 +15,7 @@ from prometheus_client.core import Metric
 from meshlb.core.clock.ticks import TICK_S, next_tick
 from meshlb.logs.bugs import Bug, bugs, report_bug
 from meshlb.logs.recent_events import recent
+from meshlb.model import PoolName
 from meshlb.monitoring.events import event_views
 from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic, MemberDetails
 from meshlb.monitoring.facts.outage_watch import OutageWatch
@@ -23,6 +24,8 @@ from meshlb.monitoring.facts.room_survey import RoomSurvey
 from meshlb.monitoring.facts.stickiness import RuleChecks, SessionStatistics
 from meshlb.monitoring.facts.traffic import Traffic
 from meshlb.monitoring.findings.cluster_findings import EVALUATE_EVERY_S, ClusterFindings
+from meshlb.monitoring.findings.finding import Finding
+from meshlb.monitoring.findings.grouping import BackendHost, grouped_views
 from meshlb.monitoring.findings.health import Health
 from meshlb.monitoring.findings.merging import limited_per_kind
 from meshlb.monitoring.messages.webhook import Webhook
@@ -152,17 +155,34 @@ class Monitor:
 
     def status(self) -> StatusView:
         """Return an overview of the node, with what is wrong in the cluster."""
+        return self._status(
+            lambda findings: tuple(finding.view() for finding in limited_per_kind(findings))
+        )
+
+    def grouped_status(self) -> StatusView:
+        """Return the `status`, with a group in place of the findings that have one cause."""
+        return self._status(lambda findings: grouped_views(findings, self._backend_hosts))
+
+    def _backend_hosts(self, pool_name: str) -> dict[str, BackendHost]:
+        pool = self.status_sources.serving.plane.pools.get(PoolName(pool_name))
+        if pool is None:  # The finding is another node's.
+            return {}
+        return {
+            backend.name: BackendHost(
+                backend.address.host, has_failed=not (backend.healthy or backend.is_standby)
+            )
+            for backend in pool.backends.values()
+        }
+
+    def _status(
+        self, views_of: Callable[[Sequence[Finding]], tuple[FindingView, ...]]
+    ) -> StatusView:
         node_status = self._evaluate()
         findings = self.cluster_findings.current()
         return replace(
             node_status,
-            findings=tuple(
-                finding.view()
-                for finding in limited_per_kind(f for f in findings if not f.is_muted)
-            ),
-            muted=tuple(
-                finding.view() for finding in limited_per_kind(f for f in findings if f.is_muted)
-            ),
+            findings=views_of([finding for finding in findings if not finding.is_muted]),
+            muted=views_of([finding for finding in findings if finding.is_muted]),
             # These are the live members, except witnesses, whose findings have not arrived.
             unreported=self.cluster_findings.unreported(),
             internal_errors=tuple(map(_bug_view, bugs.all())),

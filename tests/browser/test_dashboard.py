@@ -6,6 +6,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -13,6 +14,8 @@ import pytest
 
 from meshlb.admin import dashboard
 from meshlb.monitoring.findings.finding import Finding, Incident, Wording
+from meshlb.monitoring.findings.grouping import grouped_views
+from meshlb.monitoring.rules.backends import BACKEND_DOWN
 from meshlb.views import (
     ClusterLoadView,
     FloatingAddressView,
@@ -24,6 +27,7 @@ from meshlb.views import (
 )
 from tests.browser.chromium import Browser, Page
 from tests.fakes.admin import served
+from tests.fakes.certificates import Authority
 from tests.fakes.node import FakeNode, make_backend
 from tests.fakes.servers import Quiet, in_thread
 from tests.peers.harness.backends import accepts
@@ -120,7 +124,6 @@ def test_the_dashboard_asks_for_the_token_says_what_is_wrong_and_drains_a_backen
         page.wait_for(f"{shown('pools')}.includes('set by an operator at lb-1')")
         page.wait_for(f"{shown(button)} === 'Serve again'")
         page.wait_for(f"{shown('events')}.includes('An operator at lb-1 drained backend s1')")
-        page.screenshot(Path(os.environ.get("MESHLB_SCREENSHOT", tmp_path / "dashboard.png")))
 
         page.click(button)
         page.click("order-yes")
@@ -265,6 +268,52 @@ def test_a_failing_backend_is_not_up_and_its_finding_has_nodes_and_causes(tmp_pa
         page.wait_for("document.querySelector('#pools .failing') !== null")
         assert "0 of 1 up" in page.evaluate(shown("pools"))
         assert "Cause: <b>a pushseen at lb-2" in page.evaluate(shown("trouble"))
+
+
+def test_the_names_in_a_group_of_findings_are_not_taken_for_markup(tmp_path: Path) -> None:
+    findings = [BACKEND_DOWN(pool="<b>app", backend=name, reason="<b>") for name in ("<b>", "s2")]
+    started = [each.with_incident(since="2026-01-02T03:04:05Z") for each in findings]
+
+    class Grouping(FakeNode):
+        def status(self) -> StatusView:
+            return replace(super().status(), findings=grouped_views(started, lambda pool: {}))
+
+    with served(Grouping()) as at, Browser(tmp_path) as browser, browser.open(at) as page:
+        page.wait_for(f"{VISIBLE}.includes('2 backends of pool <b>app are down')")
+        assert "Backend s2 of pool <b>app is down <b>" in page.evaluate(shown("trouble"))
+        assert page.evaluate("document.querySelector('b')") is None
+
+
+def test_a_certificate_is_expiring_only_if_the_status_says_so(tmp_path: Path, port: int) -> None:
+    hour = timedelta(hours=1)
+    periods = {
+        "short-lived": (-hour, 7 * hour),
+        "overdue": (-7 * hour, hour),
+        "yearly": (-8_000 * hour, 100 * hour),
+    }
+    authority = Authority(tmp_path)
+    text = SETTINGS.format(port=port).replace('token_file = "token"', "")
+    for name, (begins, ends) in periods.items():
+        files = authority.sign(name, begins=begins, ends=ends)
+        for bind in (free_port(), free_port()):  # Two listeners with one file share its finding.
+            text += f'[[listener]]\nname = "p{bind}"\nbind = "127.0.0.1:{bind}"\npool = "app"\n'
+            text += f'tls = {{ cert = "{files.cert}", key = "{files.key}" }}\n'
+    (tmp_path / "node.toml").write_text(text)
+    argv = [PYTHON, "-m", "meshlb", "run", str(tmp_path / "node.toml")]
+    node = Child("lb-1", argv, tmp_path / "lb-1.log")
+    node.start()
+    try:
+        wait_until(lambda: accepts(port), "the admin API accepts")
+        with Browser(tmp_path) as browser, browser.open(f"http://127.0.0.1:{port}/") as page:
+            page.wait_for(f"{VISIBLE}.includes('expires soon')")
+            rows = "[...document.querySelectorAll('#certificates tbody tr')]"
+            cells = "(row) => [row.cells[0].innerText, row.querySelector('.state').innerText]"
+            states = dict(page.evaluate(f"{rows}.map({cells})"))
+            assert states == {"short-lived": "valid", "overdue": "expiring", "yearly": "expiring"}
+            trouble = page.evaluate(shown("trouble"))
+            assert [trouble.count(name) for name in periods] == [0, 1, 1]
+    finally:
+        node.terminate()
 
 
 def test_charts_begin_with_the_time_that_there_is(tmp_path: Path) -> None:

@@ -206,6 +206,7 @@ class FakeNode:
             **vars(self._node()),
             monitor=SimpleNamespace(
                 status=self.status,
+                grouped_status=self.status,  # As a release up to 0.8.1 answers.
                 members=self.members,
                 member_details=SimpleNamespace(with_details=self.with_details),
                 events=self.events,
@@ -263,6 +264,7 @@ class FakeNode:
             ),
             config=SimpleNamespace(
                 pusher=self,
+                certificates=SimpleNamespace(issuances=tuple),
                 reloader=SimpleNamespace(
                     reload=self.reload, warnings=(), certificate_dates=SimpleNamespace(lifetimes=())
                 ),

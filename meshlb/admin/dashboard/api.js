@@ -40,14 +40,17 @@ function confirmChange(button, question, send) {
   byId("order").showModal();
 }
 
-// Sends a confirmed change. An error or a warning appears in the element `alert`, after `subject`.
-async function sendChange(subject, alert, method, path, body) {
+// Sends a confirmed change to each of `paths` in turn, and stops at an error. An error or a warning
+// appears in the element `alert`, after `subject`.
+async function sendChange(subject, alert, method, paths, body) {
   byId("order").close();
   let fault = "";
   try {
-    const { warnings = [], waiting_for = [] } = await ask(path, {}, { method, body: JSON.stringify(body) });
-    if (warnings.length) fault = warnings.join(". ");
-    else if (waiting_for.length) fault = `not confirmed yet by ${waiting_for.join(", ")}`;
+    for (const path of paths) {
+      const { warnings = [], waiting_for = [] } = await ask(path, {}, { method, body: JSON.stringify(body) });
+      if (warnings.length) fault = warnings.join(". ");
+      else if (waiting_for.length) fault = `not confirmed yet by ${waiting_for.join(", ")}`;
+    }
   } catch (error) {
     fault = error.message || "the token is missing";
   }

@@ -43,7 +43,7 @@ function showFailure(error) {
 function askForAll(filter) {
   const queryFor = (list) => ({ match: filter, limit: limitOf(list) });
   return Promise.all([
-    ask("/v1/status"), ask("/v1/members", { details: true }), ask("/v1/traffic", { scope: "cluster" }),
+    ask("/v1/status", { grouped: true }), ask("/v1/members", { details: true }), ask("/v1/traffic", { scope: "cluster" }),
     ask("/v1/pools", queryFor("pools")), ask("/v1/listeners", queryFor("routes")), ask("/v1/events", queryFor("events")),
     byId("pins").parentElement.open ? ask("/v1/pins", { limit: PINS_SHOWN }) : null,
   ]);
@@ -62,7 +62,7 @@ function showAll([status, { members }, traffic, pools, listeners, { events }, pi
   showSplits(status.splits, filter);
   showPools(pools, filter);
   showListeners(listeners.listeners, filter);
-  showCertificates(listeners.certificate_files, status.certificates, filter);
+  showCertificates(listeners, status.certificates, filter);
   showAddresses(status.addresses);
   updateSessionForm(pools.pools, status.pins);
   if (pins) showPins(pins.pins);

@@ -5,6 +5,8 @@ const FINDINGS_IN_BANNER = 2;
 const FINDINGS_SHOWN = 4;
 const NODES_SHOWN = 5;
 const EVENTS_SHOWN = 14;
+// A finding of these kinds moves the pools above the charts.
+const BACKEND_KINDS = ["backends_down", "not_served", "locked_out", "panic"];
 
 // Shows `text` in the banner at the top, with the CSS classes `tone`; an empty text hides it.
 function showBanner(tone, text, when = "") {
@@ -23,42 +25,54 @@ function runbook(kind) {
     small("The manual has this with links: see ", code(kind), " in troubleshooting.md."));
 }
 
-function muteButton({ id, kind, text, muted_until }) {
-  const verb = muted_until ? "Unmute" : "Mute";
-  return element("button", {
+// A group has no mute of its own, so its button mutes each of its findings. There is no button if
+// some ids are unknown, as in "And 12 more".
+function muteButton(finding) {
+  const { id, kind, text, muted_until, findings: covered = [finding] } = finding;
+  const verb = (muted_until ? "Unmute" : "Mute") + (covered.length > 1 ? " all" : "");
+  return maySteer && covered.every(({ stands_for }) => stands_for === 1) && element("button", {
     type: "button", class: "order", id: `mute/${id}`, "aria-label": `${verb}: ${text}`,
-    "data-finding": id, "data-kind": kind, "data-text": text, "data-muted": muted_until,
+    "data-finding": covered.map(({ id }) => id).join(" "), "data-kind": kind, "data-text": text, "data-muted": muted_until,
   }, verb);
 }
 
 async function confirmMute(button) {
   const { finding, kind, text, muted } = button.dataset;
+  const ids = finding.split(" ");
   const { mutes = [] } = muted ? await ask("/v1/mutes").catch(() => ({})) : {};
-  // If the finding is muted through its whole kind, that mute is the one to end.
-  const target = mutes.some((mute) => mute.target === kind) ? kind : finding;
-  const subject = target === kind ? `all findings of the kind ${kind}` : `“${text}”`;
+  // If the findings are muted through their whole kind, that mute is the one to end.
+  const isKindMuted = mutes.some((mute) => mute.target === kind);
+  const targets = isKindMuted ? [kind] : ids;
+  const quoted = ids.length > 1 ? `the ${ids.length} findings of “${text}”` : `“${text}”`;
+  const subject = isKindMuted ? `all findings of the kind ${kind}` : quoted;
+  const paths = targets.map((target) => `/v1/mutes/${encodeURIComponent(target)}`);
   const send = (method, body) => () =>
-    sendChange(target, byId("mute-fault"), method, `/v1/mutes/${encodeURIComponent(target)}`, body);
+    sendChange(targets.length > 1 ? text : targets[0], byId("mute-fault"), method, paths, body);
   if (muted) confirmChange(button, `Let ${subject} raise alarms again?`, send("DELETE"));
   else confirmChange(button, `Mute ${subject} for an hour, on all nodes?`, send("PUT", { for_s: 3600 }));
 }
 
-// `stands_for` is above 1 in an item that sums up further findings of its kind.
-function findingItem(finding, cluster) {
-  const { severity, text, detail, causes, nodes, muted_until } = finding;
+// `stands_for` is above 1 in an item that sums up further findings of its kind, and in a group of
+// findings with one cause. Only a group has `findings`, which share its runbook.
+function findingItem(finding, cluster, { isInGroup = false } = {}) {
+  const { severity, text, detail, causes, nodes, muted_until, findings: covered } = finding;
   const more = nodes.length > NODES_SHOWN ? ` and ${nodes.length - NODES_SHOWN} more` : "";
   const notes = [
     muted_until && `muted until ${moment(muted_until)}`,
     cluster && nodes.length && `seen at ${nodes.slice(0, NODES_SHOWN).join(", ")}${more}`,
-    finding.stands_for > 1 ? "see meshlb status --all" : finding.id,
+    !covered && (finding.stands_for > 1 ? "see meshlb status --all" : finding.id),
   ];
   return element("li", {},
     element("div", {}, toned(muted_until ? "muted" : severity, text), ` ${detail}`,
       ...causes.map((cause) => element("span", { class: "cause" }, `Cause: ${cause}`)),
-      small(notes.filter(Boolean).join(" · ")),
-      runbook(finding.kind)),
+      element("div", { class: "notes" },
+        small(notes.filter(Boolean).join(" · ")),
+        !isInGroup && runbook(finding.kind),
+        covered && element("details", { class: "covered" },
+          element("summary", {}, counted(finding.stands_for, "finding")),
+          element("ul", {}, ...covered.map((each) => findingItem(each, cluster, { isInGroup: true })))))),
     small(since(finding.since)),
-    maySteer && finding.stands_for === 1 && muteButton(finding));
+    muteButton(finding));
 }
 
 // The node decides what is wrong in the cluster, and sends the most severe finding first.
@@ -67,6 +81,7 @@ function showFindings({ node, cluster, findings, muted, unreported }) {
   const count = countOf(findings);
   document.title = `${count ? `(${count}) ` : ""}${node} · meshlb`;
   const all = [...findings, ...muted];
+  document.body.classList.toggle("backends-fail", all.some(({ kind }) => BACKEND_KINDS.includes(kind)));
   const shown = unfolded.has("findings") ? all : all.slice(0, FINDINGS_SHOWN);
   byId("findings").hidden = all.length === 0;
   update(byId("trouble"),
@@ -81,7 +96,8 @@ function showFindings({ node, cluster, findings, muted, unreported }) {
   }
 
   const texts = findings.slice(0, FINDINGS_IN_BANNER).map(({ text }) => text);
-  if (count > texts.length) texts.push(`and ${number(count - texts.length)} more`);
+  const unnamed = countOf(findings.slice(FINDINGS_IN_BANNER));
+  if (unnamed) texts.push(`and ${number(unnamed)} more`);
   // The banner says since when the oldest of the most severe findings has lasted.
   const { severity } = findings[0];
   const startTimes = findings.filter((finding) => finding.severity === severity).map((finding) => finding.since);

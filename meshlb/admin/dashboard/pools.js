@@ -32,7 +32,7 @@ function confirmBackendState(button) {
     up: `Let ${backend} of pool ${pool} serve again, on all nodes? Health checks then decide whether it is up.`,
   }[state];
   const path = `/v1/pools/${encodeURIComponent(pool)}/backends/${encodeURIComponent(backend)}/state`;
-  confirmChange(button, question, () => sendChange(backend, byId("order-fault"), "PUT", path, { state }));
+  confirmChange(button, question, () => sendChange(backend, byId("order-fault"), "PUT", [path], { state }));
 }
 
 // Says why a backend is in its state, has its weight, or gets fewer new sessions than the others.

@@ -1,7 +1,6 @@
 // How clients get to a pool: listeners, routes, splits and certificates.
 
 const ROUTE_COLUMNS = [["Route"], ["Target"], ["Options"]];
-const EXPIRING_S = 14 * 86400; // The node's own warning about a certificate comes at most this early.
 
 function routeRow(route) {
   const hostAndPath = `${route.host}${route.path}` || small("any host and path");
@@ -27,15 +26,16 @@ function showListeners(listeners, filter) {
 }
 
 // `ends` is when a certificate expires; it is null while an ACME certificate has not been issued.
-function validity(ends) {
+// `word` is its state as the node judges it, which releases up to 0.8.1 do not send.
+function validity(ends, word) {
   if (ends === null) return state("pending");
   const left_s = (new Date(ends) - Date.now()) / 1000;
-  if (left_s < 0) return state("expired");
-  return spaced(state(left_s < EXPIRING_S ? "expiring" : "valid"), small(`for ${duration(left_s)}`));
+  word ??= left_s < 0 ? "expired" : "valid";
+  return spaced(state(word), ["valid", "expiring"].includes(word) && small(`for ${duration(left_s)}`));
 }
 
 // Lists the certificates from files and from ACME, beginning with those that expire first.
-function showCertificates(fromFiles, fromAcme, filter) {
+function showCertificates({ certificate_files: fromFiles, certificate_states: states = {} }, fromAcme, filter) {
   const matching = [...fromFiles, ...fromAcme]
     .filter(({ names, file }) => [...names, file ?? ""].some((text) => text.toLowerCase().includes(filter)))
     .sort((one, other) => (one.ends ?? "").localeCompare(other.ends ?? ""));
@@ -44,7 +44,8 @@ function showCertificates(fromFiles, fromAcme, filter) {
   update(byId("certificates"),
     table([["Names"], ["State", "whole"], ["Valid until", "labelled"], ["From", "labelled"]],
       shown.map(({ names, ends, file, next_order }) => [
-        names.join(", "), validity(ends), ends && dayOf(ends), file ? code(file) : `ACME, next order ${dayOf(next_order)}`,
+        names.join(", "), validity(ends, states[file ?? names.join(",")]), ends && dayOf(ends),
+        file ? code(file) : `ACME, next order ${dayOf(next_order)}`,
       ])),
     truncationNote("certificates", shown.length, matching.length, "certificate"));
 }

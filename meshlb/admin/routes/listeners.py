@@ -4,16 +4,19 @@ A lockdown is the time while stolen cluster secrets are being replaced.
 """
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Literal, TypedDict
 
 from meshlb.admin.call import Call
+from meshlb.admin.commands.certificate_states import certificate_states
 from meshlb.admin.commands.listeners import listener_view
 from meshlb.admin.guard import token_of
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, LIMIT_RANGE, MATCH_PARAMETER, READ, Parameter, route
+from meshlb.config.certificates.dates import utc_now
 from meshlb.config.redaction import redact
 from meshlb.net.sockets.tcp import is_ip
+from meshlb.node.config.acquired_dates import acme_expiries
 from meshlb.proxy.routing.routes_from_settings import all_routes
 from meshlb.views import (
     CertificateFileView,
@@ -28,6 +31,9 @@ class ListenerList(TypedDict):
 
     listeners: Sequence[ListenerView]
     certificate_files: Sequence[CertificateFileView]
+    certificate_states: Mapping[str, str]
+    """`valid`, `expiring`, `expired` or `invalid` (not valid yet), as the findings judge it. The
+    key is the file, or the names of a certificate from ACME, joined by commas."""
 
 
 @route(
@@ -60,15 +66,21 @@ async def _listeners(call: Call) -> ListenerList:
         )
         for listener in plane.settings.listeners
     )
+    lifetimes = call.config.reloader.certificate_dates.lifetimes
     files = [
         CertificateFileView(
             file=str(certificate.path),
             names=certificate.names,
             ends=iso_time(certificate.not_after.timestamp()),
         )
-        for certificate in call.config.reloader.certificate_dates.lifetimes
+        for certificate in lifetimes
     ]
-    return {"listeners": [view for view in views if view is not None], "certificate_files": files}
+    from_acme = acme_expiries(call.config.certificates)
+    return {
+        "listeners": [view for view in views if view is not None],
+        "certificate_files": files,
+        "certificate_states": certificate_states(lifetimes, from_acme, utc_now()),
+    }
 
 
 @route(

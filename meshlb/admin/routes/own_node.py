@@ -82,10 +82,20 @@ async def _metrics(call: Call) -> Annotated[Response, "text/plain"]:
     return Response(await render_metrics(call.parts.metrics), media_type=CONTENT_TYPE_LATEST)
 
 
-@route("GET", "/v1/status", role=READ, allowed_in_lockdown=True)
+@route(
+    "GET",
+    "/v1/status",
+    role=READ,
+    query=[Parameter("grouped", bool, "Whether to group the findings that have one cause.")],
+    allowed_in_lockdown=True,
+)
 async def _status(call: Call) -> StatusView:
-    """Show the state of this node, and what is wrong in the cluster."""
-    return call.monitor.status()
+    """Show the state of this node, and what is wrong in the cluster.
+
+    With `grouped`, one entry replaces the findings that have one cause. It counts them in
+    `stands_for`, and lists them in the additional field `findings`. Its own `id` cannot be muted.
+    """
+    return call.monitor.grouped_status() if call.flag("grouped") else call.monitor.status()
 
 
 @route(

@@ -84,8 +84,8 @@ def summary_line(found: Sequence[Finding], muted: Sequence[Finding] = ()) -> Tex
     if not found:
         return Text("All is well", "bold green")
     texts = [finding.text for finding in found[:FINDINGS_IN_SUMMARY]]
-    # One finding may stand for several, as "And 12 more" does.
-    if remaining_count := sum(finding.stands_for for finding in found) - len(texts):
+    # One finding may stand for several, as a group or "And 12 more" does.
+    if remaining_count := sum(finding.stands_for for finding in found[FINDINGS_IN_SUMMARY:]):
         texts.append(f"and {remaining_count:,} more")
     return Text(legible(" · ".join(texts)), SEVERITY_STYLES.get(found[0].severity, ""))
 
@@ -113,7 +113,7 @@ def finding_lines(finding: Finding, status: StatusView) -> list[Text]:
     line = Text.assemble((legible(finding.text), style))
     line.append(f": {legible(finding.detail)}" if finding.detail else "")
     line.append("".join(f"; {phrase}" for phrase in circumstances(finding.incident, status)), "dim")
-    if finding.stands_for > 1:  # It sums up several findings, as "And 12 more" does.
+    if finding.stands_for > 1:  # It sums up several findings, as a group or "And 12 more" does.
         line.append("; see `meshlb status --all`", "dim")
     elif finding.incident.id:
         line.append(f" [{legible(finding.id)}]", "dim")

@@ -24,7 +24,7 @@ from meshlb.cli.identifiers import (
 )
 from meshlb.cli.inspect import health, nagios, show, split_wording
 from meshlb.cli.options import admin_options, pool_option, secret_argument
-from meshlb.cli.queries import fetch_routes, fetch_status
+from meshlb.cli.queries import fetch_grouped_status, fetch_routes, fetch_status
 from meshlb.monitoring.decoded_views import decode, decode_each
 
 CERTIFICATE_NAMES_SHOWN: Final = 3
@@ -44,7 +44,12 @@ RANK_DESCRIPTIONS: Final = {
 
 @click.command(cls=nagios.PluginCommand)
 @admin_options
-@click.option("--all", "shows_all", is_flag=True, help="List more than ten findings of a kind.")
+@click.option(
+    "--all",
+    "shows_all",
+    is_flag=True,
+    help="List each finding with its id, without groups or the limit of ten of a kind.",
+)
 @click.option("--nagios", "is_plugin", is_flag=True, help="Print and exit as a Nagios plugin.")
 def status(client: AdminClient, as_json: bool, shows_all: bool, is_plugin: bool) -> int:
     """Show whether all is well in the cluster, and the state of the node.
@@ -54,9 +59,10 @@ def status(client: AdminClient, as_json: bool, shows_all: bool, is_plugin: bool)
     """
     if is_plugin:
         return nagios.check(client)
-    node_status = fetch_status(client)
     if shows_all:
-        node_status = health.with_all_findings(client, node_status)
+        node_status = health.with_all_findings(client, fetch_status(client))
+    else:
+        node_status = fetch_status(client) if as_json else fetch_grouped_status(client)
     if as_json:
         show_json(node_status.json)
         return 0

@@ -24,7 +24,7 @@ from meshlb.cli.console import console
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.inspect import health, show
 from meshlb.cli.options import SecondsRange, admin_options
-from meshlb.cli.queries import fetch_member_details, fetch_status
+from meshlb.cli.queries import fetch_grouped_status, fetch_member_details
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.text.terminal import legible
 from meshlb.views import BackendView, CountedNodesView, PoolView, TrafficView
@@ -122,7 +122,7 @@ class TopScreen:
         """Fetch as much from the node as `height` lines can show, or everything if it is None."""
         self.failure = ""
         self._height = height
-        self._status = fetch_status(client)
+        self._status = fetch_grouped_status(client)
         # Findings are the problems that the cluster reports, such as a backend that is down.
         self._findings = health.active_findings(client, self._status)
         self._members = fetch_member_details(client)

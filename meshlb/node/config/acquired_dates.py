@@ -39,7 +39,7 @@ class DynamicCertificateDates:
         """Return the expiry dates of the certificates, CAs and revocation lists now in use."""
         plane = self._plane
         cached = self._secret_dates
-        dates = [*self._site_dates(), *self._acme_dates()]
+        dates = [*self._site_dates(), *(expiry for _, expiry in acme_expiries(self._acme))]
         self._secret_dates = {}  # Rebuilt each time, so that files no longer in use drop out.
         for pool in plane.pools.values():
             if (tls := pool.settings.tls) is not None:
@@ -49,12 +49,14 @@ class DynamicCertificateDates:
                         self._secret_dates[file] = cached[file] if file in cached else file.read()
         return dates + [fact for facts in self._secret_dates.values() for fact in facts]
 
-    def _acme_dates(self) -> Iterator[Expiry]:
-        for names, certificate in self._acme.issuances():
-            if certificate.chain:
-                period = certificate.begins_ms / SECOND_MS, certificate.ends_ms / SECOND_MS
-                remedy = "its renewal is overdue; `meshlb status` shows the last order"
-                yield _expiry("ACME", f"certificate for {names[0]}", *period, remedy)
+
+def acme_expiries(acme: NodeCertificates) -> Iterator[tuple[tuple[str, ...], Expiry]]:
+    """Yield the names and the expiry of each certificate that ACME has issued."""
+    for names, certificate in acme.issuances():
+        if certificate.chain:
+            period = certificate.begins_ms / SECOND_MS, certificate.ends_ms / SECOND_MS
+            remedy = "its renewal is overdue; `meshlb status` shows the last order"
+            yield names, _expiry("ACME", f"certificate for {names[0]}", *period, remedy)
 
 
 def _backend_dates(pool: Pool) -> Iterator[Expiry]:

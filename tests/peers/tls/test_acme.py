@@ -24,6 +24,9 @@ def test_three_nodes_get_one_certificate_though_the_authority_asks_any_of_them(
     certificate = wait_issued(mesh, pebble)
     orders = sum(node.output().count("certificate issued") for node in mesh.nodes)
     assert orders == 1
+    (issued,) = mesh.nodes[0].status()["certificates"]
+    states = mesh.nodes[0].ask("/v1/listeners")[1]["certificate_states"]
+    assert states[",".join(issued["names"])] == "valid"
     root = pebble.root()
     pebble.kill()
     with redis.Redis(mesh.nodes[0].redis_host, redis_port) as client:
