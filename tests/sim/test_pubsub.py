@@ -32,8 +32,9 @@ def are_connected(cluster: Cluster) -> list[bool]:
     return [subscriber.is_connected for subscriber in cluster.subscribers]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(20), 218])
 def test_subscribers_get_each_message_once_and_in_order_through_short_gaps(seed: int) -> None:
+    """In 218, a link breaks during the replay to a node whose clock has stood still."""
     cluster = run_short_gaps(seed)
     assert all(subscriber.got for subscriber in cluster.subscribers)
 

@@ -31,6 +31,7 @@ from meshlb.redis.pubsub.payloads import (
     ReplayStart,
 )
 from meshlb.redis.pubsub.peer_links import PeerLinks
+from meshlb.redis.pubsub.replay_log import KEEP_S_MAX
 
 SOURCES_MAX: Final = 1_024
 """The most peers whose position is remembered; beyond it, the one that connected longest ago goes.
@@ -75,17 +76,27 @@ class _Source:
     number: int = 0
     acknowledged: int = 0
     log_began_by: float = -math.inf
-    """The latest time at which the log can have begun, according to the present or last link."""
-    safe_log_began_by: float = -math.inf
-    """The later one of that time and the previous link's.
+    """The latest time at which the log can have begun, by any link of the kept publications' time.
 
-    A machine's clock may stand still while it is suspended. The earlier link's time stays right if
-    this machine's clock has stood still, and the later link's if the peer's has.
+    A machine's clock may stand still while it is suspended. An earlier link's time stays right if
+    this machine's clock has stood still, and a later link's if the peer's has.
     """
+    log_began_by_last_link: float = -math.inf
+    """That time according to the present or last link alone."""
+    started_at: float = math.inf
+    """When the publications began on the present link."""
     interrupted_at: float | None = None
     """When the last link ended; None while the peer sends its publications."""
     own_fault_until: float = -math.inf
     """Until when a loss that the peer reports is put down to this node's own absence."""
+
+    def interrupt(self, now: float) -> None:
+        """Note that the peer's link has ended, unless it had not started."""
+        if self.interrupted_at is not None:
+            return
+        self.interrupted_at = now
+        if now - self.started_at > KEEP_S_MAX:  # No kept publication is as old as an earlier link.
+            self.log_began_by = self.log_began_by_last_link
 
 
 @dataclass(slots=True)
@@ -129,8 +140,8 @@ class PublicationReceiver:
     def on_link_closed(self, peer: NodeName) -> None:
         """Drop a publication of `peer` that has arrived only in part."""
         link = self._links.pop(peer, None)
-        if link is not None and link.source is not None and link.source.interrupted_at is None:
-            link.source.interrupted_at = self._now()
+        if link is not None and link.source is not None:
+            link.source.interrupt(self._now())
 
     @property
     def linked_peers(self) -> list[NodeName]:
@@ -175,11 +186,11 @@ class PublicationReceiver:
         now = self._now()
         began_by = now - start.log_age_ms / 1000
         if source.interrupted_at is not None:
-            is_same_log = start.position.log_id == source.position.log_id
-            source.safe_log_began_by = max(
-                began_by, source.log_began_by if is_same_log else -math.inf
-            )
-            source.log_began_by = began_by
+            if start.position.log_id != source.position.log_id:
+                source.log_began_by = -math.inf
+            source.log_began_by = max(source.log_began_by, began_by)
+            source.log_began_by_last_link = began_by
+            source.started_at = now
             source.interrupted_at = None
         source.position = start.position
         source.number = source.acknowledged = start.position.number
@@ -187,7 +198,7 @@ class PublicationReceiver:
             return None
 
         # If this link has lasted for days, the clocks may have drifted since it opened.
-        lost_by = max(began_by, source.safe_log_began_by) + start.lost_at_ms / 1000 + CLOCK_DRIFT_S
+        lost_by = max(began_by, source.log_began_by) + start.lost_at_ms / 1000 + CLOCK_DRIFT_S
         return Loss(start.lost, lost_by, was_away=now <= source.own_fault_until)
 
     def on_part(self, peer: NodeName, part: PublicationPart) -> Publication | None:
@@ -213,7 +224,7 @@ class PublicationReceiver:
         source = self._sources.get(peer)
         if source is None:
             return math.inf
-        return source.safe_log_began_by + published_at_ms / 1000 + CLOCK_DRIFT_S
+        return source.log_began_by + published_at_ms / 1000 + CLOCK_DRIFT_S
 
     def note_away(self, since: float) -> None:
         """Note that this node has been in a minority, stalled or paused from `since` until now."""
@@ -233,12 +244,14 @@ class PublicationReceiver:
     def pack(self) -> list[tuple[Any, ...]]:
         """Return the positions for the node's next process."""
         now = self._now()
+        for source in self._sources.values():
+            source.interrupt(now)
         return [
             (
                 peer,
                 (source.position.log_id, source.position.run_id, source.number),
                 source.log_began_by,
-                now if source.interrupted_at is None else source.interrupted_at,
+                source.interrupted_at,
                 source.own_fault_until >= now,
             )
             for peer, source in self._sources.items()

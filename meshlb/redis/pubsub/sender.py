@@ -173,7 +173,7 @@ class PublicationSender:
         position = request.position
         if position.log_id != self._log_id:
             # The peer does not know this log. Its subscribers may have got earlier publications
-            # from a process of an older release.
+            # from a process of a release up to 0.8.1.
             started_at_s = self._now() - self._began_at - request.running_ms / 1000
             return self._log.last_before(started_at_s) if started_at_s > 0 else 0
         if position.run_id != self._run_id:
