@@ -10,6 +10,7 @@ A group has these keys, each behind `group:GROUP:`:
     log           a stream of all events, with the consecutive ids 1-0, 1-1, ...
     members       a hash from each member to the id of the event with which it joined
     alive:MEMBER  a key that expires unless the member renews it
+    epoch         a random value, which shows whether the keys were deleted and made again
 
 A command without a reply may have taken effect. So the log can have an event twice, and readers
 skip the repetition. That keeps a send to one XADD, which is much cheaper than a transaction.
@@ -75,7 +76,7 @@ class Event(NamedTuple):
 
 
 class MissedEventsError(Exception):
-    """The log was trimmed before this member read it. Leave, join again, and reload your state."""
+    """The log was trimmed or deleted too early. Leave, join again, and reload your state."""
 
 
 def is_temporary(error: exceptions.RedisError) -> bool:
@@ -83,7 +84,8 @@ def is_temporary(error: exceptions.RedisError) -> bool:
     if isinstance(error, exceptions.AuthenticationError):
         return False  # redis-py counts a wrong password as a ConnectionError.
     kinds = (exceptions.ConnectionError, exceptions.TimeoutError, exceptions.TryAgainError)
-    return isinstance(error, kinds) or str(error).startswith(("NOREPLICAS", "BUSY", "MISCONF"))
+    codes = ("TRYAGAIN", "NOREPLICAS", "BUSY", "MISCONF")  # redis-py 5 has no class for these.
+    return isinstance(error, kinds) or str(error).startswith(codes)
 
 
 def connect(url: str, timeout_s: int) -> Redis:
@@ -130,6 +132,8 @@ class Member:
     """Joins `group`, whose log keeps at least the last `history` entries for slow members."""
 
     def __init__(self, nodes: Nodes, group: str, name: str, *, history: int = 10_000) -> None:
+        if not name.isprintable():
+            raise ValueError(f"expected a name without control characters, found {name!r}")
         # A server that restarts is a new member, because it numbers its messages from 1 again.
         self.id = f"{name}#{secrets.token_hex(4)}"
         self._nodes = nodes
@@ -142,6 +146,9 @@ class Member:
         self._position = -1
         self._members: list[str] = []
         self._last_numbers: dict[str, int] = {}
+        nodes.call("SET", self._prefix + "epoch", self.id, "NX")
+        self._epoch = nodes.call("GET", self._prefix + "epoch")
+        self._is_log_deleted = False
         self._joined_at = position_of(self._run(JOIN, self.id))
         # These are two threads, so that a slow `DECLARE_DEAD` cannot delay the heartbeat.
         self._threads = [
@@ -166,11 +173,12 @@ class Member:
         self._run(LEAVE, self.id)
 
     def events(self) -> Iterator[Event]:
-        """Yield every event from this member's `joined` to its `left`, to one reader."""
+        """Yield every event from this member's `joined` until it has left, to one reader."""
         for entry in self._read_log():
             # Entries from before the join are read too, because later ones may repeat them.
             if self._apply(entry) and self._position >= self._joined_at:
-                yield Event(entry["kind"], entry["member"], entry.get("text", ""), self._members)
+                text = entry.get("text", "")
+                yield Event(entry["kind"], entry["member"], text, list(self._members))
             if entry["kind"] == "left" and entry["member"] == self.id:
                 return
 
@@ -180,6 +188,8 @@ class Member:
             reply = self._nodes.call(
                 "XREAD", "COUNT", 100, "BLOCK", 1000, "STREAMS", self._log, after
             )
+            if self._is_log_deleted:
+                raise MissedEventsError("the group's keys were deleted, as by FLUSHDB")
             for entry_id, entry in reply[0][1] if reply else ():
                 needed = max(self._position + 1, self._joined_at)
                 if position_of(entry_id) > needed:
@@ -206,8 +216,12 @@ class Member:
                 logging.warning("%s failed: %s", task.__name__, error)
 
     def _renew_lease(self) -> None:
-        if not self._nodes.call("EXPIRE", f"{self._prefix}alive:{self.id}", LEASE_S):
+        if self._nodes.call("EXPIRE", f"{self._prefix}alive:{self.id}", LEASE_S):
+            return
+        if self._nodes.call("GET", self._prefix + "epoch") == self._epoch:
             self._run(JOIN, self.id)  # This member was cut off for too long.
+        else:
+            self._is_log_deleted = True
 
     def _find_dead_members(self) -> None:
         """Look for expired keys. Keyspace events would be faster, but a subscriber can miss one."""

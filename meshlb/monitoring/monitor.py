@@ -39,6 +39,7 @@ from meshlb.monitoring.status import (
 from meshlb.net.containment import Contained, keep_running
 from meshlb.node.sensors.pools import pool_batches
 from meshlb.records import dataclass
+from meshlb.upstream.health.panic import PANIC_PREFIX
 from meshlb.views import EventView, FindingView, InternalErrorView, MemberView, StatusView, iso_time
 
 
@@ -169,7 +170,10 @@ class Monitor:
             return {}
         return {
             backend.name: BackendHost(
-                backend.address.host, has_failed=not (backend.healthy or backend.is_standby)
+                backend.address.host,
+                # In a panic, a backend whose check fails counts as healthy.
+                has_failed=PANIC_PREFIX in backend.reason
+                or not (backend.healthy or backend.is_standby),
             )
             for backend in pool.backends.values()
         }

@@ -90,8 +90,8 @@ class MuteCommands:
         matching += [summary for summary, _ in pool_summaries(findings) if summary.id == target]
         if not matching and target not in KINDS:
             message = (
-                f"expected the id of a finding in `meshlb status`, or a kind; found {target!r}."
-                f" The kinds are: {', '.join(sorted(KINDS))}"
+                f"expected the id of a finding in `meshlb status --all`, or a kind; found"
+                f" {target!r}. The kinds are: {', '.join(sorted(KINDS))}"
             )
             raise AdminError(404, "unknown_finding", message)
 

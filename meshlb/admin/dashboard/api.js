@@ -40,19 +40,19 @@ function confirmChange(button, question, send) {
   byId("order").showModal();
 }
 
-// Sends a confirmed change to each of `paths` in turn, and stops at an error. An error or a warning
-// appears in the element `alert`, after `subject`.
+// Sends a confirmed change to each of `paths` in turn, also after one has failed: a finding may have
+// ended meanwhile. The last error or warning appears in the element `alert`, after `subject`.
 async function sendChange(subject, alert, method, paths, body) {
   byId("order").close();
   let fault = "";
-  try {
-    for (const path of paths) {
+  for (const path of paths) {
+    try {
       const { warnings = [], waiting_for = [] } = await ask(path, {}, { method, body: JSON.stringify(body) });
       if (warnings.length) fault = warnings.join(". ");
       else if (waiting_for.length) fault = `not confirmed yet by ${waiting_for.join(", ")}`;
+    } catch (error) {
+      fault = error.message || "the token is missing";
     }
-  } catch (error) {
-    fault = error.message || "the token is missing";
   }
   update(alert, fault && `${subject}: ${fault}`);
   if (fault) alert.scrollIntoView({ block: "nearest" });

@@ -31,8 +31,8 @@ from meshlb.config.values.kinds import parse_duration
 def mute(client: AdminClient, as_json: bool, duration: str, finding: str | None) -> None:
     """Mute a FINDING for a time, on all nodes.
 
-    FINDING is an id that `meshlb status` shows, or a kind such as backends_down. A muted finding
-    is still listed, but raises no alarm. Without FINDING, list the mutes.
+    FINDING is an id that `meshlb status --all` shows, or a kind such as backends_down. A muted
+    finding is still listed, but raises no alarm. Without FINDING, list the mutes.
     """
     try:
         for_s = math.ceil(parse_duration(duration))

@@ -17,7 +17,12 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from meshlb.monitoring.findings.finding import Finding, Wording
-from meshlb.monitoring.findings.merging import by_severity, joint_incident, limited_per_kind
+from meshlb.monitoring.findings.merging import (
+    CAUSES_MAX,
+    by_severity,
+    joint_incident,
+    limited_per_kind,
+)
 from meshlb.text.name_lists import shortened_list
 from meshlb.views import FindingGroupView, FindingView
 
@@ -72,8 +77,6 @@ BY_FAILED_HOSTS: Final = {
 }
 """The groups for findings about pools that have lost backends on the same hosts, by kind."""
 
-DISCOVERY_FAILS: Final = GroupType("The backends of {count:,} pools may be outdated", "{pools}")
-
 
 def grouped_views(
     findings: Sequence[Finding], backends_of: BackendsOfPool
@@ -121,8 +124,6 @@ def _possible_causes(finding: Finding, backends_of: BackendsOfPool) -> Iterator[
             return  # The pool is full, or an operator has taken its other backends out.
         if failed_hosts := {backend.host for backend in backends if backend.has_failed}:
             yield Cause(BY_FAILED_HOSTS[kind], tuple(sorted(failed_hosts)))
-    elif kind == "outdated":
-        yield Cause(DISCOVERY_FAILS)
 
 
 def _summary(cause: Cause, covered: Sequence[Finding]) -> Finding:
@@ -141,11 +142,14 @@ def _summary(cause: Cause, covered: Sequence[Finding]) -> Finding:
     worst = covered[0]
     text = cause.group_type.text.format_map(figures)
     detail = f"{cause.group_type.detail.format_map(figures)}. For example: {worst.sentence}"
+    # A cause may be the only diagnosis, such as that one node's resolver is broken.
+    causes = [*dict.fromkeys(cause for finding in covered for cause in finding.causes)]
     return Finding(
         worst.severity,
         worst.kind,
         Wording(text, detail),
         subject=repr(cause),
+        causes=tuple(causes[:CAUSES_MAX]),
         stands_for=len(covered),
         incident=joint_incident(covered),
     )

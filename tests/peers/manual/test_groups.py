@@ -284,6 +284,16 @@ def test_a_member_that_falls_behind_the_trimmed_log_is_told_and_can_join_again(
     assert story(again.events()) == ["busy: news", "busy: left", "slow: left"]
 
 
+def test_a_member_is_told_if_the_keys_of_its_group_are_deleted(node: tuple[str, int]) -> None:
+    member = member_at(url_of(node), "web")
+    events = member.events()
+    next(events)
+    RECIPE["Nodes"]([url_of(node)]).call("FLUSHDB")
+    with pytest.raises(RECIPE["MissedEventsError"], match="deleted"):
+        next(events)
+    member.leave()
+
+
 def test_a_wrong_password_is_an_error_and_is_not_retried(
     start_values: StartMesh, tmp_path: Path
 ) -> None:

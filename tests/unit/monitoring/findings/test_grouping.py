@@ -41,6 +41,18 @@ def test_a_group_has_the_worst_severity_the_earliest_start_and_all_nodes_and_fin
     assert (group.stands_for, group.findings) == (2, (severe.view(), mild.view()))
 
 
+def test_a_group_keeps_the_causes_of_its_findings() -> None:
+    causes = ("Member lb-2 cannot resolve names",)
+    findings = [down(pool, "s1")._replace(causes=causes) for pool in ("app", "api")]
+    (group,) = views(findings, app="s1@m!", api="s1@m!")
+    assert group.causes == causes
+
+
+def test_pools_whose_discovery_fails_are_not_grouped_as_their_reasons_may_differ() -> None:
+    findings = [OUTDATED_POOL(pool=pool, reason="SERVFAIL") for pool in ("app", "api")]
+    assert views(findings) == tuple(finding.view() for finding in findings)
+
+
 def test_findings_without_a_common_cause_stay_as_they_are() -> None:
     findings = [
         down("app", "s1"),
@@ -81,7 +93,6 @@ def test_each_kind_has_a_group_of_its_own() -> None:
             NO_BACKEND_UP(pool=pool, effect="get 503", why=""),
             LOCKED_OUT(pool=pool, backend="s1"),
             PANIC(pool=pool, reason=""),
-            OUTDATED_POOL(pool=pool, reason="SERVFAIL"),
         )
     ]
     assert texts(findings, app="s1@m!", api="s1@m!") == [
@@ -89,7 +100,6 @@ def test_each_kind_has_a_group_of_its_own() -> None:
         "Clients of 2 backends at m are locked out",
         "2 pools ignore their health checks",
         "2 pools have lost their redundancy",
-        "The backends of 2 pools may be outdated",
     ]
 
 
