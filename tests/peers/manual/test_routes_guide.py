@@ -17,6 +17,7 @@ from tests.peers.harness.recipes import Tables, code, put
 PAGE = REPOSITORY / "docs" / "routes.md"
 TEXT = PAGE.read_text("utf-8")
 OFFICE = "127.0.9.1"
+BLOCKED = "127.0.9.2"
 
 POOLS = {"10.0.1.1": "shop", "10.0.2.1": "api", "10.0.2.2": "api", "10.0.3.1": "blog"}
 """The pool of each backend on the page."""
@@ -39,7 +40,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     nginx = backends.nginx_with(servers, "nginx", folder, ports["10.0.3.1"])
     places = {f"{address}:9001": f"127.0.0.1:{port}" for address, port in ports.items()}
     text = put("\n".join(re.findall(r"(?s)```toml\n(.*?)```", TEXT)), places)
-    tables = Tables(put(text, {"10.0.0.0/8": OFFICE}))
+    tables = Tables(put(text, {"10.0.0.0/8": OFFICE, "198.51.100.9": BLOCKED}))
     mesh = tables.alone(folder)
     try:
         backends.start([nginx])
@@ -92,6 +93,13 @@ def test_a_request_must_meet_all_conditions(client: httpx.Client) -> None:
 def test_the_named_network_reaches_the_restricted_path(node: Node) -> None:
     with client_of(node, OFFICE) as office:
         assert office.get("/admin").text == "`shop` gets `/admin`"
+
+
+def test_a_blocked_address_reaches_only_the_routes_with_a_host(node: Node) -> None:
+    with client_of(node, BLOCKED) as blocked:
+        for path in ("/", "/api/users", "/item/7"):
+            assert blocked.get(path).status_code == 403, path
+        assert blocked.get("/", headers={"Host": "blog.example"}).text == "`blog` gets `/`"
 
 
 def test_the_node_answers_for_a_closed_path(client: httpx.Client) -> None:
