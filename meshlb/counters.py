@@ -16,7 +16,7 @@ from functools import partial
 from operator import add
 from typing import Any, Final, NamedTuple
 
-from meshlb.errors import WorkerError
+from meshlb.errors import RedisLimit, WorkerError
 from meshlb.outcomes import Reason
 from meshlb.records import dataclass
 
@@ -508,6 +508,8 @@ class RedisCounters:
     """Clients refused because `CLIENTS_MAX` was reached, or for lack of a file descriptor."""
     denied: Counter[Reason] = field(default_factory=Counter)
     """Clients that the options `from`, `not_from`, `limit` or `tls` have refused."""
+    beyond_limits: Counter[RedisLimit] = field(default_factory=Counter)
+    """Commands and clients that were refused for a limit."""
     rebalanced: int = 0
     """Clients that were disconnected so that they spread over the nodes."""
     logins_refused: int = 0

@@ -21,10 +21,11 @@ MeshlbError
 │   ├── SharedKeyError       many clients share its session, so no other backend may take over
 │   ├── LockedOutError       its sessions have `failover = false`, so no other may take over
 │   └── LongResponseHeadError
-├── ValuesError          the cluster: it cannot read or change replicated data  (has a code)
-│   ├── NoMajorityError
-│   │   └── MissedWritesError
-│   └── StoreFullError
+├── RefusalError         a Redis client, unless it names one of the node's limits
+│   └── ValuesError          the cluster: it cannot read or change replicated data  (has a code)
+│       ├── NoMajorityError
+│       │   └── MissedWritesError
+│       └── StoreFullError
 └── PeerError            another member, or a machine that claims to be one
     ├── WireError        bytes that are not a message of this protocol
     └── SealError        bytes that none of our keys decrypts
@@ -262,15 +263,68 @@ class SealError(PeerError):
     """Bytes that none of our keys decrypts, or that were seen before; no state changes."""
 
 
-class ValuesError(MeshlbError):
+class RedisLimit(enum.StrEnum):
+    """A limit for which the Redis port refuses work; `redis_limits` describes each one.
+
+    The values are the labels of a metric.
+    """
+
+    KEY = "key"
+    VALUE = "value"
+    ATOMIC_VALUE = "atomic_value"
+    COLLECTION = "collection"
+    STORE = "store"
+    REQUEST = "request"
+    ARGUMENTS = "arguments"
+    INLINE_REQUEST = "inline_request"
+    TRANSACTION = "transaction"
+    WATCHED_KEYS = "watched_keys"
+    CONFLICTS = "conflicts"
+    WAITING_COMMANDS = "waiting_commands"
+    ACTIVE_KEYS = "active_keys"
+    WAITING_PER_KEY = "waiting_per_key"
+    PATTERN = "pattern"
+    DRAWN_ELEMENTS = "drawn_elements"
+    LISTED_KEYS = "listed_keys"
+    CHANNEL = "channel"
+    MESSAGE = "message"
+    SUBSCRIPTIONS = "subscriptions"
+    UNREAD_MESSAGES = "unread_messages"
+    CLIENTS = "clients"
+    LOGINS = "logins"
+    SCRIPT_TEXT = "script_text"
+    SCRIPT_COMMANDS = "script_commands"
+    SCRIPT_COMMAND_SIZE = "script_command_size"
+    SCRIPT_INSTRUCTIONS = "script_instructions"
+    SCRIPT_CPU = "script_cpu"
+    SCRIPT_MEMORY = "script_memory"
+    SCRIPT_RESULT = "script_result"
+    SCRIPT_DEPTH = "script_depth"
+    SCRIPT_ELEMENTS = "script_elements"
+    SCRIPT_RUNS = "script_runs"
+
+
+class RefusalError(MeshlbError):
+    """A request of a Redis client is refused.
+
+    Attributes:
+        limit: the limit that the request exceeds; None for any other reason, such as bad syntax.
+    """
+
+    def __init__(self, *reason: object, limit: RedisLimit | None = None) -> None:
+        super().__init__(*reason)
+        self.limit = limit
+
+
+class ValuesError(RefusalError):
     """The cluster cannot read or change a replicated value, such as Redis data, at present.
 
     The message is for the client. `code` is the prefix by which Redis clients recognise the kind of
     error.
     """
 
-    def __init__(self, code: str, reason: str) -> None:
-        super().__init__(reason)
+    def __init__(self, code: str, reason: str, *, limit: RedisLimit | None = None) -> None:
+        super().__init__(reason, limit=limit)
         self.code = code
 
 
@@ -296,7 +350,9 @@ class StoreFullError(ValuesError):
 
     def __init__(self) -> None:
         """Use the message of Redis itself, which programs recognize."""
-        super().__init__("OOM", "command not allowed when used memory > 'maxmemory'.")
+        super().__init__(
+            "OOM", "command not allowed when used memory > 'maxmemory'.", limit=RedisLimit.STORE
+        )
 
 
 def too_old(names: Iterable[str], what: str) -> AdminError:

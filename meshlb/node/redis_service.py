@@ -17,6 +17,7 @@ from meshlb.config import PubsubSettings
 from meshlb.core.consensus.value import SharedValues
 from meshlb.core.fitness.checks import Duty
 from meshlb.counters import PubsubCounters
+from meshlb.errors import RedisLimit
 from meshlb.model import Address
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
@@ -249,6 +250,11 @@ class RedisService:
     def refused(self) -> int:
         """The number of Redis clients refused because there were too many."""
         return 0 if self._server is None else self._server.counters.refused
+
+    @property
+    def beyond_limits(self) -> Counter[RedisLimit]:
+        """How many commands and clients each limit has refused."""
+        return Counter() if self._server is None else self._server.counters.beyond_limits
 
     @property
     def logins_refused(self) -> int:

@@ -77,6 +77,7 @@ from meshlb.counters import Histogram
 from meshlb.errors import (
     MissedWritesError,
     NoMajorityError,
+    RedisLimit,
     StoreError,
     StoreFullError,
     ValuesError,
@@ -576,10 +577,14 @@ class ReplicatedValues(Machine[Effect]):
     def _refusal(self, key: bytes) -> ValuesError | None:
         """Return why a new command for `key` is refused at once, or None if it is accepted."""
         if not 1 <= len(key) <= KEY_BYTES_MAX:
-            return ValuesError("ERR", f"a key must have 1 to {KEY_BYTES_MAX} bytes")
+            return ValuesError(
+                "ERR", f"a key must have 1 to {KEY_BYTES_MAX} bytes", limit=RedisLimit.KEY
+            )
         if len(self._pending_commands) >= CHANGES_WAITING_MAX:
             return ValuesError(
-                "BUSY", (f"{CHANGES_WAITING_MAX:,} commands are already waiting; try again")
+                "BUSY",
+                f"{CHANGES_WAITING_MAX:,} commands are already waiting; try again",
+                limit=RedisLimit.WAITING_COMMANDS,
             )
         return None
 
@@ -1090,7 +1095,11 @@ class _Command(ChangeRequested):
         limits = self._values.size_limits
         value_bytes = len(new_value.data)
         if value_bytes > limits.value_bytes:
-            return ValuesError("ERR", f"a value may have at most {limits.value_bytes:,} bytes")
+            return ValuesError(
+                "ERR",
+                f"a value may have at most {limits.value_bytes:,} bytes",
+                limit=RedisLimit.VALUE,
+            )
         added_bytes = value_bytes + (len(self.key) if stored is None else -len(stored.data))
         if added_bytes > 0 and self._values.size_bytes + added_bytes > limits.total_bytes:
             return StoreFullError()

@@ -23,7 +23,7 @@ from typing import Any, Final
 from meshlb.core.consensus.ballots import ZERO, without_stamp
 from meshlb.core.consensus.events import ChangeRequested
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, ChangedError, Record, Value
-from meshlb.errors import NoMajorityError, ValuesError
+from meshlb.errors import NoMajorityError, RedisLimit, ValuesError
 from meshlb.records import dataclass
 
 EARLIER_MAX: Final = 8
@@ -120,7 +120,9 @@ def apply_changes(
         before = expired if sees_expired else live
         after, change.answer = change.outcome(before)
         if after is not None and len(after.data) > VALUE_BYTES_MAX:
-            change.answer = ValuesError("ERR", f"a value may have at most {VALUE_BYTES_MAX} bytes")
+            change.answer = ValuesError(
+                "ERR", f"a value may have at most {VALUE_BYTES_MAX} bytes", limit=RedisLimit.VALUE
+            )
         elif after is not before:
             # If such a client deletes the value, that is a deletion and not an expiry.
             replaces_expired = replaces_expired and (after is not None or not sees_expired)

@@ -79,7 +79,7 @@ from meshlb.core.consensus.guesses import ClockGuesses
 from meshlb.core.consensus.leases import ReadLeases
 from meshlb.core.consensus.state import NO_QUORUM, NO_RECORD, LocalMember, Quorum
 from meshlb.core.consensus.value import Ballot, Record, Value, VersionedAnswer
-from meshlb.errors import MissedWritesError, NoMajorityError, ValuesError
+from meshlb.errors import MissedWritesError, NoMajorityError, RedisLimit, ValuesError
 from meshlb.model import NodeName
 from meshlb.records import dataclass
 from meshlb.wire.values import (
@@ -399,7 +399,10 @@ class Proposer:
         elif attempt is not None and len(attempt.queue) < WAITING_PER_KEY_MAX:
             attempt.queue.append(change)
         else:
-            error = ValuesError("TRYAGAIN", "too many changes are under way; nothing was changed")
+            limit = RedisLimit.ACTIVE_KEYS if attempt is None else RedisLimit.WAITING_PER_KEY
+            error = ValuesError(
+                "TRYAGAIN", "too many changes are under way; nothing was changed", limit=limit
+            )
             self._report_result(change, error=error)
 
     def read_leased(self, key: bytes, now: float) -> Value | None:

@@ -28,6 +28,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.core.membership.members import MEMBERS_LIVE_MAX
 from meshlb.core.protocols.http.fields import RESPONSE_HEAD_BYTES_MAX
 from meshlb.counters import ProxyCounters
+from meshlb.errors import RedisLimit
 from meshlb.logs import log_output
 from meshlb.model import UnixAddress
 from meshlb.monitoring.facts.client_outcomes import BuiltinServices
@@ -324,6 +325,7 @@ def limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:
     proxy = parts.serving.counters().proxy
     yield from _client_limit_usages(parts, proxy)
     yield from _udp_flow_limit_usages(parts)
+    yield from _redis_limit_usages(parts.ports)
 
     def gauge_limit(limit: str, most: int, used: int, beyond: str) -> LimitUsage:
         """Describe a limit of the whole node by how much of it is in use now."""
@@ -374,14 +376,6 @@ def limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:
         log_output.dropped() + proxy.log_lines_dropped,
         "further lines are dropped",
     )
-    if parts.ports.values is not None:
-        redis_data = parts.ports.values.shared
-        yield counter_limit(
-            "bytes of values of Redis clients",
-            redis_data.size_limits.total_bytes,
-            redis_data.counters.refused["OOM"],
-            "writes are refused",
-        )
 
 
 def _dns_limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:
@@ -492,10 +486,19 @@ def _client_limit_usages(parts: LimitedParts, proxy: ProxyCounters) -> Iterator[
         times=proxy.access_lines_lost,
         beyond="further lines are lost",
     )
-    if (redis := parts.ports.redis).view() is not None:
-        # Most nodes have no Redis clients, and need not import their server.
-        from meshlb.redis.clients.server import CLIENTS_MAX
 
-        yield LimitUsage(
-            "Redis clients", "", CLIENTS_MAX, False, redis.refused, "further ones are refused"
-        )
+
+def _redis_limit_usages(ports: BuiltinServices) -> Iterator[LimitUsage]:
+    """Yield the usage of the limits for which the Redis port has refused something."""
+    if not ports.redis.beyond_limits:
+        return
+    # Most nodes have no Redis clients, and need not import their server.
+    from meshlb.monitoring.facts.redis_limits import LIMITS
+
+    configured = {}
+    if ports.values is not None:
+        sizes = ports.values.shared.size_limits
+        configured = {RedisLimit.VALUE: sizes.value_bytes, RedisLimit.STORE: sizes.total_bytes}
+    for limit, times in ports.redis.beyond_limits.items():
+        name, most, beyond = LIMITS[limit]
+        yield LimitUsage(name, "", configured.get(limit, most), False, times, beyond)

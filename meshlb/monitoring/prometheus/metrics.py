@@ -192,6 +192,8 @@ histogram meshlb_values_seconds{kind}: How long this node's Redis clients waited
   `write` of a value.
 counter meshlb_values_refused{reason}: Refused reads and writes, by Redis error code: OOM (size
   limit reached), NOREPLICAS (no majority), MISCONF (cannot write to the disk), BUSY.
+counter meshlb_redis_beyond_limits{limit}: Commands and clients that the Redis port refused for a
+  limit, also within scripts and transactions. The manual's page on Redis commands lists the limits.
 gauge meshlb_values_written: 1 while values can be written to the disk; 0 while they cannot.
 gauge meshlb_floating_address{address}: 1 for each floating address that this node holds, 0 for the
   others.
@@ -644,6 +646,9 @@ def _address_dns_and_pubsub_metrics(
         "meshlb_lost_clients_known": lost_clients.known_client_count,
         "meshlb_lost_clients_told": lost_clients.notified_count,
         "meshlb_dns_questions": sources.ports.name_server.outcomes,
+        "meshlb_redis_beyond_limits": {
+            limit.value: count for limit, count in redis.beyond_limits.items()
+        },
         "meshlb_pubsub_clients": redis.clients,
         "meshlb_pubsub_subscriptions": redis.subscriptions,
         "meshlb_pubsub_messages": {

@@ -14,6 +14,7 @@ import trio
 from meshlb.counters import RedisCounters
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol import resp
+from meshlb.redis.protocol.replies import CaughtLimitReply, ErrorReply, Reply
 from meshlb.redis.protocol.resp import RESP2, ReplyDialect
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind, subscription_bytes
@@ -113,6 +114,14 @@ class ClientState:
         """Reset the state of the client, as if it had just connected."""
         await self.unsubscribe_all()
         self._set_defaults()
+
+    def count_refusal(self, reply: Reply) -> None:
+        """Count the limit that a command has met, if any; call this once, with its final reply.
+
+        Errors are not counted where they are raised, because a command may run several times.
+        """
+        if isinstance(reply, (ErrorReply, CaughtLimitReply)) and reply.limit is not None:
+            self.counters.beyond_limits[reply.limit] += 1
 
     @property
     def needs_no_password(self) -> bool:

@@ -42,7 +42,7 @@ from meshlb.bounded import cache
 from meshlb.core.consensus.value import IS_CLIENT_WAITING
 from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.counters import RedisCounters
-from meshlb.errors import Cause, ValuesError
+from meshlb.errors import Cause, RedisLimit, ValuesError
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.reactor import READ, Reactor
 from meshlb.net.sockets.strangers import Strangers
@@ -310,6 +310,7 @@ class Connection:
             self._outbox.queue(encoded)
         elif not self._scope.cancel_called:
             self.client.hub.counters.cut_off += 1
+            self._counters.beyond_limits[RedisLimit.UNREAD_MESSAGES] += 1
             self.tally.note_end(EndedBy.NODE, Cause.CLIENT_TIMEOUT)
             self._scope.cancel()
 
@@ -453,7 +454,8 @@ class Connection:
         if not self.client.is_authenticated:
             self._auth_deadline = trio.current_time() + LOGIN_TIMEOUT_S
             self._reactor.schedule(self, self._auth_deadline)  # It will call `check_deadline`.
-            self._unauthenticated.add(self._scope.cancel)
+            if self._unauthenticated.add(self._scope.cancel):
+                self._counters.beyond_limits[RedisLimit.LOGINS] += 1
 
         with self._auth_timeout:
             while not self.client.is_leaving:
@@ -467,6 +469,9 @@ class Connection:
                     self._park_if_repeatable()
                     return
                 except RequestError as error:
+                    # Before the login, a large request only means that the password is missing.
+                    if error.limit is not None and self.client.is_authenticated:
+                        self._counters.beyond_limits[error.limit] += 1
                     self._outbox.queue(resp.error(f"ERR Protocol error: {error}"))
                     self.tally.note_end(EndedBy.NODE, Cause.BAD_REQUEST)
                     return
@@ -796,8 +801,10 @@ class Connection:
         reply = run_without_task(self.client, call)
         dialect = self.client.dialect
         # Checking for `Awaitable` is slow, so skip it for an int, such as the reply to PUBLISH.
-        if type(reply) is not int and isinstance(reply, Awaitable):
-            return partial(_await_and_encode, reply, dialect)
+        if type(reply) is not int:
+            if isinstance(reply, Awaitable):
+                return partial(_await_and_encode, self.client, reply, dialect)
+            self.client.count_refusal(reply)
         # A long reply is encoded by the task, in time slices.
         return encode_if_short(reply, dialect) or partial(encode_reply, reply, dialect)
 
@@ -882,6 +889,8 @@ class Connection:
         """Execute `plans` and send their replies; this is `Work` with no reply left over."""
 
         async def send_replies(replies: Sequence[Reply]) -> None:
+            for reply in replies:
+                self.client.count_refusal(reply)
             encoded = [await encode_reply(reply, self.client.dialect) for reply in replies]
             await self._outbox.queue_and_wait(b"".join(encoded))
 
@@ -904,6 +913,7 @@ class Connection:
                 assert self.client.keyspace is not None
                 self.client.keyspace.publish_events(plan.steps[0].key, outcome.events)
             reply = plan_reply(plan, [outcome.reply])
+        self.client.count_refusal(reply)
         # A long reply is encoded by the task, in time slices.
         return encode_if_short(reply, dialect) or partial(encode_reply, reply, dialect)
 
@@ -972,8 +982,12 @@ class Connection:
         return b""
 
 
-async def _await_and_encode(reply: Awaitable[Reply], dialect: ReplyDialect) -> bytes:
-    return await encode_reply(await reply, dialect)
+async def _await_and_encode(
+    client: ClientState, pending: Awaitable[Reply], dialect: ReplyDialect
+) -> bytes:
+    reply = await pending
+    client.count_refusal(reply)
+    return await encode_reply(reply, dialect)
 
 
 async def _raise(error: Exception) -> NoReturn:

@@ -28,6 +28,7 @@ import trio
 from meshlb.core.consensus.value import SharedValues
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import RedisCounters
+from meshlb.errors import RedisLimit
 from meshlb.logs.bugs import report_bug
 from meshlb.net.containment import Contained, abort_after_bug, keep_running, run_once
 from meshlb.net.descriptors import fd_limit_for_clients
@@ -586,6 +587,7 @@ class RedisServer:
         # The kernel gives out the lowest free descriptor, so a high one means that few are left.
         if self.counters.clients >= CLIENTS_MAX or descriptor >= fd_limit_for_clients():
             self.counters.refused += 1
+            self.counters.beyond_limits[RedisLimit.CLIENTS] += 1
             return Reason.CONNECTION_LIMIT
         if self._gate is None or not is_new:  # `_is_still_admitted` checks handed-over clients.
             return None
@@ -631,7 +633,8 @@ class RedisServer:
             # Each is identified by its callback, and `partial` makes the second one distinct.
             evictors = scope.cancel, partial(scope.cancel)
             for evict in evictors:
-                self._unauthenticated.add(evict)
+                if self._unauthenticated.add(evict):
+                    self.counters.beyond_limits[RedisLimit.LOGINS] += 1
             try:
                 stream = await self._tls.accept(
                     plain, self._reactor.scheduler, self._arrivals, on_refused

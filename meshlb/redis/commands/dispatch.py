@@ -8,6 +8,7 @@ one key, which it can batch with other pipelined requests.
 
 from typing import Final
 
+from meshlb.errors import RedisLimit
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands import clients, keys, pubsub, scripting, sorting, transactions
 from meshlb.redis.commands.clients import excerpt_for_error
@@ -93,6 +94,7 @@ async def execute_and_encode(client: ClientState, call: Call | ErrorReply) -> by
         reply = _queue_for_exec(client, call)
     else:
         reply = await run(client, call)
+    client.count_refusal(reply)
     return await encode_reply(reply, client.dialect)
 
 
@@ -117,7 +119,10 @@ def single_step_plan(client: ClientState, call: Call | ErrorReply) -> CommandPla
 def _queue_for_exec(client: ClientState, call: Call) -> Reply:
     if client.transaction.queue(call, call.arguments):
         return QUEUED
-    return ErrorReply(f"ERR a transaction may have at most {QUEUED_BYTES_MAX:,} bytes")
+    return ErrorReply(
+        f"ERR a transaction may have at most {QUEUED_BYTES_MAX:,} bytes",
+        limit=RedisLimit.TRANSACTION,
+    )
 
 
 def _unknown_command_error(client: ClientState, name: str) -> ErrorReply:

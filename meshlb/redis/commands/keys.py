@@ -15,6 +15,7 @@ from typing import Final
 
 import trio
 
+from meshlb.errors import RedisLimit
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
 from meshlb.redis.commands.types.elements import glob_matcher, parse_scan_options
@@ -330,7 +331,10 @@ async def _keys(client: ClientState, keyspace: Keyspace, arguments: Request) -> 
     while page := await keyspace.keys(start, prefix=prefix):
         matching += filter(matches, page)
         if len(matching) > KEYS_LISTED_MAX:
-            raise CommandError(f"ERR more than {KEYS_LISTED_MAX:,} keys match: use SCAN")
+            raise CommandError(
+                f"ERR more than {KEYS_LISTED_MAX:,} keys match: use SCAN",
+                limit=RedisLimit.LISTED_KEYS,
+            )
         start = key_after(page[-1])
         await trio.lowlevel.checkpoint()
     return matching
@@ -356,7 +360,7 @@ async def _delete_all(keyspace: Keyspace) -> None:
 async def _delete_page(keyspace: Keyspace, page: Sequence[bytes]) -> None:
     for reply in await keyspace.change_all([KeyStep(key, _delete_without_events) for key in page]):
         if isinstance(reply, ErrorReply):
-            raise CommandError(reply)
+            raise CommandError(reply, limit=reply.limit)
 
 
 async def _all_key_pages(keyspace: Keyspace) -> list[list[bytes]]:

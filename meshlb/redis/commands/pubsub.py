@@ -12,6 +12,7 @@ has subscriptions, and `is_publish` lets other clients' earlier requests run fir
 from collections.abc import Awaitable
 from typing import Final
 
+from meshlb.errors import RedisLimit
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.table import MANY, CommandTable, KeylessHandler
 from meshlb.redis.keys.changes import CommandError
@@ -31,10 +32,11 @@ from meshlb.redis.time_slices import STEPS_PER_SLICE, TaskPace
 _SUBSCRIPTIONS_FULL: Final = ErrorReply(
     "ERR this node has no room for more subscriptions: their names may take"
     f" {SUBSCRIPTIONS_BYTES_MAX >> 20} MiB in total; unsubscribe from some, or use another node"
-    " too"
+    " too",
+    limit=RedisLimit.SUBSCRIPTIONS,
 )
 _NAME_TOO_LONG: Final = ErrorReply(
-    f"ERR a channel or pattern may have at most {NAME_BYTES_MAX} bytes"
+    f"ERR a channel or pattern may have at most {NAME_BYTES_MAX} bytes", limit=RedisLimit.CHANNEL
 )
 
 COMMANDS: Final = CommandTable()
@@ -86,9 +88,11 @@ def parse_publication(kind: SubscriptionKind, arguments: Request) -> Publication
     """
     channel, message = arguments
     if len(channel) > NAME_BYTES_MAX:
-        raise CommandError(_NAME_TOO_LONG)
+        raise CommandError(_NAME_TOO_LONG, limit=RedisLimit.CHANNEL)
     if len(channel) + len(message) > MESSAGE_BYTES_MAX:
-        raise CommandError(f"ERR a message may have at most {MESSAGE_BYTES_MAX} bytes")
+        raise CommandError(
+            f"ERR a message may have at most {MESSAGE_BYTES_MAX} bytes", limit=RedisLimit.MESSAGE
+        )
     return make_publication(kind, channel, message)
 
 

@@ -23,6 +23,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from meshlb.core.consensus.value import Value
+from meshlb.errors import RedisLimit
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands import clients, keys, sorting
 from meshlb.redis.commands.pubsub import parse_publication
@@ -243,7 +244,10 @@ async def _run_in_transaction(invocation: _Invocation, keyspace: Keyspace) -> Re
         for key, events in effects.events:
             keyspace.publish_events(key, events)
         return reply
-    raise CommandError("ERR a script with several keys needs too much data from large keys")
+    raise CommandError(
+        "ERR a script with several keys needs too much data from large keys",
+        limit=RedisLimit.SCRIPT_RUNS,
+    )
 
 
 async def _read_documents(
@@ -429,7 +433,10 @@ class _ScriptEffects:
         self._elements_used += elements
         if self._elements_used > ELEMENTS_PER_SCRIPT_MAX:
             # The script cannot catch this error with `pcall`.
-            raise UncaughtError("the script makes too many calls for a key of this size")
+            raise UncaughtError(
+                "the script makes too many calls for a key of this size",
+                limit=RedisLimit.SCRIPT_ELEMENTS,
+            )
 
 
 def _copy_document(document: Document | None) -> Document | None:

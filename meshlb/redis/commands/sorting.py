@@ -222,7 +222,7 @@ async def _look_up_pattern(
     )
     for reply in replies:
         if isinstance(reply, ErrorReply):
-            raise CommandError(reply)
+            raise CommandError(reply, limit=reply.limit)
     value_by_element = dict(zip(key_by_element, replies, strict=True))
     return [value_by_element[element] for element in elements]
 

@@ -7,6 +7,7 @@ executes the queued commands atomically.
 
 from typing import Final
 
+from meshlb.errors import RedisLimit
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.running import run_together
 from meshlb.redis.commands.table import MANY, CommandTable
@@ -36,9 +37,12 @@ async def _exec(client: ClientState, keyspace: Keyspace, arguments: Request) -> 
     if transaction.is_faulty:  # A command was refused instead of being queued.
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     try:
-        return await run_together(client, transaction.calls, transaction.watched)
+        replies = await run_together(client, transaction.calls, transaction.watched)
     except StaleError:  # A watched key has changed, which Redis reports with a null array.
         return NULL_ARRAY
+    for reply in replies:
+        client.count_refusal(reply)
+    return replies
 
 
 @COMMANDS.task("DISCARD", is_queued=False)
@@ -58,7 +62,10 @@ async def _watch(client: ClientState, keyspace: Keyspace, arguments: Request) ->
         database_and_key = (keyspace.number, key)
         if database_and_key not in watched:  # A key that is watched again keeps its first version.
             if len(watched) >= WATCHED_MAX:
-                raise CommandError(f"ERR a client can watch at most {WATCHED_MAX:,} keys")
+                raise CommandError(
+                    f"ERR a client can watch at most {WATCHED_MAX:,} keys",
+                    limit=RedisLimit.WATCHED_KEYS,
+                )
             watched[database_and_key] = await keyspace.version_of(key)
     return OK
 

@@ -21,6 +21,7 @@ from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from meshlb.core.consensus.value import SharedValues, Value
+from meshlb.errors import RedisLimit
 from meshlb.records import dataclass
 from meshlb.redis.keys.changes import (
     CommandError,
@@ -199,7 +200,7 @@ class ChangeAttempt:
         except CommandError as error:
             return current, error
         except DocumentError as error:
-            return current, CommandError(*error.args)
+            return current, CommandError(*error.args, limit=error.limit)
         finally:
             steps.close()
         self._result = result
@@ -350,7 +351,7 @@ class ChangeAttempt:
             result: _ChangeResult = end.value
             return result
         except DocumentError as error:
-            raise CommandError(*error.args) from error
+            raise CommandError(*error.args, limit=error.limit) from error
         finally:
             steps.close()
 
@@ -391,7 +392,8 @@ class ChangeAttempt:
                     return False
         if len(new_parts.after.names) > PARTS_MAX:
             raise DocumentError(
-                f"ERR the value is too large: a key may have at most {PARTS_MAX:,} parts"
+                f"ERR the value is too large: a key may have at most {PARTS_MAX:,} parts",
+                limit=RedisLimit.COLLECTION,
             )
 
         self._part_contents.update(new_parts.contents)

@@ -12,7 +12,7 @@ from functools import partial
 from types import FunctionType
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from meshlb.errors import MeshlbError
+from meshlb.errors import RefusalError
 from meshlb.redis.keys.document import Content, Document, HashFields, SetMembers
 from meshlb.redis.keys.elements import Elements, MissingError
 from meshlb.redis.keys.list_items import ListItems
@@ -22,7 +22,7 @@ from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.time_slices import ExternalWait
 
 
-class CommandError(MeshlbError):
+class CommandError(RefusalError):
     """The client has asked for something impossible; nothing was changed.
 
     The message is the error reply, and begins with the code that clients check, such as `ERR`.
@@ -241,7 +241,7 @@ class CombinedChange(SteppedChange):
             except SeveralKeysError:  # This is no error reply: the caller needs a transaction.
                 raise
             except CommandError as error:
-                outcome = KeyOutcome(document, ErrorReply(error))
+                outcome = KeyOutcome(document, ErrorReply(error, limit=error.limit))
             document = outcome.document
             if document is not None and document.has_expired(now_ms):
                 document = None

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgpack
 
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Value
-from meshlb.errors import MeshlbError
+from meshlb.errors import RedisLimit, RefusalError
 from meshlb.records import dataclass
 from meshlb.redis.keys.elements import Division, Elements, FindPart, PartList
 from meshlb.redis.keys.elements import PartContent as PartContent
@@ -52,7 +52,7 @@ ELEMENTS_MAX: Final = 65_536
 """The most elements in one stored value, because all of them are read and written at once."""
 
 
-class DocumentError(MeshlbError):
+class DocumentError(RefusalError):
     """A value is too large to be stored, or this release cannot read it; the text is for users."""
 
 
@@ -123,14 +123,19 @@ def encode(document: Document) -> Value:
         packed = [version, codec.letter, codec.pack(content)]
 
     if longest_length > ELEMENTS_MAX:  # `decode` would refuse such an array or map.
-        raise DocumentError(f"ERR a {codec.name} may have at most {ELEMENTS_MAX} elements")
+        raise DocumentError(
+            f"ERR a {codec.name} may have at most {ELEMENTS_MAX} elements",
+            limit=RedisLimit.COLLECTION,
+        )
     return _pack_value(packed, document.expires_at_ms)
 
 
 def _pack_value(packed: list[Any], expires_at_ms: int = 0) -> Value:
     data: bytes = _packer.pack(packed)
     if len(data) > VALUE_BYTES_MAX:
-        raise DocumentError(f"ERR a value may have at most {VALUE_BYTES_MAX} bytes")
+        raise DocumentError(
+            f"ERR a value may have at most {VALUE_BYTES_MAX} bytes", limit=RedisLimit.VALUE
+        )
     return Value(data, expires_at_ms)
 
 

@@ -31,7 +31,7 @@ from typing import Final, Self, cast
 import trio
 
 from meshlb.core.consensus.value import KEY_BYTES_MAX, Change, Value
-from meshlb.errors import MeshlbError, ValuesError
+from meshlb.errors import MeshlbError, RedisLimit, ValuesError
 from meshlb.redis.keys.attempts import ChangeAttempt, NeedsTask, decode_undivided
 from meshlb.redis.keys.changes import (
     DELETED_BY_NAME,
@@ -471,7 +471,9 @@ class Keyspace:
     def _stored_key(self, key: bytes) -> bytes:
         """Return `key` with the database's number in front, after checking its length."""
         if len(key) > USER_KEY_BYTES_MAX:
-            raise CommandError(f"ERR a key may have at most {USER_KEY_BYTES_MAX} bytes")
+            raise CommandError(
+                f"ERR a key may have at most {USER_KEY_BYTES_MAX} bytes", limit=RedisLimit.KEY
+            )
         return self._key_prefix + key
 
     async def read(self, key: bytes, *, with_parts: bool = False) -> Document | None:
@@ -583,7 +585,8 @@ def plan_reply(plan: CommandPlan, replies: Sequence[Reply]) -> Reply:
 
 def error_reply(error: CommandError | ValuesError) -> ErrorReply:
     """Return the error reply for `error`; the message of a `CommandError` already has its code."""
-    return ErrorReply(f"{error.code} {error}" if isinstance(error, ValuesError) else error)
+    text = f"{error.code} {error}" if isinstance(error, ValuesError) else str(error)
+    return ErrorReply(text, limit=error.limit)
 
 
 def key_after(key: bytes) -> bytes:

@@ -2,8 +2,10 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Final, TypeAlias
+from typing import Final, Self, TypeAlias
 
+from meshlb.errors import RedisLimit
+from meshlb.records import dataclass
 from meshlb.redis.protocol import resp
 from meshlb.redis.protocol.resp import RESP2, ReplyDialect
 from meshlb.redis.time_slices import TaskPace, in_batches
@@ -16,9 +18,26 @@ class StatusReply(str):
 
 
 class ErrorReply(str):
-    """An error; its first word is the code that programs check."""
+    """An error; its first word is the code that programs check.
 
-    __slots__ = ()
+    Attributes:
+        limit: the limit for which the command is refused; None for any other error.
+    """
+
+    limit: RedisLimit | None
+
+    def __new__(cls, text: object, *, limit: RedisLimit | None = None) -> Self:
+        reply = super().__new__(cls, text)
+        reply.limit = limit
+        return reply
+
+
+@dataclass(frozen=True, slots=True)
+class CaughtLimitReply:
+    """The reply of a script that has met a limit, and has caught that error with `pcall`."""
+
+    reply: "Reply"
+    limit: RedisLimit
 
 
 class TextReply(str):
@@ -61,6 +80,7 @@ Reply: TypeAlias = (
     | bytes
     | StatusReply
     | ErrorReply
+    | CaughtLimitReply
     | TextReply
     | EncodedReply
     | _NullArray
@@ -124,6 +144,8 @@ def _encoded_parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
             yield resp.simple_string(reply)
         case ErrorReply():
             yield resp.error(reply)
+        case CaughtLimitReply():
+            yield from _encoded_parts(reply.reply, dialect)
         case TextReply():
             yield dialect.text(reply)
         case _NullArray():

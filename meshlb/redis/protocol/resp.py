@@ -15,7 +15,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from meshlb.errors import MeshlbError
+from meshlb.errors import RedisLimit, RefusalError
 from meshlb.records import dataclass
 
 HEADER_BYTES_MAX: Final = 32
@@ -46,7 +46,7 @@ Request = list[bytes]
 """The command and its arguments; never empty."""
 
 
-class RequestError(MeshlbError):
+class RequestError(RefusalError):
     """The client has sent something that is not a request; nothing after that can be read."""
 
 
@@ -170,7 +170,8 @@ class RequestReader:
                 return False
             if count > self.limits.arguments_max:
                 raise RequestError(
-                    f"a request may have at most {self.limits.arguments_max} arguments"
+                    f"a request may have at most {self.limits.arguments_max} arguments",
+                    limit=RedisLimit.ARGUMENTS,
                 )
             self._arguments_left = max(0, count)
 
@@ -203,12 +204,15 @@ class RequestReader:
         end = self._buffer.find(b"\n", self._offset, self._offset + size_bytes_max)
         if end < 0:
             if len(self._buffer) >= self._offset + size_bytes_max:
-                raise RequestError("too big inline request")
+                raise RequestError("too big inline request", limit=RedisLimit.INLINE_REQUEST)
             return False
         self._arguments = split_inline(bytes(self._buffer[self._offset : end]))
         self._offset = end + 1
         if len(self._arguments) > self.limits.arguments_max:
-            raise RequestError(f"a request may have at most {self.limits.arguments_max} arguments")
+            raise RequestError(
+                f"a request may have at most {self.limits.arguments_max} arguments",
+                limit=RedisLimit.ARGUMENTS,
+            )
         if self._arguments and _HTTP.fullmatch(self._arguments[-1]):
             raise RequestError("this port speaks the Redis protocol, not HTTP")
         return True
@@ -222,7 +226,10 @@ class RequestReader:
             raise RequestError("invalid bulk length")
         self._size_bytes += length
         if self._size_bytes > self.limits.size_bytes_max:
-            raise RequestError(f"a request may have at most {self.limits.size_bytes_max} bytes")
+            raise RequestError(
+                f"a request may have at most {self.limits.size_bytes_max} bytes",
+                limit=RedisLimit.REQUEST,
+            )
         self._next_argument_bytes = length
         return True
 

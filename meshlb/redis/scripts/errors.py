@@ -6,13 +6,13 @@ quickly.
 
 from typing import Final
 
-from meshlb.errors import MeshlbError
+from meshlb.errors import RefusalError
 
 DOES_NOT_COMPILE: Final = "ERR Error compiling script"
 """The start of the reply to a script that is not valid Lua."""
 
 
-class ScriptError(MeshlbError):
+class ScriptError(RefusalError):
     """A script has failed, or has asked for something impossible; the message is the reply."""
 
 

@@ -11,10 +11,9 @@ from typing import Any, Final
 import msgpack
 from lupa import lua51
 
+from meshlb.errors import RedisLimit
 from meshlb.redis.scripts.errors import ScriptError
-
-DEPTH_MAX: Final = 40
-"""How deeply tables may be nested."""
+from meshlb.redis.scripts.limits import DEPTH_MAX
 
 JSON_DIGITS: Final = 14
 """The significant digits of a float in `cjson`: 0.1 + 0.2 is written as 0.3."""
@@ -157,7 +156,9 @@ def _table_items(table: Any, depth: int) -> tuple[list[tuple[Any, Any]], int | N
     key that is not a positive integer. `depth` is how deeply the table is nested.
     """
     if depth > DEPTH_MAX:
-        raise ScriptError(f"ERR a table may have at most {DEPTH_MAX} levels")
+        raise ScriptError(
+            f"ERR a table may have at most {DEPTH_MAX} levels", limit=RedisLimit.SCRIPT_DEPTH
+        )
     items = [*table.items()]
     if all(type(key) is int and key > 0 for key, _ in items):
         return items, max((key for key, _ in items), default=0)

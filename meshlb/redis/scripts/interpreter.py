@@ -13,29 +13,20 @@ from typing import Any, Final, TypeAlias
 
 from lupa import lua51
 
+from meshlb.errors import RedisLimit
 from meshlb.files.kept_imports import package_file
 from meshlb.redis.scripts import bits
 from meshlb.redis.scripts.errors import DOES_NOT_COMPILE, ScriptAbortedError, ScriptError
-from meshlb.redis.scripts.formats import DEPTH_MAX, Formats
+from meshlb.redis.scripts.formats import Formats
+from meshlb.redis.scripts.limits import (
+    CALL_BYTES_MAX,
+    CALLS_MAX,
+    DEPTH_MAX,
+    INSTRUCTIONS_MAX,
+    MEMORY_BYTES_MAX,
+    REPLY_BYTES_MAX,
+)
 from meshlb.redis.scripts.statements import mark_unused_replies
-
-INSTRUCTIONS_MAX: Final = 5_000_000
-"""The most Lua instructions in one run of a script, which take some 50 ms.
-
-A script that exceeds this or one of the following limits ends with an error.
-"""
-
-CALLS_MAX: Final = 20_000
-"""The most Redis commands in one run of a script."""
-
-CALL_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The maximum size of a command with its arguments; MSET stores several values of up to 1 MiB."""
-
-MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
-"""The limit of Lua's memory during a run, including all scripts that are kept compiled."""
-
-REPLY_BYTES_MAX: Final = 4 * 1024 * 1024
-"""The limit for the size of the value that a script returns."""
 
 REPLY_OVERHEAD_BYTES: Final = 16
 """The size that is counted for each value in the reply, in addition to its bytes."""
@@ -80,6 +71,8 @@ class Interpreter:
         self._lift_memory_limit = partial(self._lua.set_max_memory, 0)
         self._abort_error: ScriptAbortedError | None = None
         """The error that has aborted the current run, if any."""
+        self.limit_met: RedisLimit | None = None
+        """The latest limit that the current run has met, even if the script caught the error."""
 
         sandbox = package_file(__package__, "sandbox.lua")
         formats = Formats(self._lua)
@@ -163,6 +156,7 @@ class Interpreter:
         self._call = call
         self._call_count = 0
         self._abort_error = None
+        self.limit_met = None
         self._defer = defer or (lambda request: self._reply_to_lua(call(request)))
         make_table = self._lua.table_from
         result = self._call_lua(
@@ -176,7 +170,9 @@ class Interpreter:
 
         if self._abort_error is not None:
             raise self._abort_error
-        succeeded, value = result
+        succeeded, value, limit_in_lua = result
+        if limit_in_lua is not None:
+            self.limit_met = RedisLimit(limit_in_lua.decode())
         if succeeded:
             return _ReplyConverter().convert(value)
 
@@ -213,6 +209,8 @@ class Interpreter:
             except Exception as error:  # The exception itself must not reach the script.
                 if isinstance(error, MemoryError):
                     error = _out_of_memory()
+                if isinstance(error, ScriptError):
+                    self.limit_met = error.limit or self.limit_met
                 if isinstance(error, ScriptAbortedError):
                     self._abort_error = self._abort_error or error
                 error_table: dict[bytes, bytes | bool] = {
@@ -232,11 +230,14 @@ class Interpreter:
         """Convert the arguments of `redis.call` to bytes, and enforce the limits on commands."""
         self._call_count += 1
         if self._call_count > CALLS_MAX:
-            raise ScriptAbortedError("ERR the script calls too many commands")
+            raise ScriptAbortedError(
+                "ERR the script calls too many commands", limit=RedisLimit.SCRIPT_COMMANDS
+            )
         request = [word if type(word) is bytes else _to_bytes(word) for word in words]
         if sum(map(len, request)) > CALL_BYTES_MAX:
             raise ScriptError(
-                f"ERR a command in a script may have at most {CALL_BYTES_MAX:,} bytes"
+                f"ERR a command in a script may have at most {CALL_BYTES_MAX:,} bytes",
+                limit=RedisLimit.SCRIPT_COMMAND_SIZE,
             )
         return request
 
@@ -257,7 +258,9 @@ class Interpreter:
 
 
 def _out_of_memory() -> ScriptAbortedError:
-    return ScriptAbortedError("ERR the script needs too much memory")
+    return ScriptAbortedError(
+        "ERR the script needs too much memory", limit=RedisLimit.SCRIPT_MEMORY
+    )
 
 
 def _sha1(text: Any) -> bytes:
@@ -305,7 +308,8 @@ class _ReplyConverter:
         """Convert `value` as Redis does: numbers lose their fraction, and a list ends at a nil."""
         self._size_bytes += REPLY_OVERHEAD_BYTES + (len(value) if isinstance(value, bytes) else 0)
         if self._size_bytes > REPLY_BYTES_MAX or depth > DEPTH_MAX:
-            raise ScriptError("ERR the script's result is too large")
+            limit = RedisLimit.SCRIPT_DEPTH if depth > DEPTH_MAX else RedisLimit.SCRIPT_RESULT
+            raise ScriptError("ERR the script's result is too large", limit=limit)
 
         if isinstance(value, bool):
             return 1 if value else None

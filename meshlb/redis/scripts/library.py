@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from hashlib import sha1
 from typing import Final, NamedTuple
 
+from meshlb.errors import RedisLimit
 from meshlb.redis.keys.changes import CommandError
 
 SCRIPT_BYTES_MAX: Final = 256 * 1024
@@ -40,7 +41,10 @@ def script_of(text: bytes) -> Script:
         CommandError: it is too long, or its first line is malformed.
     """
     if len(text) > SCRIPT_BYTES_MAX:
-        raise CommandError(f"ERR a script may have at most {SCRIPT_BYTES_MAX:,} bytes")
+        raise CommandError(
+            f"ERR a script may have at most {SCRIPT_BYTES_MAX:,} bytes",
+            limit=RedisLimit.SCRIPT_TEXT,
+        )
     name = sha1(text, usedforsecurity=False).hexdigest().encode()
     return Script(name, text, "no-writes" in _flags(text))
 

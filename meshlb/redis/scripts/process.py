@@ -11,7 +11,8 @@ name and arguments:
     process → node    None asks for the text of the script, which the node then sends as bytes.
                       [command, …] has the node execute commands. It answers with [the reply to
                       the last command], or with None to abort the script.
-                      {"reply": reply} or {"error": text} is the script's last message.
+                      {"reply": reply} or {"error": text} is the script's last message. It also has
+                      a `RedisLimit` under the key "limit" if the script has met one.
 
 A command whose reply the script does not use is deferred: it is sent along with the next message,
 which saves two context switches. In a list of commands, all but the last one are deferred; the list
@@ -33,6 +34,7 @@ import msgpack
 
 from meshlb.redis.scripts.errors import ScriptAbortedError, ScriptError
 from meshlb.redis.scripts.interpreter import Interpreter, PlainReply
+from meshlb.redis.scripts.limits import CPU_S_MAX
 
 LUA_BYTES_MAX: Final = 16 * 1024 * 1024
 """The memory that Lua may keep after a script.
@@ -45,13 +47,6 @@ PROCESS_BYTES_MAX: Final = 1024 * 1024 * 1024
 """The limit for the address space of the process; beyond it, Python gets a `MemoryError`.
 
 Python needs several times as much memory as Lua for the same values.
-"""
-
-CPU_S_MAX: Final = 2.0
-"""The CPU time that one script may take; after that, the kernel ends the process.
-
-The limit on instructions is not enough: Lua counts none within a pattern search, which can take
-years.
 """
 
 SCRIPT_S_MAX: Final = 300.0
@@ -115,12 +110,17 @@ class _Runner:
             # The signals of both timers have no handler, so they kill the process.
             signal.setitimer(signal.ITIMER_PROF, CPU_S_MAX)
             signal.setitimer(signal.ITIMER_REAL, SCRIPT_S_MAX)
+            self._lua.limit_met = None
             try:
                 message = {"reply": self._run(*job)}
+                limit = self._lua.limit_met
             except ScriptError as error:
                 message = {"error": str(error)}
+                limit = error.limit or self._lua.limit_met
             signal.setitimer(signal.ITIMER_REAL, 0)
 
+            if limit is not None:
+                message["limit"] = limit.value
             if self._deferred:
                 message["posted"] = self._take_deferred()
             self._channel.send(message)

@@ -31,11 +31,12 @@ import structlog
 import trio
 
 import meshlb
+from meshlb.errors import RedisLimit
 from meshlb.files.kept_program import child_python
 from meshlb.logs.throttle import LogThrottle
 from meshlb.net.containment import keep_running
 from meshlb.redis.keys.changes import CommandError
-from meshlb.redis.protocol.replies import ErrorReply, MapReply, Reply, StatusReply
+from meshlb.redis.protocol.replies import CaughtLimitReply, ErrorReply, MapReply, Reply, StatusReply
 from meshlb.redis.protocol.resp import number_text
 from meshlb.redis.scripts.library import Script
 from meshlb.redis.time_slices import ExternalWait
@@ -91,8 +92,8 @@ class UncaughtError(CommandError):
     For example, the script has called an unsupported command, or has exceeded a limit.
     """
 
-    def __init__(self, reason: str) -> None:
-        super().__init__(f"ERR {reason}")
+    def __init__(self, reason: str, *, limit: RedisLimit | None = None) -> None:
+        super().__init__(f"ERR {reason}", limit=limit)
 
 
 def run(
@@ -110,7 +111,7 @@ def run(
     Raises:
         CommandError: the script fails, or one of its commands does.
     """
-    return _to_client_reply(*(yield from _PROCESSES.run(script, [keys, arguments, seed], call)))
+    return (yield from _PROCESSES.run(script, [keys, arguments, seed], call))
 
 
 def wait_for_budget() -> Pausable[None]:
@@ -121,7 +122,7 @@ def wait_for_budget() -> Pausable[None]:
 
 def check(script: Script) -> Pausable[None]:
     """Compile `script` without running it; raise a `CommandError` if it is not valid Lua."""
-    _to_client_reply(*(yield from _PROCESSES.run(script, [], lambda words: None)))
+    yield from _PROCESSES.run(script, [], lambda words: None)
 
 
 _NO_MESSAGE: Final = object()
@@ -348,10 +349,25 @@ class _Conversation:
         self._script = script
         self._call = call
         self.has_ended = False
+        self._caught_limit: RedisLimit | None = None
+        """The latest limit that a command has met, whose error the script may have caught."""
         self._slice_started_at = time.perf_counter()
         """The time since which this script has occupied the event loop without a pause."""
 
-    def run(self) -> Pausable[dict[str, Any]]:
+    def run(self) -> Pausable[Reply]:
+        """Execute the script's commands, and return its reply or raise its `CommandError`."""
+        try:
+            message = yield from self._until_last_message()
+        except CommandError as error:
+            error.limit = error.limit or self._caught_limit
+            raise
+        limit = RedisLimit(message["limit"]) if "limit" in message else self._caught_limit
+        if "error" in message:
+            raise CommandError(message["error"], limit=limit)
+        reply = _to_client_reply(message["reply"])
+        return reply if limit is None else CaughtLimitReply(reply, limit)
+
+    def _until_last_message(self) -> Pausable[dict[str, Any]]:
         """Execute the script's commands, and return its last message, with its reply or error."""
         process = self._process
         try:
@@ -368,7 +384,7 @@ class _Conversation:
                 request = message.pop()
                 if message:
                     yield from self._execute_deferred(message)
-                process.send([None if request is None else _execute_command(self._call, request)])
+                process.send([None if request is None else self._execute(request)])
                 if time.perf_counter() > self._slice_started_at + SCRIPT_SLICE_S:
                     yield from self._pause(None)
 
@@ -379,11 +395,23 @@ class _Conversation:
             _BUDGET.spend(time.perf_counter() - self._slice_started_at)
         return message
 
+    def _execute(self, words: list[bytes]) -> Any:
+        """Execute a command, and return its reply or error in the form for the process."""
+        try:
+            reply = self._call(words)
+        except UncaughtError:
+            raise
+        except CommandError as error:
+            reply = ErrorReply(error, limit=error.limit)
+        if isinstance(reply, ErrorReply):
+            self._caught_limit = reply.limit or self._caught_limit
+        return reply if type(reply) in (bytes, int) else _to_plain_reply(reply)
+
     def _execute_deferred(self, commands: Sequence[list[bytes]]) -> Pausable[None]:
         """Execute commands whose replies the script does not need; raise the first error."""
         for words in commands:
             if isinstance(reply := self._call(words), ErrorReply):
-                raise CommandError(reply)
+                raise CommandError(reply, limit=reply.limit)
             if time.perf_counter() > self._slice_started_at + SCRIPT_SLICE_S:
                 yield from self._pause(None)
 
@@ -427,8 +455,8 @@ class _ProcessPool:
         self._death_log_throttle = LogThrottle(DEATH_LOG_INTERVAL_S)
         self.freed = trio.Event()
 
-    def run(self, script: Script, job: Sequence[Any], call: RedisCall) -> Pausable[tuple[Any, Any]]:
-        """Run `script` in a process, and return (its reply, its error message or None).
+    def run(self, script: Script, job: Sequence[Any], call: RedisCall) -> Pausable[Reply]:
+        """Run `script` in a process, and return its reply or raise its `CommandError`.
 
         `job` is `[keys, arguments, seed]`, or empty to only compile the script.
         """
@@ -436,12 +464,11 @@ class _ProcessPool:
         process = yield from self._acquire([script.name, *job])
         conversation = _Conversation(process, script, call)
         try:
-            last_message = yield from conversation.run()
+            return (yield from conversation.run())
         except _EndedError:
             raise self._on_process_died(process, script) from None
         finally:
             self._release(process, is_done=conversation.has_ended)
-        return last_message.get("reply"), last_message.get("error")
 
     def disconnect(self) -> None:
         """Close the sockets to the idle processes, as the node exits."""
@@ -494,7 +521,8 @@ class _ProcessPool:
                 reason=reason,
                 times=times,
             )
-        return UncaughtError(f"the script {reason}")
+        limit = RedisLimit.SCRIPT_CPU if timed_out else RedisLimit.SCRIPT_MEMORY
+        return UncaughtError(f"the script {reason}", limit=limit)
 
     def _release(self, process: _Process, *, is_done: bool) -> None:
         """Return `process` to the pool, or drop it if it has ended or is surplus.
@@ -519,17 +547,6 @@ _PROCESSES: Final = _ProcessPool()
 atexit.register(_PROCESSES.disconnect)
 
 
-def _execute_command(call: RedisCall, words: list[bytes]) -> Any:
-    """Execute the command `words`, and return its reply or error in the form for the process."""
-    try:
-        reply = call(words)
-        return reply if type(reply) in (bytes, int) else _to_plain_reply(reply)
-    except UncaughtError:
-        raise
-    except CommandError as error:
-        return {"err": str(error)}
-
-
 def _to_plain_reply(reply: Reply) -> Any:
     """Convert a command's reply to the plain values that are sent to the script's process."""
     match reply:
@@ -550,16 +567,14 @@ def _to_plain_reply(reply: Reply) -> Any:
     return None
 
 
-def _to_client_reply(answer: Any, error: str | None) -> Reply:
-    """Convert a script's result into the client's reply, or raise `error` if there is one."""
-    if error is not None:
-        raise CommandError(error)
+def _to_client_reply(answer: Any) -> Reply:
+    """Convert a script's result into the client's reply."""
     match answer:
         case str():
             return StatusReply(answer)
         case dict():
             return ErrorReply(answer["err"])
         case list():
-            return [_to_client_reply(item, None) for item in answer]
+            return [_to_client_reply(item) for item in answer]
     reply: Reply = answer
     return reply

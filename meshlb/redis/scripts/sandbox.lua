@@ -27,6 +27,8 @@ local thread -- The coroutine of the script that is running.
 
 local protected_depth = 0 -- How many calls of `pcall` and `xpcall` are in progress.
 
+local limit_met -- The `RedisLimit` that the running script has met within Lua, if any.
+
 -- Ends the running script with the error `reason`.
 local function abort_script(reason)
   -- If the script catches the error, this hook raises it again at each further instruction.
@@ -86,9 +88,11 @@ local function safe_setmetatable(table, metatable)
   return setmetatable(table, metatable)
 end
 
-local function leave_protected_call(...)
+local function leave_protected_call(succeeded, ...)
   protected_depth = protected_depth - 1
-  return ...
+  -- Lua's errors have no types, so only its text shows that an allocation has failed.
+  if not succeeded and (...) == "not enough memory" then limit_met = "script_memory" end
+  return succeeded, ...
 end
 
 -- Wraps Lua's `pcall` or `xpcall` so that it maintains `protected_depth`.
@@ -228,8 +232,8 @@ local function compile(text)
   return nil, reason
 end
 
--- Runs a compiled script in a new environment. Returns whether it has succeeded, and its result or
--- its error.
+-- Runs a compiled script in a new environment. Returns whether it has succeeded, its result or its
+-- error, and `limit_met`.
 local function start(script, keys, arguments, instructions_max, random_seed)
   limit_memory()
   local environment = {}
@@ -238,11 +242,15 @@ local function start(script, keys, arguments, instructions_max, random_seed)
   setfenv(script, setmetatable(environment, environment_metatable))
   seed(random_seed)
   protected_depth = 0
+  limit_met = nil
   thread = create(script)
-  hook(thread, function() abort_script("the script takes too long") end, "", instructions_max)
+  hook(thread, function()
+    limit_met = "script_instructions"
+    abort_script("the script takes too long")
+  end, "", instructions_max)
   local succeeded, result = resume(thread)
   lift_memory_limit()
-  return succeeded, result
+  return succeeded, result, limit_met
 end
 
 return compile, start

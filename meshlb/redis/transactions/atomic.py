@@ -17,7 +17,7 @@ from typing import Final, TypeAlias, TypeVar, cast
 
 import trio
 
-from meshlb.errors import ValuesError
+from meshlb.errors import RedisLimit, ValuesError
 from meshlb.redis.keys.changes import (
     CombinedChange,
     CommandError,
@@ -110,7 +110,11 @@ async def run_transaction(
             if await snapshot.commit():
                 return result
             await trio.sleep(random.uniform(0, FIRST_BACKOFF_S * 2**attempt))
-    raise ValuesError("TRYAGAIN", "other clients keep changing these keys; nothing was changed")
+    raise ValuesError(
+        "TRYAGAIN",
+        "other clients keep changing these keys; nothing was changed",
+        limit=RedisLimit.CONFLICTS,
+    )
 
 
 async def execute_pipelined(

@@ -38,7 +38,7 @@ from meshlb.core.consensus.value import (
     Value,
     VersionedAnswer,
 )
-from meshlb.errors import MeshlbError, ValuesError
+from meshlb.errors import MeshlbError, RedisLimit, ValuesError
 from meshlb.logs.bugs import report_bug
 from meshlb.net.callbacks import answer_of, await_callbacks
 from meshlb.net.containment import Contained, keep_running
@@ -540,6 +540,7 @@ def _pack_intent(intent: _WriteIntent) -> Value:
             "ERR",
             "in a transaction on several keys, the old and the new value of a key may together"
             f" have at most {VALUE_BYTES_MAX:,} bytes",
+            limit=RedisLimit.ATOMIC_VALUE,
         )
     return Value(data)
 

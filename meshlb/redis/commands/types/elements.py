@@ -13,6 +13,7 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
+from meshlb.errors import RedisLimit
 from meshlb.redis.commands.table import Planner
 from meshlb.redis.keys.changes import (
     ON_DEMAND,
@@ -115,7 +116,8 @@ class RandomDraw:
         """Raise a `CommandError` if too many elements are requested."""
         if count < -DRAWN_MAX:
             raise CommandError(
-                f"ERR value is out of range: at most {DRAWN_MAX:,} elements can be drawn"
+                f"ERR value is out of range: at most {DRAWN_MAX:,} elements can be drawn",
+                limit=RedisLimit.DRAWN_ELEMENTS,
             )
         self._count = count
         self.reseed()
@@ -195,7 +197,9 @@ def glob_matcher(pattern: bytes) -> Callable[[bytes], object]:
         CommandError: the pattern is too long.
     """
     if len(pattern) > PATTERN_BYTES_MAX:
-        raise CommandError(f"ERR a pattern may have at most {PATTERN_BYTES_MAX:,} bytes")
+        raise CommandError(
+            f"ERR a pattern may have at most {PATTERN_BYTES_MAX:,} bytes", limit=RedisLimit.PATTERN
+        )
     return compile_glob(pattern).fullmatch
 
 

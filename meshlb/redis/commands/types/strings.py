@@ -16,6 +16,7 @@ from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 from meshlb.core.consensus.value import VALUE_BYTES_MAX
+from meshlb.errors import RedisLimit
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
 from meshlb.redis.keys.changes import (
     ON_DEMAND,
@@ -340,9 +341,14 @@ def _set_range(arguments: Request) -> CommandPlan:
         if not patch:  # As in Redis, an empty value neither creates nor pads the string.
             return KeyOutcome(document, len(text))
         if offset + len(patch) > STRING_BYTES_MAX:
-            raise CommandError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
+            raise CommandError(
+                "ERR string exceeds maximum allowed size (proto-max-bulk-len)",
+                limit=RedisLimit.VALUE,
+            )
         if offset + len(patch) > VALUE_BYTES_MAX:
-            raise CommandError(f"ERR a value may have at most {VALUE_BYTES_MAX} bytes")
+            raise CommandError(
+                f"ERR a value may have at most {VALUE_BYTES_MAX} bytes", limit=RedisLimit.VALUE
+            )
         changed = text[:offset].ljust(offset, b"\0") + patch + text[offset + len(patch) :]
         return KeyOutcome(with_content(document, changed), len(changed), ("setrange",))
 

@@ -1,0 +1,31 @@
+"""The limits on one run of a Lua script. A script that exceeds one gets an error.
+
+The script's process enforces them. The node reports them, and for that must not have to load Lua.
+"""
+
+from typing import Final
+
+INSTRUCTIONS_MAX: Final = 5_000_000
+"""The most Lua instructions in one run of a script, which take some 50 ms."""
+
+CALLS_MAX: Final = 20_000
+"""The most Redis commands in one run of a script."""
+
+CALL_BYTES_MAX: Final = 8 * 1024 * 1024
+"""The maximum size of a command with its arguments; MSET stores several values of up to 1 MiB."""
+
+MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The limit of Lua's memory during a run, including all scripts that are kept compiled."""
+
+REPLY_BYTES_MAX: Final = 4 * 1024 * 1024
+"""The limit for the size of the value that a script returns."""
+
+CPU_S_MAX: Final = 2.0
+"""The CPU time that one script may take; after that, the kernel ends the process.
+
+The limit on instructions is not enough: Lua counts none within a pattern search, which can take
+years.
+"""
+
+DEPTH_MAX: Final = 40
+"""How deeply tables may be nested."""
