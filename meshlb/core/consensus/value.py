@@ -9,7 +9,8 @@ majority, can also create and change keys. Such a change is not final: it is agr
 majority can be reached, and loses to an attempt that did not see it (see `upkeep`).
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
@@ -188,6 +189,22 @@ IS_CLIENT_WAITING: Final[ContextVar[Callable[[], bool] | None]] = ContextVar("as
 
 If it is None, the changes are made whether or not anybody waits.
 """
+
+
+@contextmanager
+def client_check(is_waiting: Callable[[], bool] | None) -> Iterator[None]:
+    """Use `is_waiting` as `IS_CLIENT_WAITING` for the changes that are requested within a block."""
+    token = IS_CLIENT_WAITING.set(is_waiting)
+    try:
+        yield
+    finally:
+        IS_CLIENT_WAITING.reset(token)
+
+
+def is_client_waiting() -> bool:
+    """Return whether the client of the current context still waits for its changes."""
+    is_waiting = IS_CLIENT_WAITING.get()
+    return is_waiting is None or is_waiting()
 
 
 WAITS_SINCE_MS: Final[ContextVar[int]] = ContextVar("waits_since_ms", default=0)

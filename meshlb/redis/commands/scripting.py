@@ -22,7 +22,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from functools import partial
 from typing import Final, NamedTuple
 
-from meshlb.core.consensus.value import Value
+from meshlb.core.consensus.value import Value, is_client_waiting
 from meshlb.errors import RedisLimit
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands import clients, keys, sorting
@@ -207,6 +207,7 @@ async def _run_in_transaction(invocation: _Invocation, keyspace: Keyspace) -> Re
     restarts if the guess was wrong.
     """
     documents = await _read_documents(keyspace, invocation.keys)
+    has_begun = is_client_waiting()
     misses_by_key: Counter[bytes] = Counter()
     for _ in range(SCRIPT_RUNS_MAX):
         effects = _ScriptEffects(documents, keyspace.clock_ms(), guess=keyspace.guess)
@@ -219,10 +220,10 @@ async def _run_in_transaction(invocation: _Invocation, keyspace: Keyspace) -> Re
             key = effects.last_step.key
             if missing.work is not None:
                 await run_in_time_slices(missing.work)
-            elif misses_by_key[key] >= PART_MISSES_MAX:
+            elif misses_by_key[key] >= PART_MISSES_MAX or _needs_most_parts(missing):
                 documents[key] = await keyspace.read(key, with_parts=True)
             else:
-                await keyspace.load_parts_for(effects.last_step)
+                await keyspace.cache_parts(key, missing.parts)
                 misses_by_key[key] += 1
             continue
         except CommandError as failure:
@@ -232,6 +233,7 @@ async def _run_in_transaction(invocation: _Invocation, keyspace: Keyspace) -> Re
         await keyspace.prefetch(effects.guessed)
         if not all(keyspace.has_value(*guess) for guess in effects.guessed.items()):
             documents.update(await _read_documents(keyspace, effects.guessed))
+            has_begun = is_client_waiting()  # The script begins again, with values read later.
             continue
         if error is not None:
             raise error
@@ -241,13 +243,22 @@ async def _run_in_transaction(invocation: _Invocation, keyspace: Keyspace) -> Re
             for key, document in effects.changed_documents()
         ]
         await keyspace.execute_all_or_nothing(CommandPlan(writes, lambda replies: None))
+        pace = TaskPace()
         for key, events in effects.events:
             keyspace.publish_events(key, events)
+            await pace.yield_if_due()
+        if has_begun:
+            keyspace.outlive_client()
         return reply
     raise CommandError(
         "ERR a script with several keys needs too much data from large keys",
         limit=RedisLimit.SCRIPT_RUNS,
     )
+
+
+def _needs_most_parts(missing: MissingError) -> bool:
+    """Return whether a command lacks so many of a key's parts that it is best to load them all."""
+    return 2 * len(missing.parts) > len([*missing.all_parts])
 
 
 async def _read_documents(
@@ -283,6 +294,8 @@ class _ContinueInTask(ExternalWait):
 
 class _SingleKeyScript(SteppedChange):
     """The run of a script with a single key, as one atomic change of that key."""
+
+    outlives_client = True
 
     def __init__(self, invocation: _Invocation) -> None:
         self._invocation = invocation

@@ -14,13 +14,19 @@ waits for a Lua script, or splits a large value into parts.
 """
 
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import ExitStack
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from meshlb.core.consensus.value import SharedValues, Value
+from meshlb.core.consensus.value import (
+    IS_CLIENT_WAITING,
+    SharedValues,
+    Value,
+    client_check,
+    is_client_waiting,
+)
 from meshlb.errors import RedisLimit
 from meshlb.records import dataclass
 from meshlb.redis.keys.changes import (
@@ -28,6 +34,7 @@ from meshlb.redis.keys.changes import (
     KeyChange,
     KeyOutcome,
     SeveralKeysError,
+    outlives_client,
     retry_until_loaded,
     steps_of,
 )
@@ -296,6 +303,11 @@ class ChangeAttempt:
         while isinstance(answer, NeedsTask):
             # If new parts are stored, `stack` holds their lock until consensus has answered.
             with ExitStack() as stack:
+                if outlives_client(self._change) and is_client_waiting():
+                    self._prepared = self._result = None
+                    stack.enter_context(
+                        client_check(partial(self._may_write, IS_CLIENT_WAITING.get()))
+                    )
                 result = await self._prepare(answer.current, stack)
                 if result is not None and result.new_value is result.current:
                     # The command only reads, and consensus has already supplied the value.
@@ -306,6 +318,14 @@ class ChangeAttempt:
         if isinstance(answer, CommandError):
             raise answer
         return answer
+
+    def _may_write(self, is_waiting: Callable[[], bool] | None) -> bool:
+        """Return whether a script that has begun may store its parts, or the result just computed.
+
+        Once the client has left, only the prepared result may be written: any other one is based on
+        a later value, which may be what the client has written elsewhere since.
+        """
+        return self._result is self._prepared or is_waiting is None or is_waiting()
 
     def remove_unused_parts(self) -> None:
         """Remove the parts to which the key does not refer, after consensus has answered."""

@@ -191,6 +191,9 @@ def retry_until_loaded(work: Callable[[], T]) -> Generator[MissingError, None, T
 class SteppedChange(ABC):
     """A `KeyChange` that may take long, such as a script, and so runs as a pausable generator."""
 
+    outlives_client = False
+    """Whether the change takes effect once it has begun, even if its client leaves."""
+
     @abstractmethod
     def steps(
         self, document: Document | None, now_ms: int
@@ -205,6 +208,11 @@ class SteppedChange(ABC):
     def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
         """Raise an error: such a change is never called directly, but through `steps_of`."""
         raise AssertionError("this change must be run through `steps_of`")
+
+
+def outlives_client(change: KeyChange) -> bool:
+    """Return whether `change` takes effect once it has begun, even if its client leaves."""
+    return isinstance(change, SteppedChange) and change.outlives_client
 
 
 def steps_of(
@@ -225,6 +233,7 @@ class CombinedChange(SteppedChange):
 
     def __init__(self, changes: Sequence[KeyChange]) -> None:
         self._changes = changes
+        self.outlives_client = all(map(outlives_client, changes))
 
     def __len__(self) -> int:
         return len(self._changes)

@@ -17,6 +17,8 @@ from random import Random
 from typing import Any, Final, Generic, NamedTuple, Self, TypeAlias, TypeVar
 from zlib import crc32
 
+from meshlb.redis.time_slices import in_batches
+
 INLINE_BYTES_MAX: Final = 16 * 1024
 """The size that the elements in the key's own value may reach before they move to parts.
 
@@ -273,20 +275,28 @@ class Elements(dict[bytes, V], Generic[V]):
         if self._unloaded_count <= 0:
             self.load()
 
-    def peek(self, elements: Iterable[bytes]) -> dict[bytes, V | None]:
+    def peek(
+        self, elements: Iterable[bytes], other: "Elements[V] | None" = None
+    ) -> dict[bytes, V | None]:
         """Return the values of the named `elements`, without adding them to this dict.
 
-        The value is None for an element that does not exist.
+        The value is None for an element that does not exist. `other` is another version of this
+        key; if it has the same parts, what it has loaded from them is not looked up again.
         """
         found: dict[bytes, V | None] = {name: self.get(name) for name in elements}
         division = self.division
         if division is not None:
             # Only elements that are not inline, deleted or loaded have to be read from parts.
-            part_by_element = {
-                name: division.part_of(name)
+            unread = [
+                name
                 for name in found
                 if not (name in self or name in division.deleted or name in division.loaded)
-            }
+            ]
+            if other is not None and other.division is not None and other.parts == self.parts:
+                known = other.division.loaded
+                found.update({name: known[name] for name in unread if name in known})
+                unread = [name for name in unread if name not in known]
+            part_by_element = {name: division.part_of(name) for name in unread}
             contents = division.part_contents({*part_by_element.values()})
             found.update((name, contents[part].get(name)) for name, part in part_by_element.items())
         return found
@@ -360,8 +370,10 @@ class Elements(dict[bytes, V], Generic[V]):
         # A key without parts is treated as having one empty part, which covers all hashes.
         division = self.division or Division(PartList([0], [b""]), lambda name: {})
         changed_by_part: dict[bytes, list[bytes]] = {}
-        for name in (*inline, *deleted):
-            changed_by_part.setdefault(division.part_of(name), []).append(name)
+        for batch in in_batches([*inline, *deleted]):
+            yield
+            for name in batch:
+                changed_by_part.setdefault(division.part_of(name), []).append(name)
         parts_to_rewrite = _choose_parts_to_rewrite(changed_by_part, inline)
 
         # Apply the pending changes and deletions to copies of those parts.
@@ -422,6 +434,18 @@ class Elements(dict[bytes, V], Generic[V]):
         # Work out again what is loaded and deleted, now relative to the new list of parts.
         old_division = self.division or Division(NO_PARTS, rewrite.contents.get)
         division = Division(rewrite.after, old_division.find_part)
+        if old_division.is_fully_loaded or self.division is None:
+            # Only the merged elements differ between the old and the new parts. Handling them in
+            # bulk saves finding the part of each element.
+            merged = {*rewrite.merged_elements}
+            division.loaded = {
+                name: value for name, value in old_division.loaded.items() if name not in merged
+            }
+            for new_content in rewrite.contents.values():
+                division.loaded.update(new_content)
+            division.is_fully_loaded = True
+            self.division = division
+            return
         for name in {*self, *old_division.loaded, *old_division.deleted, *rewrite.merged_elements}:
             # This is None if the element's part was not rewritten.
             content = rewrite.contents.get(division.part_of(name))
@@ -431,7 +455,6 @@ class Elements(dict[bytes, V], Generic[V]):
                 division.deleted.add(name)
             elif content is not None and name in content:
                 division.loaded[name] = content[name]
-        division.is_fully_loaded = old_division.is_fully_loaded or self.division is None
         self.division = division
 
 

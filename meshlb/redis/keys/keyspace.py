@@ -24,8 +24,7 @@ consensus, and answers `NeedsTask` if the step has to wait or takes long.
 from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, Self, cast
 
 import trio
@@ -238,9 +237,12 @@ class Keyspace:
         """
         assert isinstance(self.values, TransactionSnapshot)
         is_committed = await self.values.commit()
-        if is_committed:
-            for publication in self.values.publications:
-                self._hub.publish_without_count(publication)
+        if is_committed and self.values.publications:
+            pace = TaskPace()
+            with trio.CancelScope(shield=True):  # The change is made, so all its messages are due.
+                for publication in self.values.publications:
+                    self._hub.publish_without_count(publication)
+                    await pace.yield_if_due()
         return is_committed
 
     async def change_atomically(
@@ -319,14 +321,17 @@ class Keyspace:
         """Return whether `key`, which the transaction has read, has that value."""
         return self.values.read_locally(self._key_prefix + key) == value
 
-    async def load_parts_for(self, step: KeyStep) -> None:
-        """Load the parts of a large key that `step` needs; only within a transaction.
+    async def cache_parts(self, key: bytes, names: Collection[bytes]) -> None:
+        """Load these parts of the large key `key` into the node's cache."""
+        try:
+            await self._parts.fetch(self._stored_key(key), names)
+        except DocumentError as error:
+            raise CommandError(*error.args) from error
 
-        The step is executed and then rolled back, so nothing is changed.
-        """
+    def outlive_client(self) -> None:
+        """Have this transaction commit even if its client leaves; see `TransactionSnapshot`."""
         assert isinstance(self.values, TransactionSnapshot)
-        with self.values.dry_run(), suppress(CommandError):
-            await self._new_attempt(*step).execute(self.values, self.queue)
+        self.values.outlive_client()
 
     async def execute_all_or_nothing(self, plan: CommandPlan) -> Reply:
         """Execute all steps of `plan` in order, or none of them; only within a transaction.
@@ -490,6 +495,9 @@ class Keyspace:
         def capture_document(document: Document | None, now_ms: int) -> KeyOutcome:
             if with_parts and document is not None:
                 _require_all_parts(document.content, now_ms)
+            content = None if document is None else document.content
+            if isinstance(content, Elements) and content.division is not None:
+                content.division.blocks_loop = False  # The caller is a task.
             found[0] = document
             return KeyOutcome(document, None)
 
@@ -559,7 +567,7 @@ class Keyspace:
 
 
 def _require_all_parts(content: Content, now_ms: int) -> None:
-    """Check that all parts of `content` are in memory, and allow loading them without a pause.
+    """Check that all parts of `content` are in memory.
 
     A script can then read the whole key without being restarted.
 
@@ -571,8 +579,6 @@ def _require_all_parts(content: Content, now_ms: int) -> None:
     if isinstance(content, EntryStream):
         content.drop_expired(now_ms // 1_000)  # Expired chunks cannot be fetched.
     content.part_contents(content.parts.names)  # This is called only to raise the error.
-    if isinstance(content, Elements) and content.division is not None:
-        content.division.blocks_loop = False
 
 
 def plan_reply(plan: CommandPlan, replies: Sequence[Reply]) -> Reply:

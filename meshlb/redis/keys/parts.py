@@ -27,9 +27,11 @@ from meshlb.errors import MeshlbError
 from meshlb.redis.keys.document import Document, decode, decode_part, encode, encode_part
 from meshlb.redis.keys.elements import Elements, PartContent, PartRewrite
 from meshlb.redis.keys.list_items import ItemMove, ListItems
+from meshlb.redis.keys.removal import delete, delete_soon
 from meshlb.redis.keys.scores import Ranking
 from meshlb.redis.keys.stream import CHUNK_LIFETIME_S, ChunkName, Entry, EntryStream, NewChunks
-from meshlb.redis.time_slices import for_each_concurrently
+from meshlb.redis.time_slices import TaskPace, for_each_concurrently
+from meshlb.redis.transactions.snapshot import TransactionSnapshot
 
 SWEEP_INTERVAL_S: Final = 300.0
 """The interval between sweeps, which search for parts that no key refers to.
@@ -162,8 +164,9 @@ class Parts:
 
         The majority does not know these parts, so they may be removed even during the partition.
         """
-        self._uncommitted_chunks: dict[bytes, PartContent] | None = None
-        """The chunks that this transaction has stored, by name; None outside a transaction.
+        self._snapshot = values if isinstance(values, TransactionSnapshot) else None
+        self._uncommitted_chunks: dict[bytes, PartContent] = {}
+        """The chunks that this transaction has stored, by name.
 
         They stay out of the cache: if the transaction fails, a chunk with other entries may get the
         same name.
@@ -177,13 +180,11 @@ class Parts:
     @property
     def is_in_transaction(self) -> bool:
         """Whether this instance belongs to a transaction."""
-        return self._uncommitted_chunks is not None
+        return self._snapshot is not None
 
-    def for_transaction(self, values: SharedValues) -> "Parts":
+    def for_transaction(self, values: TransactionSnapshot) -> "Parts":
         """Return an instance with the same cache for the transaction whose snapshot is `values`."""
-        parts = Parts(values, self.cache)
-        parts._uncommitted_chunks = {}
-        return parts
+        return Parts(values, self.cache)
 
     def find(self, name: bytes) -> PartContent | None:
         """Return the content of a part if it is in memory."""
@@ -197,7 +198,10 @@ class Parts:
         found = {name: content for name, content in in_memory.items() if content is not None}
 
         async def fetch_one(name: bytes) -> None:
-            value = await self._values.change(_part_key(owner, name), _read)
+            if self._snapshot is None or isinstance(name, ChunkName):
+                value = await self._values.change(_part_key(owner, name), _read)
+            else:
+                value = await self._snapshot.read_part(_part_key(owner, name))
             if value is not None:
                 found[name] = _content_of(name, value)
                 self.cache.contents.put(name, found[name])
@@ -208,6 +212,7 @@ class Parts:
 
     async def store(self, owner: bytes, new_parts: PartRewrite | ItemMove | NewChunks) -> None:
         """Store new parts of the key `owner`, which will refer to them afterwards."""
+        pace = TaskPace()
 
         async def store_one(name: bytes) -> None:
             content = new_parts.contents[name]
@@ -221,8 +226,12 @@ class Parts:
                 value = encode(Document(EntryStream(b"", tail=content.values()), expires_at_ms))
             else:
                 value = encode_part(owner, content)
-            await self._values.change(_part_key(owner, name), partial(_put_part, name, value))
-            if self._uncommitted_chunks is not None and isinstance(name, ChunkName):
+            if self._snapshot is None or isinstance(name, ChunkName):
+                await self._values.change(_part_key(owner, name), partial(_put_part, name, value))
+            else:
+                self._snapshot.add_part(_part_key(owner, name), value)
+                await pace.yield_if_due()
+            if self._snapshot is not None and isinstance(name, ChunkName):
                 self._uncommitted_chunks[name] = content
             else:
                 self.cache.contents.put(name, content)
@@ -256,8 +265,14 @@ class Parts:
         else:
             names = self._stored_in_minority.intersection(names)
             self._stored_in_minority -= names
+        if self._snapshot is None:
+            delete_soon(self._values, [_part_key(owner, name) for name in names])
+            return
         for name in names:
-            self._values.change_soon(_part_key(owner, name), _delete, _ignore)
+            if isinstance(name, ChunkName):  # Its name can be used again, so it is like any key.
+                self._snapshot.change_soon(_part_key(owner, name), delete, lambda answer: None)
+            else:
+                self._snapshot.remove_part(_part_key(owner, name))
 
     # Unused parts ------------------------------------------------------------------------
 
@@ -301,8 +316,7 @@ class Parts:
                     owner, partial(_referenced_part_keys, owner)
                 )
 
-        for key in orphans.intersection(earlier_orphans):
-            self._values.change_soon(key, _delete, _ignore)
+        delete_soon(self._values, [*orphans.intersection(earlier_orphans)])
         return orphans.difference(earlier_orphans)
 
 
@@ -368,11 +382,3 @@ def _referenced_part_keys(owner: bytes, current: Value | None) -> tuple[Value | 
     if not isinstance(content, Elements | ListItems) or not content.parts.names:
         return current, set()
     return Value(*current), {_part_key(owner, name) for name in content.parts.names}
-
-
-def _delete(current: Value | None) -> tuple[Value | None, None]:
-    return None, None
-
-
-def _ignore(answer: object) -> None:
-    """Ignore the result: if the removal has failed, `Parts.sweep` repeats it later."""

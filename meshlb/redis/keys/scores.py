@@ -153,8 +153,10 @@ class Ranking:
         # If the previous command changed an element after it last used the order, the order still
         # has the score from before that change.
         # `peek` reads scores without loading the elements, and gives None for a missing one.
-        old_scores = {**self._latest_set.peek(changed_names), **(self._latest_set.old_scores or {})}
-        self._move(old_scores, scores.peek(old_scores))
+        previous = self._latest_set
+        noted_scores = previous.old_scores or {}
+        old_scores = {**previous.peek(changed_names - noted_scores.keys()), **noted_scores}
+        self._move(old_scores, scores.peek(old_scores, previous))
 
     def _run_or_defer(
         self, work_id: object, part_count: int, steps: Generator[None, None, None]

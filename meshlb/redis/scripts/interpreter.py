@@ -28,8 +28,11 @@ from meshlb.redis.scripts.limits import (
 )
 from meshlb.redis.scripts.statements import mark_unused_replies
 
-REPLY_OVERHEAD_BYTES: Final = 16
-"""The size that is counted for each value in the reply, in addition to its bytes."""
+REPLY_OVERHEAD_BYTES: Final = 128
+"""The size that is counted for each value in the reply, in addition to its bytes.
+
+It allows a quarter of a million values, which can be converted well within `CPU_S_MAX`.
+"""
 
 PlainReply: TypeAlias = Any
 """A Redis reply, in the form in which it is passed between the node and the script process.

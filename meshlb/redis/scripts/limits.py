@@ -8,8 +8,11 @@ from typing import Final
 INSTRUCTIONS_MAX: Final = 5_000_000
 """The most Lua instructions in one run of a script, which take some 50 ms."""
 
-CALLS_MAX: Final = 20_000
-"""The most Redis commands in one run of a script."""
+CALLS_MAX: Final = 50_000
+"""The most Redis commands in one run of a script.
+
+Laravel calls one for each due job. This many stay within `INSTRUCTIONS_MAX` and `CPU_S_MAX`.
+"""
 
 CALL_BYTES_MAX: Final = 8 * 1024 * 1024
 """The maximum size of a command with its arguments; MSET stores several values of up to 1 MiB."""
@@ -17,8 +20,11 @@ CALL_BYTES_MAX: Final = 8 * 1024 * 1024
 MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit of Lua's memory during a run, including all scripts that are kept compiled."""
 
-REPLY_BYTES_MAX: Final = 4 * 1024 * 1024
-"""The limit for the size of the value that a script returns."""
+REPLY_BYTES_MAX: Final = 32 * 1024 * 1024
+"""The limit for the size of the value that a script returns.
+
+Job queues return all due jobs. This is also as much as a list, their queue, can hold.
+"""
 
 CPU_S_MAX: Final = 2.0
 """The CPU time that one script may take; after that, the kernel ends the process.

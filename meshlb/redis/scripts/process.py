@@ -56,12 +56,22 @@ Beyond it the kernel ends the process, so that a bug which makes it wait forever
 """
 
 DEFERRED_BYTES_MAX: Final = 16 * 1024
-"""The size that deferred commands may reach; beyond it, they are sent without further delay."""
+"""The size of the deferred commands in one message; further ones begin a new batch."""
+
+HELD_BATCHES_BYTES_MAX: Final = 48 * 1024 * 1024
+"""The size of the full batches that are held back; beyond it, they are sent without further delay.
+
+If the script then exceeds a limit, the node has not executed them in vain. So a backlog of jobs
+that is too large is refused quickly. This size covers the jobs that fit into a script's result.
+"""
 
 ARGUMENT_OVERHEAD_BYTES: Final = 16
 """The size that is counted for each argument of a deferred command, in addition to its bytes."""
 
 RECV_BYTES: Final = 64 * 1024
+
+PACKER_BYTES: Final = 1024 * 1024
+"""After a longer message the packer is replaced, because its buffer never shrinks."""
 
 
 class _GoneError(Exception):
@@ -77,7 +87,10 @@ class _Channel:
         self._pack = msgpack.Packer(unicode_errors="replace").pack
 
     def send(self, message: Any) -> None:
-        self._sock.sendall(self._pack(message))
+        packed = self._pack(message)
+        if len(packed) > PACKER_BYTES:
+            self._pack = msgpack.Packer(unicode_errors="replace").pack
+        self._sock.sendall(packed)
 
     def receive(self) -> Any:
         """Return the next message from the node."""
@@ -99,6 +112,9 @@ class _Runner:
         self._deferred: list[list[bytes]] = []
         """The deferred commands that have not been sent to the node yet."""
         self._deferred_bytes = 0
+        self._held_batches: list[list[list[bytes]]] = []
+        """The full batches of deferred commands that come before `_deferred`."""
+        self._held_bytes = 0
 
     def serve(self) -> None:
         """Run the scripts that the node sends, until the node ends."""
@@ -139,14 +155,36 @@ class _Runner:
         if not job:
             return None
         keys, arguments, seed = job
-        return self._lua.run(name, keys, arguments, seed, self._call, self._defer)
+        try:
+            return self._lua.run(name, keys, arguments, seed, self._call, self._defer)
+        except ScriptError as error:
+            if self._held_batches and (error.limit or self._lua.limit_met):
+                self._take_held_batches()
+                self._take_deferred()
+            raise
+        finally:
+            # Also after any other error, because that of an earlier command takes precedence.
+            self._send_held_batches()
 
     def _defer(self, request: list[bytes]) -> None:
         """Queue a command whose reply the script does not need."""
         self._deferred.append(request)
         self._deferred_bytes += sum(map(len, request)) + ARGUMENT_OVERHEAD_BYTES * len(request)
         if self._deferred_bytes > DEFERRED_BYTES_MAX:
-            self._call(None)
+            self._held_bytes += self._deferred_bytes
+            self._held_batches.append(self._take_deferred())
+            if self._held_bytes > HELD_BATCHES_BYTES_MAX:
+                self._send_held_batches()
+
+    def _take_held_batches(self) -> list[list[list[bytes]]]:
+        batches = self._held_batches
+        self._held_batches = []
+        self._held_bytes = 0
+        return batches
+
+    def _send_held_batches(self) -> None:
+        for batch in self._take_held_batches():
+            self._exchange([*batch, None])
 
     def _take_deferred(self) -> list[list[bytes]]:
         deferred = self._deferred
@@ -154,12 +192,14 @@ class _Runner:
         self._deferred_bytes = 0
         return deferred
 
-    def _call(self, request: list[bytes] | None) -> PlainReply:
-        """Send the deferred commands and `request` to the node, and return the reply to `request`.
+    def _call(self, request: list[bytes]) -> PlainReply:
+        """Send the deferred commands and `request` to the node, and return the latter's reply."""
+        self._send_held_batches()
+        return self._exchange([*self._take_deferred(), request])
 
-        If `request` is None, only the deferred commands are sent.
-        """
-        self._channel.send([*self._take_deferred(), request])
+    def _exchange(self, commands: list[list[bytes] | None]) -> PlainReply:
+        """Have the node execute `commands`, and return the reply to the last one."""
+        self._channel.send(commands)
         answer = self._channel.receive()
         if answer is None:  # The node has aborted the script.
             raise ScriptAbortedError

@@ -76,6 +76,9 @@ DEATH_LOG_INTERVAL_S: Final = 10.0
 
 RECV_BYTES: Final = 64 * 1024
 
+LONG_MESSAGE_BYTES: Final = 1024 * 1024
+"""A longer reply is sent to a script's process in pieces, between which other tasks run."""
+
 RedisCall: TypeAlias = Callable[[list[bytes]], Reply]
 """A function that executes a Redis command, given its words; it may raise `CommandError`."""
 
@@ -201,6 +204,21 @@ class _Readable(ExternalWait):
         poll.poll(None if math.isinf(self._timeout_s) else self._timeout_s * 1_000)
 
 
+class _Writable(ExternalWait):
+    """Waits until a process accepts more of a long message."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+
+    async def wait(self) -> None:
+        await trio.lowlevel.wait_writable(self._sock)
+
+    def block(self) -> None:
+        poll = select.poll()
+        poll.register(self._sock, select.POLLOUT)
+        poll.poll()
+
+
 class _Process:
     """One script process, as the node sees it.
 
@@ -217,6 +235,7 @@ class _Process:
             OSError: the machine cannot start a process at present.
         """
         self.has_ended = self.has_abandoned_script = self._has_started = False
+        self._is_within_message = False
         self._sock, child_sock = socket.socketpair()
         paths = [str(Path(meshlb.__file__).parents[1]), *filter(None, sys.path)]
         # The options: keep the working directory off the path, skip `site`, write no bytecode.
@@ -268,17 +287,38 @@ class _Process:
         except OSError as error:
             raise _EndedError from error
 
+    def send_in_pieces(self, message: Any) -> Generator[ExternalWait, None, None]:
+        """Send a message like `send`; if it is long, yield a wait before each piece."""
+        packed = self._pack(message)
+        try:
+            if len(packed) <= LONG_MESSAGE_BYTES:
+                self._sock.sendall(packed)
+                return
+            self._pack = msgpack.Packer(unicode_errors="replace").pack  # Free its grown buffer.
+            unsent = memoryview(packed)
+            while unsent:
+                yield _Writable(self._sock)
+                with suppress(BlockingIOError):
+                    unsent = unsent[self._sock.send(unsent, socket.MSG_DONTWAIT) :]
+                self._is_within_message = bool(unsent)
+        except OSError as error:
+            raise _EndedError from error
+
     def receive(self) -> Any:
         """Return the next message, or `_NO_MESSAGE` if it does not arrive within `SCRIPT_SLICE_S`.
 
         Raises:
             _EndedError: the process has ended, or has sent a malformed message.
         """
+        chunk = b""
+        deadline = time.perf_counter() + SCRIPT_SLICE_S
         try:
             while True:
                 for message in self._unpacker:
                     self._has_started = True
                     return message
+                if chunk and time.perf_counter() > deadline:  # A long message is still arriving.
+                    return _NO_MESSAGE
                 chunk = self._sock.recv(RECV_BYTES)
                 if not chunk:
                     raise _EndedError
@@ -290,6 +330,8 @@ class _Process:
 
     def abandon_script(self) -> None:
         """Abandon the current script, which ends when it next waits for the node."""
+        if self._is_within_message:  # The process would take any notice for the message's rest.
+            self.kill()
         if self.has_ended:
             return
         self.has_abandoned_script = True
@@ -384,7 +426,9 @@ class _Conversation:
                 request = message.pop()
                 if message:
                     yield from self._execute_deferred(message)
-                process.send([None if request is None else self._execute(request)])
+                reply = None if request is None else self._execute(request)
+                for writable in process.send_in_pieces([reply]):
+                    yield from self._pause(writable)
                 if time.perf_counter() > self._slice_started_at + SCRIPT_SLICE_S:
                     yield from self._pause(None)
 
@@ -563,7 +607,7 @@ def _to_plain_reply(reply: Reply) -> Any:
         case MapReply():
             return [_to_plain_reply(item) for pair in reply for item in pair]
         case Sequence() if not isinstance(reply, str):
-            return [_to_plain_reply(item) for item in reply]
+            return [item if type(item) is bytes else _to_plain_reply(item) for item in reply]
     return None
 
 
@@ -575,6 +619,6 @@ def _to_client_reply(answer: Any) -> Reply:
         case dict():
             return ErrorReply(answer["err"])
         case list():
-            return [_to_client_reply(item) for item in answer]
+            return [item if type(item) is bytes else _to_client_reply(item) for item in answer]
     reply: Reply = answer
     return reply

@@ -36,6 +36,12 @@ ATTEMPTS_MAX: Final = 12
 OPTIMISTIC_ATTEMPTS_MAX: Final = 6
 """The number of attempts before a transaction locks its keys, which takes a round trip per key."""
 
+SLOW_ATTEMPT_S: Final = 0.1
+"""A transaction whose commands take this long locks its keys after its first conflict.
+
+On keys that others change, such as a job queue's, it would lose every further optimistic attempt.
+"""
+
 COMBINED_ATTEMPTS_MAX: Final = 2
 """The number of attempts for pipelined requests that are combined only for speed."""
 
@@ -92,6 +98,7 @@ async def run_transaction(
     keys = [*keys]
     async with AsyncExitStack() as stack:
         is_queued = False
+        is_slow = False
         for attempt in range(attempts_max):
             # After a conflict, or if a queue for these keys exists already, wait for this node's
             # other transactions on the keys instead of competing with them.
@@ -100,10 +107,12 @@ async def run_transaction(
                 is_queued = True
 
             snapshot = keyspace.begin()
-            locks_keys = attempt >= OPTIMISTIC_ATTEMPTS_MAX
+            locks_keys = is_slow or attempt >= OPTIMISTIC_ATTEMPTS_MAX
             try:
                 await snapshot.read_and_check_watched(keys, watched or {}, lock_keys=locks_keys)
+                started_at = trio.current_time()
                 result = await work(snapshot)
+                is_slow = is_slow or trio.current_time() > started_at + SLOW_ATTEMPT_S
             except BaseException:
                 snapshot.abort()
                 raise

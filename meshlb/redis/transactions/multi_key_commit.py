@@ -6,7 +6,8 @@ commit. Then it has the members agree on one more value, the commit's decision. 
 values are in force, and the intents are replaced with them in the background.
 
 A node that finds an intent asks for the decision. If there is none for some time, because the
-committing node has failed, it aborts the commit.
+committing node has failed, it aborts the commit. A commit with many parts of large keys to store
+renews its intents meanwhile, by giving them a new id.
 
 Commands read values through `Commits`, which resolves write intents, so they never see one.
 
@@ -16,10 +17,13 @@ returns the very object that it was given, it is a read. A `Ballot` is the versi
 
 from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
 
+import os
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import field
 from functools import partial
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgpack
@@ -37,12 +41,14 @@ from meshlb.core.consensus.value import (
     T,
     Value,
     VersionedAnswer,
+    client_check,
 )
 from meshlb.errors import MeshlbError, RedisLimit, ValuesError
 from meshlb.logs.bugs import report_bug
 from meshlb.net.callbacks import answer_of, await_callbacks
 from meshlb.net.containment import Contained, keep_running
 from meshlb.records import dataclass
+from meshlb.redis.keys.removal import delete_soon
 from meshlb.redis.keys.value_layer import ValueLayer
 from meshlb.wire.values import is_past
 
@@ -64,6 +70,15 @@ A client's key begins with its database's number, and no database has this numbe
 
 UNDECIDED_S_MAX: Final = 3.0
 """How long a node waits for the decision on a write intent before it aborts the commit."""
+
+RENEW_EVERY_S: Final = UNDECIDED_S_MAX / 4
+"""How often a commit renews its write intents while it stores parts, so that nobody aborts it."""
+
+RENEWALS_MAX: Final = 40
+"""The most renewals of one commit, which last half a minute. Then waiting clients may abort it."""
+
+PARTS_PER_BATCH: Final = 64
+"""The number of parts that a commit stores at a time. Other clients' writes queue behind them."""
 
 ABORTED_TTL_S: Final = 3600
 """How long the decision on a commit that was aborted is kept.
@@ -129,6 +144,17 @@ class _ChangeRequest:
     """Returns whether the client still waits, so that the change may be made; None to make it
     anyway.
     """
+
+
+@dataclass(slots=True)
+class _PreparedCommit:
+    """What the first phase of a commit has stored."""
+
+    commit_id: bytes
+    """The id in its write intents, which changes with each renewal."""
+    keys: Sequence[bytes]
+    """The keys that may hold one of its write intents."""
+    part_keys: list[bytes] = field(default_factory=list)
 
 
 _CONFLICTS: Final = (ChangedError, _UndecidedError)
@@ -320,7 +346,11 @@ class Commits(ValueLayer[SharedValues]):
         return {key: VersionedAnswer(await self.change(key, lock), None) for key in sorted(keys)}
 
     async def commit(
-        self, commit_id: bytes, read_set: _ReadSet, new_values: Mapping[bytes, Value | None]
+        self,
+        commit_id: bytes,
+        read_set: _ReadSet,
+        new_values: Mapping[bytes, Value | None],
+        new_parts: Mapping[bytes, Value] = MappingProxyType({}),
     ) -> bool:
         """Write the values in `new_values` atomically, unless a key in `read_set` has changed.
 
@@ -329,6 +359,7 @@ class Commits(ValueLayer[SharedValues]):
             read_set: all keys that the transaction has read, as `fetch` or `lock_and_read` returned
                 them.
             new_values: the new values for some of these keys; None deletes a key.
+            new_parts: values under unused keys, to which only the new values refer.
 
         Returns:
             Whether the commit has succeeded; otherwise nothing was changed.
@@ -346,26 +377,82 @@ class Commits(ValueLayer[SharedValues]):
         if not changed and not locked:
             # A single read is atomic anyway; several reads have to be validated.
             return len(only_read) == 1 or await self._are_unchanged(commit_id, only_read, read_set)
-        if len(read_set) == 1 and not locked:
+        if len(read_set) == 1 and not locked and not new_parts:
             return await self._compare_and_set(commit_id, read_set, changed)
 
-        # First phase: write the intents, and then validate the keys that were only read.
-        keys_with_intents = [*{*changed, *locked}]
+        # First phase: write the intents, store the parts, and validate the keys that were only
+        # read. The intents come first, so that a commit which loses has stored nothing in vain.
+        prepared = _PreparedCommit(commit_id, [*{*changed, *locked}])
         try:
             intents = {
                 key: _pack_intent(_WriteIntent(commit_id, read_set[key].answer, value))
                 for key, value in changed.items()
             }
             is_prepared = await self._compare_and_set(commit_id, read_set, intents)
-            is_prepared = is_prepared and await self._are_unchanged(commit_id, only_read, read_set)
+            is_prepared = (
+                is_prepared
+                and await self._store_parts(prepared, new_parts, has_locked=bool(locked))
+                and await self._are_unchanged(prepared.commit_id, only_read, read_set)
+            )
         except ValuesError:
-            self.release_intents_soon(commit_id, keys_with_intents, is_committed=False)
+            self._clean_up(prepared, is_committed=False)
             raise
 
         # Second phase: record the decision.
-        is_committed = is_prepared and await self._record_success(commit_id)
-        self.release_intents_soon(commit_id, keys_with_intents, is_committed=is_committed)
+        is_committed = is_prepared and await self._record_success(prepared.commit_id)
+        self._clean_up(prepared, is_committed=is_committed)
         return is_committed
+
+    def _clean_up(self, prepared: _PreparedCommit, *, is_committed: bool) -> None:
+        """Start to remove what a commit has stored and no longer needs, now that it is decided."""
+        self.release_intents_soon(prepared.commit_id, prepared.keys, is_committed=is_committed)
+        if not is_committed:
+            delete_soon(self, prepared.part_keys)
+
+    async def _store_parts(
+        self, prepared: _PreparedCommit, parts: Mapping[bytes, Value], *, has_locked: bool
+    ) -> bool:
+        """Store `parts` in batches; return False if the commit has lost an intent meanwhile."""
+        keys = [*parts]
+        # Others have waited for a lock since before the transaction's commands ran.
+        renew_at = trio.current_time() + (0 if has_locked else RENEW_EVERY_S)
+        renewals_left = RENEWALS_MAX
+        for start in range(0, len(keys), PARTS_PER_BATCH):
+            if len(keys) > PARTS_PER_BATCH and renewals_left and trio.current_time() >= renew_at:
+                renew_at = trio.current_time() + RENEW_EVERY_S
+                renewals_left -= 1
+                if not await self._renew_intents(prepared):
+                    return False
+            batch = keys[start : start + PARTS_PER_BATCH]
+            prepared.part_keys += batch
+            await self._run_all(
+                [partial(self._values.change_soon, key, partial(_put, parts[key])) for key in batch]
+            )
+        return True
+
+    async def _renew_intents(self, prepared: _PreparedCommit) -> bool:
+        """Give a commit and its write intents a new id; return False if an intent is gone.
+
+        Every release waits `UNDECIDED_S_MAX` for each id, so older nodes honour a renewal too.
+        """
+        old_id = prepared.commit_id
+        new_id = prepared.commit_id = os.urandom(len(old_id))
+
+        def renew(current: Value | None) -> tuple[Value | None, bool]:
+            if current is not None and current.data.startswith(_INTENT_PREFIX):
+                intent = _unpack_intent(current)
+                if intent.commit_id == old_id:
+                    return _pack_intent(intent._replace(commit_id=new_id)), True
+            return current, False
+
+        is_renewed = False
+        try:
+            calls = [partial(self._values.change_soon, key, renew) for key in prepared.keys]
+            is_renewed = await self._run_all(calls) is not None
+        finally:
+            if not is_renewed:  # Some intents may still have the old id.
+                self.release_intents_soon(old_id, prepared.keys, is_committed=False)
+        return is_renewed
 
     async def change_atomically(
         self, commit_id: bytes, changes: Mapping[bytes, Change[Any]]
@@ -410,13 +497,10 @@ class Commits(ValueLayer[SharedValues]):
     async def _record_success(self, commit_id: bytes) -> bool:
         """Record that a commit has succeeded; return False if another node has aborted it first."""
         # Do so even if the client has left: others wait for the decision, and write after it.
-        token = IS_CLIENT_WAITING.set(None)
-        try:
+        with client_check(None):
             decision = await self._values.change(
                 DECISION_PREFIX + commit_id, self._decision_change(_COMMITTED)
             )
-        finally:
-            IS_CLIENT_WAITING.reset(token)
         return decision.data == _COMMITTED
 
     async def _compare_and_set(
@@ -530,6 +614,10 @@ class Commits(ValueLayer[SharedValues]):
 def _read(current: Value | None) -> tuple[Value | None, Value | None]:
     """Answer with the value and leave it unchanged; this is the `Change` of a plain read."""
     return current, current
+
+
+def _put(value: Value, current: Value | None) -> tuple[Value | None, None]:
+    return value, None
 
 
 def _pack_intent(intent: _WriteIntent) -> Value:

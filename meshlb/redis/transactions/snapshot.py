@@ -3,16 +3,30 @@
 A snapshot records what the transaction reads, and buffers its writes until `commit`. It has the
 interface `SharedValues`, so commands work the same way inside and outside a transaction. There, a
 `Change` is a function from a key's value to (its new value, an answer for the caller).
+
+The parts of large keys (see `keys.elements`) are in neither the read set nor the write set. They
+never change, and nobody finds a new one before its key refers to it. So new parts are simply stored
+before the commit's decision, and replaced ones are deleted after it.
 """
 
 import os
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, Self
 
 from meshlb.core.consensus.ballots import ZERO
-from meshlb.core.consensus.value import Ballot, Change, Resolve, T, Value, VersionedAnswer
+from meshlb.core.consensus.value import (
+    IS_CLIENT_WAITING,
+    Ballot,
+    Change,
+    Resolve,
+    T,
+    Value,
+    VersionedAnswer,
+    client_check,
+)
 from meshlb.errors import MeshlbError
+from meshlb.redis.keys.removal import delete_soon
 from meshlb.redis.keys.value_layer import ValueLayer
 from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.time_slices import for_each_concurrently
@@ -46,10 +60,6 @@ class KeyVersion(NamedTuple):
         return is_forgotten or self == before
 
 
-class _TriedError(Exception):
-    """Raised by `dry_run` to roll back the changes of its block."""
-
-
 class TransactionSnapshot(ValueLayer[Commits]):
     """The values of one attempt of a transaction.
 
@@ -70,23 +80,63 @@ class TransactionSnapshot(ValueLayer[Commits]):
         """
         self._deleted: list[bytes] = []
         """The keys named in a DEL, for `delete_hidden` after the commit."""
+        self._new_parts: dict[bytes, Value] = {}
+        self._replaced_parts: list[bytes] = []
+        self._reads_of_script: int | None = None
+        """The size of `read_set` at the last call of `outlive_client`."""
         self.read_set: dict[bytes, VersionedAnswer[Value | None]] = {}
         self.write_set: dict[bytes, Value | None] = {}
         self.publications: list[Publication] = []
 
     async def commit(self) -> bool:
         """Commit all changes atomically; return False after a conflict with another writer."""
+        # A key that was read later may hold what the client has written elsewhere since it left.
+        outlives_client = self._reads_of_script == len(self.read_set)
         deferred = self._deferred_changes
         self._deferred_changes = []
         await self.read([key for key, _ in deferred])
         for key, change in deferred:
             self._apply_change(key, change)
 
-        is_committed = await self._values.commit(self._commit_id, self.read_set, self.write_set)
+        with client_check(None if outlives_client else IS_CLIENT_WAITING.get()):
+            is_committed = await self._values.commit(
+                self._commit_id, self.read_set, self.write_set, self._new_parts
+            )
         if is_committed:
             for key in self._deleted:
                 self._values.delete_hidden(key)
+            # The majority may override a commit of a minority, and then needs the old parts.
+            if self.is_final:
+                delete_soon(self._values, self._replaced_parts)
         return is_committed
+
+    def outlive_client(self) -> None:
+        """Commit even if the client leaves, for a script that has begun while the client waited.
+
+        That undoes no later write of the client, as the commit fails if one of the keys changes.
+        """
+        self._reads_of_script = len(self.read_set)
+
+    async def read_part(self, key: bytes) -> Value | None:
+        """Return the part that is stored under `key`, or None if another writer has removed it."""
+        if key in self._new_parts:
+            return self._new_parts[key]
+        if key in self.read_set:
+            return self.read_set[key].answer
+        fetched = await self._values.fetch(key)
+        if fetched.answer is None:
+            # With a second key in the read set, `commit` checks whether the owner is outdated.
+            self.read_set[key] = fetched
+        return fetched.answer
+
+    def add_part(self, key: bytes, value: Value) -> None:
+        """Have the commit store a new part under `key`."""
+        self._new_parts[key] = value
+
+    def remove_part(self, key: bytes) -> None:
+        """Have the part under `key` deleted after the commit, or never stored if it is new."""
+        if self._new_parts.pop(key, None) is None:
+            self._replaced_parts.append(key)
 
     def delete_hidden(self, key: bytes) -> None:
         """Have the commit delete `key` even if it only seems expired.
@@ -96,17 +146,12 @@ class TransactionSnapshot(ValueLayer[Commits]):
         self._deleted.append(key)
 
     @contextmanager
-    def dry_run(self) -> Iterator[None]:
-        """Run a block as a dry run: roll back all its changes, but keep what it has read."""
-        with suppress(_TriedError), self.rollback_on_error():
-            yield
-            raise _TriedError
-
-    @contextmanager
     def rollback_on_error(self) -> Iterator[None]:
         """Roll back all changes and publications that are made within the block if it fails."""
         saved_writes = self.write_set.copy()
         saved_deferred = [*self._deferred_changes]
+        saved_parts = self._new_parts.copy()
+        replaced_count = len(self._replaced_parts)
         publication_count = len(self.publications)
         deleted_count = len(self._deleted)
         try:
@@ -114,6 +159,8 @@ class TransactionSnapshot(ValueLayer[Commits]):
         except BaseException:
             self.write_set = saved_writes
             self._deferred_changes = saved_deferred
+            self._new_parts = saved_parts
+            del self._replaced_parts[replaced_count:]
             del self.publications[publication_count:]
             del self._deleted[deleted_count:]
             raise

@@ -220,7 +220,8 @@ def _with_scores(items: Sequence[ScoredElement]) -> MapReply:
 
 def _remove_items(scores: Scores, items: Sequence[ScoredElement]) -> int:
     members = [member for _, member in items]
-    scores.load(members)
+    # Most of a set, such as a backlog of jobs, is loaded faster by whole parts than by names.
+    scores.load(None if 2 * len(members) > len(scores) else members)
     # Releases up to 0.8.0 could store too low a count, which must not get the key deleted.
     scores.verify_count()
     return remove_all(scores, members)

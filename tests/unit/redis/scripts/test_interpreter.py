@@ -77,7 +77,7 @@ def test_a_reply_ignores_the_metatable_of_its_table() -> None:
     [
         (f"for i = 1, {2 * INSTRUCTIONS_MAX} do end", "too long"),
         (f"local s = ('x'):rep({CALL_BYTES_MAX // 4}) redis.call('x', s, s, s, s)", "at most"),
-        (f"return ('x'):rep({REPLY_BYTES_MAX})", "too large"),
+        (f"local s = ('x'):rep({REPLY_BYTES_MAX // 4}) return {{s, s, s, s}}", "too large"),
         ("return " + "{" * (DEPTH_MAX + 2) + "}" * (DEPTH_MAX + 2), "too large"),
     ],
     ids=["steps", "command", "reply", "depth"],
