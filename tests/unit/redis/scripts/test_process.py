@@ -11,7 +11,12 @@ from typing import Any
 import msgpack
 import pytest
 
-from meshlb.redis.scripts.process import DEFERRED_BYTES_MAX, LUA_BYTES_MAX, PROCESS_BYTES_MAX
+from meshlb.redis.scripts.process import (
+    DEFERRED_BYTES_MAX,
+    HELD_BATCHES_BYTES_MAX,
+    LUA_BYTES_MAX,
+    PROCESS_BYTES_MAX,
+)
 
 
 class Node:
@@ -101,3 +106,13 @@ def test_posted_commands_are_sent_once_they_exceed_their_limit(node: Node) -> No
 def test_the_memory_of_the_process_is_limited_by_the_kernel(node: Node) -> None:
     assert node.say([b"name", [], [], 0]) is None
     assert resource.prlimit(node.process.pid, resource.RLIMIT_AS) == (PROCESS_BYTES_MAX,) * 2
+
+
+def test_held_commands_are_dropped_at_a_limit_unless_they_take_too_much_memory(node: Node) -> None:
+    script = b"local s = ('x'):rep(2^20) for i = 1, ARGV[1] + 0 do redis.call(s) end while 1 do end"
+    fitting = HELD_BATCHES_BYTES_MAX // 2**20 - 1
+    assert node.say([b"name", [], [b"%d" % fitting], 0]) is None
+    ending = node.say(script)
+    assert (ending.keys(), ending["limit"]) == ({"error", "limit"}, "script_instructions")
+    assert len(node.say([b"name", [], [b"%d" % (fitting + 1)], 0])) == 2, "a command, and None"
+    assert "error" in node.say(None)

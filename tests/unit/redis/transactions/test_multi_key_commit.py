@@ -74,3 +74,53 @@ async def test_a_reader_waits_for_a_claim_until_it_counts_as_abandoned(autojump_
     assert early.cancelled_caught
     with trio.fail_after(UNDECIDED_S_MAX):
         assert (await reader.fetch(b"k")).answer is None
+
+
+class SlowParts(ValuesInMemory):
+    """Takes a second for each change of a key that begins with `part`."""
+
+    def change_soon(
+        self,
+        key: bytes,
+        change: Change[T],
+        take: Callable[[T | Exception], None],
+        *,
+        since: Ballot | None = None,
+        resolve: Resolve | None = None,
+    ) -> None:
+        change_now = super().change_soon
+
+        async def change_later() -> None:
+            await trio.sleep(1 if key.startswith(b"part") else 0)
+            change_now(key, change, take, since=since, resolve=resolve)
+
+        trio.lowlevel.spawn_system_task(change_later)
+
+
+@pytest.mark.parametrize(
+    ("renewals_max", "is_committed"), [(commits.RENEWALS_MAX, True), (1, False)]
+)
+async def test_a_waiting_node_aborts_a_commit_with_many_parts_only_after_its_last_renewal(
+    renewals_max: int, is_committed: bool, monkeypatch: pytest.MonkeyPatch, autojump_clock
+) -> None:
+    monkeypatch.setattr(commits, "RENEWALS_MAX", renewals_max)
+    autojump_clock.autojump_threshold = 0.001  # Changes take a callback, which must come first.
+    monkeypatch.setattr(commits, "PAUSE_S_MAX", 0.5)
+    values = SlowParts()
+    snapshot = TransactionSnapshot(Commits(values))
+    await snapshot.change(b"k", lambda present: (VALUE, None))
+    part_count = 8 * commits.PARTS_PER_BATCH
+    for number in range(part_count):
+        snapshot.add_part(b"part %d" % number, VALUE)
+
+    async def read_at_another_node() -> None:
+        await trio.sleep(0.5)
+        assert (await Commits(values).fetch(b"k")).answer == (VALUE if is_committed else None)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(read_at_another_node)
+        assert await snapshot.commit() == is_committed
+    await trio.sleep(60)
+    assert sum(key.startswith(b"part") for key in values.stored) == (
+        part_count if is_committed else 0
+    )

@@ -1,0 +1,43 @@
+"""What an operator sees when the Redis port refuses something for a limit."""
+
+import json
+
+import pytest
+from redis import RedisError
+
+from meshlb.core.consensus.value import VALUE_BYTES_MAX
+from tests.peers.conftest import StartMesh
+from tests.peers.harness.child import wait_until
+
+METRIC = "meshlb_redis_beyond_limits_total"
+
+
+def test_refusals_are_counted_logged_once_and_in_the_status(start_values: StartMesh) -> None:
+    mesh = start_values(size=1, redis='max_total = "1MiB"\nmax_value = "64KiB"')
+    (node,) = mesh.nodes
+    client = mesh.redis(node)
+    for size_bytes in (100_000, VALUE_BYTES_MAX):
+        with pytest.raises(RedisError, match="at most"):
+            client.set("secret key", "secret".ljust(size_bytes))
+    filling = client.pipeline(transaction=False)
+    for number in range(30):
+        filling.set(f"secret {number}", "x" * 50_000)
+    errors = [reply for reply in filling.execute(raise_on_error=False) if reply is not True]
+
+    assert node.metric(METRIC, limit="value") == 2
+    assert node.metric(METRIC, limit="store") == len(errors) > 0
+    expected = {
+        "bytes in a Redis value or element": 64 * 1024,
+        "bytes of values of Redis clients": 1024 * 1024,
+    }
+
+    def shown() -> dict[str, int]:
+        return {limit["limit"]: limit["most"] for limit in node.status()["limits"]}
+
+    def logged() -> list[str]:
+        lines = [line for line in node.output().splitlines() if '"event": "limit reached' in line]
+        return sorted(json.loads(line)["limit"] for line in lines)
+
+    wait_until(lambda: shown() == expected, "the status has both limits")
+    wait_until(lambda: logged() == sorted(expected), "the log has each limit once")
+    assert "secret key" not in node.output() + json.dumps(node.status())
