@@ -58,7 +58,7 @@ _ROWS: Final = {
     RedisLimit.COLLECTION: (
         "parts of a Redis collection",
         PARTS_MAX,
-        "a list takes no more items at about 32 MiB, and a hash or set at about 64 MiB",
+        "a list, hash or set of 32 to 64 MiB takes no more elements",
     ),
     RedisLimit.STORE: ("bytes of values of Redis clients", 0, "writes are refused"),
     RedisLimit.REQUEST: ("bytes in a Redis request", connection.REQUEST_BYTES_MAX, _DISCONNECTED),

@@ -295,7 +295,7 @@ class _ContinueInTask(ExternalWait):
 class _SingleKeyScript(SteppedChange):
     """The run of a script with a single key, as one atomic change of that key."""
 
-    outlives_client = True
+    is_script = True
 
     def __init__(self, invocation: _Invocation) -> None:
         self._invocation = invocation

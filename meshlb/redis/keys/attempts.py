@@ -20,6 +20,8 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
+import trio
+
 from meshlb.core.consensus.value import (
     IS_CLIENT_WAITING,
     SharedValues,
@@ -34,7 +36,7 @@ from meshlb.redis.keys.changes import (
     KeyChange,
     KeyOutcome,
     SeveralKeysError,
-    outlives_client,
+    is_script,
     retry_until_loaded,
     steps_of,
 )
@@ -61,6 +63,12 @@ PREPARE_TRIES_MAX: Final = 4
 """The most times that a task prepares a result, while other writers keep invalidating it.
 
 After that, consensus computes the change itself, however long that takes.
+"""
+
+SLOW_ATTEMPT_S: Final = 0.1
+"""A script or a transaction that takes this long, and then loses to another writer, locks its keys.
+
+On keys that others change, such as a job queue's, it would lose every further optimistic attempt.
 """
 
 BULK_WRITE_FACTOR: Final = 3
@@ -193,8 +201,7 @@ class ChangeAttempt:
                 # Missing parts always need a task. A script or a split is left to a task only
                 # while tries remain; after that, the split is skipped.
                 if isinstance(need, MissingError) or (may_defer and need is not None):
-                    is_script = isinstance(need, ExternalWait)
-                    return current, NeedsTask(current, is_script)
+                    return current, NeedsTask(current, is_script=isinstance(need, ExternalWait))
                 now = time.thread_time()
                 deadline = deadline or now + TIME_SLICE_S_MAX
                 if may_defer and now > deadline:
@@ -256,7 +263,8 @@ class ChangeAttempt:
         # new value together, and may need the space that a split frees. `may_divide` says that the
         # releases of all members can read parts.
         may_split = self._parts.may_divide and (self._parts.is_in_transaction or not keeps_content)
-        if may_split and _needs_split(value, content, current):
+        room_bytes = self._parts.inline_room_bytes(self.key)
+        if may_split and _needs_split(value, content, current, room_bytes):
             yield _NeedsSplit(content)
             value = None  # Elements may have moved to parts, so the document is encoded again.
         return _ChangeResult(
@@ -303,17 +311,24 @@ class ChangeAttempt:
         while isinstance(answer, NeedsTask):
             # If new parts are stored, `stack` holds their lock until consensus has answered.
             with ExitStack() as stack:
-                if outlives_client(self._change) and is_client_waiting():
+                if is_script(self._change) and is_client_waiting():
                     self._prepared = self._result = None
                     stack.enter_context(
                         client_check(partial(self._may_write, IS_CLIENT_WAITING.get()))
                     )
+                started_at = trio.current_time()
                 result = await self._prepare(answer.current, stack)
+                is_slow = trio.current_time() > started_at + SLOW_ATTEMPT_S
                 if result is not None and result.new_value is result.current:
                     # The command only reads, and consensus has already supplied the value.
                     return result.outcome
                 self._prepared = result
                 answer = await values.change(self.key, self)
+            # Only a transaction can lock the key. The lock holds the value twice, for which a long
+            # string has no room.
+            has_parts = result is None or bool(result.parts_before.names)
+            if is_script(self._change) and is_slow and has_parts and isinstance(answer, NeedsTask):
+                answer = SeveralKeysError()
         self.remove_unused_parts()
         if isinstance(answer, CommandError):
             raise answer
@@ -452,7 +467,9 @@ def _encode_if_fits(document: Document) -> Value | None:
         return None
 
 
-def _needs_split(value: Value | None, elements: _Divisible, current: Value | None) -> bool:
+def _needs_split(
+    value: Value | None, elements: _Divisible, current: Value | None, room_bytes: int
+) -> bool:
     """Return whether the key's value has grown so large that elements should move to parts.
 
     A change that adds many elements at a time may leave more of them in the value. Otherwise nearly
@@ -462,6 +479,7 @@ def _needs_split(value: Value | None, elements: _Divisible, current: Value | Non
         value: the value after the change; None if it is too large to be encoded.
         elements: the content after the change.
         current: the value before the change.
+        room_bytes: the size that the value must not exceed in any case.
     """
     if value is None:
         return True
@@ -471,7 +489,7 @@ def _needs_split(value: Value | None, elements: _Divisible, current: Value | Non
     if current is not None and elements.parts.names:
         added_bytes = max(0, len(value.data) - len(current.data))
         size_bytes_max += BULK_WRITE_FACTOR * added_bytes
-    return len(value.data) > size_bytes_max
+    return len(value.data) > min(size_bytes_max, room_bytes)
 
 
 def _parts_of(document: Document | None) -> _AnyPartList:

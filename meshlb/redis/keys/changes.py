@@ -30,7 +30,7 @@ class CommandError(RefusalError):
 
 
 class SeveralKeysError(CommandError):
-    """A change concerns other keys as well, so it needs a transaction."""
+    """A change needs a transaction: it concerns other keys as well, or has to lock its key."""
 
     def __init__(self) -> None:
         super().__init__("ERR this command affects several keys, which is not supported here")
@@ -191,8 +191,8 @@ def retry_until_loaded(work: Callable[[], T]) -> Generator[MissingError, None, T
 class SteppedChange(ABC):
     """A `KeyChange` that may take long, such as a script, and so runs as a pausable generator."""
 
-    outlives_client = False
-    """Whether the change takes effect once it has begun, even if its client leaves."""
+    is_script = False
+    """Whether the change consists of scripts, which outlive their client once they have begun."""
 
     @abstractmethod
     def steps(
@@ -210,9 +210,9 @@ class SteppedChange(ABC):
         raise AssertionError("this change must be run through `steps_of`")
 
 
-def outlives_client(change: KeyChange) -> bool:
-    """Return whether `change` takes effect once it has begun, even if its client leaves."""
-    return isinstance(change, SteppedChange) and change.outlives_client
+def is_script(change: KeyChange) -> bool:
+    """Return whether `change` is a script, or a combination of scripts."""
+    return isinstance(change, SteppedChange) and change.is_script
 
 
 def steps_of(
@@ -233,7 +233,7 @@ class CombinedChange(SteppedChange):
 
     def __init__(self, changes: Sequence[KeyChange]) -> None:
         self._changes = changes
-        self.outlives_client = all(map(outlives_client, changes))
+        self.is_script = all(map(is_script, changes))
 
     def __len__(self) -> int:
         return len(self._changes)

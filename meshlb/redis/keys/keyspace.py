@@ -328,6 +328,12 @@ class Keyspace:
         except DocumentError as error:
             raise CommandError(*error.args) from error
 
+    @property
+    def can_lock_keys(self) -> bool:
+        """Whether the values that this transaction has read are small enough to be locked."""
+        assert isinstance(self.values, TransactionSnapshot)
+        return self.values.can_lock_keys
+
     def outlive_client(self) -> None:
         """Have this transaction commit even if its client leaves; see `TransactionSnapshot`."""
         assert isinstance(self.values, TransactionSnapshot)

@@ -19,10 +19,16 @@ END_BYTES_MAX: Final = 2 * 1024
 """The size of the items that stay in the key's value, at each end, when others move to parts."""
 
 PART_BYTES_MAX: Final = 8 * 1024
-"""The size of the items in one part, unless a single item is larger.
+"""The size of the items in one part, except for a larger item or `BULK_BYTES`.
 
 A pop may move a part's items back into the key's value. That value then still has space to spare,
 so the items do not move back and forth.
+"""
+
+BULK_BYTES: Final = 256 * 1024
+"""If more than this moves to parts at once, they are twice as large.
+
+That halves the writes for a backlog of jobs, and lets the list take all that a sorted set holds.
 """
 
 ITEM_OVERHEAD_BYTES: Final = 4
@@ -238,11 +244,12 @@ def _split_into_parts(
 ) -> Generator[None, None, dict[bytes, PartContent]]:
     """Return `items` split into parts, by their new names; yield after each part."""
     parts: dict[bytes, PartContent] = {}
+    part_bytes = PART_BYTES_MAX * (2 if sum(map(len, items)) > BULK_BYTES else 1)
     start = 0
     while start < len(items):
         # No part can hold more items than this, even if they are empty.
-        candidates = items[start : start + PART_BYTES_MAX // ITEM_OVERHEAD_BYTES]
-        count = max(1, _count_within(PART_BYTES_MAX, candidates))
+        candidates = items[start : start + part_bytes // ITEM_OVERHEAD_BYTES]
+        count = max(1, _count_within(part_bytes, candidates))
         parts[new_name()] = dict(enumerate(items[start : start + count]))
         start += count
         yield

@@ -22,7 +22,7 @@ import trio
 
 from meshlb.bounded import UNUSED_S, RecentCache
 from meshlb.cache_budget import budget
-from meshlb.core.consensus.value import SharedValues, Value
+from meshlb.core.consensus.value import VALUE_BYTES_MAX, SharedValues, Value
 from meshlb.errors import MeshlbError
 from meshlb.redis.keys.document import Document, decode, decode_part, encode, encode_part
 from meshlb.redis.keys.elements import Elements, PartContent, PartRewrite
@@ -63,6 +63,9 @@ RANKED_ELEMENTS_MAX: Final = 1_000_000
 
 Beyond it the least recently used order is dropped, and computed again when it is needed.
 """
+
+SPLIT_VALUE_BYTES: Final = 128 * 1024
+"""More than any key's value takes after a split: the list of its parts, and a few elements."""
 
 PART_KEY_PREFIX: Final = b"\x40"
 """The first byte of the stored key of a part. A client's key begins with its database's number."""
@@ -181,6 +184,16 @@ class Parts:
     def is_in_transaction(self) -> bool:
         """Whether this instance belongs to a transaction."""
         return self._snapshot is not None
+
+    def inline_room_bytes(self, owner: bytes) -> int:
+        """Return the size beyond which even a bulk write must not leave the value of `owner`.
+
+        A transaction stores the old and the new value together, also a later one on this key.
+        """
+        room_bytes = VALUE_BYTES_MAX - SPLIT_VALUE_BYTES
+        if self._snapshot is None:
+            return room_bytes
+        return min(room_bytes, self._snapshot.room_for_new_value(owner))
 
     def for_transaction(self, values: TransactionSnapshot) -> "Parts":
         """Return an instance with the same cache for the transaction whose snapshot is `values`."""

@@ -23,7 +23,7 @@ MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
 REPLY_BYTES_MAX: Final = 32 * 1024 * 1024
 """The limit for the size of the value that a script returns.
 
-Job queues return all due jobs. This is also as much as a list, their queue, can hold.
+Job queues return all due jobs. The node and the script's process each hold them a few times.
 """
 
 CPU_S_MAX: Final = 2.0

@@ -18,6 +18,7 @@ from typing import Final, TypeAlias, TypeVar, cast
 import trio
 
 from meshlb.errors import RedisLimit, ValuesError
+from meshlb.redis.keys.attempts import SLOW_ATTEMPT_S
 from meshlb.redis.keys.changes import (
     CombinedChange,
     CommandError,
@@ -35,12 +36,6 @@ ATTEMPTS_MAX: Final = 12
 
 OPTIMISTIC_ATTEMPTS_MAX: Final = 6
 """The number of attempts before a transaction locks its keys, which takes a round trip per key."""
-
-SLOW_ATTEMPT_S: Final = 0.1
-"""A transaction whose commands take this long locks its keys after its first conflict.
-
-On keys that others change, such as a job queue's, it would lose every further optimistic attempt.
-"""
 
 COMBINED_ATTEMPTS_MAX: Final = 2
 """The number of attempts for pipelined requests that are combined only for speed."""
@@ -98,7 +93,7 @@ async def run_transaction(
     keys = [*keys]
     async with AsyncExitStack() as stack:
         is_queued = False
-        is_slow = False
+        locks_early = False
         for attempt in range(attempts_max):
             # After a conflict, or if a queue for these keys exists already, wait for this node's
             # other transactions on the keys instead of competing with them.
@@ -107,17 +102,18 @@ async def run_transaction(
                 is_queued = True
 
             snapshot = keyspace.begin()
-            locks_keys = is_slow or attempt >= OPTIMISTIC_ATTEMPTS_MAX
+            locks_keys = locks_early or attempt >= OPTIMISTIC_ATTEMPTS_MAX
             try:
                 await snapshot.read_and_check_watched(keys, watched or {}, lock_keys=locks_keys)
                 started_at = trio.current_time()
                 result = await work(snapshot)
-                is_slow = is_slow or trio.current_time() > started_at + SLOW_ATTEMPT_S
+                is_slow = trio.current_time() > started_at + SLOW_ATTEMPT_S
             except BaseException:
                 snapshot.abort()
                 raise
             if await snapshot.commit():
                 return result
+            locks_early = (locks_early or is_slow) and snapshot.can_lock_keys
             await trio.sleep(random.uniform(0, FIRST_BACKOFF_S * 2**attempt))
     raise ValuesError(
         "TRYAGAIN",

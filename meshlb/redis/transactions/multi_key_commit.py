@@ -62,6 +62,9 @@ cannot read it.
 _INTENT_PREFIX: Final = bytes([0x93, INTENT_VERSION])
 """The first bytes of every write intent: a MessagePack array of three items, and this version."""
 
+INTENT_VALUES_BYTES: Final = VALUE_BYTES_MAX - 128
+"""The size that an old and a new value may have together, and still fit into a write intent."""
+
 DECISION_PREFIX: Final = b"\xff"
 """The first byte of a decision's key.
 

@@ -30,7 +30,7 @@ from meshlb.redis.keys.removal import delete_soon
 from meshlb.redis.keys.value_layer import ValueLayer
 from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.time_slices import for_each_concurrently
-from meshlb.redis.transactions.multi_key_commit import Commits
+from meshlb.redis.transactions.multi_key_commit import INTENT_VALUES_BYTES, Commits
 
 CONCURRENT_READS_MAX: Final = 128
 """The most values of one transaction that are read concurrently."""
@@ -116,6 +116,17 @@ class TransactionSnapshot(ValueLayer[Commits]):
         That undoes no later write of the client, as the commit fails if one of the keys changes.
         """
         self._reads_of_script = len(self.read_set)
+
+    def room_for_new_value(self, key: bytes) -> int:
+        """Return the size of the largest value to which the commit can change `key`."""
+        old_value = self.read_set[key].answer
+        return INTENT_VALUES_BYTES - (0 if old_value is None else len(old_value.data))
+
+    @property
+    def can_lock_keys(self) -> bool:
+        """Whether each value that was read would fit into a lock, which holds it twice."""
+        values = (value for value, _ in self.read_set.values() if value is not None)
+        return all(2 * len(value.data) <= INTENT_VALUES_BYTES for value in values)
 
     async def read_part(self, key: bytes) -> Value | None:
         """Return the part that is stored under `key`, or None if another writer has removed it."""

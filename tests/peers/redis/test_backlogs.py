@@ -40,7 +40,24 @@ def test_a_backlog_is_moved_once_while_all_nodes_poll_and_more_jobs_arrive(
     assert workers[2].zcard("later") == added
 
 
-def test_a_backlog_is_taken_from_one_key_and_its_room_is_freed(start_values: StartMesh) -> None:
+def test_a_backlog_is_taken_from_one_key_while_more_jobs_arrive(start_values: StartMesh) -> None:
+    mesh = start_values()
+    producer, due = mesh.redis(mesh.nodes[0], answer_s_max=120), jobs(BACKLOG)
+    schedule(producer, due)
+    worker = mesh.redis(mesh.nodes[1], answer_s_max=60)
+
+    further_jobs = iter(jobs(20_000))
+    added = 0
+    with ThreadPoolExecutor() as threads:
+        poll = threads.submit(worker.eval, TAKE_DUE_JOBS, 1, "later", NOW)
+        while not poll.done():
+            added += producer.zadd("later", {next(further_jobs): NOW + 1})
+
+    assert poll.result() == due
+    assert worker.zcard("later") == added
+
+
+def test_a_backlog_frees_its_room_although_the_client_has_left(start_values: StartMesh) -> None:
     mesh = start_values()
     client, due = mesh.redis(mesh.nodes[0]), jobs(BACKLOG)
     schedule(client, due)

@@ -93,12 +93,25 @@ async def test_too_many_jobs_are_refused_before_they_are_moved_and_drain_in_batc
     assert await client.texts(*MOVE, 1_000) == due[:1_000]
 
 
+@pytest.mark.parametrize("last_added", [0, 700, 1_320])
+@pytest.mark.parametrize("batch", [300, 1_000])
+async def test_batches_drain_a_schedule_whatever_bulk_writes_have_left_in_its_own_value(
+    last_added: int, batch: int
+) -> None:
+    client, due = RedisClient(), jobs(3_000)
+    await schedule(client, due[last_added:])
+    await schedule(client, due[:last_added])
+    for start in range(0, len(due), batch):
+        assert await client.texts(*MOVE, batch) == due[start : start + batch]
+    assert await client.texts("LPOP", "queue", 30) == due[:30]
+
+
 async def test_parts_are_removed_again_if_the_store_is_full_before_the_commit() -> None:
     values = CheckedValues()
     client = RedisClient(values)
     await schedule(client, jobs(2_000))
     before = dict(values.stored)
-    values.part_writes_max = values.part_writes + 200
+    values.part_writes_max = values.part_writes + 140
     assert (await client.ask(*MOVE, -1)).startswith(b"-OOM")
     await trio.testing.wait_all_tasks_blocked(0.1)
     assert values.stored == before
