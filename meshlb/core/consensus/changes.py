@@ -33,6 +33,8 @@ If the attempts of a retried change may have dropped off that list, its client i
 outcome is unknown.
 """
 
+_TOO_LARGE: Final = f"a value may have at most {VALUE_BYTES_MAX} bytes"
+
 
 EXPIRED_KEPT_MS: Final = 500
 """How long an expired value is kept for clients that were already waiting for it.
@@ -120,9 +122,7 @@ def apply_changes(
         before = expired if sees_expired else live
         after, change.answer = change.outcome(before)
         if after is not None and len(after.data) > VALUE_BYTES_MAX:
-            change.answer = ValuesError(
-                "ERR", f"a value may have at most {VALUE_BYTES_MAX} bytes", limit=RedisLimit.VALUE
-            )
+            change.answer = ValuesError("ERR", _TOO_LARGE, limit=RedisLimit.VALUE)
         elif after is not before:
             # If such a client deletes the value, that is a deletion and not an expiry.
             replaces_expired = replaces_expired and (after is not None or not sees_expired)

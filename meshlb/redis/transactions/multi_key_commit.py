@@ -436,7 +436,7 @@ class Commits(ValueLayer[SharedValues]):
     async def _renew_intents(self, prepared: _PreparedCommit) -> bool:
         """Give a commit and its write intents a new id; return False if an intent is gone.
 
-        Every release waits `UNDECIDED_S_MAX` for each id, so older nodes honour a renewal too.
+        A node that waits for the decision allows `UNDECIDED_S_MAX` for each id that it sees.
         """
         old_id = prepared.commit_id
         new_id = prepared.commit_id = os.urandom(len(old_id))

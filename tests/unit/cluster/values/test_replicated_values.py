@@ -26,7 +26,7 @@ from meshlb.cluster.values.replicated_values import (
 )
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.value import IS_CLIENT_WAITING, OWN_KEYS, Value
-from meshlb.errors import StoreError, StoreFullError, ValuesError
+from meshlb.errors import RedisLimit, StoreError, StoreFullError, ValuesError
 from meshlb.model import NodeName
 from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
@@ -341,8 +341,9 @@ async def test_a_change_is_refused_while_too_many_wait(tmp_path: Path) -> None:
     async with with_values(tmp_path) as (values, _store):
         for _ in range(CHANGES_WAITING_MAX):
             values.change_soon(b"alice", read, lambda _: None)
-        with pytest.raises(ValuesError, match="already waiting"):
+        with pytest.raises(ValuesError, match="already waiting") as refusal:
             await values.change(b"bob", read)
+        assert refusal.value.limit is RedisLimit.WAITING_COMMANDS
 
 
 async def test_a_burst_of_changes_takes_several_rounds_and_loses_none(tmp_path: Path) -> None:

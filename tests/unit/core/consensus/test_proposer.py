@@ -10,6 +10,7 @@ from meshlb.core.consensus.acceptor import FOUNDING_KEY, NEXT_LIST_KEY
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, next_ballot
 from meshlb.core.consensus.events import (
     ChangeDone,
+    ChangeFailed,
     ChangeRequested,
     Event,
     KeyExpired,
@@ -35,6 +36,7 @@ from meshlb.core.consensus.proposer import (
 )
 from meshlb.core.consensus.state import NO_RECORD, StrayState
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, ChangedError, Record, Value
+from meshlb.errors import RedisLimit
 from meshlb.model import NodeName
 from meshlb.wire.values import (
     Abstention,
@@ -306,6 +308,8 @@ def test_only_so_many_changes_wait_for_one_key(cluster: Cluster) -> None:
     *_, last, surplus = (cluster.begin("a", b"k", append) for _ in range(WAITING_PER_KEY_MAX + 1))
     assert cluster.answer(last) == PENDING
     assert cluster.answer(surplus) == "too many changes are under way; nothing was changed"
+    errors = [effect.error for _, effect in cluster.effects if isinstance(effect, ChangeFailed)]
+    assert [error.limit for error in errors] == [RedisLimit.WAITING_PER_KEY]
 
 
 def test_a_change_that_was_proposed_in_vain_may_still_take_effect(cluster: Cluster) -> None:

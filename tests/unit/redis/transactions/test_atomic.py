@@ -3,10 +3,12 @@
 from collections.abc import Sequence
 
 import pytest
+import trio
 
 from meshlb.core.consensus.value import Ballot, Change, T, Value, VersionedAnswer
-from meshlb.errors import NoMajorityError, StoreFullError, ValuesError
+from meshlb.errors import NoMajorityError, RedisLimit, StoreFullError, ValuesError
 from meshlb.redis.commands.dispatch import COMMANDS
+from meshlb.redis.keys.attempts import SLOW_ATTEMPT_S
 from meshlb.redis.keys.changes import CommandPlan
 from meshlb.redis.protocol.replies import Reply
 from meshlb.redis.transactions import atomic
@@ -200,8 +202,9 @@ async def test_a_transaction_that_always_conflicts_is_given_up(autojump_clock) -
         assert len(attempts) <= ATTEMPTS_MAX
         await other.ask("INCR", "a")
 
-    with pytest.raises(ValuesError, match="keep changing"):
+    with pytest.raises(ValuesError, match="keep changing") as refusal:
         await run_transaction(RedisClient(values).keyspace, work)
+    assert refusal.value.limit is RedisLimit.CONFLICTS
 
 
 async def test_a_transaction_that_keeps_losing_claims_its_keys_and_succeeds(autojump_clock) -> None:
@@ -214,3 +217,22 @@ async def test_a_transaction_that_keeps_losing_claims_its_keys_and_succeeds(auto
     await client.ask("SET", "a", 1)
     await run_transaction(client.keyspace, work, [(0, b"a")])
     assert len(attempts) == OPTIMISTIC_ATTEMPTS_MAX + 1
+
+
+@pytest.mark.parametrize(("size_bytes", "attempt_count"), [(1, 2), (600_000, 3)])
+async def test_a_slow_transaction_locks_its_keys_after_one_conflict_if_they_fit_into_a_lock(
+    size_bytes: int, attempt_count: int, autojump_clock
+) -> None:
+    values, locked = ValuesInMemory(), []
+    other = RedisClient(values)
+    await other.ask("SET", "a", "x" * size_bytes)
+
+    async def work(copy):
+        await copy.execute(plan("SET a short"))
+        await trio.sleep(2 * SLOW_ATTEMPT_S)
+        locked.append(copy.values.version_of(b"\0a").version is None)
+        if not locked[-1] and len(locked) < 3:
+            await other.ask("APPEND", "a", "x")
+
+    await run_transaction(RedisClient(values).keyspace, work, [(0, b"a")])
+    assert len(locked) == attempt_count
