@@ -12,7 +12,7 @@ from functools import partial
 from types import FunctionType
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from meshlb.errors import MeshlbError
+from meshlb.errors import RefusalError
 from meshlb.redis.keys.document import Content, Document, HashFields, SetMembers
 from meshlb.redis.keys.elements import Elements, MissingError
 from meshlb.redis.keys.list_items import ListItems
@@ -22,7 +22,7 @@ from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.time_slices import ExternalWait
 
 
-class CommandError(MeshlbError):
+class CommandError(RefusalError):
     """The client has asked for something impossible; nothing was changed.
 
     The message is the error reply, and begins with the code that clients check, such as `ERR`.
@@ -30,7 +30,7 @@ class CommandError(MeshlbError):
 
 
 class SeveralKeysError(CommandError):
-    """A change concerns other keys as well, so it needs a transaction."""
+    """A change needs a transaction: it concerns other keys as well, or has to lock its key."""
 
     def __init__(self) -> None:
         super().__init__("ERR this command affects several keys, which is not supported here")
@@ -191,6 +191,9 @@ def retry_until_loaded(work: Callable[[], T]) -> Generator[MissingError, None, T
 class SteppedChange(ABC):
     """A `KeyChange` that may take long, such as a script, and so runs as a pausable generator."""
 
+    is_script = False
+    """Whether the change consists of scripts, which outlive their client once they have begun."""
+
     @abstractmethod
     def steps(
         self, document: Document | None, now_ms: int
@@ -205,6 +208,11 @@ class SteppedChange(ABC):
     def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
         """Raise an error: such a change is never called directly, but through `steps_of`."""
         raise AssertionError("this change must be run through `steps_of`")
+
+
+def is_script(change: KeyChange) -> bool:
+    """Return whether `change` is a script, or a combination of scripts."""
+    return isinstance(change, SteppedChange) and change.is_script
 
 
 def steps_of(
@@ -225,6 +233,7 @@ class CombinedChange(SteppedChange):
 
     def __init__(self, changes: Sequence[KeyChange]) -> None:
         self._changes = changes
+        self.is_script = all(map(is_script, changes))
 
     def __len__(self) -> int:
         return len(self._changes)
@@ -241,7 +250,7 @@ class CombinedChange(SteppedChange):
             except SeveralKeysError:  # This is no error reply: the caller needs a transaction.
                 raise
             except CommandError as error:
-                outcome = KeyOutcome(document, ErrorReply(error))
+                outcome = KeyOutcome(document, ErrorReply(error, limit=error.limit))
             document = outcome.document
             if document is not None and document.has_expired(now_ms):
                 document = None

@@ -17,7 +17,8 @@ from typing import Final, TypeAlias, TypeVar, cast
 
 import trio
 
-from meshlb.errors import ValuesError
+from meshlb.errors import RedisLimit, ValuesError
+from meshlb.redis.keys.attempts import SLOW_ATTEMPT_S
 from meshlb.redis.keys.changes import (
     CombinedChange,
     CommandError,
@@ -92,6 +93,7 @@ async def run_transaction(
     keys = [*keys]
     async with AsyncExitStack() as stack:
         is_queued = False
+        locks_early = False
         for attempt in range(attempts_max):
             # After a conflict, or if a queue for these keys exists already, wait for this node's
             # other transactions on the keys instead of competing with them.
@@ -100,17 +102,24 @@ async def run_transaction(
                 is_queued = True
 
             snapshot = keyspace.begin()
-            locks_keys = attempt >= OPTIMISTIC_ATTEMPTS_MAX
+            locks_keys = locks_early or attempt >= OPTIMISTIC_ATTEMPTS_MAX
             try:
                 await snapshot.read_and_check_watched(keys, watched or {}, lock_keys=locks_keys)
+                started_at = trio.current_time()
                 result = await work(snapshot)
+                is_slow = trio.current_time() > started_at + SLOW_ATTEMPT_S
             except BaseException:
                 snapshot.abort()
                 raise
             if await snapshot.commit():
                 return result
+            locks_early = (locks_early or is_slow) and snapshot.can_lock_keys
             await trio.sleep(random.uniform(0, FIRST_BACKOFF_S * 2**attempt))
-    raise ValuesError("TRYAGAIN", "other clients keep changing these keys; nothing was changed")
+    raise ValuesError(
+        "TRYAGAIN",
+        "other clients keep changing these keys; nothing was changed",
+        limit=RedisLimit.CONFLICTS,
+    )
 
 
 async def execute_pipelined(
