@@ -128,7 +128,7 @@ class Cluster:
         """Open a link, also in place of an open one."""
         for node, peer in (one, other), (other, one):
             node.outgoing[peer.name] = deque()
-            node.hub.send_counts(peer.name)
+            node.hub.on_postings_missed(peer.name)
             node.hub.on_link_opened(peer.name, has_replay=one.has_replay and other.has_replay)
 
     def close_links(self, node: Node) -> None:

@@ -267,6 +267,31 @@ def test_a_backlog_is_sent_only_as_fast_as_the_peer_delivers_it() -> None:
     assert cluster.missed(cluster.subscribers[0]) == [], "it waits for the upkeep"
 
 
+def test_a_replay_goes_on_while_the_link_is_full_in_the_other_direction() -> None:
+    cluster = subscribed()
+    busy, publisher, _ = cluster.nodes
+    cluster.settle()
+    cluster.begin_cut(busy)
+    for _ in range(3 * LATE_WINDOW):
+        cluster.publish(publisher)
+    busy.offer = lambda topic, item, to: tuple(to)
+    cluster.heal(busy)
+    cluster.run(10)
+    assert cluster.missed(cluster.subscribers[0]) == []
+
+
+def test_an_upgrade_keeps_no_events_for_an_older_node() -> None:
+    cluster = subscribed(older="a")
+    older, upgraded, _ = cluster.nodes
+    subscriber = cluster.subscribe(older, EVENTS)
+    cluster.run(1)
+    assert not upgraded.hub.can_keep_back_all
+    cluster.upgrade(upgraded)
+    older.hub.unsubscribe(subscriber, [EVENTS])
+    cluster.settle()
+    assert not upgraded.hub._event_demand
+
+
 def test_a_second_request_on_one_link_is_ignored() -> None:
     cluster = subscribed()
     cluster.run(2)

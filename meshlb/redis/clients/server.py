@@ -261,9 +261,10 @@ class RedisServer:
             # The modes are ordered: higher ones preserve more of a client's state.
             if mode >= DrainMode.HAND_OVER:
                 nursery.start_soon(keep_running, COMPONENT, self._keep_cutting_stuck_clients, mode)
-            if mode >= DrainMode.HAND_OVER_SUBSCRIPTIONS and not with_messages:
-                # In a downgrade to a release up to 0.8.1, subscribers go last, so that they get all
-                # that the others publish until then.
+            loses_messages = not (with_messages and self._hub.can_keep_back_all)
+            if mode >= DrainMode.HAND_OVER_SUBSCRIPTIONS and loses_messages:
+                # If a release up to 0.8.1 is involved, subscribers go last, so that they get all
+                # that is published until then.
                 non_subscribers = {
                     connection
                     for connection in self._connections

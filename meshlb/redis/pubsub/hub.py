@@ -198,7 +198,7 @@ class Hub:
     def on_link_opened(self, peer: NodeName, *, has_replay: bool) -> None:
         """Continue the exchange of messages with `peer`, which has just connected.
 
-        Call `send_counts` first.
+        Call `on_postings_missed` first.
 
         Args:
             has_replay: whether the peer's release sends and asks for missed messages.
@@ -224,8 +224,9 @@ class Hub:
         """Send what has waited for space in a link."""
         self._sender.catch_up()
 
-    def send_counts(self, peer: NodeName) -> None:
-        """Send all subscriber counts to `peer`, which may have missed some."""
+    def on_postings_missed(self, peer: NodeName) -> None:
+        """Send all subscriber counts to `peer`, whose link is new or has dropped postings."""
+        self._receiver.forget_acknowledgement(peer)
         self.jobs.submit(self._send_snapshot(peer))
 
     def on_publication(self, peer: NodeName, part: PublicationPart) -> None:
@@ -277,8 +278,8 @@ class Hub:
 
         for peer in self._receiver.linked_peers:
             self._receiver.acknowledge(peer)
-        for peer in self._receiver.unrequested_peers:  # The link was full at the last attempt.
-            self.jobs.submit(self._request(peer))
+            if self._receiver.is_waiting_for(peer):  # The request may have been dropped.
+                self.jobs.submit(self._request(peer))
         self.on_link_space()  # A link that drains within one flush does not report its space.
         for peer in self._sender.expire():
             self.jobs.submit(self._event_demand.forget(peer))
@@ -289,6 +290,11 @@ class Hub:
 
     # Called in an upgrade ----------------------------------------------------------------
 
+    @property
+    def can_keep_back_all(self) -> bool:
+        """Whether `pause` loses nothing; peers of releases up to 0.8.1 send no message again."""
+        return not self._receiver.has_peers_without_replay
+
     def pause(self) -> None:
         """Keep further messages back, so that the subscribers can move to the next process."""
         self._receiver.is_paused = True
@@ -298,7 +304,7 @@ class Hub:
 
     def pack(self) -> dict[str, Any]:
         """Return the state of the paused hub for the node's next process."""
-        for peer in self._receiver.linked_peers:
+        for peer in filter(self._sender.keeps_for, self._receiver.linked_peers):
             self.jobs.submit(self._note_event_demand(peer))
         self.jobs.finish_all()
         self._receiver.note_away(since=self._upkeep_at)

@@ -31,7 +31,7 @@ def hub_on(mesh: Mesh, reactor: Reactor) -> Hub:
         mesh.broadcasts.handle(topic, partial(handler, hub))
     links.batch(payloads.PUBLICATIONS, reactor.call_after_batch)
     links.batch(payloads.LATE_PUBLICATIONS, reactor.call_after_batch)
-    links.watch(opened=hub.send_counts, closed=hub.on_link_closed)
+    links.watch(opened=hub.on_postings_missed, closed=hub.on_link_closed)
     links.watch_links(
         opened=lambda link: hub.on_link_opened(
             link.name, has_replay=link.dialect.has(Feature.REPLAY)

@@ -141,7 +141,7 @@ NO_POSITION: Final = Position(0, 0, 0)
 
 
 class ReplayRequest(NamedTuple):
-    """Asks a peer, once on each link, for all its publications after `position`."""
+    """Asks a peer, on a new link, for all its publications after `position`."""
 
     position: Position
     running_ms: int

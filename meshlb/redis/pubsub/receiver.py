@@ -105,7 +105,6 @@ class _Link:
 
     source: _Source | None
     """None for a peer of a release up to 0.8.1."""
-    has_requested: bool = False
     joiner: PublicationJoiner = field(default_factory=PublicationJoiner)
 
 
@@ -149,34 +148,38 @@ class PublicationReceiver:
         return list(self._links)
 
     @property
-    def unrequested_peers(self) -> list[NodeName]:
-        """The peers that wait for a `request`."""
-        return [
-            peer
-            for peer, link in self._links.items()
-            if link.source is not None and not link.has_requested
-        ]
+    def has_peers_without_replay(self) -> bool:
+        """Whether there is a link to a peer of a release up to 0.8.1."""
+        return any(link.source is None for link in self._links.values())
+
+    def is_waiting_for(self, peer: NodeName) -> bool:
+        """Return whether `peer` has a link, and has yet to answer a `request` on it."""
+        link = self._links.get(peer)
+        return bool(link and link.source and link.source.interrupted_at is not None)
 
     def request(self, peer: NodeName) -> None:
-        """Ask `peer` for all that follows this node's position, once on each link."""
-        link = self._links.get(peer)
-        if link is None or link.source is None or link.has_requested or self.is_paused:
-            return
-        position = link.source.position._replace(number=link.source.number)
-        request = ReplayRequest(position, math.floor((self._now() - self._started_at) * 1000))
-        is_full = self._peer_links.offer(REPLAY_REQUESTS, request, (peer,))
-        link.has_requested = not is_full
+        """Ask `peer` for all that follows this node's position, unless it has answered that."""
+        if self.is_waiting_for(peer) and not self.is_paused:
+            source = self._sources[peer]
+            position = source.position._replace(number=source.number)
+            request = ReplayRequest(position, math.floor((self._now() - self._started_at) * 1000))
+            self._peer_links.post(REPLAY_REQUESTS, request, to=peer)
 
     def acknowledge(self, peer: NodeName, at_most: float = math.inf) -> None:
-        """Tell `peer` which of its publications have arrived, unless it knows."""
+        """Tell `peer` which of its publications have arrived, unless it was told before."""
         source = self._sources.get(peer)
         if source is None or source.interrupted_at is not None:
             return
         number = int(min(source.number, at_most))
         if number > source.acknowledged:
-            is_full = self._peer_links.offer(ACKNOWLEDGEMENTS, number, (peer,))
-            if not is_full:
-                source.acknowledged = number
+            source.acknowledged = number
+            # Unlike an offer, this cannot be starved by this node's own publications.
+            self._peer_links.post(ACKNOWLEDGEMENTS, number, to=peer)
+
+    def forget_acknowledgement(self, peer: NodeName) -> None:
+        """Make the next `acknowledge` send even the same number, as `peer` may have missed it."""
+        if (source := self._sources.get(peer)) is not None:
+            source.acknowledged = 0
 
     def on_start(self, peer: NodeName, start: ReplayStart) -> Loss | None:
         """Continue at the position in `start`; return what `peer` has dropped before it, if any."""

@@ -158,10 +158,14 @@ class PublicationSender:
         if peer in self._acknowledged:
             self.absent_since.setdefault(peer, self._now())
 
+    def keeps_for(self, peer: NodeName) -> bool:
+        """Return whether publications are kept for `peer` while it is absent."""
+        return peer in self._acknowledged
+
     def on_request(self, peer: NodeName, request: ReplayRequest) -> None:
         """Send `peer` all publications after its position, and then each new one."""
         if peer in self._current or peer in self._behind:
-            return  # A correct peer asks only once on each link.
+            return  # The peer repeats its request until the answer arrives.
         received = self._last_received(request)
         self._acknowledged[peer] = received
         self.absent_since.pop(peer, None)

@@ -358,7 +358,7 @@ async def test_a_client_with_many_subscriptions_lets_others_have_their_turn() ->
         for command in ("SUBSCRIBE", "UNSUBSCRIBE", "SUBSCRIBE"):
             answer = await client.ask(command, *channels)
             assert answer.count(command.lower().encode()) == len(channels)
-        hub.send_counts(NodeName("b"))
+        hub.on_postings_missed(NodeName("b"))
         await until(lambda: turns.names.total() == 4 * len(channels))
         await trio.aclose_forcefully(client.stream)
         await until(lambda: turns.names.total() == 5 * len(channels))

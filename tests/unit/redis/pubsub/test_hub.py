@@ -87,7 +87,7 @@ async def test_a_reconnected_peer_gets_all_subscriptions_again() -> None:
     [told] = count_payloads({SubscribedName(SubscriptionKind.CHANNEL, b"long gone"): 1})
     pair.b.on_subscriber_counts(A, told)
     pair.a.subscribe(ear, [NEWS])
-    pair.a.send_counts(B)
+    pair.a.on_postings_missed(B)
     assert await pair.b.subscribed_names(SubscriptionKind.CHANNEL, ANY) == [b"news"]
 
 
