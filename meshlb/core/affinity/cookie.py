@@ -93,6 +93,8 @@ class LbCookie:
     """When the cookie was sealed, in table time."""
     sealed_by_older_key: bool = False
     """Whether the cookie has to be sealed again, because its secret is being replaced."""
+    sealed_by_retired_key: bool = False
+    """Whether the cluster has only the cookie key of its secret, which may have been stolen."""
     is_of_related_pool: bool = False
     """Whether it was sealed for another pool, which shares its sessions with this one."""
 
@@ -166,7 +168,7 @@ class CookieSealer:
         """Return the cookie value that carries the content `cookie`.
 
         Args:
-            cookie: the content to seal, except for `sealed_by_older_key`.
+            cookie: the content to seal; its flags only describe an opened cookie.
             nonce: `NONCE_BYTES` random bytes that were never used before.
         """
         assert len(nonce) == self.NONCE_BYTES
@@ -349,7 +351,7 @@ def replaced_secret(cookie_key: bytes, until_s: int) -> bytes:
     """Pack the cookie key of a secret that was retired at `until_s`, for use only in decrypting.
 
     Its cookies count as sealed at `until_s` at the latest. So even cookies that are forged with
-    that secret later expire with their `ttl`. They are only ignored after the rule's `max_age`.
+    that secret later expire with their `ttl`. `SessionFinder` then ignores those without a pin.
     """
     return _REPLACED_SECRET.pack(cookie_key, until_s)
 
@@ -382,5 +384,6 @@ def _parse_plaintext(
         made_at=min(made_at, sealing_key.until_s) - ahead_s,
         refreshed_at=min(refreshed_at, sealing_key.until_s) - ahead_s,
         sealed_by_older_key=sealing_key.is_older,
+        sealed_by_retired_key=sealing_key.until_s < math.inf,
         is_of_related_pool=is_related,
     )

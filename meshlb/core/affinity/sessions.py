@@ -16,11 +16,13 @@ Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from meshlb.core.affinity.cookie import CookieSealer, LbCookie
 from meshlb.core.affinity.issued_session_ids import has_id_parameter, looks_issued
 from meshlb.core.affinity.key_kinds import KeyCarrier
+from meshlb.core.affinity.lockout import pin_until_grace_ends
 from meshlb.core.affinity.rule_order import (
     http_routing_rules,
     rules_for_issued_ids,
@@ -98,6 +100,7 @@ class SessionFinder:
         self,
         rules: Sequence[KeyRule],
         *,
+        pool: PoolName,
         table: StickTable,
         sealer: CookieSealer | None,
         hash_value: Callable[[KeyRule, bytes, PoolName | None], SessionKey],
@@ -121,6 +124,7 @@ class SessionFinder:
                 rule after a `cookie` rule applies only to them.
         """
         self._rules = tuple(rules)
+        self._pool = pool
         self._table = table
         self._sealer = sealer
         self._hash = hash_value
@@ -325,6 +329,7 @@ class SessionFinder:
 
         The best is the first cookie of this pool that has not reached `max_age`, or else the first
         such cookie of a pool that shares sessions with it. A later copy of that cookie replaces it.
+        An expired cookie of a retired secret is valid only together with its pin.
         """
         best = None
         position = 0
@@ -334,6 +339,10 @@ class SessionFinder:
             if rule.max_age_s is not None and now > cookie.made_at + rule.max_age_s:
                 # The client may keep sending it: its successor may have another name or path.
                 continue
+            if cookie.sealed_by_retired_key and has_expired(rule, cookie, now):
+                cookie = self._confirm_by_pin(rule, cookie, now)
+                if cookie is None:
+                    continue
             if best is None or (best.is_of_related_pool and not cookie.is_of_related_pool):
                 best = cookie
                 position = index
@@ -349,6 +358,23 @@ class SessionFinder:
         return FoundSession(
             rule, key, key, change_count, table.look_up(key, now), 0, position, best
         )
+
+    def _confirm_by_pin(self, rule: KeyRule, cookie: LbCookie, now: float) -> LbCookie | None:
+        """Return an expired cookie of a retired secret as far as a pin confirms it, or else None.
+
+        A thief of that secret may have forged the cookie, so it must not start a session or choose
+        a backend. But its session may be alive: an open WebSocket gets no new cookie, and some
+        clients ignore new cookies.
+        """
+        pin = pin_until_grace_ends(self._table, rule, cookie.key, now)
+        if pin is None:
+            return None
+        if pin.pool != self._pool and all(pin.pool != pool for pool, _ in rule.related_pools):
+            return None  # Only a forged cookie has the key of an unrelated pool.
+        # A cookie's backend is preferred if its epoch is above the pin's, or the pin has expired.
+        # Otherwise that backend has to stay, because the old proxy's cookie is compared with it.
+        backend = cookie.backend if pin.is_live(now) else pin.backend
+        return replace(cookie, backend=backend, epoch=min(cookie.epoch, pin.epoch))
 
     def _session_of_app_cookies(
         self, first: FoundSession, further: Sequence[bytes], now: float

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from meshlb.core.affinity.backend_chooser import BackendChooser
-from meshlb.core.affinity.cookie import CookieSealer
+from meshlb.core.affinity.cookie import CookieSealer, cookie_key_of, replaced_secret
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.split import Split, SplitOverride, SplitRegistry
@@ -62,6 +62,7 @@ class Pool:
     name: PoolName
     chooser: BackendChooser[Backend]
     backend: Backend
+    sealer: CookieSealer
 
 
 class Client:
@@ -132,19 +133,20 @@ class Node:
 
 def _pool(name: PoolName, rules: tuple[KeyRule, ...], table: Table) -> Pool:
     backend = Backend(BackendName("s1"))
+    sealer = CookieSealer([SECRET], pool=name, name="MESHLB")
     chooser = BackendChooser(
         name,
         rules=rules,
         backends={backend.name: backend},
         policy=policy_named("round-robin"),
         table=table,
-        sealer=CookieSealer([SECRET], pool=name, name="MESHLB"),
+        sealer=sealer,
         key_secret=SECRET,
         random_bytes=_random.randbytes,
     )
     chooser.issued_keys.splits = (NAME,)
     chooser.is_in_split = True
-    return Pool(name, chooser, backend)
+    return Pool(name, chooser, backend, sealer)
 
 
 def _keep_cookie(client: Client, pool: Pool, decision: Decision[Backend]) -> None:
@@ -405,3 +407,20 @@ def test_a_learned_id_that_leaves_its_pool_gets_a_pin_in_the_next_one() -> None:
     node.issue("canary", b"", **{rule.label: b"job"})
     assert node.visit(Client("ann", "/?key=job")) == "stable"
     assert stable.sessions.pin_of(rule, b"job", cluster.now) is not None
+
+
+@pytest.mark.parametrize("has_pin", [True, False])
+def test_an_expired_cookie_of_a_retired_secret_is_a_session_only_with_its_pin(
+    has_pin: bool,
+) -> None:
+    node, client = on_canary((COOKIE,))
+    node.weigh(stable=1, canary=0).visit(client)
+    cluster = node.cluster
+    for pool in node.pools.values():
+        pool.sealer.use_secrets([b"n" * 32, replaced_secret(cookie_key_of(SECRET), int(NOW))])
+    cluster.now += 2 * COOKIE.ttl_s
+    if has_pin:  # An open WebSocket has kept it alive.
+        [(key, pin)] = cluster.pins.items()
+        cluster.pins[key] = replace(pin, expires_at=cluster.now + COOKIE.ttl_s)
+    pool, version_pin = node.split.choose(client.request, client.name, cluster.now)
+    assert (pool.name, version_pin) == ("canary" if has_pin else "stable", None)

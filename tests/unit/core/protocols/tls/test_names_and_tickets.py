@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshlb.core.affinity.cookie import cookie_key_of, replaced_secret
 from meshlb.core.protocols.tls.names_and_tickets import (
     DNS_NAME_BYTES_MAX,
     DNS_PATTERN,
@@ -235,6 +236,13 @@ def test_the_first_secret_seals_an_older_one_opens_and_a_removed_one_does_not() 
     assert ring.decryption_key(sealed.name, NOW) == sealed
     ring.replace_secrets((NEW,))
     assert ring.decryption_key(sealed.name, NOW) is None
+
+
+def test_the_cookie_key_of_a_retired_secret_opens_no_ticket() -> None:
+    retired = replaced_secret(cookie_key_of(OLD), int(NOW))
+    for secret in (OLD, retired):
+        sealed = keys(secret).encryption_key(NOW)
+        assert keys(NEW, retired).decryption_key(sealed.name, NOW) is None
 
 
 def test_another_first_message_is_refused_at_its_first_byte() -> None:
