@@ -94,6 +94,14 @@ def _mistakes_in_settings(settings: Settings) -> Mistakes:
             )
 
     for name, pool in settings.pools.items():
+        for index, backend in enumerate(pool.backends):
+            if backend.sticky and "sticky" in backend.model_fields_set and not pool.sticky:
+                header = f"[{paths.show(('pool', name))}]"
+                advice = (
+                    "pins no session, because the pool has no rules; write"
+                    f' `sticky = [{{ by = "cookie" }}]` under {header} instead'
+                )
+                yield ("pool", name, "backend", index, "sticky"), advice
         for index, rule in enumerate(pool.sticky):
             # A rule's `carrier` says where it finds its key; `LB_COOKIE` is the cookie that meshlb
             # sets.

@@ -94,6 +94,19 @@ def with_wildcard(kind: ValueKind, raw: Any) -> str:
     return corrected(kind, f"0.0.0.0:{port}", is_list=False) or ""
 
 
+def in_milliseconds(kind: ValueKind, raw: Any) -> str:
+    """Return `5000ms` for a duration of `5000`, as HAProxy reads it; empty for any other value.
+
+    A number below 100 is far more likely to mean seconds.
+    """
+    if re.fullmatch(r"[1-9][0-9]{2,}", str(raw)) is None:
+        return ""
+    # An option that takes any text would accept the unit too.
+    if corrected(kind, str(raw), is_list=False) == str(raw):
+        return ""
+    return corrected(kind, f"{raw}ms", is_list=False) or ""
+
+
 def as_table(table: type[Table], raw: Any, *, name: str) -> str:
     """Guess the inline table that the string `raw` stands for; empty if that is not possible.
 

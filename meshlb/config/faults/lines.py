@@ -47,9 +47,12 @@ def with_lines(faults: list[str], text: str, own: OwnFile | None = None) -> list
             *with_lines([fault for fault in faults if fault not in own_file_faults], text),
             *_in_own_file(own_file_faults, own),
         ]
-    line_by_path = {
-        paths.show(option_path): line for option_path, line in _TomlScanner(text).option_paths()
-    }
+    line_by_path = dict[str, int]()
+    for option_path, line in _TomlScanner(text).option_paths():
+        line_by_path[paths.show(option_path)] = line
+        # A table without its own header, such as `a` of `[a.b]`, begins where it is first named.
+        for length in range(1, len(option_path)):
+            line_by_path.setdefault(paths.show(option_path[:length]), line)
     numbered = [(_line_of(fault, line_by_path), fault) for fault in faults]
     numbered.sort(key=itemgetter(0))
     return [f"line {line}: {fault}" if line else fault for line, fault in numbered]

@@ -24,10 +24,16 @@ if TYPE_CHECKING:
 SHOWN_CHARACTERS_MAX = 80
 """The most characters of a wrong value that an error message shows."""
 
+TYPO_SIMILARITY = 0.75
+"""How similar an unknown key must be to an option, from 0 to 1, to pass for a typo of it.
 
-def nearest(word: str, known: list[str]) -> str:
+`nmae` and `name` reach this. Below it are other words, such as `port` and `parent`.
+"""
+
+
+def nearest(word: str, known: list[str], *, similarity: float = 0.6) -> str:
     """Return the known word most similar to `word`; empty if there is no similar one."""
-    return next(iter(difflib.get_close_matches(word, known, n=1, cutoff=0.6)), "")
+    return next(iter(difflib.get_close_matches(word, known, n=1, cutoff=similarity)), "")
 
 
 def in_order(messages: list[str]) -> list[str]:
@@ -81,7 +87,7 @@ def from_error(details: ErrorDetails) -> str:
     """Return the message for one validation error of pydantic."""
     option_path: OptionPath = details["loc"]
     if details["type"] == "extra_forbidden":
-        return _unknown_key_message(option_path)
+        return _unknown_key_message(option_path, details["input"])
     # With "[key]", pydantic marks an error in the name of a table, such as that of a pool.
     if option_path[-1] == "[key]":
         return f"{paths.show(option_path[:-1])}: expected a name of {LABEL.allowed}"
@@ -105,11 +111,31 @@ def from_error(details: ErrorDetails) -> str:
         return f"{where}: expected {_describe_allowed(option_path)}"
     if option_path[0] == "webhook" and "://" in str(raw):  # Even the path of its URLs is secret.
         return f"{where}: expected {_describe_allowed(option_path)}"
-    correction = _correction_hint(option_path, raw)
-    if isinstance(raw, str) and _is_table(option_path) and not correction:
-        # A string in place of a table may have been meant for a secret option in that table.
-        return f"{where}: expected {_describe_allowed(option_path)}"
-    return f"{where} = {show_value(raw)}: expected {_describe_allowed(option_path)}{correction}"
+    return _wrong_value_message(option_path, raw)
+
+
+def _wrong_value_message(option_path: OptionPath, raw: Any) -> str:
+    from meshlb.config.faults import placement  # Needed only for a fault.
+
+    where = paths.show(option_path)
+    setting = f"{where} = {show_value(raw)}"
+    # "Expected true or false" would lead to a valid file without stickiness.
+    if advice := placement.for_misplaced_rules(option_path, raw):
+        return f"{setting}: a backend has only the switch `sticky = false`; {advice}"
+    expected = f"expected {_describe_allowed(option_path)}"
+    if correction := _correction_hint(option_path, raw):
+        return f"{setting}: {expected}{correction}"
+
+    if _is_table(option_path):
+        if isinstance(raw, str):  # It may have been meant for a secret option in that table.
+            setting = where
+        # `tls = true` needs an example of the table, but `tls = false` asks for none.
+        # In `[pool]` without a name, the key has been taken for the pool's name.
+        if raw is not False and option_path[:-1] != ("pool",):
+            advice = placement.for_foreign_word(str(option_path[-1]), option_path)
+    elif option_path[-1] == "balance":
+        advice = placement.for_foreign_word(str(raw), option_path)
+    return f"{setting}: {expected}; {advice}" if advice else f"{setting}: {expected}"
 
 
 def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
@@ -118,6 +144,8 @@ def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
     For example, if there is a string in place of a table, the options that the table lacks are not
     reported separately.
     """
+    from meshlb.config.faults import placement  # Needed only for a fault.
+
     details = list(errors)
     # The beginnings of the option paths below each table that has a wrong type.
     invalid_table_prefixes = tuple(
@@ -129,6 +157,12 @@ def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
     return [
         *(message for message in found if not message.startswith(invalid_table_prefixes)),
         *map(from_error, details),
+        *(
+            f"{paths.show(inner_path)}: {advice}"
+            for error in details
+            if error["type"] == "extra_forbidden"
+            for inner_path, advice in placement.for_keys_inside(error["loc"], error["input"])
+        ),
     ]
 
 
@@ -140,7 +174,7 @@ def _is_table(option_path: OptionPath) -> bool:
 def _correction_hint(option_path: OptionPath, raw: Any) -> str:
     """Return a hint to append to an error, such as `; write ttl = "30s"`, or else ""."""
     # Imported here, as it is needed only for a fault.
-    from meshlb.config.faults.corrections import as_table, corrected, with_wildcard
+    from meshlb.config.faults.corrections import as_table, corrected, in_milliseconds, with_wildcard
 
     kind: Any = paths.at(Settings, option_path)
     if _is_table(option_path):
@@ -161,6 +195,9 @@ def _correction_hint(option_path: OptionPath, raw: Any) -> str:
         kind, raw, is_list=paths.collection_kind_at(Settings, option_path) == "list"
     )
     needs_quotes = kind.is_text and not isinstance(raw, (str, list, Mapping))
+    if milliseconds := in_milliseconds(kind, raw):
+        seconds = f', or "{corrected_value}" for seconds' if corrected_value else ""
+        return f'; add the unit: "{milliseconds}" for milliseconds as in HAProxy{seconds}'
     if corrected_value is None:
         return "; put it in quotes" if needs_quotes else ""
     *_, last_part = option_path
@@ -175,21 +212,25 @@ def _correction_hint(option_path: OptionPath, raw: Any) -> str:
     return f"; write {suggestion}{quotes_hint}"
 
 
-def _unknown_key_message(option_path: OptionPath) -> str:
+def _unknown_key_message(option_path: OptionPath, raw: object) -> str:
     """Return the message for an unknown key, without its value, which might be a secret."""
     if option_path[-1] == "include":
         return (
             f"{paths.show(option_path)}: move `include` to the top of the main file, "
             "above all tables"
         )
+    from meshlb.config.faults import placement  # Needed only for a fault.
+
     table = paths.at(Settings, option_path[:-1]) if len(option_path) > 1 else Settings
     known_keys = paths.known_keys(table)
-    similar_key = nearest(str(option_path[-1]), known_keys)
-    hint = (
-        f'did you mean "{similar_key}"?'
-        if similar_key
-        else "expected one of: " + ", ".join(known_keys)
-    )
+    similar_key = nearest(str(option_path[-1]).lower(), known_keys, similarity=TYPO_SIMILARITY)
+    # A word that is known elsewhere is no typo, however similar an option of this table is.
+    if advice := placement.for_unknown_key(option_path, raw):
+        hint = advice
+    elif similar_key:
+        hint = f'did you mean "{similar_key}"?'
+    else:
+        hint = "expected one of: " + ", ".join(known_keys)
     return f"{paths.show(option_path)}: unknown key; {hint}"
 
 

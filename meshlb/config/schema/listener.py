@@ -54,6 +54,16 @@ The scope names the group of hosts, with their routes and certificates from Kube
 listener serves. No name in a file can contain this character.
 """
 
+# A route's `from` is only a condition: moved there, it would leave other clients to other routes.
+_REFUSE_IN_A_ROUTE: Final = (
+    "for HTTP, list these networks as `{}` in a first route with `refuse = 403`, and repeat that"
+    " route with the `host` and `path` of each other route"
+)
+_ADMIT_NETWORKS: Final = (
+    "to admit only some networks, use `from` for TCP and UDP; "
+    + _REFUSE_IN_A_ROUTE.format("not_from")
+)
+
 
 class TimeoutSettings(Table):
     """How long a listener waits for its clients."""
@@ -216,7 +226,7 @@ class ListenerSettings(DeclaredTable):
     `h2`; without TLS, for clients that open with the HTTP/2 preface. Other clients use HTTP/1.1."""
 
     allow: tuple[Annotated[AllowedDestination, DESTINATION], ...] = option_for(
-        FORWARD, default=(), in_python=True
+        FORWARD, default=(), in_python=True, advice=_ADMIT_NETWORKS
     )
     """The destinations that all clients of a forward proxy may reach, unless a rule of `access`
     denies them. A forward proxy needs `allow` or `access`. `*.` matches exactly one label, and a
@@ -224,7 +234,9 @@ class ListenerSettings(DeclaredTable):
     name resolves to an address that is not public (private, loopback, link-local and so on), that
     address must be allowed too."""
 
-    access: tuple[AccessSettings, ...] = option_for(FORWARD, default=(), in_python=True)
+    access: tuple[AccessSettings, ...] = option_for(
+        FORWARD, default=(), in_python=True, advice=_ADMIT_NETWORKS
+    )
     """Rules that give users and networks their own destinations."""
 
     request_limit: RequestLimitSettings | None = option_for(
@@ -232,7 +244,9 @@ class ListenerSettings(DeclaredTable):
     )
     """A rate limit on each client's requests to a forward proxy. By default there is none."""
 
-    users_file: Annotated[Path, ATTACHED_FILE] | None = option_for(FORWARD, in_python=True)
+    users_file: Annotated[Path, ATTACHED_FILE] | None = option_for(
+        FORWARD, in_python=True, advice="for HTTP, set it in each route that needs a login"
+    )
     """The users of a forward proxy: a file as written by `htpasswd -B`, with one line `NAME:HASH`
     per user. `users_file` of [routes](#listenerroutes) lists the supported hashes. If it is not
     set, anybody who can connect may use the proxy. A reload reads the file again."""
@@ -271,14 +285,14 @@ class ListenerSettings(DeclaredTable):
     backends."""
 
     from_: NetworkList = option_for(
-        TCP + UDP + FORWARD, default=(), alias="from", advice="for HTTP, set it in a route"
+        TCP + UDP + FORWARD, default=(), alias="from", advice=_REFUSE_IN_A_ROUTE.format("not_from")
     )
     """Accept only clients from these networks and addresses, such as `["10.0.0.0/8", "::1"]`. Other
     connections are closed at once, and other datagrams dropped. For HTTP, use `from` in
     [routes](#listenerroutes)."""
 
     not_from: NetworkList = option_for(
-        TCP + UDP + FORWARD, default=(), advice="for HTTP, set it in a route"
+        TCP + UDP + FORWARD, default=(), advice=_REFUSE_IN_A_ROUTE.format("from")
     )
     """Refuse clients from these networks and addresses."""
 

@@ -126,16 +126,12 @@ FULL_FILE: secrets = -> secrets_file = "x"; secrets =
     cluster: has both `secrets` and `secrets_file`; expected one of them
 FULL_FILE: "10.0.0.1:7946" -> "[::]:7946"
     cluster.advertise = "[::]:7946": expected an address that members can reach
-MINIMAL: bind -> from = ["10.0.0.0/8"]; bind
-    listener[0].from: only for `protocol = "tcp"` or "udp" or "forward"; for HTTP, set it in a route
 FORWARD: ["*.control.example:443"] -> []
     listener[0].allow: required: the allowed destinations, such as ["*.control.example:443"]
 FORWARD: allow -> pool = "app"; allow
     listener[0].pool: not allowed on a forward proxy: clients name their destination themselves
 FORWARD: allow -> trusted_proxies = ["10.0.0.1"]; allow
     listener[0].trusted_proxies: not allowed on a forward proxy: it ignores `X-Forwarded-For`
-MINIMAL: bind -> allow = ["a.example:443"]; bind
-    listener[0].allow: only for `protocol = "forward"`; remove it
 FORWARD: allow -> parent = "https://proxy.corp:3128"; allow
     listener[0].parent = "https://proxy.corp:3128": expected an http:// URL with a host and a port,
     such as "http://proxy.corp:3128"

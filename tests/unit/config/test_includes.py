@@ -54,7 +54,10 @@ def test_routes_are_added_by_pattern_and_name_and_leftovers_are_ignored(tmp_path
         ('[[listener]]\nname = "web"\ntls = {}', "line 3: listener[0].tls: an included file may"),
         ("\n[admin]", "line 2: admin: an included file may only"),
         ('include = ["a.toml"]', "line 1: include: an included file may only"),
-        ('[[listener.routes]]\npath = "/"', "listener: expected [[listener]] with a `name`"),
+        (
+            '[[listener.routes]]\npath = "/"',
+            "line 1: listener: expected [[listener]] with a `name`",
+        ),
         ('[pool."b.c"]', 'line 1: pool."b.c": has no backend'),
         ("pool = 1", "line 1: pool: expected tables"),
         ("\n[pool.b\n", "line 2"),
