@@ -166,9 +166,11 @@ class RootCommandGroup(CommandGroup):
                 formatter.write_dl(rows)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the exit codes."""
+        """List the exit codes, and end with an example."""
         with formatter.section("Exit codes"):
             formatter.write_dl(exit_codes.MEANINGS)
+        with formatter.section("Example, a sticky proxy for two servers"):
+            formatter.write_text("meshlb proxy localhost:3000 localhost:3001")
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import the module of this command, and return the command."""

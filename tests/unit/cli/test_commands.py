@@ -102,6 +102,12 @@ def test_the_help_lists_the_commands_by_family(invoke: Invoke) -> None:
         assert result.stdout.count(f"\n  {name} ") == 1
 
 
+def test_the_help_ends_with_the_example_of_the_readme(invoke: Invoke) -> None:
+    example = invoke("--help").stdout.splitlines()[-1].strip()
+    assert example.startswith("meshlb proxy ")
+    assert example in (REPOSITORY / "README.md").read_text("utf-8")
+
+
 def test_a_closed_output_pipe_causes_no_traceback() -> None:
     command = f"{sys.executable} -m meshlb --help | :"
     ended = subprocess.run(
