@@ -194,7 +194,8 @@ def address_warnings(settings: "Settings") -> Iterator[tuple[str, str]]:
             yield (
                 f'cluster.addresses: "{address}": {reason}, so a node on this machine cannot hold'
                 " it",
-                "give an interface its own address in that network, and bring its link up",
+                "unless it is for nodes at another site, correct it, or give an interface its own"
+                " address in that network, and bring its link up",
             )
 
 

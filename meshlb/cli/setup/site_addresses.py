@@ -29,14 +29,16 @@ TAKE_ADDRESSES_HINT: Final = "--take-addresses takes them anyway, as under proxy
 
 
 def check_floating_unused(floating: Sequence[str], *, take_addresses: bool) -> None:
-    """Refuse a floating address that this machine cannot hold, or that another machine uses.
+    """Refuse floating addresses that this machine cannot hold, or that another machine uses.
 
-    `take_addresses` skips the second check.
+    If it can hold one of them, the others may be in the networks of other sites, and only get a
+    warning later. `take_addresses` skips the check for other machines.
     """
     # A sandbox may hide the network interfaces; then this check is skipped.
     with suppress(OSError), closing(Interfaces()) as interfaces:
+        can_hold_one = bool(interfaces_for([*map(ip_interface, floating)], interfaces.addresses()))
         for address in floating:
-            if reason := _why_unusable(address, interfaces):
+            if reason := _why_unusable(address, interfaces, may_be_remote=can_hold_one):
                 raise CommandUsageError(
                     f"--floating {address}: expected an unused address in this machine's network,"
                     f" but {reason}. Choose another, or leave --floating out"
@@ -57,7 +59,7 @@ def describe_conflicts(floating: Sequence[IpInterface]) -> str:
     return ", ".join(f"the machine {mac} answers for {host}" for host, mac in mac_by_host.items())
 
 
-def _why_unusable(text: str, interfaces: Interfaces) -> str:
+def _why_unusable(text: str, interfaces: Interfaces, *, may_be_remote: bool) -> str:
     """Return why `text` cannot be a floating address on this machine; empty if it can."""
     address = ip_interface(text)
     present = interfaces.addresses()
@@ -66,7 +68,7 @@ def _why_unusable(text: str, interfaces: Interfaces) -> str:
             return "this machine already has it"
         if address.ip in (own.network[0], own.network[-1]):  # The network and broadcast addresses.
             return f"it is reserved in {own.network}"
-    if not interfaces_for([address], present):
+    if not may_be_remote and not interfaces_for([address], present):
         return why_no_interface(address, present)
     return ""
 

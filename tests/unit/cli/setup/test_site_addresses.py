@@ -46,6 +46,15 @@ def test_an_address_that_cannot_float_is_refused(init, tmp_path: Path):
     assert not [*tmp_path.iterdir()]
 
 
+def test_an_address_of_another_site_is_accepted_next_to_a_local_one(init, tmp_path: Path):
+    assert "answers for 10.77.0.2" in init("10.77.0.2", "10.99.0.1").stderr
+    done = init("10.77.0.101", "10.99.0.1")
+    assert done.exit_code == 0, done.stderr
+    assert "cannot hold it; unless it is for nodes at another site, correct it" in done.stderr
+    assert "SITE 60 IN A 10.99.0.1\n" in done.stderr
+    assert len(load(tmp_path / "node.toml").cluster.addresses) == 2
+
+
 def test_init_and_a_join_that_gets_no_answer_name_the_ports(init, invoke, tmp_path: Path):
     done = init()
     for port in ("80 (TCP)", "7946 (TCP and UDP)", "7900 (TCP)"):
