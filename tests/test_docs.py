@@ -405,6 +405,16 @@ def test_the_smallest_forward_proxy_is_good() -> None:
     assert listener.protocol == "forward"
 
 
+def test_the_complete_file_for_automatic_certificates_passes_the_check(tmp_path: Path) -> None:
+    section = (DOCS / "tls.md").read_text("utf-8").partition("## Automatic certificates")[2]
+    text = re.findall(r"```toml\n(.*?)```", section, re.DOTALL)[0]
+    config = tmp_path / "node.toml"
+    config.write_text(text.replace("/var/lib/meshlb", "data"))
+    result = CliRunner().invoke(main, ["check", str(config)])
+    assert (result.exit_code, result.output) == (0, f"{config}: good\n")
+    assert any(listener.tls and listener.tls.acme for listener in load(config).listeners)
+
+
 def test_the_configuration_of_the_readme_is_good(tmp_path: Path) -> None:
     readme = (TESTS.parent / "README.md").read_text("utf-8")
     (text,) = re.findall(r"```toml\n(.*?)```", readme, re.DOTALL)
