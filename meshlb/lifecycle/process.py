@@ -229,8 +229,8 @@ def _preload_modules(settings: Settings) -> None:
     if cluster is not None:
         import meshlb.node.values
     if settings.redis_or_pubsub is not None:
+        import meshlb.node.pubsub_wiring
         import meshlb.redis.clients.server
-        import meshlb.redis.pubsub.mesh_wiring
     if cluster is not None and not cluster.witness:
         import meshlb.node.config.pushing
         import meshlb.node.config.rotations  # noqa: F401 - imported only to have it loaded

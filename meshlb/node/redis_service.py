@@ -79,8 +79,8 @@ class RedisService:
         if settings is None or port is None:
             return
         # This imports some forty modules, and most nodes need none of them.
+        from meshlb.node.pubsub_wiring import hub_on
         from meshlb.redis.clients.server import RedisServer
-        from meshlb.redis.pubsub.mesh_wiring import hub_on
 
         self.ports = (port,)
         self.address = address_of(port)
@@ -123,7 +123,7 @@ class RedisService:
     async def run_pubsub_upkeep(self) -> None:
         """Acknowledge and expire the published messages between members, until cancelled."""
         if self._server is not None:
-            from meshlb.redis.pubsub.mesh_wiring import run_upkeep
+            from meshlb.node.pubsub_wiring import run_upkeep
 
             await run_upkeep(self._hub, self._mesh)
 

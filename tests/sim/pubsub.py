@@ -14,10 +14,10 @@ from typing import Any
 import msgpack
 
 from meshlb.model import NodeName
+from meshlb.node.pubsub_wiring import HANDLERS
 from meshlb.redis.protocol.resp import RESP2
 from meshlb.redis.pubsub import payloads
 from meshlb.redis.pubsub.hub import UPKEEP_EVERY_S, Hub
-from meshlb.redis.pubsub.mesh_wiring import HANDLERS
 from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX

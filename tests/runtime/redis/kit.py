@@ -9,11 +9,11 @@ from meshlb.core.consensus.value import SharedValues
 from meshlb.model import Address
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of, bind_tcp
+from meshlb.node.pubsub_wiring import hub_on
 from meshlb.redis.clients.server import RedisServer
 from meshlb.redis.clients.tls import RedisTls
 from meshlb.redis.protocol import resp as replies
 from meshlb.redis.pubsub.hub import Hub
-from meshlb.redis.pubsub.mesh_wiring import hub_on
 from tests.fakes.peer_links import NoLinks
 from tests.runtime.cluster.kit import PATIENCE_S, Node
 from tests.runtime.proxy.patience import patient_reactor

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from meshlb.model import NodeName
+from meshlb.node.pubsub_wiring import HANDLERS
 from meshlb.redis.protocol.patterns import compile_glob
 from meshlb.redis.protocol.resp import RESP3
 from meshlb.redis.pubsub.hub import Hub
-from meshlb.redis.pubsub.mesh_wiring import HANDLERS
 from meshlb.redis.pubsub.payloads import (
     Publication,
     PublicationPart,

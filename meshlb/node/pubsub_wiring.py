@@ -1,4 +1,4 @@
-"""Connects a node's hub to its mesh."""
+"""Connects the hub of publish and subscribe to the mesh; only nodes with a Redis port import it."""
 
 from collections.abc import Callable
 from functools import partial
