@@ -41,19 +41,21 @@ function confirmChange(button, question, send) {
 }
 
 // Sends a confirmed change to each of `paths` in turn, also after one has failed: a finding may have
-// ended meanwhile. The last error or warning appears in the element `alert`, after `subject`.
+// ended meanwhile. An error, or else a warning, appears in the element `alert`, after `subject`.
 async function sendChange(subject, alert, method, paths, body) {
   byId("order").close();
-  let fault = "";
+  let failure = "";
+  let warning = "";
   for (const path of paths) {
     try {
       const { warnings = [], waiting_for = [] } = await ask(path, {}, { method, body: JSON.stringify(body) });
-      if (warnings.length) fault = warnings.join(". ");
-      else if (waiting_for.length) fault = `not confirmed yet by ${waiting_for.join(", ")}`;
+      if (warnings.length) warning = warnings.join(". ");
+      else if (waiting_for.length) warning = `not confirmed yet by ${waiting_for.join(", ")}`;
     } catch (error) {
-      fault = error.message || "the token is missing";
+      failure = error.message || "the token is missing";
     }
   }
+  const fault = failure || warning;
   update(alert, fault && `${subject}: ${fault}`);
   if (fault) alert.scrollIntoView({ block: "nearest" });
   refresh();

@@ -228,6 +228,7 @@ class Hub:
         """Send all subscriber counts to `peer`, whose link is new or has dropped postings."""
         self._receiver.forget_acknowledgement(peer)
         self.jobs.submit(self._send_snapshot(peer))
+        self.jobs.submit(self._request(peer))
 
     def on_publication(self, peer: NodeName, part: PublicationPart) -> None:
         """Receive a part of a message that a client of another node has published.
@@ -278,7 +279,7 @@ class Hub:
 
         for peer in self._receiver.linked_peers:
             self._receiver.acknowledge(peer)
-            if self._receiver.is_waiting_for(peer):  # The request may have been dropped.
+            if self._receiver.is_request_overdue(peer):
                 self.jobs.submit(self._request(peer))
         self.on_link_space()  # A link that drains within one flush does not report its space.
         for peer in self._sender.expire():

@@ -42,6 +42,12 @@ That is more than a cluster may have members.
 CLOCK_DRIFT_S: Final = 0.06
 """How far two clocks may drift apart while a publication is kept: a thousandth of a minute."""
 
+REQUEST_AGAIN_S: Final = 30.0
+"""How often an unanswered request is repeated, so that a bug cannot silence a link for good.
+
+Members without a Redis port, such as witnesses, never answer.
+"""
+
 NOTICE_S_MAX: Final = 15.0
 """How long after losing its links a node may notice that it is in a minority.
 
@@ -105,6 +111,7 @@ class _Link:
 
     source: _Source | None
     """None for a peer of a release up to 0.8.1."""
+    requested_at: float = -math.inf
     joiner: PublicationJoiner = field(default_factory=PublicationJoiner)
 
 
@@ -152,14 +159,22 @@ class PublicationReceiver:
         """Whether there is a link to a peer of a release up to 0.8.1."""
         return any(link.source is None for link in self._links.values())
 
-    def is_waiting_for(self, peer: NodeName) -> bool:
+    def _is_waiting_for(self, peer: NodeName) -> bool:
         """Return whether `peer` has a link, and has yet to answer a `request` on it."""
         link = self._links.get(peer)
         return bool(link and link.source and link.source.interrupted_at is not None)
 
+    def is_request_overdue(self, peer: NodeName) -> bool:
+        """Return whether to call `request` again; see `REQUEST_AGAIN_S`."""
+        return (
+            self._is_waiting_for(peer)
+            and self._now() >= self._links[peer].requested_at + REQUEST_AGAIN_S
+        )
+
     def request(self, peer: NodeName) -> None:
         """Ask `peer` for all that follows this node's position, unless it has answered that."""
-        if self.is_waiting_for(peer) and not self.is_paused:
+        if self._is_waiting_for(peer) and not self.is_paused:
+            self._links[peer].requested_at = self._now()
             source = self._sources[peer]
             position = source.position._replace(number=source.number)
             request = ReplayRequest(position, math.floor((self._now() - self._started_at) * 1000))
