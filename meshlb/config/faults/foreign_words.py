@@ -14,6 +14,8 @@ LISTENER: Final = "listener"
 ROUTE: Final = "listener.routes"
 POOL: Final = "pool"
 BACKEND: Final = "pool.backend"
+BALANCE: Final = "pool.balance"
+"""The place of a value of `balance`. As a key, the same word may mean something else."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,12 +46,17 @@ _SEEDS: Final = 'join = ["10.0.0.1:7946", "10.0.0.2:7946"]'
 _BACKEND_TLS: Final = 'tls = { ca = "ca.pem" }'
 _HTTPS_NOTE: Final = f"for HTTPS backends, the pool also needs `{_BACKEND_TLS}`"
 _REFUSAL_NOTE: Final = (
-    "put it first, and repeat it with the `host` and `path` of each route to protect"
+    "put it first, and repeat it above each route to protect, with the same `host`, `host_regex`,"
+    " `path`, `exact` and `path_regex`"
 )
+_ADMIT_NETWORKS: Final = 'not_from = ["10.0.0.0/8"]\nrefuse = 403'
+_ADMISSION_NOTE: Final = f"{_REFUSAL_NOTE}; for TCP or UDP, set `from` under [[listener]]"
+_SITE_TLS: Final = 'tls = { cert = "site.pem", key = "site.key" }'
+_STICKY_BY_ADDRESS: Final = 'sticky = [{ by = "source-ip" }]'
 
 TRANSLATIONS: Final = (
     Translation(
-        "frontend frontends listen server servers entryPoints http routers",
+        "frontend frontends listen server servers entryPoints http routers middlewares",
         LISTENER,
         'name = "web"\nbind = "0.0.0.0:80"\npool = "app"',
         found_in=(TOP,),
@@ -104,11 +111,21 @@ TRANSLATIONS: Final = (
         'sticky = [{ by = "cookie" }]',
         is_easily_lost=True,
     ),
+    Translation("ip_hash stick_on stick_table", POOL, _STICKY_BY_ADDRESS, is_easily_lost=True),
     Translation(
-        "ip_hash source stick_on stick_table",
+        "source src",
         POOL,
-        'sticky = [{ by = "source-ip" }]',
+        _STICKY_BY_ADDRESS,
+        found_in=(BALANCE, "pool.sticky"),
         is_easily_lost=True,
+    ),
+    Translation(
+        "source src",
+        ROUTE,
+        _ADMIT_NETWORKS,
+        purpose="to admit only some networks",
+        is_easily_lost=True,
+        note=f"{_ADMISSION_NOTE}; for stickiness, the pool needs `{_STICKY_BY_ADDRESS}`",
     ),
     Translation("leastconn", POOL, 'balance = "least-connections"'),
     Translation("roundrobin wrr", POOL, 'balance = "round-robin"'),
@@ -135,8 +152,17 @@ TRANSLATIONS: Final = (
     Translation(
         "tls ssl https crt certFile keyFile ssl_certificate ssl_certificate_key",
         LISTENER,
-        'tls = { cert = "site.pem", key = "site.key" }',
+        _SITE_TLS,
         is_easily_lost=True,
+    ),
+    Translation(
+        "cert key",
+        LISTENER,
+        _SITE_TLS,
+        found_in=(TOP, POOL, BACKEND),
+        purpose="for HTTPS to clients",
+        is_easily_lost=True,
+        note="only a client certificate for the backends belongs in the pool's `tls`",
     ),
     Translation(
         "ca ca_file ssl_client_certificate clientAuth",
@@ -149,10 +175,10 @@ TRANSLATIONS: Final = (
     Translation(
         "allow acl whitelist allowlist ipAllowList ipWhiteList sourceRange",
         ROUTE,
-        'not_from = ["10.0.0.0/8"]\nrefuse = 403',
+        _ADMIT_NETWORKS,
         purpose="to admit only some networks",
         is_easily_lost=True,
-        note=f"{_REFUSAL_NOTE}; for TCP or UDP, set `from` under [[listener]]",
+        note=_ADMISSION_NOTE,
     ),
     Translation(
         "deny blacklist blocklist denylist",
@@ -163,11 +189,19 @@ TRANSLATIONS: Final = (
         note=f"{_REFUSAL_NOTE}; to refuse all others, list the admitted networks as `not_from`",
     ),
     Translation(
-        "auth_basic auth_basic_user_file basicAuth userlist",
+        "auth_basic auth_basic_user_file basicAuth digestAuth userlist users_file",
         ROUTE,
         'users_file = "users"\npool = "app"',
         is_easily_lost=True,
         note="each route to protect needs its own `users_file`",
+    ),
+    Translation(
+        "auth auth_request auth_url forwardAuth",
+        ROUTE,
+        'auth = { pool = "login", path = "/verify" }\npool = "app"',
+        purpose="to ask a login service",
+        is_easily_lost=True,
+        note="each route to protect needs its own `auth`, or a `users_file` for passwords",
     ),
 )
 """The first row that has a word, and fits the table in which it was found, applies."""

@@ -10,7 +10,15 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from meshlb.config import paths
-from meshlb.config.faults.foreign_words import LISTENER, POOL, ROUTE, TOP, Translation, translate
+from meshlb.config.faults.foreign_words import (
+    BALANCE,
+    LISTENER,
+    POOL,
+    ROUTE,
+    TOP,
+    Translation,
+    translate,
+)
 from meshlb.config.schema import Settings, Table
 
 if TYPE_CHECKING:
@@ -18,6 +26,15 @@ if TYPE_CHECKING:
 
 _USUAL_TABLES: Final = (LISTENER, ROUTE, POOL)
 """The tables that nearly every file has, and whose lines get mixed up."""
+
+_ACCESS_KEYS: Final = ("from", "not_from")
+"""The keys that restrict access to a listener. In a route they are only conditions."""
+
+_EASILY_LOST_OPTIONS: Final = {
+    **dict.fromkeys(_ACCESS_KEYS, LISTENER),
+    **dict.fromkeys(("cert", "client_ca"), "listener.tls"),
+}
+"""The table of each option that a site seems to work without, and that has no translation."""
 
 
 def for_unknown_key(option_path: OptionPath, raw: object) -> str:
@@ -37,6 +54,8 @@ def for_unknown_key(option_path: OptionPath, raw: object) -> str:
         return _move("health", [POOL], option_path)
     enclosing = [table.rsplit(".", depth)[0] for depth in range(1, table.count(".") + 1)]
     nearby = [*enclosing, *_USUAL_TABLES, *_tables_in(table)]
+    if key in _ACCESS_KEYS and ROUTE not in enclosing:
+        nearby = [each for each in nearby if each != ROUTE]
     for candidates in (nearby, _tables_in(TOP)):
         if homes := [each for each in dict.fromkeys(candidates) if key in _keys_of(each)]:
             return _move(key, homes, option_path)
@@ -54,7 +73,7 @@ def for_misplaced_rules(option_path: OptionPath, raw: object) -> str:
 
 def for_foreign_word(word: str, option_path: OptionPath) -> str:
     """Return an example for a foreign key or value that was found at `option_path`, or else ""."""
-    translation = translate(word, found_in=_table_of(option_path))
+    translation = _translate_at(word, option_path, table=_table_of(option_path))
     return _example(translation, option_path) if translation else ""
 
 
@@ -68,10 +87,16 @@ def for_keys_inside(option_path: OptionPath, raw: object) -> Iterator[tuple[Opti
         return
     reported = {section}
     for inner_path, word in _words_in(option_path, raw):
-        translation = translate(word, found_in=section.table)
+        translation = _translate_at(word, inner_path, table=section.table)
         if translation and translation.is_easily_lost and translation not in reported:
             reported.add(translation)
             yield inner_path, _example(translation, option_path)
+        elif translation is None and word in _EASILY_LOST_OPTIONS:
+            yield inner_path, _move(word, [_EASILY_LOST_OPTIONS[word]], option_path)
+
+
+def _translate_at(word: str, option_path: OptionPath, *, table: str) -> Translation | None:
+    return translate(word, found_in=BALANCE if option_path[-1] == "balance" else table)
 
 
 def _words_in(option_path: OptionPath, raw: object) -> Iterator[tuple[OptionPath, str]]:

@@ -171,6 +171,15 @@ def _is_table(option_path: OptionPath) -> bool:
     return isinstance(option, type) and issubclass(option, Table)
 
 
+def _is_timeout(option_path: OptionPath) -> bool:
+    """Return whether an option is a time-out, or the wait between two health checks.
+
+    People write those in milliseconds, but a lifetime such as `ttl` in seconds.
+    """
+    key = str(option_path[-1])
+    return key.endswith("timeout") or key == "interval" or option_path[-2:-1] == ("timeouts",)
+
+
 def _correction_hint(option_path: OptionPath, raw: Any) -> str:
     """Return a hint to append to an error, such as `; write ttl = "30s"`, or else ""."""
     # Imported here, as it is needed only for a fault.
@@ -195,7 +204,7 @@ def _correction_hint(option_path: OptionPath, raw: Any) -> str:
         kind, raw, is_list=paths.collection_kind_at(Settings, option_path) == "list"
     )
     needs_quotes = kind.is_text and not isinstance(raw, (str, list, Mapping))
-    if milliseconds := in_milliseconds(kind, raw):
+    if _is_timeout(option_path) and (milliseconds := in_milliseconds(kind, raw)):
         seconds = f', or "{corrected_value}" for seconds' if corrected_value else ""
         return f'; add the unit: "{milliseconds}" for milliseconds as in HAProxy{seconds}'
     if corrected_value is None:

@@ -57,7 +57,8 @@ listener serves. No name in a file can contain this character.
 # A route's `from` is only a condition: moved there, it would leave other clients to other routes.
 _REFUSE_IN_A_ROUTE: Final = (
     "for HTTP, list these networks as `{}` in a first route with `refuse = 403`, and repeat that"
-    " route with the `host` and `path` of each other route"
+    " route above each other route, with the same `host`, `host_regex`, `path`, `exact` and"
+    " `path_regex`"
 )
 _ADMIT_NETWORKS: Final = (
     "to admit only some networks, use `from` for TCP and UDP; "

@@ -21,6 +21,7 @@ from tests.unit.config.samples import SECRET, faults_of
 ATTEMPTS = sorted(Path(__file__).with_name("from_memory").glob("*.toml"))
 
 LISTENER = '[[listener]]\nname = "web"\nbind = "127.0.0.1:8080"\npool = "app"\n'
+ROUTE = LISTENER + '[[listener.routes]]\npool = "app"\n'
 POOL = '[pool.shop]\nbackend = [{ name = "s1", address = "127.0.0.1:9001" }]\n'
 BACKEND = '[[pool.shop.backend]]\nname = "s1"\naddress = "127.0.0.1:9001"\n'
 
@@ -94,6 +95,27 @@ def test_no_word_is_hidden_by_an_earlier_row(translation: Translation) -> None:
         (LISTENER + 'allow = ["a.example:443"]', 'allow: only for `protocol = "forward"`; '),
         (POOL + "connect_timeout = 5000", 'add the unit: "5000ms" for milliseconds'),
         (POOL + "response_timeout = 3000", '"3000ms" for milliseconds as in HAProxy, or "3000s"'),
+        (LISTENER + "timeouts.idle = 50000", '"50000ms" for milliseconds'),
+        (POOL + "health.interval = 500", '"500ms" for milliseconds'),
+        (POOL + 'sticky = [{ by = "cookie", ttl = 3600 }]', 'write ttl = "3600s"'),
+        (POOL + 'sticky = [{ by = "cookie", max_age = 86400 }]', 'write max_age = "86400s"'),
+        (POOL + 'from = ["10.0.0.0/8"]', "move `from` directly under [[listener]], as"),
+        (BACKEND + 'not_from = ["10.0.0.0/8"]', "move `not_from` directly under [[listener]], as"),
+        (ROUTE + 'headers.from = ["10.0.0.0/8"]', "directly under [[listener.routes]]"),
+        ('[http.middlewares.x.forwardAuth]\naddress = "x"', "forwardAuth: to ask a login service"),
+        ("[middlewares.x.basicAuth]\nusers = []", "basicAuth: write `users_file"),
+        ('[server]\nauth_request = "/verify"', "server.auth_request: to ask a login service"),
+        ('[server]\nauth = { pool = "login" }', "server.auth: to ask a login service"),
+        ('[server]\nusers_file = "users"', "server.users_file: write `users_file"),
+        ('[server]\nfrom = ["10.0.0.0/8"]', "server.from: move `from` directly under [[listener]]"),
+        ('[server]\ncert = "site.pem"', "server.cert: move `cert` directly under [listener.tls]"),
+        ('[server]\nclient_ca = "ca.pem"', "move `client_ca` directly under [listener.tls]"),
+        (POOL + 'cert = "site.pem"', "for HTTPS to clients, write `tls = { cert"),
+        (BACKEND + 'key = "site.key"', "for HTTPS to clients, write `tls = { cert"),
+        (ROUTE + 'source = ["10.0.0.0/8"]', "to admit only some networks, write `not_from"),
+        (POOL + 'src = ["10.0.0.0/8"]', "to admit only some networks, write `not_from"),
+        (POOL + 'balance = "source"', 'write `sticky = [{ by = "source-ip" }]`'),
+        ('[listen.web]\nbalance = "source"', 'balance: write `sticky = [{ by = "source-ip" }]`'),
         ("[node]\nname = 5000", 'write name = "5000", in quotes'),
         (LISTENER + "print = 2", "print: unknown key; expected one of: name, bind"),
         (LISTENER + 'nmae = "web"', 'did you mean "name"?'),
@@ -101,6 +123,12 @@ def test_no_word_is_hidden_by_an_earlier_row(translation: Translation) -> None:
 )
 def test_advice_keeps_what_the_line_asked_for(text: str, advice: str) -> None:
     assert any(advice in fault for fault in faults_of(text)), faults_of(text)
+
+
+@pytest.mark.parametrize("line", ['allow = ["10.0.0.0/8"]', 'deny = ["10.0.0.0/8"]'])
+def test_a_refusal_is_to_be_repeated_with_each_key_that_ranks_a_route(line: str) -> None:
+    advice = "with the same `host`, `host_regex`, `path`, `exact` and `path_regex`"
+    assert any(advice in fault for fault in faults_of(LISTENER + line))
 
 
 def test_switching_a_table_off_gets_no_example_that_switches_it_on() -> None:
