@@ -101,7 +101,8 @@ password_file = "redis-password"
 """
 
 OWN_FILE_TEMPLATE: Final = """\
-# Settings for this node only. `meshlb reload` applies changes.
+# Settings for this node only. `meshlb reload` applies most changes; some, such as `zone`, need
+# `meshlb upgrade`.
 
 [cluster]
 bind = "{address}:7946"    # where members reach it

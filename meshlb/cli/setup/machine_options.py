@@ -7,6 +7,7 @@ not be right for the new machine too, so that option only gets a warning.
 `files` always holds the member's files; `files.own` is its host, and `files.config` its main file.
 """
 
+import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
@@ -88,11 +89,13 @@ def _backend_addresses(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]
 def warn_of_copied_options(files: InvitationFiles, folder: Path, *more_options: str) -> None:
     """Warn of copied options for which only the operator knows this machine's value.
 
-    These are `OPTIONS_TO_REVIEW`, and the options in `more_options`.
+    These are `OPTIONS_TO_REVIEW`, and the options in `more_options`. Their values are printed, so
+    none of them may be a secret.
     """
     name = files.own_file_name(folder)
     for option in (*OPTIONS_TO_REVIEW, *more_options):
-        if any(paths.find(files.document(name), option)):
-            echo(f"meshlb: warning: `{option}` is from {files.own}; check it in {name}", err=True)
+        for _, value in paths.find(files.document(name), option):
+            setting = f"{option} = {json.dumps(value, default=str)}"
+            echo(f"meshlb: warning: `{setting}` is from {files.own}; check it in {name}", err=True)
     if name != files.config and any(paths.find(files.document(files.config), "dns.addresses")):
         echo(f"meshlb: warning: all nodes share `dns.addresses`; set it in each {name}", err=True)

@@ -85,7 +85,8 @@ def print_ports(settings: Settings) -> None:
         rows += [(bind, "TCP and UDP", "resolvers") for bind in settings.dns.bind]
     if settings.cluster is not None:
         rows.append((settings.cluster.bind, "TCP and UDP", "the other members"))
-    rows.append((settings.admin.bind, "TCP", "operators, and machines that join"))
+    admin_clients = "operators, machines that join, and a load balancer's health check"
+    rows.append((settings.admin.bind, "TCP", admin_clients))
     lines = [
         f"    {bind.port} ({protocol}) to {whom}\n"
         for bind, protocol, whom in rows
@@ -110,7 +111,23 @@ def print_dns_records(settings: Settings, local_ip: str) -> None:
     if hosts[0] in floating:
         echo("Your site's name needs these DNS records, and none for this machine:\n", err=True)
     else:
-        echo("Add this machine to your site's DNS (behind NAT, by its public address):\n", err=True)
+        echo(
+            "Add this machine to your load balancer, if you have one. Otherwise add it to your"
+            " site's DNS\n(behind NAT, by its public address):\n",
+            err=True,
+        )
+    remote_hosts = _hosts_out_of_reach(settings.cluster.addresses) if settings.cluster else set()
     for host in hosts:
-        echo(f"    SITE 60 IN {'AAAA' if ':' in host else 'A'} {host}", err=True)
+        record = f"    SITE 60 IN {'AAAA' if ':' in host else 'A'} {host}"
+        if host in remote_hosts:  # It is a typo, unless the cluster has another site.
+            record += "    ; only if another site serves it: this machine cannot"
+        echo(record, err=True)
     echo("\n`meshlb doctor --site SITE` checks the records.", err=True)
+
+
+def _hosts_out_of_reach(floating: Sequence[IpInterface]) -> set[str]:
+    """Return the floating addresses that this machine cannot hold."""
+    with suppress(OSError), closing(Interfaces()) as interfaces:
+        local_hosts = interfaces_for(floating, interfaces.addresses())
+        return {str(address.ip) for address in floating}.difference(local_hosts)
+    return set()  # A sandbox hides the network interfaces.

@@ -7,6 +7,7 @@ import pytest
 
 from meshlb.admin.commands.invitations import InvitationFiles
 from meshlb.cli.setup.joining import _adapt_member_files
+from meshlb.cli.setup.machine_options import warn_of_copied_options
 from meshlb.cli.setup.renumbering import parse_pairs
 
 
@@ -56,3 +57,12 @@ def test_a_backend_that_only_the_own_file_has_keeps_its_address():
     pool.local.backend = [{ name = "s1", address = "127.0.0.1:80" }]
     """
     assert joined(own)["pool"]["local"] == tomllib.loads(own)["pool"]["local"]
+
+
+def test_the_warning_about_a_copied_option_shows_its_value(capsys):
+    own = b'node.zone = "east"\nadmin.tls.names = ["lb-1.example"]'
+    content = {"node.toml": (0o640, b'node.own_file = "own.toml"'), "own.toml": (0o640, own)}
+    warn_of_copied_options(InvitationFiles("10.0.0.1", "node.toml", content), Path("/x"))
+    printed = capsys.readouterr().err
+    assert '`node.zone = "east"` is from 10.0.0.1; check it in own.toml' in printed
+    assert '`admin.tls.names = ["lb-1.example"]` is from' in printed

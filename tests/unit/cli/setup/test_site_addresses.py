@@ -30,7 +30,9 @@ def test_only_floating_addresses_get_records_and_each_has_a_listener(init, tmp_p
 
 
 def test_without_floating_addresses_the_machine_gets_a_record(init):
-    assert "SITE 60 IN A 10.77.0.1\n" in init().stderr
+    printed = init().stderr
+    assert "SITE 60 IN A 10.77.0.1\n" in printed
+    assert "to your load balancer, if you have one. Otherwise" in printed
 
 
 def test_an_address_that_cannot_float_is_refused(init, tmp_path: Path):
@@ -51,7 +53,8 @@ def test_an_address_of_another_site_is_accepted_next_to_a_local_one(init, tmp_pa
     done = init("10.77.0.101", "10.99.0.1")
     assert done.exit_code == 0, done.stderr
     assert "cannot hold it; unless it is for nodes at another site, correct it" in done.stderr
-    assert "SITE 60 IN A 10.99.0.1\n" in done.stderr
+    assert "SITE 60 IN A 10.77.0.101\n" in done.stderr
+    assert "SITE 60 IN A 10.99.0.1    ; only if another site serves it" in done.stderr
     assert len(load(tmp_path / "node.toml").cluster.addresses) == 2
 
 
@@ -59,6 +62,7 @@ def test_init_and_a_join_that_gets_no_answer_name_the_ports(init, invoke, tmp_pa
     done = init()
     for port in ("80 (TCP)", "7946 (TCP and UDP)", "7900 (TCP)"):
         assert port in done.stderr
+    assert "a load balancer's health check" in done.stderr
     refusal = invoke("join", f"--folder={tmp_path}/next", done.stdout.split()[-1]).stderr
     assert "TCP port 7900" in refusal
     assert "7946" in refusal
