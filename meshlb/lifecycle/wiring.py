@@ -941,8 +941,12 @@ class Node:
             log.error("upgrade failed; this process keeps serving", reason=reason, faults=[])
             raise UpgradeError(reason)
 
-        if not self.serving.accepting or self._stop_requested.is_set():
-            raise UpgradeError("the node is not serving clients at the moment")
+        if self._stop_requested.is_set():
+            raise UpgradeError("the node is stopping; start it again once it has stopped")
+        if not self.serving.accepting:
+            raise UpgradeError(
+                "the node is still starting; try again once `meshlb status` shows it as ready"
+            )
         await self._takeover_complete.wait()  # The upgrade before this one has to be complete.
         reloads_so_far = self.reloader.succeeded
         successor = await self.parts.upgrader.start(self.reloader.settings)
