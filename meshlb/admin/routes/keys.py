@@ -88,7 +88,7 @@ async def _remove(call: Call) -> KeyStep:
     errors={409: "alone in_use not_in_file not_installed older_release too_many"},
 )
 async def _rotate(call: Call) -> KeyStep:
-    """Replace all secrets with `secret`, or with a new one; their cookies stay valid."""
+    """Replace all secrets with `secret` or a new one; cookies stay valid until they expire."""
     encoded = (await call.json_body()).get("secret")
     secret = None if encoded is None else _parse_secret(encoded)
     return await call.parts.keys.rotate(secret, force=call.flag("force"))

@@ -370,7 +370,7 @@ class SessionFinder:
         if pin is None:
             return None
         if pin.pool != self._pool and all(pin.pool != pool for pool, _ in rule.related_pools):
-            return None  # Only a forged cookie has the key of an unrelated pool.
+            return None  # The cookie is forged, or a Gateway's pool has changed its name.
         # A cookie's backend is preferred if its epoch is above the pin's, or the pin has expired.
         # Otherwise that backend has to stay, because the old proxy's cookie is compared with it.
         backend = cookie.backend if pin.is_live(now) else pin.backend
