@@ -514,5 +514,7 @@ def _redis_limit_usages(ports: BuiltinServices) -> Iterator[LimitUsage]:
         sizes = ports.values.shared.size_limits
         configured = {RedisLimit.VALUE: sizes.value_bytes, RedisLimit.STORE: sizes.total_bytes}
     for limit, times in ports.redis.beyond_limits.items():
+        if limit is RedisLimit.LOGINS:  # Anybody who reaches the port could raise this finding.
+            continue
         name, most, beyond = LIMITS[limit]
         yield LimitUsage(name, "", configured.get(limit, most), False, times, beyond)

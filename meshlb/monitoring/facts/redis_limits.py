@@ -16,6 +16,7 @@ from meshlb.errors import RedisLimit
 from meshlb.redis.clients import connection, server
 from meshlb.redis.commands import keys, scripting
 from meshlb.redis.commands.types.elements import DRAWN_MAX, PATTERN_BYTES_MAX
+from meshlb.redis.keys.document import ELEMENTS_MAX
 from meshlb.redis.keys.elements import PARTS_MAX
 from meshlb.redis.keys.keyspace import USER_KEY_BYTES_MAX
 from meshlb.redis.protocol.resp import INLINE_BYTES_MAX
@@ -59,6 +60,11 @@ _ROWS: Final = {
         "parts of a Redis collection",
         PARTS_MAX,
         "a list, hash or set of 32 to 64 MiB takes no more elements",
+    ),
+    RedisLimit.UNDIVIDED_ELEMENTS: (
+        "elements of a Redis collection that cannot be divided at present",
+        ELEMENTS_MAX,
+        "it takes no more elements",
     ),
     RedisLimit.STORE: ("bytes of values of Redis clients", 0, "writes are refused"),
     RedisLimit.REQUEST: ("bytes in a Redis request", connection.REQUEST_BYTES_MAX, _DISCONNECTED),
@@ -132,6 +138,11 @@ _ROWS: Final = {
         round(scripts.CPU_S_MAX),
         _SCRIPT_FAILS,
     ),
+    RedisLimit.SCRIPT_TIME: (
+        "seconds for a Redis script and its commands",
+        round(scripts.SCRIPT_S_MAX),
+        _SCRIPT_FAILS,
+    ),
     RedisLimit.SCRIPT_MEMORY: (
         "bytes of memory for a Redis script",
         scripts.MEMORY_BYTES_MAX,
@@ -141,6 +152,11 @@ _ROWS: Final = {
         "bytes in the result of a Redis script",
         scripts.REPLY_BYTES_MAX,
         _BACKLOG,
+    ),
+    RedisLimit.SCRIPT_OUTPUT: (
+        "bytes that the Redis scripts of a transaction produce",
+        scripts.OUTPUT_BYTES_MAX,
+        "the script or transaction is refused",
     ),
     RedisLimit.SCRIPT_DEPTH: (
         "levels of tables in a Redis script",

@@ -117,11 +117,12 @@ def single_step_plan(client: ClientState, call: Call | ErrorReply) -> CommandPla
 
 
 def _queue_for_exec(client: ClientState, call: Call) -> Reply:
+    is_counted = client.transaction.size_bytes > QUEUED_BYTES_MAX  # An earlier command was refused.
     if client.transaction.queue(call, call.arguments):
         return QUEUED
     return ErrorReply(
         f"ERR a transaction may have at most {QUEUED_BYTES_MAX:,} bytes",
-        limit=RedisLimit.TRANSACTION,
+        limit=None if is_counted else RedisLimit.TRANSACTION,
     )
 
 

@@ -49,7 +49,7 @@ from meshlb.redis.keys.changes import (
 )
 from meshlb.redis.keys.document import ELEMENTS_MAX, Document
 from meshlb.redis.keys.elements import Elements, MissingError
-from meshlb.redis.keys.keyspace import Keyspace
+from meshlb.redis.keys.keyspace import Keyspace, error_reply
 from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.protocol.numbers import integer
 from meshlb.redis.protocol.replies import OK, Reply, StatusReply
@@ -58,6 +58,7 @@ from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.pubsub.subscriptions import SubscriptionKind
 from meshlb.redis.scripts.errors import DOES_NOT_COMPILE
 from meshlb.redis.scripts.library import Script, ScriptCache, script_of
+from meshlb.redis.scripts.limits import OUTPUT_BYTES_MAX
 from meshlb.redis.scripts.runner import SCRIPT_SLICE_S, UncaughtError, check, run, wait_for_budget
 from meshlb.redis.time_slices import ExternalWait, TaskPace, run_in_time_slices
 
@@ -236,7 +237,10 @@ async def _run_in_transaction(invocation: _Invocation, keyspace: Keyspace) -> Re
             has_begun = is_client_waiting()  # The script begins again, with values read later.
             continue
         if error is not None:
+            keyspace.count_script_output(error_reply(error))
             raise error
+        if effects.guessed:  # These keys were read only now, perhaps after the client has left.
+            has_begun = is_client_waiting()
 
         writes = [
             KeyStep(key, partial(_replace_document, document))
@@ -247,6 +251,7 @@ async def _run_in_transaction(invocation: _Invocation, keyspace: Keyspace) -> Re
         for key, events in effects.events:
             keyspace.publish_events(key, events)
             await pace.yield_if_due()
+        keyspace.count_script_output(reply)
         if has_begun:
             keyspace.outlive_client()
         return reply
@@ -381,6 +386,7 @@ class _ScriptEffects:
         self._documents = {key: _copy_document(document) for key, document in documents.items()}
         self._original_documents = dict(self._documents)
         self._elements_used = 0
+        self._command_bytes = 0
         self.events: list[tuple[bytes, Sequence[str | Publication]]] = []
 
     def changed_documents(self) -> Iterator[tuple[bytes, Document | None]]:
@@ -392,6 +398,12 @@ class _ScriptEffects:
     def redis_call(self, request: list[bytes], *, is_read_only: bool) -> Reply:
         """Execute one command of the script completely, or not at all if it fails."""
         plan = _plan_redis_call(request, is_read_only=is_read_only)
+        self._command_bytes += sum(map(len, request))
+        if self._command_bytes > OUTPUT_BYTES_MAX:
+            raise UncaughtError(
+                f"the commands of a script may together have at most {OUTPUT_BYTES_MAX:,} bytes",
+                limit=RedisLimit.SCRIPT_OUTPUT,
+            )
         for key, _ in plan.steps:
             if key not in self._documents:
                 self._add_guessed_key(key)

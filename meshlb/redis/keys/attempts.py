@@ -35,6 +35,7 @@ from meshlb.redis.keys.changes import (
     CommandError,
     KeyChange,
     KeyOutcome,
+    NeedsLockError,
     SeveralKeysError,
     is_script,
     retry_until_loaded,
@@ -328,7 +329,7 @@ class ChangeAttempt:
             # string has no room.
             has_parts = result is None or bool(result.parts_before.names)
             if is_script(self._change) and is_slow and has_parts and isinstance(answer, NeedsTask):
-                answer = SeveralKeysError()
+                answer = NeedsLockError()
         self.remove_unused_parts()
         if isinstance(answer, CommandError):
             raise answer
@@ -479,7 +480,7 @@ def _needs_split(
         value: the value after the change; None if it is too large to be encoded.
         elements: the content after the change.
         current: the value before the change.
-        room_bytes: the size that the value must not exceed in any case.
+        room_bytes: the size beyond which even a bulk write is split, unless the value is small.
     """
     if value is None:
         return True
@@ -489,7 +490,7 @@ def _needs_split(
     if current is not None and elements.parts.names:
         added_bytes = max(0, len(value.data) - len(current.data))
         size_bytes_max += BULK_WRITE_FACTOR * added_bytes
-    return len(value.data) > min(size_bytes_max, room_bytes)
+    return len(value.data) > min(size_bytes_max, max(room_bytes, INLINE_BYTES_MAX))
 
 
 def _parts_of(document: Document | None) -> _AnyPartList:

@@ -12,13 +12,14 @@ from functools import partial
 from types import FunctionType
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from meshlb.errors import RefusalError
+from meshlb.errors import RedisLimit, RefusalError
 from meshlb.redis.keys.document import Content, Document, HashFields, SetMembers
 from meshlb.redis.keys.elements import Elements, MissingError
 from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.keys.scores import Scores
-from meshlb.redis.protocol.replies import ErrorReply, Reply
+from meshlb.redis.protocol.replies import ErrorReply, Reply, reply_size_bytes
 from meshlb.redis.pubsub.payloads import Publication
+from meshlb.redis.scripts.limits import OUTPUT_BYTES_MAX
 from meshlb.redis.time_slices import ExternalWait
 
 
@@ -30,10 +31,14 @@ class CommandError(RefusalError):
 
 
 class SeveralKeysError(CommandError):
-    """A change needs a transaction: it concerns other keys as well, or has to lock its key."""
+    """A change needs a transaction, usually because it concerns other keys as well."""
 
     def __init__(self) -> None:
         super().__init__("ERR this command affects several keys, which is not supported here")
+
+
+class NeedsLockError(SeveralKeysError):
+    """A slow script has lost to another writer, and needs a transaction that locks its key."""
 
 
 DELETED_BY_NAME: Final = "deleted by name"
@@ -212,6 +217,8 @@ class SteppedChange(ABC):
 
 def is_script(change: KeyChange) -> bool:
     """Return whether `change` is a script, or a combination of scripts."""
+    if type(change) is FunctionType:  # Most are, and `isinstance` is slow with an ABC.
+        return False
     return isinstance(change, SteppedChange) and change.is_script
 
 
@@ -244,6 +251,7 @@ class CombinedChange(SteppedChange):
         """Apply one change after the other, and return their combined outcome."""
         replies: list[Reply] = []
         events: list[str | Publication] = []
+        output_bytes = 0
         for change in self._changes:
             try:
                 outcome = yield from steps_of(change, document, now_ms)
@@ -251,6 +259,15 @@ class CombinedChange(SteppedChange):
                 raise
             except CommandError as error:
                 outcome = KeyOutcome(document, ErrorReply(error, limit=error.limit))
+            if is_script(change):
+                output_bytes += reply_size_bytes(outcome.reply) + sum(
+                    len(event.message) for event in outcome.events if isinstance(event, Publication)
+                )
+                if output_bytes > OUTPUT_BYTES_MAX:
+                    raise CommandError(
+                        "ERR these scripts produce too much to be run at once",
+                        limit=RedisLimit.SCRIPT_OUTPUT,
+                    )
             document = outcome.document
             if document is not None and document.has_expired(now_ms):
                 document = None

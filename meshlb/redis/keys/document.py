@@ -125,7 +125,7 @@ def encode(document: Document) -> Value:
     if longest_length > ELEMENTS_MAX:  # `decode` would refuse such an array or map.
         raise DocumentError(
             f"ERR a {codec.name} may have at most {ELEMENTS_MAX} elements",
-            limit=RedisLimit.COLLECTION,
+            limit=RedisLimit.UNDIVIDED_ELEMENTS,
         )
     return _pack_value(packed, document.expires_at_ms)
 

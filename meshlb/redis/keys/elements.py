@@ -374,7 +374,10 @@ class Elements(dict[bytes, V], Generic[V]):
             yield
             for name in batch:
                 changed_by_part.setdefault(division.part_of(name), []).append(name)
-        parts_to_rewrite = _choose_parts_to_rewrite(changed_by_part, inline)
+        if self.division is None:  # That empty part is not stored, so it must not be kept.
+            parts_to_rewrite = {*changed_by_part}
+        else:
+            parts_to_rewrite = _choose_parts_to_rewrite(changed_by_part, inline)
 
         # Apply the pending changes and deletions to copies of those parts.
         updated_contents: dict[bytes, dict[bytes, Any]] = {}

@@ -328,11 +328,10 @@ class Keyspace:
         except DocumentError as error:
             raise CommandError(*error.args) from error
 
-    @property
-    def can_lock_keys(self) -> bool:
-        """Whether the values that this transaction has read are small enough to be locked."""
+    def count_script_output(self, reply: Reply) -> None:
+        """Charge this transaction with a script's result; see `TransactionSnapshot`."""
         assert isinstance(self.values, TransactionSnapshot)
-        return self.values.can_lock_keys
+        self.values.count_script_output(reply)
 
     def outlive_client(self) -> None:
         """Have this transaction commit even if its client leaves; see `TransactionSnapshot`."""
@@ -555,6 +554,8 @@ class Keyspace:
             events = [event for event in events if isinstance(event, Publication)]
         for event in events:
             if isinstance(event, Publication):
+                if self.is_within_transaction:
+                    self.count_script_output(event.message)
                 self._publish(event)
                 continue
             event_name = event.encode()

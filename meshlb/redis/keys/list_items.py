@@ -21,14 +21,15 @@ END_BYTES_MAX: Final = 2 * 1024
 PART_BYTES_MAX: Final = 8 * 1024
 """The size of the items in one part, except for a larger item or `BULK_BYTES`.
 
-A pop may move a part's items back into the key's value. That value then still has space to spare,
-so the items do not move back and forth.
+A pop may move a part's items back into the key's value. That value then usually has space to
+spare, so the items stay there.
 """
 
 BULK_BYTES: Final = 256 * 1024
 """If more than this moves to parts at once, they are twice as large.
 
 That halves the writes for a backlog of jobs, and lets the list take all that a sorted set holds.
+The price is that a pop may overfill the key's value, so that some items move to a part again.
 """
 
 ITEM_OVERHEAD_BYTES: Final = 4

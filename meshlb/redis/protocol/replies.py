@@ -100,6 +100,18 @@ PARTS_AT_ONCE_MAX: Final = 64
 A piece may hold hundreds of an array's strings, so this allows for thousands of short strings.
 """
 
+VALUE_OVERHEAD_BYTES: Final = 16
+"""The approximate size of a value in an encoded reply, in addition to its bytes."""
+
+
+def reply_size_bytes(reply: Reply) -> int:
+    """Estimate the encoded size of a script's reply, which consists of strings and lists."""
+    if isinstance(reply, CaughtLimitReply):
+        return reply_size_bytes(reply.reply)
+    if isinstance(reply, list):
+        return VALUE_OVERHEAD_BYTES + sum(map(reply_size_bytes, reply))
+    return VALUE_OVERHEAD_BYTES + (len(reply) if isinstance(reply, (bytes, str)) else 0)
+
 
 def encode_if_short(reply: Reply, dialect: ReplyDialect) -> bytes | None:
     """Encode `reply` at once; return None if it is so long that it needs `encode_reply`."""

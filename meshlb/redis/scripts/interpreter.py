@@ -159,7 +159,6 @@ class Interpreter:
         self._call = call
         self._call_count = 0
         self._abort_error = None
-        self.limit_met = None
         self._defer = defer or (lambda request: self._reply_to_lua(call(request)))
         make_table = self._lua.table_from
         result = self._call_lua(
@@ -309,10 +308,9 @@ class _ReplyConverter:
 
     def convert(self, value: Any, depth: int = 0) -> PlainReply:
         """Convert `value` as Redis does: numbers lose their fraction, and a list ends at a nil."""
-        self._size_bytes += REPLY_OVERHEAD_BYTES + (len(value) if isinstance(value, bytes) else 0)
-        if self._size_bytes > REPLY_BYTES_MAX or depth > DEPTH_MAX:
-            limit = RedisLimit.SCRIPT_DEPTH if depth > DEPTH_MAX else RedisLimit.SCRIPT_RESULT
-            raise ScriptError("ERR the script's result is too large", limit=limit)
+        if depth > DEPTH_MAX:
+            raise ScriptError("ERR the script's result is too large", limit=RedisLimit.SCRIPT_DEPTH)
+        self._count(REPLY_OVERHEAD_BYTES + (len(value) if isinstance(value, bytes) else 0))
 
         if isinstance(value, bool):
             return 1 if value else None
@@ -325,8 +323,10 @@ class _ReplyConverter:
         # A table is an error, a status or a float if it has the field for that; otherwise a list.
         fields = _raw_pairs(value)
         if isinstance(error := fields.get(b"err"), bytes):
+            self._count(len(error))
             return {"err": _to_text(error)}
         if isinstance(status := fields.get(b"ok"), bytes):
+            self._count(len(status))
             return _to_text(status)
         if isinstance(number := fields.get(b"double"), int | float):
             return float(number)
@@ -334,3 +334,10 @@ class _ReplyConverter:
         while (item := fields.get(len(items) + 1)) is not None:
             items.append(self.convert(item, depth + 1))
         return items
+
+    def _count(self, size_bytes: int) -> None:
+        self._size_bytes += size_bytes
+        if self._size_bytes > REPLY_BYTES_MAX:
+            raise ScriptError(
+                "ERR the script's result is too large", limit=RedisLimit.SCRIPT_RESULT
+            )

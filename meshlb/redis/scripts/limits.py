@@ -1,6 +1,6 @@
 """The limits on one run of a Lua script. A script that exceeds one gets an error.
 
-The script's process enforces them. The node reports them, and for that must not have to load Lua.
+The script's process enforces most. The node reports them, and for that must not have to load Lua.
 """
 
 from typing import Final
@@ -26,12 +26,28 @@ REPLY_BYTES_MAX: Final = 32 * 1024 * 1024
 Job queues return all due jobs. The node and the script's process each hold them a few times.
 """
 
+OUTPUT_BYTES_MAX: Final = 4 * REPLY_BYTES_MAX
+"""The most that the node holds for scripts until their changes are committed.
+
+It bounds the commands of one script together, and also the results and messages of all scripts in
+one transaction. Moving a backlog of jobs takes up to half of it.
+"""
+
 CPU_S_MAX: Final = 2.0
 """The CPU time that one script may take; after that, the kernel ends the process.
 
 The limit on instructions is not enough: Lua counts none within a pattern search, which can take
 years.
 """
+
+SCRIPT_S_MAX: Final = 300.0
+"""The wall-clock time that one script may take, including everything that it waits for.
+
+Beyond it the kernel ends the process, so that a bug which makes it wait forever is noticed.
+"""
+
+OUT_OF_MEMORY_EXIT_CODE: Final = 3
+"""The exit code of a script's process that has run out of memory outside Lua."""
 
 DEPTH_MAX: Final = 40
 """How deeply tables may be nested."""

@@ -24,6 +24,7 @@ ended.
 """
 
 import gc
+import os
 import resource
 import signal
 import socket
@@ -34,7 +35,7 @@ import msgpack
 
 from meshlb.redis.scripts.errors import ScriptAbortedError, ScriptError
 from meshlb.redis.scripts.interpreter import Interpreter, PlainReply
-from meshlb.redis.scripts.limits import CPU_S_MAX
+from meshlb.redis.scripts.limits import CPU_S_MAX, OUT_OF_MEMORY_EXIT_CODE, SCRIPT_S_MAX
 
 LUA_BYTES_MAX: Final = 16 * 1024 * 1024
 """The memory that Lua may keep after a script.
@@ -47,12 +48,6 @@ PROCESS_BYTES_MAX: Final = 1024 * 1024 * 1024
 """The limit for the address space of the process; beyond it, Python gets a `MemoryError`.
 
 Python needs several times as much memory as Lua for the same values.
-"""
-
-SCRIPT_S_MAX: Final = 300.0
-"""The wall-clock time that one script may take, including everything that it waits for.
-
-Beyond it the kernel ends the process, so that a bug which makes it wait forever is noticed.
 """
 
 DEFERRED_BYTES_MAX: Final = 16 * 1024
@@ -214,7 +209,11 @@ def main() -> None:
     with suppress(ValueError):  # A hard limit of 0 cannot be raised.
         resource.setrlimit(resource.RLIMIT_CORE, (1, 1))
     with socket.socket(fileno=0) as sock, suppress(_GoneError, OSError):
-        _Runner(_Channel(sock)).serve()
+        try:
+            _Runner(_Channel(sock)).serve()
+        except MemoryError:
+            # Exit before the socket is closed, upon which the node would kill this process.
+            os._exit(OUT_OF_MEMORY_EXIT_CODE)
 
 
 if __name__ == "__main__":

@@ -39,6 +39,7 @@ from meshlb.redis.keys.changes import CommandError
 from meshlb.redis.protocol.replies import CaughtLimitReply, ErrorReply, MapReply, Reply, StatusReply
 from meshlb.redis.protocol.resp import number_text
 from meshlb.redis.scripts.library import Script
+from meshlb.redis.scripts.limits import OUT_OF_MEMORY_EXIT_CODE
 from meshlb.redis.time_slices import ExternalWait
 
 PROCESSES_MAX: Final = 4
@@ -78,6 +79,13 @@ RECV_BYTES: Final = 64 * 1024
 
 LONG_MESSAGE_BYTES: Final = 1024 * 1024
 """A longer reply is sent to a script's process in pieces, between which other tasks run."""
+
+_LIMITS_BY_EXIT_CODE: Final[Mapping[int, RedisLimit]] = {
+    -signal.SIGPROF: RedisLimit.SCRIPT_CPU,
+    -signal.SIGALRM: RedisLimit.SCRIPT_TIME,
+    OUT_OF_MEMORY_EXIT_CODE: RedisLimit.SCRIPT_MEMORY,
+}
+"""The limits that end a script's process. Any other end is a crash, or a kill from outside."""
 
 RedisCall: TypeAlias = Callable[[list[bytes]], Reply]
 """A function that executes a Redis command, given its words; it may raise `CommandError`."""
@@ -565,8 +573,7 @@ class _ProcessPool:
                 reason=reason,
                 times=times,
             )
-        limit = RedisLimit.SCRIPT_CPU if timed_out else RedisLimit.SCRIPT_MEMORY
-        return UncaughtError(f"the script {reason}", limit=limit)
+        return UncaughtError(f"the script {reason}", limit=_LIMITS_BY_EXIT_CODE.get(exit_code))
 
     def _release(self, process: _Process, *, is_done: bool) -> None:
         """Return `process` to the pool, or drop it if it has ended or is surplus.

@@ -11,24 +11,28 @@ content to its new content and a reply. A command that needs a transaction has t
 
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from itertools import groupby
 from typing import Final, TypeAlias, TypeVar, cast
 
 import trio
 
+from meshlb.core.consensus.value import is_client_waiting
 from meshlb.errors import RedisLimit, ValuesError
 from meshlb.redis.keys.attempts import SLOW_ATTEMPT_S
 from meshlb.redis.keys.changes import (
     CombinedChange,
     CommandError,
     CommandPlan,
+    NeedsLockError,
     SeveralKeysError,
+    is_script,
     require_transaction,
 )
 from meshlb.redis.keys.keyspace import Keyspace, error_reply, plan_reply
 from meshlb.redis.protocol.replies import Reply
 from meshlb.redis.time_slices import TaskPace
+from meshlb.redis.transactions.snapshot import HELD_LOCKS_MAX
 from meshlb.redis.transactions.transaction import WatchedKeys
 
 ATTEMPTS_MAX: Final = 12
@@ -62,6 +66,9 @@ READ_BATCH_MAX: Final = 64
 _REFUSAL_CODES: Final = frozenset({"BUSY", "ERR", "OOM", "TRYAGAIN"})
 """The codes of a `ValuesError` after which it is certain that nothing was changed."""
 
+_SIZE_LIMITS: Final = frozenset({RedisLimit.VALUE, RedisLimit.ATOMIC_VALUE, RedisLimit.STORE})
+"""The limits that a lock may exceed, because it holds its key's value twice."""
+
 SendReplies: TypeAlias = Callable[[Sequence[Reply]], Awaitable[None]]
 """Sends replies to the client, and waits if the client has too much left to read."""
 
@@ -75,6 +82,7 @@ async def run_transaction(
     *,
     watched: WatchedKeys | None = None,
     attempts_max: int = ATTEMPTS_MAX,
+    has_lost_slowly: bool = False,
 ) -> T:
     """Run `work` on a snapshot of `keyspace`, commit its changes atomically, and return its result.
 
@@ -85,6 +93,7 @@ async def run_transaction(
             faster.
         watched: the versions that the keys named in WATCH must still have.
         attempts_max: how often to try while others change the same keys.
+        has_lost_slowly: the work was slow outside a transaction, and lost to another writer.
 
     Raises:
         StaleError: a watched key has changed; nothing was done.
@@ -93,7 +102,7 @@ async def run_transaction(
     keys = [*keys]
     async with AsyncExitStack() as stack:
         is_queued = False
-        locks_early = False
+        may_lock_early = len(keys) <= HELD_LOCKS_MAX
         for attempt in range(attempts_max):
             # After a conflict, or if a queue for these keys exists already, wait for this node's
             # other transactions on the keys instead of competing with them.
@@ -102,24 +111,46 @@ async def run_transaction(
                 is_queued = True
 
             snapshot = keyspace.begin()
-            locks_keys = locks_early or attempt >= OPTIMISTIC_ATTEMPTS_MAX
+            locks_late = attempt >= OPTIMISTIC_ATTEMPTS_MAX
+            locks_early = has_lost_slowly and may_lock_early and not locks_late
+            # If the locks do not fit, or are broken because the work takes too long for those who
+            # wait, they would fail again. An optimistic attempt may still succeed.
+            may_lock_early = may_lock_early and not locks_early
             try:
-                await snapshot.read_and_check_watched(keys, watched or {}, lock_keys=locks_keys)
-                started_at = trio.current_time()
-                result = await work(snapshot)
-                is_slow = trio.current_time() > started_at + SLOW_ATTEMPT_S
-            except BaseException:
-                snapshot.abort()
-                raise
-            if await snapshot.commit():
-                return result
-            locks_early = (locks_early or is_slow) and snapshot.can_lock_keys
+                result, is_slow = await _run_attempt(
+                    snapshot, work, keys, watched or {}, lock_keys=locks_early or locks_late
+                )
+                if await snapshot.commit():
+                    return result
+                has_lost_slowly = is_slow
+            except ValuesError as error:
+                if not (locks_early and error.limit in _SIZE_LIMITS):
+                    raise
             await trio.sleep(random.uniform(0, FIRST_BACKOFF_S * 2**attempt))
     raise ValuesError(
         "TRYAGAIN",
         "other clients keep changing these keys; nothing was changed",
         limit=RedisLimit.CONFLICTS,
     )
+
+
+async def _run_attempt(
+    snapshot: Keyspace,
+    work: Callable[[Keyspace], Awaitable[T]],
+    keys: Iterable[tuple[int, bytes]],
+    watched: WatchedKeys,
+    *,
+    lock_keys: bool,
+) -> tuple[T, bool]:
+    """Read `keys` and run `work`, but do not commit; return its result, and whether it was slow."""
+    try:
+        await snapshot.read_and_check_watched(keys, watched, lock_keys=lock_keys)
+        started_at = trio.current_time()
+        result = await work(snapshot)
+    except BaseException:
+        snapshot.abort()
+        raise
+    return result, trio.current_time() > started_at + SLOW_ATTEMPT_S
 
 
 async def execute_pipelined(
@@ -134,9 +165,8 @@ async def execute_pipelined(
     # If any plan needs a transaction, the others run within transactions too.
     if any(plan.steps[0].change is require_transaction for plan in plans):
         for start in range(0, len(plans), COMBINED_TRANSACTIONS_MAX):
-            await send_replies(
-                await _as_transaction(keyspace, plans[start : start + COMBINED_TRANSACTIONS_MAX])
-            )
+            batch = plans[start : start + COMBINED_TRANSACTIONS_MAX]
+            await _execute_as_transactions(keyspace, batch, send_replies)
         return
 
     same_key_runs = [[*run] for _, run in groupby(plans, lambda plan: plan.steps[0].key)]
@@ -153,7 +183,7 @@ async def execute_pipelined(
             # For example, the keys hold too much, or others keep changing them. Execute the plans
             # separately, so that each gets its own reply.
     for run in same_key_runs:
-        await send_replies(await _execute_on_one_key(keyspace, run))
+        await _execute_on_one_key(keyspace, run, send_replies)
 
 
 def _may_take_effect(error: CommandError | ValuesError) -> bool:
@@ -161,22 +191,34 @@ def _may_take_effect(error: CommandError | ValuesError) -> bool:
     return isinstance(error, ValuesError) and error.code not in _REFUSAL_CODES
 
 
-async def _as_transaction(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
+async def _execute_as_transactions(
+    keyspace: Keyspace, plans: Sequence[CommandPlan], send_replies: SendReplies
+) -> None:
     """Run `plans` as one transaction; if that fails, run each as a transaction of its own.
 
     If the outcome is unknown, none is run again: all get that error.
     """
+    try:
+        replies = await _as_transaction(keyspace, plans)
+    except (CommandError, ValuesError) as error:
+        if len(plans) > 1 and not _may_take_effect(error):
+            for plan in plans:
+                await _execute_as_transactions(keyspace, [plan], send_replies)
+            return
+        replies = [error_reply(error)] * len(plans)
+    await send_replies(replies)
+
+
+async def _as_transaction(
+    keyspace: Keyspace, plans: Sequence[CommandPlan], *, has_lost_slowly: bool = False
+) -> list[Reply]:
+    """Run `plans` as one transaction, and return their replies; see `run_transaction`."""
     named_keys = {(keyspace.number, key) for plan in plans for key in plan.keys}
 
     async def work(snapshot: Keyspace) -> list[Reply]:
         return [await _execute_in_transaction(snapshot, plan) for plan in plans]
 
-    try:
-        return await run_transaction(keyspace, work, named_keys)
-    except (CommandError, ValuesError) as error:
-        if len(plans) == 1 or _may_take_effect(error):
-            return [error_reply(error)] * len(plans)
-    return [reply for plan in plans for reply in await _as_transaction(keyspace, [plan])]
+    return await run_transaction(keyspace, work, named_keys, has_lost_slowly=has_lost_slowly)
 
 
 async def _execute_in_transaction(snapshot: Keyspace, plan: CommandPlan) -> Reply:
@@ -191,13 +233,36 @@ async def execute_plan(keyspace: Keyspace, plan: CommandPlan) -> Reply:
     """Execute `plan` like `Keyspace.execute`, but start a transaction if it needs one."""
     if plan.transaction is None:
         return await keyspace.execute(plan)
+    has_lost_slowly = False
     # The command may get by with its own steps; they raise if they need other keys after all.
     if plan.steps and plan.steps[0].change is not require_transaction:
-        with suppress(SeveralKeysError):
+        try:
+            if keyspace.is_within_transaction and is_script(plan.steps[0].change):
+                return await _execute_single_key_script(keyspace, plan)
             return await keyspace.execute(plan)
+        except SeveralKeysError as error:
+            has_lost_slowly = isinstance(error, NeedsLockError)
     if keyspace.is_within_transaction:
         return await plan.transaction.run(keyspace)
-    (reply,) = await _as_transaction(keyspace, [plan])
+    try:
+        (reply,) = await _as_transaction(keyspace, [plan], has_lost_slowly=has_lost_slowly)
+    except (CommandError, ValuesError) as error:
+        return error_reply(error)
+    return reply
+
+
+async def _execute_single_key_script(snapshot: Keyspace, plan: CommandPlan) -> Reply:
+    """Execute a script with one key in a transaction, which may then outlive its client."""
+    await snapshot.prefetch(plan.keys)
+    has_begun = is_client_waiting()
+    try:
+        reply = await snapshot.execute(plan)
+    except CommandError as error:
+        snapshot.count_script_output(error_reply(error))
+        raise
+    snapshot.count_script_output(reply)
+    if has_begun:
+        snapshot.outlive_client()
     return reply
 
 
@@ -279,6 +344,7 @@ async def _execute_combined(keyspace: Keyspace, plans: Sequence[CommandPlan]) ->
         pace = TaskPace()
         for key, indexes in by_key.items():
             replies = await snapshot.change(key, _combined_change(plans, indexes))
+            snapshot.count_script_output(replies)  # Any of the plans may be a script.
             replies_by_key.append((indexes, cast("list[Reply]", replies)))
             await pace.yield_if_due()
         return _replies_in_order(plans, replies_by_key)
@@ -286,25 +352,28 @@ async def _execute_combined(keyspace: Keyspace, plans: Sequence[CommandPlan]) ->
     return await run_transaction(keyspace, work, attempts_max=COMBINED_ATTEMPTS_MAX)
 
 
-async def _execute_on_one_key(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
+async def _execute_on_one_key(
+    keyspace: Keyspace, plans: Sequence[CommandPlan], send_replies: SendReplies
+) -> None:
     """Execute `plans`, which all concern the same key: as one change, or else one by one."""
-    if len(plans) > 1:
-        combined = CombinedChange([plan.steps[0].change for plan in plans])
-        try:
-            step_replies = cast(
-                "list[Reply]", await keyspace.change(plans[0].steps[0].key, combined)
-            )
-            return [
-                plan_reply(plan, [reply]) for plan, reply in zip(plans, step_replies, strict=True)
-            ]
-        except CommandError:
-            pass  # The combined change was refused, but single plans may still succeed.
-        except ValuesError as error:
-            return [error_reply(error)] * len(plans)
-    replies: list[Reply] = []
+    if len(plans) > 1 and (replies := await _as_one_change(keyspace, plans)) is not None:
+        await send_replies(replies)
+        return
     for plan in plans:
         try:
-            replies.append(await execute_plan(keyspace, plan))
+            reply = await execute_plan(keyspace, plan)
         except (CommandError, ValuesError) as error:
-            replies.append(error_reply(error))
-    return replies
+            reply = error_reply(error)
+        await send_replies([reply])
+
+
+async def _as_one_change(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply] | None:
+    """Execute `plans` as one change of their key; return the replies, or None if it is refused."""
+    combined = CombinedChange([plan.steps[0].change for plan in plans])
+    try:
+        replies = cast("list[Reply]", await keyspace.change(plans[0].steps[0].key, combined))
+        return [plan_reply(plan, [reply]) for plan, reply in zip(plans, replies, strict=True)]
+    except CommandError:
+        return None  # Single plans may still succeed.
+    except ValuesError as error:
+        return [error_reply(error)] * len(plans)

@@ -7,7 +7,7 @@ values are in force, and the intents are replaced with them in the background.
 
 A node that finds an intent asks for the decision. If there is none for some time, because the
 committing node has failed, it aborts the commit. A commit with many parts of large keys to store
-renews its intents meanwhile, by giving them a new id.
+renews its intents meanwhile, by giving them a new id. So does a slow transaction with its locks.
 
 Commands read values through `Commits`, which resolves write intents, so they never see one.
 
@@ -21,6 +21,7 @@ import os
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import field
 from functools import partial
 from types import MappingProxyType
@@ -75,10 +76,10 @@ UNDECIDED_S_MAX: Final = 3.0
 """How long a node waits for the decision on a write intent before it aborts the commit."""
 
 RENEW_EVERY_S: Final = UNDECIDED_S_MAX / 4
-"""How often a commit renews its write intents while it stores parts, so that nobody aborts it."""
+"""How often a commit renews its write intents while it is busy, so that nobody aborts it."""
 
 RENEWALS_MAX: Final = 40
-"""The most renewals of one commit, which last half a minute. Then waiting clients may abort it."""
+"""The most renewals in a row, which last half a minute. Then waiting clients abort the commit."""
 
 PARTS_PER_BATCH: Final = 64
 """The number of parts that a commit stores at a time. Other clients' writes queue behind them."""
@@ -339,14 +340,28 @@ class Commits(ValueLayer[SharedValues]):
             The value of each key, with the version None, which marks the key as locked.
 
         Raises:
-            ValuesError: locking has failed; some of the keys may stay locked for a moment.
+            ValuesError: locking has failed; the keys are being unlocked again.
         """
 
         def lock(current: Value | None) -> tuple[Value | None, Value | None]:
             return _pack_intent(_WriteIntent(commit_id, current, current)), current
 
         # All commits lock their keys in the same order, so they cannot deadlock.
-        return {key: VersionedAnswer(await self.change(key, lock), None) for key in sorted(keys)}
+        keys = sorted(keys)
+        try:
+            return {key: VersionedAnswer(await self.change(key, lock), None) for key in keys}
+        except ValuesError:
+            self.release_intents_soon(commit_id, keys, is_committed=False)
+            raise
+
+    async def renew_locks(self, commit_id: bytes, keys: Sequence[bytes]) -> bytes | None:
+        """Renew a commit's locks on `keys`; return its new id, or None if it has lost them."""
+        prepared = _PreparedCommit(commit_id, keys)
+        with suppress(ValuesError):
+            if await self._renew_intents(prepared):
+                return prepared.commit_id
+        self._clean_up(prepared, is_committed=False)
+        return None
 
     async def commit(
         self,
@@ -384,7 +399,7 @@ class Commits(ValueLayer[SharedValues]):
             return await self._compare_and_set(commit_id, read_set, changed)
 
         # First phase: write the intents, store the parts, and validate the keys that were only
-        # read. The intents come first, so that a commit which loses has stored nothing in vain.
+        # read. The intents come first, so that a commit which has already lost stores no parts.
         prepared = _PreparedCommit(commit_id, [*{*changed, *locked}])
         try:
             intents = {
@@ -392,6 +407,8 @@ class Commits(ValueLayer[SharedValues]):
                 for key, value in changed.items()
             }
             is_prepared = await self._compare_and_set(commit_id, read_set, intents)
+            if is_prepared and len(new_parts) > PARTS_PER_BATCH:  # This is worth a second check.
+                is_prepared = await self._are_unchanged(commit_id, only_read, read_set)
             is_prepared = (
                 is_prepared
                 and await self._store_parts(prepared, new_parts, has_locked=bool(locked))

@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, Self
 
+import trio
+
 from meshlb.core.consensus.ballots import ZERO
 from meshlb.core.consensus.value import (
     IS_CLIENT_WAITING,
@@ -25,15 +27,29 @@ from meshlb.core.consensus.value import (
     VersionedAnswer,
     client_check,
 )
-from meshlb.errors import MeshlbError
+from meshlb.errors import MeshlbError, RedisLimit, ValuesError
+from meshlb.net.containment import keep_running
 from meshlb.redis.keys.removal import delete_soon
 from meshlb.redis.keys.value_layer import ValueLayer
+from meshlb.redis.protocol.replies import Reply, reply_size_bytes
 from meshlb.redis.pubsub.payloads import Publication
+from meshlb.redis.scripts.limits import OUTPUT_BYTES_MAX
 from meshlb.redis.time_slices import for_each_concurrently
-from meshlb.redis.transactions.multi_key_commit import INTENT_VALUES_BYTES, Commits
+from meshlb.redis.transactions.multi_key_commit import (
+    INTENT_VALUES_BYTES,
+    RENEW_EVERY_S,
+    RENEWALS_MAX,
+    Commits,
+)
 
 CONCURRENT_READS_MAX: Final = 128
 """The most values of one transaction that are read concurrently."""
+
+HELD_LOCKS_MAX: Final = 16
+"""The most keys that a slow transaction locks early, and keeps locked for as long as it runs.
+
+Others wait while it locks one key after the other, and abort it if that takes too long.
+"""
 
 
 class KeyVersion(NamedTuple):
@@ -60,6 +76,50 @@ class KeyVersion(NamedTuple):
         return is_forgotten or self == before
 
 
+class _LockRenewal:
+    """Renews a transaction's locks while its commands run, so that nobody who waits aborts it."""
+
+    def __init__(self, commits: Commits, commit_id: bytes, keys: list[bytes]) -> None:
+        self._commits = commits
+        self._commit_id = commit_id
+        self._keys = keys
+        self._stop = trio.Event()
+        self._stopped = trio.Event()
+        self._is_aborted = False
+        trio.lowlevel.spawn_system_task(keep_running, "Redis server", self._run)
+
+    async def _run(self) -> None:
+        try:
+            for _ in range(RENEWALS_MAX):
+                with trio.move_on_after(RENEW_EVERY_S):
+                    await self._stop.wait()
+                    break
+                new_id = await self._commits.renew_locks(self._commit_id, self._keys)
+                if new_id is None:  # The commit will notice that its locks are gone.
+                    break
+                self._commit_id = new_id
+        finally:
+            self._stopped.set()
+        if self._is_aborted:
+            self._unlock()
+
+    async def finish(self) -> bytes:
+        """Stop renewing, and return the commit id that the locks have now."""
+        self._stop.set()
+        await self._stopped.wait()
+        return self._commit_id
+
+    def unlock_soon(self) -> None:
+        """Release the locks, as soon as no renewal is changing their id."""
+        self._is_aborted = True
+        self._stop.set()
+        if self._stopped.is_set():
+            self._unlock()
+
+    def _unlock(self) -> None:
+        self._commits.release_intents_soon(self._commit_id, self._keys, is_committed=False)
+
+
 class TransactionSnapshot(ValueLayer[Commits]):
     """The values of one attempt of a transaction.
 
@@ -84,12 +144,16 @@ class TransactionSnapshot(ValueLayer[Commits]):
         self._replaced_parts: list[bytes] = []
         self._reads_of_script: int | None = None
         """The size of `read_set` at the last call of `outlive_client`."""
+        self._script_output_bytes = 0
+        self._renewal: _LockRenewal | None = None
         self.read_set: dict[bytes, VersionedAnswer[Value | None]] = {}
         self.write_set: dict[bytes, Value | None] = {}
         self.publications: list[Publication] = []
 
     async def commit(self) -> bool:
         """Commit all changes atomically; return False after a conflict with another writer."""
+        if self._renewal is not None:
+            self._commit_id = await self._renewal.finish()
         # A key that was read later may hold what the client has written elsewhere since it left.
         outlives_client = self._reads_of_script == len(self.read_set)
         deferred = self._deferred_changes
@@ -113,7 +177,8 @@ class TransactionSnapshot(ValueLayer[Commits]):
     def outlive_client(self) -> None:
         """Commit even if the client leaves, for a script that has begun while the client waited.
 
-        That undoes no later write of the client, as the commit fails if one of the keys changes.
+        The commit fails if the client has changed one of the keys since. But it may follow a later
+        write that has changed nothing, such as the deletion of a missing key.
         """
         self._reads_of_script = len(self.read_set)
 
@@ -122,11 +187,20 @@ class TransactionSnapshot(ValueLayer[Commits]):
         old_value = self.read_set[key].answer
         return INTENT_VALUES_BYTES - (0 if old_value is None else len(old_value.data))
 
-    @property
-    def can_lock_keys(self) -> bool:
-        """Whether each value that was read would fit into a lock, which holds it twice."""
-        values = (value for value, _ in self.read_set.values() if value is not None)
-        return all(2 * len(value.data) <= INTENT_VALUES_BYTES for value in values)
+    def count_script_output(self, output: Reply) -> None:
+        """Count a result or a message of a script, which the node holds until the commit.
+
+        Raises:
+            ValuesError: there is too much, so the whole transaction has to be aborted.
+        """
+        self._script_output_bytes += reply_size_bytes(output)
+        if self._script_output_bytes > OUTPUT_BYTES_MAX:
+            raise ValuesError(
+                "ERR",
+                "the results and messages of a transaction's scripts may together have at most"
+                f" {OUTPUT_BYTES_MAX:,} bytes; nothing was changed",
+                limit=RedisLimit.SCRIPT_OUTPUT,
+            )
 
     async def read_part(self, key: bytes) -> Value | None:
         """Return the part that is stored under `key`, or None if another writer has removed it."""
@@ -180,11 +254,15 @@ class TransactionSnapshot(ValueLayer[Commits]):
         """Read those of `keys` that are unread, and lock them until this transaction ends."""
         unread_keys = {key for key in keys if key not in self.read_set}
         self.read_set.update(await self._values.lock_and_read(self._commit_id, unread_keys))
+        if 0 < len(unread_keys) <= HELD_LOCKS_MAX:
+            self._renewal = _LockRenewal(self._values, self._commit_id, [*unread_keys])
 
     def abort(self) -> None:
         """End the transaction without changing anything, and unlock the keys that it has locked."""
         locked = [key for key, (_, version) in self.read_set.items() if version is None]
-        if locked:
+        if self._renewal is not None:
+            self._renewal.unlock_soon()
+        elif locked:
             # Each lock is a write intent: a marker that is stored in place of the key's value.
             self._values.release_intents_soon(self._commit_id, locked, is_committed=False)
 

@@ -13,6 +13,7 @@ from meshlb.redis.commands import keys, scripting
 from meshlb.redis.commands.types.elements import DRAWN_MAX, PATTERN_BYTES_MAX
 from meshlb.redis.keys import attempts
 from meshlb.redis.protocol.resp import INLINE_BYTES_MAX
+from meshlb.redis.pubsub import subscriptions
 from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX
 from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX
 from meshlb.redis.scripts.library import SCRIPT_BYTES_MAX
@@ -30,6 +31,7 @@ LONG_CHANNEL = "x" * (NAME_BYTES_MAX + 1)
 FAR_WRITE = f"'SETRANGE', 'k', {VALUE_BYTES_MAX}, 'x'"
 HUGE_COMMAND = f"'SET', 'k', ('x'):rep({CALL_BYTES_MAX})"
 FILL_MEMORY = "local t = {} for i = 1, 1e6 do t[i] = ('x'):rep(1e6) .. i end"
+REPEATED_TABLE = "local t, r = {%s = ('x'):rep(2^20)}, {} for i = 1, 40 do r[i] = t end return r"
 DEEP_TABLE = "local a = {1} for i = 1, 99 do a = {a} end"
 
 
@@ -73,6 +75,7 @@ BEYOND: dict[str, tuple[RedisLimit, list[Words]]] = {
     ),
     "old and new": (RedisLimit.ATOMIC_VALUE, [("SET", "k", HALF), ("MSET", "a", "1", "k", HALF)]),
     "a transaction": (RedisLimit.TRANSACTION, transaction(*[("SET", "k", LARGE)] * 16)),
+    "a longer transaction": (RedisLimit.TRANSACTION, transaction(*[("SET", "k", LARGE)] * 18)),
     "watched keys": (RedisLimit.WATCHED_KEYS, [("WATCH", *map(str, range(WATCHED_MAX + 1)))]),
     "a pattern": (RedisLimit.PATTERN, [("KEYS", "x" * (PATTERN_BYTES_MAX + 1))]),
     "a draw": (RedisLimit.DRAWN_ELEMENTS, [("SRANDMEMBER", "k", str(-DRAWN_MAX - 1))]),
@@ -90,12 +93,15 @@ BEYOND: dict[str, tuple[RedisLimit, list[Words]]] = {
         RedisLimit.SCRIPT_RESULT,
         [script(f"local s = ('x'):rep({REPLY_BYTES_MAX // 4}) return {{s, s, s, s}}")],
     ),
+    "many statuses": (RedisLimit.SCRIPT_RESULT, [script(REPEATED_TABLE % "ok")]),
+    "many errors": (RedisLimit.SCRIPT_RESULT, [script(REPEATED_TABLE % "err")]),
     "a deep result": (RedisLimit.SCRIPT_DEPTH, [script(f"{DEEP_TABLE} return a")]),
     "deep JSON": (RedisLimit.SCRIPT_DEPTH, [script(f"{DEEP_TABLE} pcall(cjson.encode, a)")]),
 }
 
 BEYOND_LOWERED: dict[RedisLimit, tuple[object, str, list[Words]]] = {
     RedisLimit.COLLECTION: (attempts, "PARTS_MAX", [("RPUSH", "k", HALF, HALF)]),
+    RedisLimit.SUBSCRIPTIONS: (subscriptions, "SUBSCRIPTIONS_BYTES_MAX", [("SUBSCRIBE", "c")]),
     RedisLimit.LISTED_KEYS: (keys, "KEYS_LISTED_MAX", [("MSET", *"a1b2"), ("KEYS", "*")]),
     RedisLimit.SCRIPT_ELEMENTS: (
         scripting,

@@ -440,6 +440,8 @@ def test_a_change_is_refused_while_too_many_keys_are_being_changed(cluster: Clus
     *_, last, surplus = (cluster.begin("a", b"%d" % n, look) for n in range(ATTEMPTS_MAX + 1))
     assert cluster.answer(last) == PENDING
     assert cluster.answer(surplus) == "too many changes are under way; nothing was changed"
+    errors = [effect.error for _, effect in cluster.effects if isinstance(effect, ChangeFailed)]
+    assert [error.limit for error in errors] == [RedisLimit.ACTIVE_KEYS]
 
 
 # One proposer, step by step. Numbers such as E9 are rules of protocol/spec/values.md.

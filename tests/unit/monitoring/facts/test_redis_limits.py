@@ -2,8 +2,10 @@
 
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 from meshlb.errors import RedisLimit
+from meshlb.monitoring.facts.reached_limits import _redis_limit_usages
 from meshlb.monitoring.facts.redis_limits import LIMITS
 
 PAGE = Path(__file__).parents[4] / "docs" / "redis-commands.md"
@@ -22,3 +24,9 @@ def test_the_manual_has_each_limit_with_its_value() -> None:
         figures = re.findall(r"(\d[\d,]*)( [KM]iB)?", rows[limit])
         values = [int(digits.replace(",", "")) * UNITS[unit] for digits, unit in figures]
         assert not most or any(0.99 * most < value <= most for value in values), limit
+
+
+def test_clients_without_the_password_raise_no_finding() -> None:
+    ports = Mock(values=None)
+    ports.redis.beyond_limits = {RedisLimit.LOGINS: 1, RedisLimit.KEY: 1}
+    assert [usage.limit for usage in _redis_limit_usages(ports)] == [LIMITS[RedisLimit.KEY].name]

@@ -10,9 +10,11 @@ import trio.testing
 from meshlb.core.consensus.value import IS_CLIENT_WAITING, Ballot, Change, Resolve, T, Value
 from meshlb.errors import StoreFullError, ValuesError
 from meshlb.redis.commands import scripting
+from meshlb.redis.keys import attempts
 from meshlb.redis.keys.parts import PART_KEY_PREFIX
 from meshlb.redis.scripts import runner
 from meshlb.redis.scripts.limits import CALLS_MAX
+from meshlb.redis.transactions.multi_key_commit import Commits
 from tests.fakes.job_queues import MOVE_DUE_JOBS, TAKE_DUE_JOBS, jobs
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
@@ -118,11 +120,16 @@ async def test_parts_are_removed_again_if_the_store_is_full_before_the_commit() 
 
 
 @pytest.mark.parametrize("command", [(*MOVE, -1), TAKE], ids=["several keys", "one key"])
+@pytest.mark.parametrize("is_in_multi", [False, True])
 @pytest.mark.parametrize(
     ("leaves", "left"), [("before", 501), ("during", 1), ("during, and writes elsewhere", 502)]
 )
 async def test_a_script_takes_effect_without_its_client_if_it_has_begun_and_its_keys_are_unchanged(
-    command: tuple[str | int, ...], leaves: str, left: int, monkeypatch: pytest.MonkeyPatch
+    command: tuple[str | int, ...],
+    is_in_multi: bool,
+    leaves: str,
+    left: int,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     values = CheckedValues()
     client = RedisClient(values)
@@ -143,5 +150,89 @@ async def test_a_script_takes_effect_without_its_client_if_it_has_begun_and_its_
 
     monkeypatch.setattr(scripting, "_plan_redis_call", leave_and_plan)
     IS_CLIENT_WAITING.set(lambda: not has_left)
-    await client.ask(*command)
+    for words in [("MULTI",), command, ("EXEC",)] if is_in_multi else [command]:
+        await client.ask(*words)
     assert await client.ask("ZCARD", "later") == b":%d\r\n" % left
+
+
+async def test_an_abandoned_script_does_not_recreate_an_undeclared_key_that_was_deleted_since(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    values = CheckedValues()
+    client = RedisClient(values)
+    await client.ask("HSET", "job:1", "state", "new")
+    plan = scripting._plan_redis_call
+
+    def delete_and_plan(request: list[bytes], *, is_read_only: bool) -> object:
+        values._do(b"\0job:1", lambda current: (None, None))
+        return plan(request, is_read_only=is_read_only)
+
+    monkeypatch.setattr(scripting, "_plan_redis_call", delete_and_plan)
+    IS_CLIENT_WAITING.set(lambda: b"\0job:1" in values.stored)
+    reply = await client.ask("EVAL", "redis.call('HSET', 'job:1', 'state', 'late')", 2, "a", "b")
+    assert reply.startswith(b"-TRYAGAIN")
+    assert await client.ask("EXISTS", "job:1") == b":0\r\n"
+
+
+async def test_a_slow_script_on_one_key_locks_it_after_one_loss_and_outlives_its_client(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    values = CheckedValues()
+    client = RedisClient(values)
+    await schedule(client, jobs(500))
+    changed = values.copy()
+    await RedisClient(changed).ask("ZADD", "later", 9, "newer")
+    locks = Mock(wraps=client.keyspace.values.lock_and_read)
+    has_left = False
+    plan = scripting._plan_redis_call
+
+    def interfere_and_plan(request: list[bytes], *, is_read_only: bool) -> object:
+        nonlocal has_left
+        if locks.called:
+            has_left = True
+        elif request[0].startswith(b"ZREM"):
+            values.stored[b"\0later"] = changed.stored[b"\0later"]
+        return plan(request, is_read_only=is_read_only)
+
+    monkeypatch.setattr(attempts, "SLOW_ATTEMPT_S", 0)
+    monkeypatch.setattr(scripting, "SLOW_SCRIPT_S", 0)
+    monkeypatch.setattr(Commits, "lock_and_read", locks)
+    monkeypatch.setattr(scripting, "_plan_redis_call", interfere_and_plan)
+    IS_CLIENT_WAITING.set(lambda: not has_left)
+    await client.ask(*TAKE)
+    assert locks.call_count == 1
+    assert await client.ask("ZCARD", "later") == b":1\r\n"
+
+
+async def test_many_parts_are_not_stored_if_a_key_that_was_only_read_has_changed() -> None:
+    values = CheckedValues()
+    client = RedisClient(values)
+    snapshot = client.keyspace.begin()
+    await snapshot.read(b"paused")
+    await client.ask("SET", "paused", 1)
+    client.client.keyspace = snapshot
+    await client.ask("RPUSH", "queue", *jobs(3_000))
+    assert not await snapshot.commit()
+    assert values.part_writes == 0
+
+
+@pytest.mark.parametrize(
+    ("write", "read"),
+    [
+        (("HSET", "k", "a", "new"), ("HGET", "k", "a")),
+        (("SADD", "k", "new"), ("SMEMBERS", "k")),
+        (("ZADD", "k", 1, "new"), ("ZRANGE", "k", 0, -1)),
+        (("RPUSH", "k", "new"), ("LRANGE", "k", 0, -1)),
+        (("XADD", "k", "*", "a", "new"), ("XRANGE", "k", "-", "+")),
+    ],
+    ids=lambda words: words[0],
+)
+async def test_a_small_collection_that_replaces_the_longest_string_in_a_transaction_is_readable(
+    write: tuple[str | int, ...], read: tuple[str | int, ...]
+) -> None:
+    client = RedisClient()
+    await client.ask("SET", "k", "x" * 1_048_500)
+    for words in [("WATCH", "k"), ("MULTI",), ("DEL", "k"), write]:
+        await client.ask(*words)
+    assert (await client.ask("EXEC")).startswith(b"*2")
+    assert (await client.texts(*read))[-1:] == ["new"]

@@ -3,16 +3,20 @@
 import pytest
 
 from meshlb.core.consensus.value import VALUE_BYTES_MAX
+from meshlb.errors import RedisLimit
 from meshlb.redis.commands.clients import EXCERPT_BYTES_MAX
 from meshlb.redis.commands.pubsub import MESSAGE_BYTES_MAX, NAME_BYTES_MAX
 from meshlb.redis.commands.types import strings
 from meshlb.redis.commands.types.elements import CURSOR_MAX, DRAWN_MAX, PATTERN_BYTES_MAX
+from meshlb.redis.keys.document import ELEMENTS_MAX
 from meshlb.redis.keys.stream import ID_HALF_MAX
 from meshlb.redis.protocol.numbers import FLOAT_BYTES_MAX, INTEGER_MAX
+from meshlb.redis.scripts.limits import OUTPUT_BYTES_MAX
 from meshlb.redis.time_slices import STEPS_PER_SLICE
 from meshlb.redis.transactions.transaction import WATCHED_MAX
 from meshlb.redis.upgrade.client_handover import STATE_BYTES_MAX, DrainMode, can_hand_over
-from tests.fakes.redis_client import RedisClient
+from tests.fakes.redis_client import RedisClient, nobody
+from tests.fakes.values import ValuesInMemory
 from tests.memory import allocating_below
 
 BEYOND_THE_LIMIT = {
@@ -93,3 +97,39 @@ async def test_a_client_with_very_many_words_in_its_transaction_is_not_handed_ov
     assert can_hand_over(client.client, DrainMode.HAND_OVER_ALL)
     await client.ask("RPUSH", "k", *["a"] * (STATE_BYTES_MAX // 2))
     assert not can_hand_over(client.client, DrainMode.HAND_OVER_ALL)
+
+
+async def test_a_collection_that_cannot_be_divided_names_its_own_limit() -> None:
+    values = ValuesInMemory()
+    values.may_divide = False
+    client = RedisClient(values)
+    assert b"at most" in await client.ask("RPUSH", "k", *["a"] * (ELEMENTS_MAX + 1))
+    assert client.client.counters.beyond_limits == {RedisLimit.UNDIVIDED_ELEMENTS: 1}
+
+
+PIECE = f"('x'):rep({OUTPUT_BYTES_MAX // 32})"
+
+
+@pytest.mark.parametrize("call", ["'PUBLISH', 'c', s", "'SET', 'k' .. i, s"])
+async def test_the_commands_of_a_script_are_limited_together(call: str) -> None:
+    client = RedisClient()
+    text = f"local s = {PIECE} for i = 1, 33 do redis.pcall({call}) end"
+    assert b"together have at most" in await client.ask("EVAL", text, 0)
+    assert client.client.counters.beyond_limits == {RedisLimit.SCRIPT_OUTPUT: 1}
+
+
+@pytest.mark.parametrize("keys", [(0,), (1, "k")], ids=["no key", "one key"])
+@pytest.mark.parametrize(
+    "text", [f"return {{{PIECE}}}", f"error({PIECE})", f"redis.call('PUBLISH', 'c', {PIECE})"]
+)
+async def test_the_output_of_the_scripts_in_a_transaction_is_limited_together(
+    text: str, keys: tuple[str | int, ...]
+) -> None:
+    hub = nobody()
+    client = RedisClient(hub=hub)
+    await RedisClient(hub=hub).ask("SUBSCRIBE", "c")
+    for words in [("MULTI",), ("SET", "a", 1), *[("EVAL", text, *keys)] * 33]:
+        await client.ask(*words)
+    assert (await client.ask("EXEC"))[:40].startswith(b"-ERR the results and messages")
+    assert client.client.counters.beyond_limits == {RedisLimit.SCRIPT_OUTPUT: 1}
+    assert await client.ask("EXISTS", "a") == b":0\r\n"

@@ -1,6 +1,7 @@
 """Scripts run in processes of their own: whatever becomes of these, the node and others go on."""
 
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from meshlb.errors import RedisLimit
 from meshlb.redis.scripts import runner
 from meshlb.redis.scripts.library import script_of
 from meshlb.redis.scripts.runner import PROCESSES_MAX
@@ -67,7 +69,16 @@ async def test_an_endless_script_does_not_block_other_clients(keys: list[str]) -
     assert await other.ask("EVAL", "return redis.call('incr', 'n')", 1, "n") == b":101\r\n"
 
 
-async def test_a_script_whose_process_is_killed_gets_an_error_and_the_next_one_runs() -> None:
+@pytest.mark.parametrize(
+    ("by", "reason", "counted"),
+    [
+        (signal.SIGKILL, b"needs too much memory, or crashed Lua", {}),
+        (signal.SIGALRM, b"takes too long", {RedisLimit.SCRIPT_TIME: 1}),
+    ],
+)
+async def test_a_script_whose_process_is_killed_gets_an_error_and_the_next_one_runs(
+    by: signal.Signals, reason: bytes, counted: dict[RedisLimit, int]
+) -> None:
     client = RedisClient()
     assert await client.ask("EVAL", "return 1", 0) == b":1\r\n"
     await end_processes(signal.SIGKILL)
@@ -81,8 +92,9 @@ async def test_a_script_whose_process_is_killed_gets_an_error_and_the_next_one_r
         nursery.start_soon(ask)
         while not replies:  # A first try may be abandoned, so that its end does not matter.
             await trio.sleep(0.05)
-            await end_processes(signal.SIGKILL)
-    assert replies[0].startswith(b"-ERR the script needs too much memory, or crashed Lua")
+            await end_processes(by)
+    assert replies[0].startswith(b"-ERR the script " + reason)
+    assert client.client.counters.beyond_limits == counted
     assert await client.ask("EVAL", "return 3", 0) == b":3\r\n"
 
 
@@ -159,3 +171,16 @@ def test_a_node_that_has_run_a_script_leaves_no_socket_unclosed_at_its_exit() ->
     argv = [sys.executable, "-W", "error", "-c", program]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+async def test_a_process_that_runs_out_of_memory_outside_lua_is_counted() -> None:
+    client = RedisClient()
+    await end_processes(signal.SIGKILL)
+    await client.ask("EVAL", "return 1", 0)
+    (pid,) = processes()
+    statm = await trio.Path(f"/proc/{pid}/statm").read_text()
+    size_bytes = int(statm.split()[0]) * resource.getpagesize()
+    resource.prlimit(pid, resource.RLIMIT_AS, (size_bytes + 2**24,) * 2)
+    text = "local s = ('x'):rep(2^20) local r = {} for i = 1, 8 do r[i] = s end return r"
+    assert b"or crashed Lua" in (await client.ask("EVAL", text, 0))[:99]
+    assert client.client.counters.beyond_limits == {RedisLimit.SCRIPT_MEMORY: 1}

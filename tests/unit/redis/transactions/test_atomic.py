@@ -11,6 +11,7 @@ from meshlb.redis.commands.dispatch import COMMANDS
 from meshlb.redis.keys.attempts import SLOW_ATTEMPT_S
 from meshlb.redis.keys.changes import CommandPlan
 from meshlb.redis.protocol.replies import Reply
+from meshlb.redis.scripts.limits import OUTPUT_BYTES_MAX
 from meshlb.redis.transactions import atomic
 from meshlb.redis.transactions.atomic import (
     ATTEMPTS_MAX,
@@ -22,7 +23,15 @@ from meshlb.redis.transactions.atomic import (
     execute_without_snapshot,
     run_transaction,
 )
-from meshlb.redis.transactions.multi_key_commit import DECISION_PREFIX, _pack_intent, _WriteIntent
+from meshlb.redis.transactions.multi_key_commit import (
+    DECISION_PREFIX,
+    RENEW_EVERY_S,
+    RENEWALS_MAX,
+    UNDECIDED_S_MAX,
+    _pack_intent,
+    _WriteIntent,
+)
+from meshlb.redis.transactions.snapshot import HELD_LOCKS_MAX
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
 
@@ -236,3 +245,117 @@ async def test_a_slow_transaction_locks_its_keys_after_one_conflict_if_they_fit_
 
     await run_transaction(RedisClient(values).keyspace, work, [(0, b"a")])
     assert len(locked) == attempt_count
+
+
+def is_locked(snapshot) -> bool:
+    return snapshot.values.version_of(b"\0a").version is None
+
+
+@pytest.mark.parametrize("key_count", [HELD_LOCKS_MAX, HELD_LOCKS_MAX + 1])
+async def test_a_slow_transaction_locks_early_only_if_it_has_few_keys(
+    key_count: int, autojump_clock
+) -> None:
+    values, locked = ValuesInMemory(), []
+
+    async def work(snapshot):
+        await snapshot.execute(plan("INCR a"))
+        await trio.sleep(2 * SLOW_ATTEMPT_S)
+        locked.append(is_locked(snapshot))
+        if len(locked) == 1:
+            await RedisClient(values).ask("INCR", "a")
+
+    keys = [(0, b"a" * length) for length in range(1, key_count + 1)]
+    await run_transaction(RedisClient(values).keyspace, work, keys)
+    assert locked == [False, key_count == HELD_LOCKS_MAX]
+
+
+@pytest.mark.parametrize(
+    ("run_s", "expected"),
+    [
+        (3 * UNDECIDED_S_MAX, [False, True]),
+        (RENEWALS_MAX * RENEW_EVERY_S + 2 * UNDECIDED_S_MAX, [False, True, False]),
+    ],
+    ids=["renewed", "too slow for a lock"],
+)
+async def test_a_reader_does_not_make_a_slow_transaction_fail(
+    run_s: float, expected: list[bool], autojump_clock
+) -> None:
+    values, locked = ValuesInMemory(), []
+    other = RedisClient(values)
+
+    async def work(snapshot):
+        await snapshot.execute(plan("INCR a"))
+        locked.append(is_locked(snapshot))
+        nursery.start_soon(other.ask, "INCR" if len(locked) == 1 else "GET", "a")
+        await trio.sleep(run_s)
+
+    async with trio.open_nursery() as nursery:
+        await run_transaction(RedisClient(values).keyspace, work, [(0, b"a")])
+    assert locked == expected
+    assert await other.texts("GET", "a") == ["2"]
+
+
+async def test_a_transaction_that_fails_releases_its_renewed_locks(autojump_clock) -> None:
+    values = ValuesInMemory()
+
+    async def work(snapshot):
+        await trio.sleep(UNDECIDED_S_MAX)
+        assert values.stored
+        raise NoMajorityError("no majority")
+
+    with pytest.raises(NoMajorityError):
+        await run_transaction(RedisClient(values).keyspace, work, [(0, b"a")], has_lost_slowly=True)
+    await trio.sleep(RENEW_EVERY_S / 2)
+    assert not values.stored
+
+
+class Limited(ValuesInMemory):
+    """Values with a `max_value` of 1,000 bytes, beyond which they raise `refusal`."""
+
+    refusal: ValuesError
+
+    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+        value, _ = change(self._live(key))
+        if value is not None and len(value.data) > 1_000:
+            raise self.refusal
+        return super()._do(key, change, since)
+
+
+@pytest.mark.parametrize(
+    "refusal", [StoreFullError(), ValuesError("ERR", "too large", limit=RedisLimit.VALUE)]
+)
+@pytest.mark.parametrize(
+    ("old_bytes", "names", "command"),
+    [(600, b"ab", "GET b"), (600, b"ab", "SET b short"), (300, b"b", "SET b " + "x" * 800)],
+    ids=["read", "write", "only the commit is refused"],
+)
+async def test_a_slow_transaction_continues_without_locks_if_they_are_refused(
+    refusal: ValuesError, old_bytes: int, names: bytes, command: str, autojump_clock
+) -> None:
+    values, runs = Limited(), []
+    values.refusal = refusal
+    other = RedisClient(values)
+    await other.ask("SET", "b", "x" * old_bytes)
+    keys = [(0, bytes([name])) for name in names]
+
+    async def work(snapshot):
+        runs.append(await snapshot.execute(plan(command)))
+        await trio.sleep(2 * SLOW_ATTEMPT_S)
+        if len(runs) == 1:
+            await other.ask("APPEND", "b", "x")
+
+    await run_transaction(RedisClient(values).keyspace, work, keys)
+    await trio.sleep(1)
+    assert values.stored.keys() == {b"\0b"}, "no lock is left, and none had to be aborted"
+
+
+@pytest.mark.parametrize("keys", ["1 a", "2 a b", "1 {}"])
+async def test_pipelined_scripts_with_too_much_output_are_answered_one_by_one(keys: str) -> None:
+    piece_bytes, sizes = OUTPUT_BYTES_MAX // 8, []
+
+    async def send(replies: Sequence[Reply]) -> None:
+        sizes.append([len(reply) for reply in replies])
+
+    plans = [plan(f"EVAL return('x'):rep({piece_bytes}) {keys.format(n)}") for n in range(9)]
+    await execute_pipelined(RedisClient().keyspace, plans, send)
+    assert sizes == [[piece_bytes]] * 9
