@@ -20,9 +20,10 @@ def accepting_searchable_codings(head: bytes) -> bytes:
     accepted = field_value(head, _FIELD)
     if accepted is None or (narrowed := narrow_codings(accepted)) == accepted:
         return head
-    request_line, _, lines = head.removesuffix(b"\r\n").partition(b"\r\n")
-    other_lines = without_fields(lines, [_FIELD])
-    return b"%b\r\n%bAccept-Encoding: %b\r\n\r\n" % (request_line, other_lines, narrowed)
+    # The field keeps its place, because the C code adds some fields only afterwards.
+    start = head.lower().index(b"\n%b:" % _FIELD) + 1
+    later_lines = without_fields(head[start:].removesuffix(b"\r\n"), [_FIELD])
+    return b"%bAccept-Encoding: %b\r\n%b\r\n" % (head[:start], narrowed, later_lines)
 
 
 def narrow_codings(accepted: bytes) -> bytes:

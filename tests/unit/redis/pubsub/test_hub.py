@@ -20,6 +20,7 @@ from meshlb.redis.pubsub.payloads import (
     count_payloads,
 )
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
+from meshlb.redis.time_slices import Job, JobQueue
 from meshlb.wire.topics import Topic
 from tests.fakes.peer_links import NoLinks
 from tests.fakes.redis_client import Ear
@@ -32,6 +33,14 @@ NEWS, ALL = (
 )
 
 
+class ImmediateJobs(JobQueue):
+    """Finishes each job at once; these tests run no task that would begin another time slice."""
+
+    def submit(self, job: Job) -> None:
+        for _ in job:
+            pass
+
+
 class Pair:
     """Two nodes; what they have told stands in `told`."""
 
@@ -39,6 +48,7 @@ class Pair:
         self.told: list[tuple[NodeName, Topic[Any]]] = []
         self.under_way: deque[Callable[[], None]] | None = deque()
         self.a, self.b = Hub(Links(self, A)), Hub(Links(self, B))
+        self.a.jobs, self.b.jobs = ImmediateJobs(), ImmediateJobs()
         self.a.on_link_opened(B, has_replay=True)
         self.b.on_link_opened(A, has_replay=True)
         while self.under_way:

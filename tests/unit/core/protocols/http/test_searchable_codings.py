@@ -34,7 +34,7 @@ def test_a_client_that_refuses_all_searchable_codings_keeps_its_own(accepted: by
     assert narrow_codings(accepted) == accepted
 
 
-def test_several_fields_become_one_and_the_others_stay() -> None:
+def test_several_fields_become_one_in_the_place_of_the_first() -> None:
     head = b"POST / HTTP/1.1\r\naccept-encoding: br\r\nHost: a\r\nAccept-Encoding: gzip\r\n\r\n"
-    expected = b"POST / HTTP/1.1\r\nHost: a\r\nAccept-Encoding: gzip\r\n\r\n"
+    expected = b"POST / HTTP/1.1\r\nAccept-Encoding: gzip\r\nHost: a\r\n\r\n"
     assert accepting_searchable_codings(head) == expected
