@@ -5,7 +5,7 @@ So each word leads to an example, which a test loads. The words are never accept
 """
 
 from fnmatch import fnmatchcase
-from typing import Final
+from typing import Final, Literal
 
 from meshlb.records import dataclass
 
@@ -39,6 +39,8 @@ class Translation:
     """Whether a site seems to work without this, as it does without stickiness or access rules."""
     note: str = ""
     """What else the reader must know, or the example would do less than they expect."""
+    access: Literal["admit", "refuse", "match"] | None = None
+    """What the example does with clients from the listed networks, if it is about networks."""
 
 
 _ONE_BACKEND: Final = 'backend = [{ name = "s1", address = "10.0.1.1:9001" }]'
@@ -120,12 +122,26 @@ TRANSLATIONS: Final = (
         is_easily_lost=True,
     ),
     Translation(
+        "source src acl",
+        ROUTE,
+        'from = ["10.0.0.0/8"]',
+        found_in=(ROUTE,),
+        purpose="to apply this route only to some networks",
+        is_easily_lost=True,
+        note=(
+            "`from` is only a condition, so other clients go to other routes; if those must be"
+            f" refused, add a route with `not_from` and `refuse = 403`, {_REFUSAL_NOTE}"
+        ),
+        access="match",
+    ),
+    Translation(
         "source src",
         ROUTE,
         _ADMIT_NETWORKS,
         purpose="to admit only some networks",
         is_easily_lost=True,
         note=f"{_ADMISSION_NOTE}; for stickiness, the pool needs `{_STICKY_BY_ADDRESS}`",
+        access="admit",
     ),
     Translation("leastconn", POOL, 'balance = "least-connections"'),
     Translation("roundrobin wrr", POOL, 'balance = "round-robin"'),
@@ -179,6 +195,7 @@ TRANSLATIONS: Final = (
         purpose="to admit only some networks",
         is_easily_lost=True,
         note=_ADMISSION_NOTE,
+        access="admit",
     ),
     Translation(
         "deny blacklist blocklist denylist",
@@ -186,7 +203,11 @@ TRANSLATIONS: Final = (
         'from = ["192.0.2.0/24"]\nrefuse = 403',
         purpose="to refuse some networks",
         is_easily_lost=True,
-        note=f"{_REFUSAL_NOTE}; to refuse all others, list the admitted networks as `not_from`",
+        note=(
+            f"{_REFUSAL_NOTE}; to refuse all others, list the admitted networks as `not_from`;"
+            " for TCP or UDP, list the refused networks as `not_from` under [[listener]]"
+        ),
+        access="refuse",
     ),
     Translation(
         "auth_basic auth_basic_user_file basicAuth digestAuth userlist users_file",

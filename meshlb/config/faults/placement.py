@@ -87,12 +87,31 @@ def for_keys_inside(option_path: OptionPath, raw: object) -> Iterator[tuple[Opti
         return
     reported = {section}
     for inner_path, word in _words_in(option_path, raw):
+        if _belongs_to_access_rule(word, outer_keys=inner_path[len(option_path) - 1 : -1]):
+            continue
         translation = _translate_at(word, inner_path, table=section.table)
         if translation and translation.is_easily_lost and translation not in reported:
             reported.add(translation)
             yield inner_path, _example(translation, option_path)
         elif translation is None and word in _EASILY_LOST_OPTIONS:
             yield inner_path, _move(word, [_EASILY_LOST_OPTIONS[word]], option_path)
+
+
+def _belongs_to_access_rule(word: str, *, outer_keys: OptionPath) -> bool:
+    """Return whether `word` only lists the networks of an outer key, as in `deny = { from = … }`.
+
+    The advice for that key covers it. Its own advice would invert or weaken the rule.
+    """
+    outer_access = {_access_of(str(key), table=LISTENER) for key in outer_keys}
+    access = _access_of(word, table=ROUTE)
+    if "refuse" in outer_access:
+        return word in _ACCESS_KEYS or access in ("admit", "match")
+    return "admit" in outer_access and access == "match"
+
+
+def _access_of(word: str, *, table: str) -> str | None:
+    translation = translate(word, found_in=table)
+    return translation.access if translation else None
 
 
 def _translate_at(word: str, option_path: OptionPath, *, table: str) -> Translation | None:

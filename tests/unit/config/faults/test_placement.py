@@ -112,7 +112,8 @@ def test_no_word_is_hidden_by_an_earlier_row(translation: Translation) -> None:
         ('[server]\nclient_ca = "ca.pem"', "move `client_ca` directly under [listener.tls]"),
         (POOL + 'cert = "site.pem"', "for HTTPS to clients, write `tls = { cert"),
         (BACKEND + 'key = "site.key"', "for HTTPS to clients, write `tls = { cert"),
-        (ROUTE + 'source = ["10.0.0.0/8"]', "to admit only some networks, write `not_from"),
+        (ROUTE + 'source = ["10.0.0.0/8"]', "`from` is only a condition, so other clients go to"),
+        (LISTENER + '[acl]\ndeny = ["192.0.2.0/24"]', "acl.deny: to refuse some networks"),
         (POOL + 'src = ["10.0.0.0/8"]', "to admit only some networks, write `not_from"),
         (POOL + 'balance = "source"', 'write `sticky = [{ by = "source-ip" }]`'),
         ('[listen.web]\nbalance = "source"', 'balance: write `sticky = [{ by = "source-ip" }]`'),
@@ -129,6 +130,28 @@ def test_advice_keeps_what_the_line_asked_for(text: str, advice: str) -> None:
 def test_a_refusal_is_to_be_repeated_with_each_key_that_ranks_a_route(line: str) -> None:
     advice = "with the same `host`, `host_regex`, `path`, `exact` and `path_regex`"
     assert any(advice in fault for fault in faults_of(LISTENER + line))
+
+
+@pytest.mark.parametrize("word", ["from", "not_from", "src", "source", "sourceRange", "acl"])
+@pytest.mark.parametrize("rule", ["deny = {}", "blocklist = [{}]", "[server]\ndeny = {}"])
+def test_the_networks_in_a_deny_list_get_no_advice_that_admits_them(rule: str, word: str) -> None:
+    networks = f'{{ {word} = ["192.0.2.0/24"] }}'
+    faults = faults_of(f'{LISTENER}protocol = "tcp"\n{rule.format(networks)}')
+    assert [fault for fault in faults if f".{word}: " in fault] == []
+    advice = "for TCP or UDP, list the refused networks as `not_from` under [[listener]]"
+    assert any(advice in fault for fault in faults), faults
+
+
+def test_the_networks_in_an_allow_list_are_not_made_a_mere_condition() -> None:
+    faults = faults_of(LISTENER + 'whitelist = { src = ["10.0.0.0/8"] }')
+    (fault,) = (each for each in faults if "whitelist" in each)
+    assert "to admit only some networks, write `not_from" in fault
+
+
+@pytest.mark.parametrize("word", ["src", "source", "acl"])
+def test_a_route_that_refuses_some_networks_is_told_to_match_those(word: str) -> None:
+    faults = faults_of(f'{LISTENER}[[listener.routes]]\n{word} = ["192.0.2.0/24"]\nrefuse = 403')
+    assert any("write `from = [" in fault for fault in faults), faults
 
 
 def test_switching_a_table_off_gets_no_example_that_switches_it_on() -> None:
