@@ -62,6 +62,7 @@ from meshlb.core.consensus.events import (
 from meshlb.core.consensus.proposer import CHANGE_TIMEOUT_S
 from meshlb.core.consensus.state import OUTDATED
 from meshlb.core.consensus.value import (
+    DECISION_PREFIX,
     IS_CLIENT_WAITING,
     KEY_BYTES_MAX,
     WAITS_SINCE_MS,
@@ -1089,8 +1090,8 @@ class _Command(ChangeRequested):
         if self._is_late():
             message = "this node was too slow to start the command; nothing was changed"
             return ValuesError("TRYAGAIN", message)
-        # The size limits apply neither to deletions nor to meshlb's own keys.
-        if new_value is None or self.key.startswith(OWN_KEYS):
+        # The size limits apply neither to deletions, nor to meshlb's own keys and decisions.
+        if new_value is None or self.key.startswith((OWN_KEYS, DECISION_PREFIX)):
             return None
         limits = self._values.size_limits
         value_bytes = len(new_value.data)

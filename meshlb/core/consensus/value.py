@@ -34,6 +34,13 @@ that is stored for clients, uses this number. Values under this prefix are store
 clients' quota is used up.
 """
 
+DECISION_PREFIX: Final = b"\xff"
+"""The prefix of the keys that hold the decisions on commits of several keys.
+
+No database has this number. A decision is stored even if the clients' quota is used up, because the
+keys of its commit can be neither read nor deleted without it.
+"""
+
 T = TypeVar("T")
 
 

@@ -490,7 +490,7 @@ def _needs_split(
     if current is not None and elements.parts.names:
         added_bytes = max(0, len(value.data) - len(current.data))
         size_bytes_max += BULK_WRITE_FACTOR * added_bytes
-    return len(value.data) > min(size_bytes_max, max(room_bytes, INLINE_BYTES_MAX))
+    return len(value.data) > min(size_bytes_max, max(room_bytes, INLINE_BYTES_MAX // 2))
 
 
 def _parts_of(document: Document | None) -> _AnyPartList:

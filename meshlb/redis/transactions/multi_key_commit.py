@@ -32,6 +32,7 @@ import trio
 
 from meshlb.bounded import UNUSED_S, RecentCache, empty_if_over
 from meshlb.core.consensus.value import (
+    DECISION_PREFIX,
     IS_CLIENT_WAITING,
     VALUE_BYTES_MAX,
     Ballot,
@@ -65,12 +66,6 @@ _INTENT_PREFIX: Final = bytes([0x93, INTENT_VERSION])
 
 INTENT_VALUES_BYTES: Final = VALUE_BYTES_MAX - 128
 """The size that an old and a new value may have together, and still fit into a write intent."""
-
-DECISION_PREFIX: Final = b"\xff"
-"""The first byte of a decision's key.
-
-A client's key begins with its database's number, and no database has this number.
-"""
 
 UNDECIDED_S_MAX: Final = 3.0
 """How long a node waits for the decision on a write intent before it aborts the commit."""
@@ -355,7 +350,10 @@ class Commits(ValueLayer[SharedValues]):
             raise
 
     async def renew_locks(self, commit_id: bytes, keys: Sequence[bytes]) -> bytes | None:
-        """Renew a commit's locks on `keys`; return its new id, or None if it has lost them."""
+        """Renew a commit's locks on `keys`; return its new id, or None if it has lost them.
+
+        In both cases, nothing may be committed with `commit_id` afterwards.
+        """
         prepared = _PreparedCommit(commit_id, keys)
         with suppress(ValuesError):
             if await self._renew_intents(prepared):
@@ -587,7 +585,8 @@ class Commits(ValueLayer[SharedValues]):
     ) -> None:
         """Replace the write intents of a commit with plain values, in a task of its own.
 
-        These are the new values if `is_committed`, and otherwise the old ones.
+        These are the new values if `is_committed`, and otherwise the old ones. This node resolves
+        the intents that way from now on, so an aborted `commit_id` must never be committed.
         """
         self._cache_decision(commit_id, is_committed=is_committed)
         released = trio.Event()

@@ -11,7 +11,7 @@ before the commit's decision, and replaced ones are deleted after it.
 
 import os
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, Final, NamedTuple, Self
 
 import trio
@@ -81,8 +81,11 @@ class _LockRenewal:
 
     def __init__(self, commits: Commits, commit_id: bytes, keys: list[bytes]) -> None:
         self._commits = commits
-        self._commit_id = commit_id
+        self._commit_id: bytes | None = commit_id
+        """The id of the locks; None during a renewal, and after one has failed."""
         self._keys = keys
+        self._pauses: set[trio.Event] = set()
+        """An event for each block in `paused`, which is set when that block ends."""
         self._stop = trio.Event()
         self._stopped = trio.Event()
         self._is_aborted = False
@@ -94,17 +97,34 @@ class _LockRenewal:
                 with trio.move_on_after(RENEW_EVERY_S):
                     await self._stop.wait()
                     break
-                new_id = await self._commits.renew_locks(self._commit_id, self._keys)
-                if new_id is None:  # The commit will notice that its locks are gone.
+                for ended in [*self._pauses]:
+                    await ended.wait()
+                old_id = self._commit_id
+                if old_id is None:
                     break
-                self._commit_id = new_id
+                self._commit_id = None  # However the renewal ends, the old id is used up.
+                self._commit_id = await self._commits.renew_locks(old_id, self._keys)
         finally:
             self._stopped.set()
         if self._is_aborted:
             self._unlock()
 
-    async def finish(self) -> bytes:
-        """Stop renewing, and return the commit id that the locks have now."""
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Postpone a renewal that falls due within the block, which may wait for another's lock.
+
+        If two transactions wait for each other, one can then abort the other.
+        """
+        ended = trio.Event()
+        self._pauses.add(ended)
+        try:
+            yield
+        finally:
+            self._pauses.remove(ended)
+            ended.set()
+
+    async def finish(self) -> bytes | None:
+        """Stop renewing; return the commit id that the locks have now, or None if they are lost."""
         self._stop.set()
         await self._stopped.wait()
         return self._commit_id
@@ -117,7 +137,8 @@ class _LockRenewal:
             self._unlock()
 
     def _unlock(self) -> None:
-        self._commits.release_intents_soon(self._commit_id, self._keys, is_committed=False)
+        if self._commit_id is not None:  # A failed renewal releases the locks itself.
+            self._commits.release_intents_soon(self._commit_id, self._keys, is_committed=False)
 
 
 class TransactionSnapshot(ValueLayer[Commits]):
@@ -151,9 +172,13 @@ class TransactionSnapshot(ValueLayer[Commits]):
         self.publications: list[Publication] = []
 
     async def commit(self) -> bool:
-        """Commit all changes atomically; return False after a conflict with another writer."""
+        """Commit all changes atomically; return False after a conflict, or if locks were lost."""
         if self._renewal is not None:
-            self._commit_id = await self._renewal.finish()
+            renewed_id = await self._renewal.finish()
+            if renewed_id is None:
+                # The locks may still be stored, but this node already treats them as aborted.
+                return False
+            self._commit_id = renewed_id
         # A key that was read later may hold what the client has written elsewhere since it left.
         outlives_client = self._reads_of_script == len(self.read_set)
         deferred = self._deferred_changes
@@ -273,7 +298,8 @@ class TransactionSnapshot(ValueLayer[Commits]):
             self.read_set[key] = await self._values.fetch(key)
 
         unread_keys = [key for key in dict.fromkeys(keys) if key not in self.read_set]
-        await for_each_concurrently(unread_keys, read_one, at_a_time=CONCURRENT_READS_MAX)
+        with nullcontext() if self._renewal is None else self._renewal.paused():
+            await for_each_concurrently(unread_keys, read_one, at_a_time=CONCURRENT_READS_MAX)
 
     def version_of(self, key: bytes) -> KeyVersion:
         """Return the version that a key had when the transaction read it."""

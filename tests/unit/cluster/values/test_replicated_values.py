@@ -30,6 +30,8 @@ from meshlb.errors import RedisLimit, StoreError, StoreFullError, ValuesError
 from meshlb.model import NodeName
 from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
+from meshlb.redis.transactions import multi_key_commit
+from meshlb.redis.transactions.multi_key_commit import Commits
 from meshlb.store.values.lmdb_values import LmdbValues
 from tests.fakes.records import KEYRING, found_alone
 from tests.tasks import running_tasks
@@ -335,6 +337,21 @@ async def test_internal_keys_are_exempt_from_the_storage_limit(tmp_path: Path) -
             await values.change(b"k", partial(put, b"x"))
         await values.change(OWN_KEYS + b"k", partial(put, b"x" * 2_000))
         assert await values.change(OWN_KEYS + b"k", read) == b"x" * 2_000
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+async def test_a_commit_is_decided_although_the_store_is_full(
+    is_abandoned: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(multi_key_commit, "UNDECIDED_S_MAX", 0)
+    async with with_values(tmp_path) as (values, _store):
+        await values.change(b"k", partial(put, b"x"))
+        commits = Commits(values)
+        locked = await commits.lock_and_read(bytes(16), [b"k"])
+        values.size_limits = ValueSizeLimits(total_bytes=values.size_bytes, value_bytes=500)
+        if not is_abandoned:
+            assert await commits.commit(bytes(16), locked, {b"k": Value(b"y")})
+        assert await Commits(values).change(b"k", read) == (b"x" if is_abandoned else b"y")
 
 
 async def test_a_change_is_refused_while_too_many_wait(tmp_path: Path) -> None:

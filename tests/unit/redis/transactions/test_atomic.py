@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 import trio
 
-from meshlb.core.consensus.value import Ballot, Change, T, Value, VersionedAnswer
+from meshlb.core.consensus.value import DECISION_PREFIX, Ballot, Change, T, Value, VersionedAnswer
 from meshlb.errors import NoMajorityError, RedisLimit, StoreFullError, ValuesError
 from meshlb.redis.commands.dispatch import COMMANDS
 from meshlb.redis.keys.attempts import SLOW_ATTEMPT_S
@@ -24,7 +24,6 @@ from meshlb.redis.transactions.atomic import (
     run_transaction,
 )
 from meshlb.redis.transactions.multi_key_commit import (
-    DECISION_PREFIX,
     RENEW_EVERY_S,
     RENEWALS_MAX,
     UNDECIDED_S_MAX,
@@ -307,6 +306,65 @@ async def test_a_transaction_that_fails_releases_its_renewed_locks(autojump_cloc
         await run_transaction(RedisClient(values).keyspace, work, [(0, b"a")], has_lost_slowly=True)
     await trio.sleep(RENEW_EVERY_S / 2)
     assert not values.stored
+
+
+async def test_transactions_that_wait_for_each_others_locks_stop_renewing(autojump_clock) -> None:
+    values, lock_writes = ValuesInMemory(), []
+    keyspaces = [RedisClient(values).keyspace for _ in range(2)]
+    values.on_stored = lock_writes.append
+
+    async def run(keyspace, own: str, other: str) -> None:
+        async def work(snapshot):
+            await trio.sleep(RENEW_EVERY_S / 2)
+            await snapshot.execute(plan(f"GET {other}"))
+            await snapshot.execute(plan(f"INCR {own}"))
+
+        await run_transaction(keyspace, work, [(0, own.encode())], has_lost_slowly=True)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run, keyspaces[0], "a", "b")
+        nursery.start_soon(run, keyspaces[1], "b", "a")
+    assert lock_writes.count(b"\0a") < RENEWALS_MAX / 2
+    assert await RedisClient(values).texts("MGET", "a", "b") == ["1", "1"]
+
+
+class SlowReads(ValuesInMemory):
+    """Takes a third of the time between two renewals for each read."""
+
+    async def fetch(self, key: bytes) -> VersionedAnswer[Value | None]:
+        await trio.sleep(RENEW_EVERY_S / 3.1)
+        return await super().fetch(key)
+
+
+async def test_a_transaction_that_keeps_reading_other_keys_keeps_its_locks(autojump_clock) -> None:
+    values, locked = SlowReads(), []
+    other = RedisClient(values)
+
+    async def work(snapshot):
+        locked.append(is_locked(snapshot))
+        nursery.start_soon(other.ask, "GET", "a")
+        for number in range(30):
+            await snapshot.prefetch([b"%d" % number])
+        await snapshot.execute(plan("INCR a"))
+
+    async with trio.open_nursery() as nursery:
+        await run_transaction(RedisClient(values).keyspace, work, [(0, b"a")], has_lost_slowly=True)
+    assert locked == [True]
+
+
+@pytest.mark.parametrize(
+    "write", [("HSET", "k", "f"), ("SADD", "k"), ("ZADD", "k", 1), ("RPUSH", "k")], ids=str
+)
+async def test_a_collection_is_divided_if_it_does_not_fit_next_to_the_string_that_it_replaces(
+    write: tuple[str | int, ...],
+) -> None:
+    client, element = RedisClient(), "e" * 12_000
+    await client.ask("SET", "k", "x" * 1_040_000)
+    for words in [("WATCH", "k"), ("MULTI",), ("DEL", "k"), (*write, element), ("INCR", "n")]:
+        await client.ask(*words)
+    assert await client.ask("EXEC") == b"*3\r\n:1\r\n:1\r\n:1\r\n"
+    reads = {"HSET": "HVALS k", "SADD": "SMEMBERS k", "ZADD": "ZRANGE k 0 0", "RPUSH": "LPOP k"}
+    assert await client.texts(*reads[write[0]].split()) == [element]
 
 
 class Limited(ValuesInMemory):

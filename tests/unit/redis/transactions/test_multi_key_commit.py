@@ -5,9 +5,18 @@ from collections.abc import Callable
 import pytest
 import trio
 
-from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, Change, Resolve, T, Value
+from meshlb.core.consensus.value import (
+    DECISION_PREFIX,
+    VALUE_BYTES_MAX,
+    Ballot,
+    Change,
+    Resolve,
+    T,
+    Value,
+)
+from meshlb.errors import NoMajorityError, ValuesError
 from meshlb.redis.transactions import multi_key_commit as commits
-from meshlb.redis.transactions.multi_key_commit import UNDECIDED_S_MAX, Commits
+from meshlb.redis.transactions.multi_key_commit import RENEW_EVERY_S, UNDECIDED_S_MAX, Commits
 from meshlb.redis.transactions.snapshot import TransactionSnapshot
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
@@ -124,3 +133,77 @@ async def test_a_waiting_node_aborts_a_commit_with_many_parts_only_after_its_las
     assert sum(key.startswith(b"part") for key in values.stored) == (
         part_count if is_committed else 0
     )
+
+
+class Refusing(ValuesInMemory):
+    """Refuses all changes while it has a `refusal`, and has a hook before each decision."""
+
+    refusal: ValuesError | None = None
+    before_decision: Callable[[], object] | None = None
+
+    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+        if self.refusal is not None:
+            raise self.refusal
+        return super()._do(key, change, since)
+
+    async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
+        if key.startswith(DECISION_PREFIX) and self.before_decision is not None:
+            self.before_decision()
+            await trio.sleep(0.1)
+        return await super().change(key, change, since=since)
+
+
+REFUSALS = [ValuesError("BUSY", "too many commands are waiting"), NoMajorityError("no majority")]
+
+
+async def locked_snapshot(values: Refusing) -> TransactionSnapshot:
+    """Return a transaction that has locked and changed `a` and `b`, on a node that reads `a`."""
+    node = Commits(values)
+    values.before_decision = lambda: node.change_soon(b"a", lambda old: (old, None), lambda _: None)
+    snapshot = TransactionSnapshot(node)
+    await snapshot.lock_and_read([b"a", b"b"])
+    for key in (b"a", b"b"):
+        await snapshot.change(key, lambda present: (VALUE, None))
+    return snapshot
+
+
+async def values_at_another_node(values: Refusing) -> list[Value | None]:
+    values.before_decision = None
+    node = Commits(values)
+    return [(await node.fetch(key)).answer for key in (b"a", b"b")]
+
+
+@pytest.mark.parametrize("refusal", REFUSALS, ids=lambda error: error.code)
+async def test_nothing_is_committed_after_the_renewal_of_locks_was_refused(
+    refusal: ValuesError, autojump_clock
+) -> None:
+    values = Refusing()
+    snapshot = await locked_snapshot(values)
+    values.refusal = refusal
+    await trio.sleep(1.5 * RENEW_EVERY_S)
+    values.refusal = None
+    is_committed = await snapshot.commit()
+    assert (is_committed, await values_at_another_node(values)) == (False, [None, None])
+
+
+@pytest.mark.parametrize("refusal", REFUSALS, ids=lambda error: error.code)
+@pytest.mark.parametrize("renewed_count", [0, 1])
+async def test_nothing_is_committed_after_a_renewal_among_parts_was_refused(
+    refusal: ValuesError, renewed_count: int, autojump_clock
+) -> None:
+    values, written = Refusing(), []
+    snapshot = await locked_snapshot(values)
+    for number in range(2 * commits.PARTS_PER_BATCH):
+        snapshot.add_part(b"part %d" % number, VALUE)
+
+    def refuse_after_the_intents(key: bytes) -> None:
+        written.append(key)
+        if len(written) == 2 + renewed_count:
+            values.refusal = refusal
+
+    values.on_stored = refuse_after_the_intents
+    with pytest.raises(ValuesError):
+        await snapshot.commit()
+    await trio.sleep(RENEW_EVERY_S)
+    values.refusal = None
+    assert await values_at_another_node(values) == [None, None]
