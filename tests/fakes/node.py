@@ -87,6 +87,7 @@ IDLE_REDIS = SimpleNamespace(
     logins_refused=0,
     rebalanced=0,
     denied=Counter(),
+    beyond_limits=Counter(),
     counters=PubsubCounters(),
 )
 
