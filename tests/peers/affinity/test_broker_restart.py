@@ -1,7 +1,6 @@
 """A real mosquitto restarts with its sessions on disk, behind a rule with `failover = false`."""
 
 import subprocess
-from collections import Counter
 from functools import partial
 from pathlib import Path
 
@@ -43,6 +42,14 @@ def test_the_devices_of_a_broker_that_restarts_get_the_messages_that_it_has_queu
     for broker in brokers:
         words = f"-h 127.0.0.1 -p {broker.port} -q 1 -t commands -m {broker.name}"
         subprocess.run([tool("mosquitto_pub"), *words.split()], check=True)
+    # Each worker has a round robin of its own, so the shares may differ.
+    broker_names = [
+        broker.name
+        for device in DEVICES
+        for broker in brokers
+        if f" as meter-{device} " in broker.output()
+    ]
+    assert {*broker_names} == {"s1", "s2", "s3"}
 
     brokers[0].terminate()
     if kills_node:
@@ -56,5 +63,4 @@ def test_the_devices_of_a_broker_that_restarts_get_the_messages_that_it_has_queu
 
     start(brokers[:1])
     assert [device.wait() for device in devices] == [0] * len(devices)
-    messages = Counter(device.output().split()[-1] for device in devices)
-    assert messages == {"s1": 3, "s2": 3, "s3": 3}
+    assert [device.output().split()[-1] for device in devices] == broker_names

@@ -12,7 +12,10 @@ SESSION_PRESENT = b"\x20\x02\x01\x00"
 
 
 def mosquitto(name: str, root: Path, *, is_persistent: bool = False) -> Backend:
-    """Return a broker, not started yet, that admits everybody; it may keep sessions on disk."""
+    """Return a broker, not started yet, that admits everybody; it may keep sessions on disk.
+
+    Only a persistent broker logs its clients, which would burden a benchmark.
+    """
     require("mosquitto")
     folder, port = root / name, free_port()
     folder.mkdir(parents=True)
@@ -20,6 +23,6 @@ def mosquitto(name: str, root: Path, *, is_persistent: bool = False) -> Backend:
     persistence = f"persistence true\npersistence_location {folder}/\n" if is_persistent else ""
     config.write_text(
         f"user {getpass.getuser()}\nlistener {port} 127.0.0.1\nallow_anonymous true\n"
-        f"connection_messages false\n{persistence}"
+        f"connection_messages {str(is_persistent).lower()}\n{persistence}"
     )
     return Backend(name, [tool("mosquitto"), "-c", str(config)], folder, port)
