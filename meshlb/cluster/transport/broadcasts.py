@@ -388,13 +388,13 @@ class BestEffortBroadcasts:
             return tuple(to)
         encoded = encode_message(Broadcast(BEST_EFFORT_NUMBER, topic.name, topic.pack(item)))
         defer = self._batched.get(topic.name)
-        skipped = list(to)
+        sent_to = []
         for link in self._links():
             # The message must not overtake those in the backlog.
             if link.name in to and link.has_outbox_space and not self._backlogs[link.name].encoded:
                 self._enqueue(link, encoded, defer)
-                skipped.remove(link.name)
-        return skipped
+                sent_to.append(link.name)
+        return () if len(sent_to) == len(to) else [peer for peer in to if peer not in sent_to]
 
     def _enqueue(self, link: Link, encoded: bytes, defer: Deferral | None) -> None:
         """Put a message into the link's outbox, and flush that now or when `defer` calls back."""

@@ -277,8 +277,8 @@ class Hub:
             self._receiver.note_away(since=self._upkeep_at)
         self._upkeep_at = self.now()
 
+        self._receiver.acknowledge_all_if_due()
         for peer in self._receiver.linked_peers:
-            self._receiver.acknowledge(peer)
             if self._receiver.is_request_overdue(peer):
                 self.jobs.submit(self._request(peer))
         self.on_link_space()  # A link that drains within one flush does not report its space.

@@ -42,6 +42,12 @@ That is more than a cluster may have members.
 CLOCK_DRIFT_S: Final = 0.06
 """How far two clocks may drift apart while a publication is kept: a thousandth of a minute."""
 
+ACKNOWLEDGE_EVERY_S: Final = 4.0
+"""How often publications are acknowledged; their sender keeps them for five seconds anyway.
+
+At low rates, an acknowledgement each second would add noticeably to their CPU time.
+"""
+
 REQUEST_AGAIN_S: Final = 30.0
 """How often an unanswered request is repeated, so that a bug cannot silence a link for good.
 
@@ -130,6 +136,7 @@ class PublicationReceiver:
         self._started_at = now()
         self._sources: dict[NodeName, _Source] = {}
         self._links: dict[NodeName, _Link] = {}
+        self._acknowledged_at = -math.inf
         self._away_since = self._away_until = -math.inf
         """The present or last time in a minority, a stall or an upgrade."""
         self.is_paused = False
@@ -190,6 +197,13 @@ class PublicationReceiver:
             source.acknowledged = number
             # Unlike an offer, this cannot be starved by this node's own publications.
             self._peer_links.post(ACKNOWLEDGEMENTS, number, to=peer)
+
+    def acknowledge_all_if_due(self) -> None:
+        """Call `acknowledge` for every peer; see `ACKNOWLEDGE_EVERY_S`."""
+        if (now := self._now()) >= self._acknowledged_at + ACKNOWLEDGE_EVERY_S:
+            self._acknowledged_at = now
+            for peer in self._links:
+                self.acknowledge(peer)
 
     def forget_acknowledgement(self, peer: NodeName) -> None:
         """Make the next `acknowledge` send even the same number, as `peer` may have missed it."""
