@@ -209,6 +209,7 @@ class PublicationReceiver:
         """Make the next `acknowledge` send even the same number, as `peer` may have missed it."""
         if (source := self._sources.get(peer)) is not None:
             source.acknowledged = 0
+            self._acknowledged_at = -math.inf  # A replay may be waiting for it.
 
     def on_start(self, peer: NodeName, start: ReplayStart) -> Loss | None:
         """Continue at the position in `start`; return what `peer` has dropped before it, if any."""
