@@ -292,6 +292,18 @@ def test_an_upgrade_keeps_no_events_for_an_older_node() -> None:
     assert not upgraded.hub._event_demand
 
 
+def test_a_dropped_acknowledgement_is_repeated_at_the_next_upkeep() -> None:
+    cluster = subscribed()
+    cluster.run(5)
+    cluster.settle()
+    node = cluster.nodes[0]
+    for _ in range(2):  # The second time, a regular acknowledgement is certainly not due.
+        node.hub.on_postings_missed("b")
+        node.outgoing["b"].clear()
+        node.hub.upkeep(is_in_majority=True)
+        assert payloads.ACKNOWLEDGEMENTS in [topic for _, topic, _ in node.outgoing["b"]]
+
+
 def test_a_second_request_on_one_link_is_ignored() -> None:
     cluster = subscribed()
     cluster.run(2)

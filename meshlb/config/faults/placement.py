@@ -42,6 +42,10 @@ def for_unknown_key(option_path: OptionPath, raw: object) -> str:
     key = str(option_path[-1])
     table = _table_of(option_path)
     if translation := translate(key, found_in=table):
+        # `[acl]` with only `deny = […]` is a deny list, and advice on admitting would invert it.
+        inner_access = {_access_of(word, table=ROUTE) for _, word in _words_in(option_path, raw)}
+        if translation.access == "admit" and inner_access & {"admit", "refuse"} == {"refuse"}:
+            return "follow the advice for the keys inside it"
         # Rules such as `sticky = [{ by = "header", … }]` are kept, and not replaced by an example.
         # A table at the top, such as `[backend.app]`, is another proxy's section.
         has_options = isinstance(raw, list) or (isinstance(raw, dict) and table != TOP)

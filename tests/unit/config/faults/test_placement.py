@@ -12,6 +12,7 @@ import pytest
 
 from meshlb.config import parse
 from meshlb.config.advice import warnings
+from meshlb.config.faults import placement
 from meshlb.config.faults.foreign_words import TRANSLATIONS, Translation, translate
 from meshlb.config.faults.lines import option_path_of, with_lines
 from meshlb.config.schema import Settings
@@ -171,3 +172,13 @@ def test_a_foreign_section_has_its_line_and_shows_no_value() -> None:
     assert "line 5: backend: unknown key" in faults
     assert "line 6: backend.app.cookie: write" in faults
     assert "hunter2" not in faults
+
+
+@pytest.mark.parametrize("word", ["deny", "blacklist", "blocklist", "denylist"])
+@pytest.mark.parametrize("networks", [["192.0.2.0/24"], {"from": ["192.0.2.0/24"]}])
+def test_an_acl_that_only_denies_gets_no_advice_on_admitting(word: str, networks: object) -> None:
+    section = {word: networks}
+    assert "to admit" not in placement.for_unknown_key(("acl",), section)
+    [(_, advice)] = placement.for_keys_inside(("acl",), section)
+    assert advice.startswith("to refuse some networks")
+    assert "to admit" in placement.for_unknown_key(("acl",), {**section, "allow": ["10.0.0.0/8"]})
