@@ -185,6 +185,14 @@ class Cluster:
         self.cut_off(node, seconds)
         node.is_stalled = node.is_clock_frozen = False
 
+    def restart(self, node: Node) -> None:
+        """Replace the hub with an empty one; its subscribers are gone."""
+        self.close_links(node)
+        node.hub = Hub(node, now=node.now)
+        node.subscribers = []
+        self.subscribers = [each for each in self.subscribers if each.node != node.name]
+        self.connect()
+
     def upgrade(self, node: Node, *, fails: bool = False) -> None:
         """Move the subscribers to a new hub; after a failure, to a third with the same state."""
         old = node.hub
@@ -234,8 +242,11 @@ class Cluster:
         for node in self.nodes:
             numbers = [number for number in subscriber.got if self.sent[number].node == node.name]
             assert numbers == sorted(set(numbers)), f"repeated or reordered: {numbers}"
-        # A script or an event only goes to nodes whose subscription has arrived.
-        known_at = subscriber.since + self.delay_s + 2 * STEP_S
+        travel_s = self.delay_s + 2 * STEP_S
+        # A node seems younger to its peers by the time for which its first request travels.
+        known_at = max(subscriber.since, travel_s)
+        if subscriber.channel == EVENTS:  # An event only goes where a subscription is known.
+            known_at = subscriber.since + travel_s
         got = set(subscriber.got)
         return [
             sent

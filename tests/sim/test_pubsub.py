@@ -171,7 +171,7 @@ def test_a_dead_peer_costs_bounded_memory_and_in_the_end_none() -> None:
     cluster.time += ABSENT_S_MAX
     cluster.publish(publisher)
     cluster.run(KEEP_S_MIN + 2)
-    assert (kept_bytes(publisher), publisher.hub.has_absent_nodes) == (0, False)
+    assert (kept_bytes(publisher), publisher.hub._sender.absent_since) == (0, {})
     assert are_connected(cluster) == [True] * 3
 
     dead.is_stalled = False
@@ -216,10 +216,7 @@ def test_a_restarted_node_reaches_the_subscribers_of_a_peer_that_it_meets_later(
     absent, restarted, _ = cluster.nodes
     cluster.settle()
     cluster.begin_cut(absent)
-    cluster.close_links(restarted)
-    restarted.hub = Hub(restarted, now=restarted.now)
-    del cluster.subscribers[1]
-    cluster.connect()
+    cluster.restart(restarted)
     for _ in range(10):
         cluster.publish(restarted)
     cluster.run(seconds)
@@ -229,6 +226,38 @@ def test_a_restarted_node_reaches_the_subscribers_of_a_peer_that_it_meets_later(
     else:
         cluster.settle()
         assert are_connected(cluster) == [False, True]
+
+
+@pytest.mark.parametrize("cut_off", [0, 1])
+@pytest.mark.parametrize("failures", [[False], [True], [False, False]])
+def test_an_upgraded_node_gets_what_a_restarted_peer_has_kept_for_it(cut_off, failures) -> None:
+    cluster = subscribed()
+    upgraded, restarted, _ = cluster.nodes
+    cluster.settle()
+    cluster.begin_cut(cluster.nodes[cut_off])
+    cluster.restart(restarted)
+    cluster.publish(restarted)
+    cluster.run(1)
+    for fails in failures:
+        cluster.upgrade(upgraded, fails=fails)
+    cluster.heal(cluster.nodes[cut_off])
+    cluster.check()
+
+
+@pytest.mark.parametrize("cut_off", [0, 1])
+@pytest.mark.parametrize("seconds", [0, 3, 12])
+def test_a_subscription_that_the_publisher_does_not_know_yet_gets_the_messages_of_scripts(
+    cut_off: int, seconds: int
+) -> None:
+    cluster = subscribed()
+    cluster.settle()
+    channel = NEWS._replace(text=b"unlocked")
+    subscriber = cluster.subscribe(cluster.nodes[0], channel)
+    cluster.nodes[1].hub.publish_without_count(payloads.Publication(channel, b"7"))
+    cluster.nodes[1].hub.jobs.finish_all()
+    cluster.cut_off(cluster.nodes[cut_off], seconds)
+    cluster.settle()
+    assert subscriber.got == [7]
 
 
 def test_a_downgrade_that_fails_neither_repeats_nor_loses_a_message() -> None:
@@ -325,7 +354,7 @@ def test_next_to_an_older_node_messages_of_a_gap_are_lost_and_none_is_kept() -> 
         assert missed
         assert all(cut_at - 0.2 < sent.at < cut_at + 12.2 for sent in missed)
     assert are_connected(cluster) == [True] * 3
-    assert not any(node.hub.has_absent_nodes for node in cluster.nodes)
+    assert not any(node.hub._sender.absent_since for node in cluster.nodes)
 
 
 def test_a_node_that_comes_from_an_older_release_gets_no_message_twice() -> None:

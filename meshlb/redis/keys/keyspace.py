@@ -538,7 +538,7 @@ class Keyspace:
         return []
 
     def publish_events(self, key: bytes, events: Sequence[str | Publication]) -> None:
-        """Publish the `events` of `key` at all nodes; this costs nothing without subscribers.
+        """Publish the `events` of `key` at all nodes, but keyspace events only for subscribers.
 
         A string is a keyspace event such as "del"; a `Publication` is a message from a script. The
         internal event `DELETED_BY_NAME` goes to the store instead.
@@ -548,15 +548,13 @@ class Keyspace:
             # DEL has to remove it for good.
             self.values.delete_hidden(self._key_prefix + key)
             events = [event for event in events if event != DELETED_BY_NAME]
-        if not self._hub.has_subscribers:
-            if not self._hub.has_absent_nodes:
-                return
-            events = [event for event in events if isinstance(event, Publication)]
         for event in events:
             if isinstance(event, Publication):
                 if self.is_within_transaction:
                     self.count_script_output(event.message)
                 self._publish(event)
+                continue
+            if not self._hub.has_subscribers:
                 continue
             event_name = event.encode()
             for channel, message in (

@@ -161,16 +161,12 @@ class Hub:
         """Whether any client of any node is known to have a subscription."""
         return bool(self.subscriptions.total or self._remote.counts() or self._event_demand)
 
-    @property
-    def has_absent_nodes(self) -> bool:
-        """Whether messages are kept for a node, whose clients may have subscribed meanwhile."""
-        return self._receiver.is_paused or (self._has_cluster and bool(self._sender.absent_since))
-
     def publish_without_count(self, publication: Publication) -> None:
         """Publish a message for which no client awaits a count, such as a keyspace notification."""
-        # Only keyspace events are too many to be kept for subscriptions that nobody knows of.
+        # A peer may have a subscription that has not arrived here yet. Only keyspace events are too
+        # many to be sent on that chance.
         is_event = publication.channel.text.startswith(EVENT_PREFIX)
-        is_wanted = not is_event and self.has_absent_nodes
+        is_wanted = self._has_cluster and not is_event
         self.jobs.submit(self._publish_uncounted(publication, is_wanted=is_wanted))
 
     def subscriber_count(self, name: SubscribedName) -> int:
@@ -312,6 +308,7 @@ class Hub:
         return {
             "sender": self._sender.pack(),
             "receiver": self._receiver.pack(),
+            "receiving_since": self._receiver.receiving_since,
             "event_demand": self._event_demand.pack(),
         }
 
@@ -320,6 +317,8 @@ class Hub:
         if state is not None:
             self._sender.restore(state["sender"])
             self._receiver.restore(state["receiver"])
+            if "receiving_since" in state:  # Builds before 0.9.0 may lack it.
+                self._receiver.receiving_since = state["receiving_since"]
             self._event_demand.restore(state["event_demand"])
         self.pause()
 

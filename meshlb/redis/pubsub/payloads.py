@@ -145,7 +145,7 @@ class ReplayRequest(NamedTuple):
 
     position: Position
     running_ms: int
-    """How long the asking process has run. If the position is of no use, it wants nothing older."""
+    """How long the node has kept positions. If this one is useless, it wants nothing older."""
 
 
 class ReplayStart(NamedTuple):

@@ -127,13 +127,14 @@ class PublicationReceiver:
     Attributes:
         is_paused: whether the node is being upgraded. Its positions then stand still, so that the
             next process is sent all that follows them.
+        receiving_since: when the node began to record positions, also in its previous processes.
     """
 
     def __init__(self, links: PeerLinks, *, now: Callable[[], float]) -> None:
         """Start without peers; `now` reads the machine's monotonic clock."""
         self._peer_links = links
         self._now = now
-        self._started_at = now()
+        self.receiving_since = now()
         self._sources: dict[NodeName, _Source] = {}
         self._links: dict[NodeName, _Link] = {}
         self._acknowledged_at = -math.inf
@@ -184,8 +185,8 @@ class PublicationReceiver:
             self._links[peer].requested_at = self._now()
             source = self._sources[peer]
             position = source.position._replace(number=source.number)
-            request = ReplayRequest(position, math.floor((self._now() - self._started_at) * 1000))
-            self._peer_links.post(REPLAY_REQUESTS, request, to=peer)
+            running_ms = math.floor((self._now() - self.receiving_since) * 1000)
+            self._peer_links.post(REPLAY_REQUESTS, ReplayRequest(position, running_ms), to=peer)
 
     def acknowledge(self, peer: NodeName, at_most: float = math.inf) -> None:
         """Tell `peer` which of its publications have arrived, unless it was told before."""

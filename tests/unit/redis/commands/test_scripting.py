@@ -8,6 +8,9 @@ from meshlb.core.consensus.value import Value
 from meshlb.redis import time_slices
 from meshlb.redis.commands import scripting
 from meshlb.redis.keys import attempts
+from meshlb.redis.pubsub.hub import Hub
+from meshlb.redis.pubsub.payloads import NO_POSITION, PUBLICATIONS, ReplayRequest
+from meshlb.redis.pubsub.replay_log import KEEP_S_MAX
 from meshlb.redis.scripts import library, runner
 from meshlb.redis.scripts.library import SCRIPT_BYTES_MAX
 from tests.fakes.redis_client import RedisClient, nobody
@@ -142,6 +145,26 @@ async def test_a_scripts_publication_is_delivered_only_if_the_script_succeeds(
         await client.ask("EVAL", script.format(command), len(keys), *keys)
     await trio.testing.wait_all_tasks_blocked()
     assert sum(sent.count(b"message") for sent in subscriber.sent) == 1
+
+
+@pytest.mark.parametrize("keys", [[], ["a"], ["a", "b"]])
+async def test_a_scripts_publication_goes_to_peers_whose_subscribers_are_not_known_yet(
+    keys: list[str],
+) -> None:
+    links, clock = Mock(), Mock(return_value=0.0)
+    links.offer.return_value = ()
+    hub = Hub(links, now=clock)
+    hub.on_link_opened("peer", has_replay=True)
+    hub.on_replay_request("peer", ReplayRequest(NO_POSITION, 0))
+    clock.return_value = 2 * KEEP_S_MAX  # A node keeps more in its first minute.
+    hub.upkeep(is_in_majority=True)
+
+    client = RedisClient(ValuesInMemory(), hub)
+    await client.ask("SET", "a", 1)  # Nobody wants its keyspace event.
+    await client.ask("EVAL", "redis.call('publish', 'news', 'x')", len(keys), *keys)
+    hub.jobs.finish_all()
+    offers = [call.args for call in links.offer.call_args_list]
+    assert [set(to) for topic, _, to in offers if topic is PUBLICATIONS] == [{"peer"}]
 
 
 @pytest.mark.parametrize(
