@@ -73,6 +73,8 @@ class Decision(Generic[B]):
     """Whether a rule with the option `learn` has ignored a key in the request, because no backend
     is known to have issued it. That may yet change, so the decision is not cached.
     """
+    has_pin_under_other_name: bool = False
+    """Whether the proposed backend has this room already, under another form of its name."""
     has_new_pin: bool = False
     """Whether this client's own claim has just made `pin`, so that the backend has no session for
     it yet. It is set only for a rule with `failover = false`, and the decision is not cached.

@@ -8,6 +8,7 @@ from random import Random
 from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.affinity.decision import Decision
+from meshlb.core.affinity.old_proxy import OldHash
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
@@ -83,7 +84,11 @@ class FakePool:
     """A real chooser, with three fake backends and a fake stick table."""
 
     def __init__(
-        self, *rules: KeyRule, balance: str = "round-robin", takes_connections: bool = False
+        self,
+        *rules: KeyRule,
+        balance: str = "round-robin",
+        takes_connections: bool = False,
+        old_hash: OldHash | None = None,
     ) -> None:
         self.table = Table()
         self.backends = {name: Backend(BackendName(name)) for name in ("s1", "s2", "s3")}
@@ -98,6 +103,7 @@ class FakePool:
             key_secret=SECRET,
             random_bytes=Random(0).randbytes,
             has_non_http_clients=takes_connections,
+            old_hash=old_hash,
         )
         self.parser = RequestParser(drop_cookies=[b"MESHLB"])
 

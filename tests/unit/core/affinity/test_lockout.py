@@ -5,7 +5,9 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.affinity.lockout import GRACE_MARGIN_S, NEW_PIN_S
+from meshlb.core.affinity.old_proxy import OldHash
 from meshlb.core.affinity.pin_keeper import RESTORED_TTL_S_MIN
+from meshlb.core.affinity.room_names import RoomNames
 from meshlb.core.pins.pin import touch_interval_s
 from tests.unit.core.affinity.chooser import (
     COOKIE,
@@ -89,6 +91,23 @@ def test_a_claimed_pin_leaves_an_unreachable_backend_only_if_it_is_new(age_s, mo
     decision = pool.settled(pool.ask(ANN), pin)
     pool.chooser.redispatch(decision, {"s1"})
     assert is_refused(decision) is not moves
+
+
+@pytest.mark.parametrize("proxy", [None, "nginx", "nginx-consistent", "haproxy"])
+def test_a_room_that_is_pinned_under_another_form_of_its_name_waits_for_its_backend(proxy):
+    rule = replace(KEPT_HEADER, is_shared=True)
+    old_hash = proxy and OldHash(proxy, [], maps_ipv4=False, hash_of="address")
+    pool = FakePool(rule, old_hash=old_hash)
+    hasher = pool.chooser.hasher
+    hasher.room_names = RoomNames([rule], previous=RoomNames([replace(rule, name="X-Other")]))
+    (other_key,) = set(hasher.earlier_keys(rule, b"ann")) - {hasher.hash(rule, b"ann")}
+    pool.table.pins[other_key] = pin_of("s2")
+
+    decision = pool.ask(ANN)
+    assert decision.proposal.backend == "s2"
+    pool.settled(decision, replace(pin_of("s2"), stamp_ms=int(NOW * 1_000)))
+    pool.chooser.redispatch(decision, {"s2"})
+    assert is_refused(decision)
 
 
 def test_a_claim_that_finds_another_nodes_pin_to_a_failed_backend_does_not_move_it():
