@@ -39,7 +39,7 @@ class Translation:
     """Whether a site seems to work without this, as it does without stickiness or access rules."""
     note: str = ""
     """What else the reader must know, or the example would do less than they expect."""
-    access: Literal["admit", "refuse", "match"] | None = None
+    access: Literal["admit", "refuse", "either", "match"] | None = None
     """What the example does with clients from the listed networks, if it is about networks."""
 
 
@@ -48,8 +48,8 @@ _SEEDS: Final = 'join = ["10.0.0.1:7946", "10.0.0.2:7946"]'
 _BACKEND_TLS: Final = 'tls = { ca = "ca.pem" }'
 _HTTPS_NOTE: Final = f"for HTTPS backends, the pool also needs `{_BACKEND_TLS}`"
 _REFUSAL_NOTE: Final = (
-    "put it first, and repeat it above each route to protect, with the same `host`, `host_regex`,"
-    " `path`, `exact` and `path_regex`"
+    "put it above each route to protect, with the same `host`, `host_regex`, `path`, `exact` and"
+    " `path_regex`, and for the whole site also first, without these"
 )
 _ADMIT_NETWORKS: Final = 'not_from = ["10.0.0.0/8"]\nrefuse = 403'
 _ADMISSION_NOTE: Final = f"{_REFUSAL_NOTE}; for TCP or UDP, set `from` under [[listener]]"
@@ -122,7 +122,7 @@ TRANSLATIONS: Final = (
         is_easily_lost=True,
     ),
     Translation(
-        "source src acl",
+        "source src",
         ROUTE,
         'from = ["10.0.0.0/8"]',
         found_in=(ROUTE,),
@@ -189,13 +189,26 @@ TRANSLATIONS: Final = (
         is_easily_lost=True,
     ),
     Translation(
-        "allow acl whitelist allowlist ipAllowList ipWhiteList sourceRange",
+        "allow whitelist allowlist ipAllowList ipWhiteList sourceRange",
         ROUTE,
         _ADMIT_NETWORKS,
         purpose="to admit only some networks",
         is_easily_lost=True,
         note=_ADMISSION_NOTE,
         access="admit",
+    ),
+    Translation(
+        "acl",
+        ROUTE,
+        "refuse = 403",
+        purpose="to restrict access",
+        is_easily_lost=True,
+        note=(
+            "in that route, list the networks to refuse as `from`, or the only ones to admit as"
+            f" `not_from`; {_REFUSAL_NOTE}; for TCP or UDP, `from` under [[listener]] admits"
+            " networks, and `not_from` refuses them"
+        ),
+        access="either",
     ),
     Translation(
         "deny blacklist blocklist denylist",

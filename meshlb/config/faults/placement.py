@@ -30,6 +30,9 @@ _USUAL_TABLES: Final = (LISTENER, ROUTE, POOL)
 _ACCESS_KEYS: Final = ("from", "not_from")
 """The keys that restrict access to a listener. In a route they are only conditions."""
 
+_OTHER_PORTS: Final = ("admin", "cluster", "dns", "pubsub", "redis")
+"""The tables that open a port, other than listeners."""
+
 _EASILY_LOST_OPTIONS: Final = {
     **dict.fromkeys(_ACCESS_KEYS, LISTENER),
     **dict.fromkeys(("cert", "client_ca"), "listener.tls"),
@@ -42,16 +45,19 @@ def for_unknown_key(option_path: OptionPath, raw: object) -> str:
     key = str(option_path[-1])
     table = _table_of(option_path)
     if translation := translate(key, found_in=table):
-        # `[acl]` with only `deny = […]` is a deny list, and advice on admitting would invert it.
-        inner_access = {_access_of(word, table=ROUTE) for _, word in _words_in(option_path, raw)}
-        if translation.access == "admit" and inner_access & {"admit", "refuse"} == {"refuse"}:
-            return "follow the advice for the keys inside it"
         # Rules such as `sticky = [{ by = "header", … }]` are kept, and not replaced by an example.
         # A table at the top, such as `[backend.app]`, is another proxy's section.
         has_options = isinstance(raw, list) or (isinstance(raw, dict) and table != TOP)
         if has_options and key in _keys_of(translation.table):
             return _qualified(_move(key, [translation.table], option_path), translation)
         return _example(translation, option_path)
+
+    # Moved to a listener, such a line would restrict the site, and leave this port as it is.
+    if key in (*_ACCESS_KEYS, "users_file") and table in _OTHER_PORTS:
+        return (
+            f"to restrict the port of [{table}], use `bind` or a firewall;"
+            f" to restrict the site, {_move(key, [LISTENER], option_path)}"
+        )
 
     # A backend's `health` has only a few of the keys of the pool's `health`.
     if table == "pool.backend.health" and key in _keys_of("pool.health"):
@@ -108,9 +114,11 @@ def _belongs_to_access_rule(word: str, *, outer_keys: OptionPath) -> bool:
     """
     outer_access = {_access_of(str(key), table=LISTENER) for key in outer_keys}
     access = _access_of(word, table=ROUTE)
+    if "either" in outer_access:  # Any key or value of an `acl` may say which way it works.
+        return word in _ACCESS_KEYS or access is not None
     if "refuse" in outer_access:
-        return word in _ACCESS_KEYS or access in ("admit", "match")
-    return "admit" in outer_access and access == "match"
+        return word in _ACCESS_KEYS or access in ("admit", "either", "match")
+    return "admit" in outer_access and access in ("either", "match")
 
 
 def _access_of(word: str, *, table: str) -> str | None:

@@ -64,6 +64,9 @@ _ADMIT_NETWORKS: Final = (
     "to admit only some networks, use `from` for TCP and UDP; "
     + _REFUSE_IN_A_ROUTE.format("not_from")
 )
+_ADMIT_OR_REFUSE_NETWORKS: Final = (
+    f"{_ADMIT_NETWORKS}; to refuse some networks instead, swap `from` and `not_from`"
+)
 
 
 class TimeoutSettings(Table):
@@ -236,7 +239,7 @@ class ListenerSettings(DeclaredTable):
     address must be allowed too."""
 
     access: tuple[AccessSettings, ...] = option_for(
-        FORWARD, default=(), in_python=True, advice=_ADMIT_NETWORKS
+        FORWARD, default=(), in_python=True, advice=_ADMIT_OR_REFUSE_NETWORKS
     )
     """Rules that give users and networks their own destinations."""
 

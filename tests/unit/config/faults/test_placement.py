@@ -12,7 +12,6 @@ import pytest
 
 from meshlb.config import parse
 from meshlb.config.advice import warnings
-from meshlb.config.faults import placement
 from meshlb.config.faults.foreign_words import TRANSLATIONS, Translation, translate
 from meshlb.config.faults.lines import option_path_of, with_lines
 from meshlb.config.schema import Settings
@@ -114,7 +113,12 @@ def test_no_word_is_hidden_by_an_earlier_row(translation: Translation) -> None:
         (POOL + 'cert = "site.pem"', "for HTTPS to clients, write `tls = { cert"),
         (BACKEND + 'key = "site.key"', "for HTTPS to clients, write `tls = { cert"),
         (ROUTE + 'source = ["10.0.0.0/8"]', "`from` is only a condition, so other clients go to"),
-        (LISTENER + '[acl]\ndeny = ["192.0.2.0/24"]', "acl.deny: to refuse some networks"),
+        (LISTENER + '[whitelist]\nsrc = ["::1"]\ndeny = "all"', "to admit only some networks"),
+        (LISTENER + 'access = [{ from = ["::1"], deny = ["*:*"] }]', "swap `from` and `not_from`"),
+        (LISTENER + 'access = { deny = ["::1"] }', "swap `from` and `not_from`"),
+        ('[admin]\nfrom = ["::1"]', "to restrict the port of [admin], use `bind` or a firewall"),
+        ('[dns]\nnot_from = ["::1"]', "to restrict the port of [dns]"),
+        ('[redis]\nusers_file = "users"', "to restrict the port of [redis]"),
         (POOL + 'src = ["10.0.0.0/8"]', "to admit only some networks, write `not_from"),
         (POOL + 'balance = "source"', 'write `sticky = [{ by = "source-ip" }]`'),
         ('[listen.web]\nbalance = "source"', 'balance: write `sticky = [{ by = "source-ip" }]`'),
@@ -149,7 +153,7 @@ def test_the_networks_in_an_allow_list_are_not_made_a_mere_condition() -> None:
     assert "to admit only some networks, write `not_from" in fault
 
 
-@pytest.mark.parametrize("word", ["src", "source", "acl"])
+@pytest.mark.parametrize("word", ["src", "source"])
 def test_a_route_that_refuses_some_networks_is_told_to_match_those(word: str) -> None:
     faults = faults_of(f'{LISTENER}[[listener.routes]]\n{word} = ["192.0.2.0/24"]\nrefuse = 403')
     assert any("write `from = [" in fault for fault in faults), faults
@@ -174,11 +178,22 @@ def test_a_foreign_section_has_its_line_and_shows_no_value() -> None:
     assert "hunter2" not in faults
 
 
-@pytest.mark.parametrize("word", ["deny", "blacklist", "blocklist", "denylist"])
-@pytest.mark.parametrize("networks", [["192.0.2.0/24"], {"from": ["192.0.2.0/24"]}])
-def test_an_acl_that_only_denies_gets_no_advice_on_admitting(word: str, networks: object) -> None:
-    section = {word: networks}
-    assert "to admit" not in placement.for_unknown_key(("acl",), section)
-    [(_, advice)] = placement.for_keys_inside(("acl",), section)
-    assert advice.startswith("to refuse some networks")
-    assert "to admit" in placement.for_unknown_key(("acl",), {**section, "allow": ["10.0.0.0/8"]})
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "[acl]\ndeny = NETWORKS",
+        "[acl]\nblocklist = { from = NETWORKS }",
+        "[acl]\nallow = NETWORKS",
+        "[acl]\nnot_from = NETWORKS",
+        '[acl]\nsrc = NETWORKS\ndeny = "all"',
+        '[[acl]]\naction = "deny"\nsrc = NETWORKS',
+        "[acl.deny]\nsourceRange = NETWORKS",
+        "[frontend.web.acl]\ndeny = NETWORKS",
+        "[[listener.routes]]\nacl = { deny = NETWORKS }",
+        "[[listener.routes]]\nacl = NETWORKS\nrefuse = 403",
+    ],
+)
+def test_the_advice_on_an_acl_does_not_guess_whether_it_admits_or_refuses(lines: str) -> None:
+    faults = faults_of(LISTENER + lines.replace("NETWORKS", '["192.0.2.0/24"]'))
+    (fault,) = (each for each in faults if "acl" in each)
+    assert "the networks to refuse as `from`, or the only ones to admit as `not_from`" in fault
