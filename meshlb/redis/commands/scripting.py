@@ -15,6 +15,7 @@ arguments into a plan of steps. A step is a pure function of one key's `Document
 expiry).
 """
 
+import math
 import random
 import time
 from collections import Counter
@@ -23,7 +24,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from meshlb.core.consensus.value import Value, is_client_waiting
-from meshlb.errors import RedisLimit
+from meshlb.errors import RedisLimit, StoreFullError
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands import clients, keys, sorting
 from meshlb.redis.commands.pubsub import parse_publication
@@ -61,6 +62,7 @@ from meshlb.redis.scripts.library import Script, ScriptCache, script_of
 from meshlb.redis.scripts.limits import OUTPUT_BYTES_MAX
 from meshlb.redis.scripts.runner import SCRIPT_SLICE_S, UncaughtError, check, run, wait_for_budget
 from meshlb.redis.time_slices import ExternalWait, TaskPace, run_in_time_slices
+from meshlb.redis.transactions.snapshot import uncommitted_bytes_max
 
 ELEMENTS_PER_SCRIPT_MAX: Final = 8 * ELEMENTS_MAX
 """The most elements that the commands of one script may process.
@@ -211,7 +213,12 @@ async def _run_in_transaction(invocation: _Invocation, keyspace: Keyspace) -> Re
     has_begun = is_client_waiting()
     misses_by_key: Counter[bytes] = Counter()
     for _ in range(SCRIPT_RUNS_MAX):
-        effects = _ScriptEffects(documents, keyspace.clock_ms(), guess=keyspace.guess)
+        effects = _ScriptEffects(
+            documents,
+            keyspace.clock_ms(),
+            guess=keyspace.guess,
+            growth_bytes_max=uncommitted_bytes_max(keyspace.values),
+        )
         error: CommandError | None = None
         reply: Reply = None
         try:
@@ -372,6 +379,7 @@ class _ScriptEffects:
         now_ms: int,
         *,
         guess: Callable[[bytes], tuple[Value | None, Document | None]] | None = None,
+        growth_bytes_max: float = math.inf,
     ) -> None:
         """Copy the keys' `documents`, in which None stands for a key that does not exist.
 
@@ -379,7 +387,10 @@ class _ScriptEffects:
             now_ms: the time that all commands of this run see.
             guess: returns the probable stored value and document of any other key. Without it,
                 the use of another key raises `_UnreadError`.
+            growth_bytes_max: by how much all strings together may grow. Beyond it, a command raises
+                `StoreFullError`. A script with one key needs no such limit.
         """
+        self._growth_bytes_left = growth_bytes_max
         self._now_ms = now_ms
         self._guess = guess
         self.guessed: dict[bytes, Value | None] = {}
@@ -430,11 +441,13 @@ class _ScriptEffects:
         """Apply all steps of `plan` and return its reply; roll back if one of them fails."""
         saved_documents = {key: _copy_document(self._documents[key]) for key, _ in plan.steps}
         saved_event_count = len(self.events)
+        saved_growth_bytes = self._growth_bytes_left
         try:
             return plan.combine_replies([self._apply_step(step, plan) for step in plan.steps])
         except CommandError:
             self._documents.update(saved_documents)
             del self.events[saved_event_count:]
+            self._growth_bytes_left = saved_growth_bytes
             raise
 
     def _apply_step(self, step: KeyStep, plan: CommandPlan) -> Reply:
@@ -449,6 +462,9 @@ class _ScriptEffects:
         new_document = outcome.document
         has_expired = new_document is not None and new_document.has_expired(self._now_ms)
         self._documents[step.key] = None if has_expired else new_document
+        self._growth_bytes_left -= _string_size(self._documents[step.key]) - _string_size(document)
+        if self._growth_bytes_left < 0:
+            raise StoreFullError
         if outcome.events:
             self.events.append((step.key, outcome.events))
         return outcome.reply
@@ -462,6 +478,13 @@ class _ScriptEffects:
                 "the script makes too many calls for a key of this size",
                 limit=RedisLimit.SCRIPT_ELEMENTS,
             )
+
+
+def _string_size(document: Document | None) -> int:
+    """Return the length of a string, or 0 for a collection, whose copies share their elements."""
+    if document is not None and isinstance(document.content, bytes):
+        return len(document.content)
+    return 0
 
 
 def _copy_document(document: Document | None) -> Document | None:

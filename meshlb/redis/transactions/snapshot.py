@@ -22,12 +22,13 @@ from meshlb.core.consensus.value import (
     Ballot,
     Change,
     Resolve,
+    SharedValues,
     T,
     Value,
     VersionedAnswer,
     client_check,
 )
-from meshlb.errors import MeshlbError, RedisLimit, ValuesError
+from meshlb.errors import MeshlbError, RedisLimit, StoreFullError, ValuesError
 from meshlb.net.containment import keep_running
 from meshlb.redis.keys.removal import delete_soon
 from meshlb.redis.keys.value_layer import ValueLayer
@@ -50,6 +51,19 @@ HELD_LOCKS_MAX: Final = 16
 
 Others wait while it locks one key after the other, and abort it if that takes too long.
 """
+
+
+def uncommitted_bytes_max(values: SharedValues) -> int:
+    """Return the size of the changes at which a transaction or a script is refused early.
+
+    Short commands such as SETRANGE can make large values, which would exhaust the node's memory
+    before the commit finds that they do not fit. The margin is for values that are deleted again.
+    """
+    return values.room_bytes + OUTPUT_BYTES_MAX
+
+
+def _size_of(value: Value | None) -> int:
+    return 0 if value is None else len(value.data)
 
 
 class KeyVersion(NamedTuple):
@@ -166,6 +180,9 @@ class TransactionSnapshot(ValueLayer[Commits]):
         self._reads_of_script: int | None = None
         """The size of `read_set` at the last call of `outlive_client`."""
         self._script_output_bytes = 0
+        self._uncommitted_bytes = 0
+        """The size of the values in `write_set` and `_new_parts`."""
+        self._has_refused_write = False
         self._renewal: _LockRenewal | None = None
         self.read_set: dict[bytes, VersionedAnswer[Value | None]] = {}
         self.write_set: dict[bytes, Value | None] = {}
@@ -173,6 +190,9 @@ class TransactionSnapshot(ValueLayer[Commits]):
 
     async def commit(self) -> bool:
         """Commit all changes atomically; return False after a conflict, or if locks were lost."""
+        if self._has_refused_write:  # A command may have turned that error into its reply.
+            self.abort()
+            raise StoreFullError
         if self._renewal is not None:
             renewed_id = await self._renewal.finish()
             if renewed_id is None:
@@ -209,8 +229,15 @@ class TransactionSnapshot(ValueLayer[Commits]):
 
     def room_for_new_value(self, key: bytes) -> int:
         """Return the size of the largest value to which the commit can change `key`."""
-        old_value = self.read_set[key].answer
-        return INTENT_VALUES_BYTES - (0 if old_value is None else len(old_value.data))
+        return INTENT_VALUES_BYTES - _size_of(self.read_set[key].answer)
+
+    def _count_write(self, value: Value | None, *, replaces: Value | None) -> None:
+        """Count a value that is about to be buffered; see `uncommitted_bytes_max`."""
+        size_bytes = self._uncommitted_bytes + _size_of(value) - _size_of(replaces)
+        if size_bytes > uncommitted_bytes_max(self._values):
+            self._has_refused_write = True
+            raise StoreFullError
+        self._uncommitted_bytes = size_bytes
 
     def count_script_output(self, output: Reply) -> None:
         """Count a result or a message of a script, which the node holds until the commit.
@@ -241,11 +268,14 @@ class TransactionSnapshot(ValueLayer[Commits]):
 
     def add_part(self, key: bytes, value: Value) -> None:
         """Have the commit store a new part under `key`."""
+        self._count_write(value, replaces=self._new_parts.get(key))
         self._new_parts[key] = value
 
     def remove_part(self, key: bytes) -> None:
         """Have the part under `key` deleted after the commit, or never stored if it is new."""
-        if self._new_parts.pop(key, None) is None:
+        new_part = self._new_parts.pop(key, None)
+        self._uncommitted_bytes -= _size_of(new_part)
+        if new_part is None:
             self._replaced_parts.append(key)
 
     def delete_hidden(self, key: bytes) -> None:
@@ -261,6 +291,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
         saved_writes = self.write_set.copy()
         saved_deferred = [*self._deferred_changes]
         saved_parts = self._new_parts.copy()
+        saved_bytes = self._uncommitted_bytes
         replaced_count = len(self._replaced_parts)
         publication_count = len(self.publications)
         deleted_count = len(self._deleted)
@@ -270,6 +301,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
             self.write_set = saved_writes
             self._deferred_changes = saved_deferred
             self._new_parts = saved_parts
+            self._uncommitted_bytes = saved_bytes
             del self._replaced_parts[replaced_count:]
             del self.publications[publication_count:]
             del self._deleted[deleted_count:]
@@ -347,6 +379,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
         current = self.read_locally(key)
         new_value, answer = change(current)
         if new_value is not current:
+            self._count_write(new_value, replaces=self.write_set.get(key))
             self.write_set[key] = new_value
         if isinstance(answer, Exception):
             raise answer

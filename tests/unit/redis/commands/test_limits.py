@@ -2,8 +2,8 @@
 
 import pytest
 
-from meshlb.core.consensus.value import VALUE_BYTES_MAX
-from meshlb.errors import RedisLimit
+from meshlb.core.consensus.value import VALUE_BYTES_MAX, Value
+from meshlb.errors import RedisLimit, StoreFullError
 from meshlb.redis.commands.clients import EXCERPT_BYTES_MAX
 from meshlb.redis.commands.pubsub import MESSAGE_BYTES_MAX, NAME_BYTES_MAX
 from meshlb.redis.commands.types import strings
@@ -133,3 +133,63 @@ async def test_the_output_of_the_scripts_in_a_transaction_is_limited_together(
     assert (await client.ask("EXEC"))[:40].startswith(b"-ERR the results and messages")
     assert client.client.counters.beyond_limits == {RedisLimit.SCRIPT_OUTPUT: 1}
     assert await client.ask("EXISTS", "a") == b":0\r\n"
+
+
+def transaction(*commands: tuple) -> list[tuple]:
+    return [("MULTI",), ("SET", "a", 1), *commands, ("EXEC",)]
+
+
+def loop(body: str) -> tuple:
+    return ("EVAL", f"redis.call('SET', 'a', 1) for i = 1, 1000 do {body} end", 0)
+
+
+PAD = "redis.pcall('SETRANGE', {}, 1000000, 'x')"
+WRITES_OF_A_GIGABYTE = {
+    "padding": transaction(*[("SETRANGE", key, 10**6, "x") for key in range(1000)]),
+    "copies": transaction(*[("SUNIONSTORE", key, "set") for key in range(1000)]),
+    "scripts with a key": transaction(
+        *[("EVAL", PAD.format("KEYS[1]"), 1, key) for key in range(1000)]
+    ),
+    "scripts without a key": transaction(
+        *[("EVAL", PAD.format("ARGV[1]"), 0, key) for key in range(1000)]
+    ),
+    "padding in a script": [loop(PAD.format("i"))],
+    "copies in a script": [loop("redis.pcall('SUNIONSTORE', i, 'set')")],
+}
+
+
+@pytest.mark.parametrize("what", WRITES_OF_A_GIGABYTE)
+async def test_writes_that_cannot_fit_are_refused_before_they_fill_the_memory(what: str) -> None:
+    client = RedisClient()
+    await client.ask("SADD", "set", "x" * 10**6)
+    with allocating_below(3 * OUTPUT_BYTES_MAX):
+        replies = [await client.ask(*words) for words in WRITES_OF_A_GIGABYTE[what]]
+    assert replies[-1][:4] == b"-OOM"
+    assert client.client.counters.beyond_limits == {RedisLimit.STORE: 1}
+    assert await client.texts("KEYS", "*") == ["set"]
+
+
+async def test_a_transaction_is_not_committed_if_its_last_command_hides_a_refused_write() -> None:
+    snapshot = RedisClient().keyspace.begin()
+    too_large = Value(bytes(2 * OUTPUT_BYTES_MAX))
+    with pytest.raises(StoreFullError):
+        snapshot.values.add_part(b"part", too_large)
+    with pytest.raises(StoreFullError):
+        await snapshot.commit()
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        transaction(*[("SETRANGE", "k", 10**6, digit % 10) for digit in range(200)]),
+        transaction(*[("SUNIONSTORE", "k", "set"), ("DEL", "k")] * 200),
+        [loop(PAD.format("i") + " redis.call('DEL', i)")],
+    ],
+    ids=["overwritten", "deleted", "deleted by a script"],
+)
+async def test_values_that_a_transaction_has_replaced_take_no_space(commands: list[tuple]) -> None:
+    client = RedisClient()
+    await client.ask("SADD", "set", "x" * 10**6)
+    for words in commands:
+        await client.ask(*words)
+    assert await client.texts("GET", "a") == ["1"]
