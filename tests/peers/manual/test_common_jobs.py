@@ -37,6 +37,7 @@ from tests.peers.harness.ports import free_port
 from tests.peers.harness.recipes import (
     COMING_FROM,
     PAGE,
+    RECIPE_DETAILS,
     VISITS,
     Recipe,
     Tables,
@@ -249,7 +250,9 @@ def test_websockets_come_back_by_cookie_as_with_haproxy(
 ) -> None:
     servers = start_backends("echo", 2)
     places = two_servers("10.0.1.{}:9001", servers)
-    old = haproxy(put(code("Sticky WebSockets", "haproxy"), places), tmp_path)
+    old = haproxy(
+        put(code("Sticky WebSockets in HAProxy", "haproxy", RECIPE_DETAILS), places), tmp_path
+    )
     recipe = Recipe("Sticky WebSockets", places)
     mesh = start_mesh(tables=recipe.tables, size=2)
 
@@ -383,7 +386,8 @@ def test_an_address_leads_to_one_server_as_with_ip_hash(
     places = two_servers("10.0.1.{}:9001", start_backends("plain", 2))
     port = free_port()
     text = put(
-        code("Stickiness by address", "nginx"), {**places, "listen 80": f"listen 127.0.0.1:{port}"}
+        code("Stickiness by address in nginx", "nginx", RECIPE_DETAILS),
+        {**places, "listen 80": f"listen 127.0.0.1:{port}"},
     )
     old = backends.nginx_with(text, "old", tmp_path, port)
     backends.start([old])

@@ -14,7 +14,7 @@ from tests.peers.harness import backends
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.mesh import Mesh
 from tests.peers.harness.ports import free_port
-from tests.peers.harness.recipes import Recipe, code, put
+from tests.peers.harness.recipes import RECIPE_DETAILS, Recipe, code, put
 
 grpc = pytest.importorskip("grpc", reason="grpcio is not installed", exc_type=ImportError)
 
@@ -191,7 +191,10 @@ def test_sessions_by_metadata_are_as_with_nginx(start_mesh: StartMesh, tmp_path:
         for number, server in enumerate(servers, start=1)
     }
     port = free_port()
-    text = put(code("gRPC", "nginx"), {**places, "listen 50051": f"listen 127.0.0.1:{port}"})
+    text = put(
+        code("gRPC in nginx", "nginx", RECIPE_DETAILS),
+        {**places, "listen 50051": f"listen 127.0.0.1:{port}"},
+    )
     old = backends.nginx_with(text, "old", tmp_path, port)
     backends.start([*servers, old])
     recipe = Recipe("gRPC", places)

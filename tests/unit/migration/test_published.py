@@ -17,7 +17,7 @@ from meshlb.config import Settings, advice, parse
 from meshlb.config.schema import ListenerSettings
 from meshlb.foreign_config.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert, convert_text
-from tests.peers.harness.recipes import code
+from tests.peers.harness.recipes import RECIPE_DETAILS, code
 from tests.unit.foreign_config.samples import NGINX_SERVER
 from tests.unit.migration.importing import HAPROXY, ends, http_answer, imported, served
 from tests.unit.migration.published_samples import PUBLISHED, SAMPLES, import_sample
@@ -67,7 +67,9 @@ def test_a_published_configuration_serves_as_before_or_its_lines_are_named(
 
 
 def test_the_haproxy_of_our_own_page_becomes_the_file_that_stands_above_it(tmp_path: Path) -> None:
-    (tmp_path / "haproxy.cfg").write_text(code("Sticky WebSockets", "haproxy"))
+    (tmp_path / "haproxy.cfg").write_text(
+        code("Sticky WebSockets in HAProxy", "haproxy", RECIPE_DETAILS)
+    )
     converted = convert(tmp_path / "haproxy.cfg", directory=tmp_path)
     assert not converted.notes
     text = code("Sticky WebSockets", "toml").replace('"SRV"', '"SRV-meshlb"')
