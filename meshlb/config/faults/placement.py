@@ -33,6 +33,9 @@ _ACCESS_KEYS: Final = ("from", "not_from")
 _OTHER_PORTS: Final = ("admin", "cluster", "dns", "pubsub", "redis")
 """The tables that open a port, other than listeners."""
 
+_PORT_RESTRICTIONS: Final = ("bind", "from", "not_from", "password_file", "token_file")
+"""The options by which some of those tables restrict access to their port."""
+
 _EASILY_LOST_OPTIONS: Final = {
     **dict.fromkeys(_ACCESS_KEYS, LISTENER),
     **dict.fromkeys(("cert", "client_ca"), "listener.tls"),
@@ -53,9 +56,10 @@ def for_unknown_key(option_path: OptionPath, raw: object) -> str:
         return _example(translation, option_path)
 
     # Moved to a listener, such a line would restrict the site, and leave this port as it is.
-    if key in (*_ACCESS_KEYS, "users_file") and table in _OTHER_PORTS:
+    if key in (*_ACCESS_KEYS, "access", "allow", "users_file") and table in _OTHER_PORTS:
+        options = ", ".join(f"`{each}`" for each in _PORT_RESTRICTIONS if each in _keys_of(table))
         return (
-            f"to restrict the port of [{table}], use `bind` or a firewall;"
+            f"to restrict the port of [{table}], use {options} or a firewall;"
             f" to restrict the site, {_move(key, [LISTENER], option_path)}"
         )
 
