@@ -261,7 +261,9 @@ class CombinedChange(SteppedChange):
                 outcome = KeyOutcome(document, ErrorReply(error, limit=error.limit))
             if is_script(change):
                 output_bytes += reply_size_bytes(outcome.reply) + sum(
-                    len(event.message) for event in outcome.events if isinstance(event, Publication)
+                    len(event.channel.text) + len(event.message)
+                    for event in outcome.events
+                    if isinstance(event, Publication)
                 )
                 if output_bytes > OUTPUT_BYTES_MAX:
                     raise CommandError(

@@ -551,7 +551,7 @@ class Keyspace:
         for event in events:
             if isinstance(event, Publication):
                 if self.is_within_transaction:
-                    self.count_script_output(event.message)
+                    self.count_script_output(event.channel.text + event.message)
                 self._publish(event)
                 continue
             if not self._hub.has_subscribers:

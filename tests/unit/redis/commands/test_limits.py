@@ -120,7 +120,13 @@ async def test_the_commands_of_a_script_are_limited_together(call: str) -> None:
 
 @pytest.mark.parametrize("keys", [(0,), (1, "k")], ids=["no key", "one key"])
 @pytest.mark.parametrize(
-    "text", [f"return {{{PIECE}}}", f"error({PIECE})", f"redis.call('PUBLISH', 'c', {PIECE})"]
+    "text",
+    [
+        f"return {{{PIECE}}}",
+        f"error({PIECE})",
+        f"redis.call('PUBLISH', 'c', {PIECE})",
+        "local c = ('c'):rep(8000) for i = 1, 530 do redis.call('PUBLISH', c, '') end",
+    ],
 )
 async def test_the_output_of_the_scripts_in_a_transaction_is_limited_together(
     text: str, keys: tuple[str | int, ...]
