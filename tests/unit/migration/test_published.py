@@ -66,7 +66,7 @@ def test_a_published_configuration_serves_as_before_or_its_lines_are_named(
     assert list(advice.warnings(settings)) == []
 
 
-def test_the_haproxy_of_our_own_page_becomes_the_file_that_stands_above_it(tmp_path: Path) -> None:
+def test_the_haproxy_of_our_own_page_becomes_its_recipe(tmp_path: Path) -> None:
     (tmp_path / "haproxy.cfg").write_text(
         code("Sticky WebSockets in HAProxy", "haproxy", RECIPE_DETAILS)
     )
