@@ -701,6 +701,14 @@ def test_a_change_of_a_minority_makes_a_proposer_wait_a_while_for_all(
     assert node.wait(RESEND_S) == ["Accept to bc"]
 
 
+def test_a_read_keeps_a_change_of_a_minority_that_supersedes_the_record_of_the_majority() -> None:
+    node = Node(at_rest(ballot(5, stamp=9), TWO, OLD.accepted))
+    assert node.ask(look) == ["Look to b"]
+    assert node.answer("b", OLD) == ["Look to c"]
+    assert node.answer("c", OLD) == ["Prepare to bc"]
+    assert node.disk.records[b"k"].value == TWO
+
+
 def test_founders_that_replace_a_list_must_all_promise() -> None:
     node = Node()
     node.ask(append, FOUNDING_KEY)
