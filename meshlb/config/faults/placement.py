@@ -30,6 +30,12 @@ _USUAL_TABLES: Final = (LISTENER, ROUTE, POOL)
 _ACCESS_KEYS: Final = ("from", "not_from")
 """The keys that restrict access to a listener. In a route they are only conditions."""
 
+_SITE_RESTRICTIONS: Final = {
+    **dict.fromkeys((*_ACCESS_KEYS, "access", "allow", "users_file"), LISTENER),
+    "auth": ROUTE,
+}
+"""The table of each option that restricts access to a site."""
+
 _OTHER_PORTS: Final = ("admin", "cluster", "dns", "pubsub", "redis")
 """The tables that open a port, other than listeners."""
 
@@ -56,11 +62,12 @@ def for_unknown_key(option_path: OptionPath, raw: object) -> str:
         return _example(translation, option_path)
 
     # Moved to a listener, such a line would restrict the site, and leave this port as it is.
-    if key in (*_ACCESS_KEYS, "access", "allow", "users_file") and table in _OTHER_PORTS:
-        options = ", ".join(f"`{each}`" for each in _PORT_RESTRICTIONS if each in _keys_of(table))
+    port = table.partition(".")[0]
+    if key in _SITE_RESTRICTIONS and port in _OTHER_PORTS:
+        options = ", ".join(f"`{each}`" for each in _PORT_RESTRICTIONS if each in _keys_of(port))
         return (
-            f"to restrict the port of [{table}], use {options} or a firewall;"
-            f" to restrict the site, {_move(key, [LISTENER], option_path)}"
+            f"to restrict the port of [{port}], use {options} or a firewall;"
+            f" to restrict the site, {_move(key, [_SITE_RESTRICTIONS[key]], option_path)}"
         )
 
     # A backend's `health` has only a few of the keys of the pool's `health`.

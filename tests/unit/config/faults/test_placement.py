@@ -118,6 +118,10 @@ def test_no_word_is_hidden_by_an_earlier_row(translation: Translation) -> None:
         (LISTENER + 'access = { deny = ["::1"] }', "swap `from` and `not_from`"),
         ('[admin]\nfrom = ["::1"]', "the port of [admin], use `bind`, `token_file` or a firewall"),
         ('[admin]\nallow = ["::1"]', "to restrict the port of [admin]"),
+        ('[admin]\nauth = { users_file = "users" }', "to restrict the port of [admin]"),
+        ('[admin.tls]\nallow = ["::1"]', "to restrict the port of [admin]"),
+        ('[[admin.tokens]]\nfrom = ["::1"]', "to restrict the port of [admin]"),
+        ('[redis.tls]\nfrom = ["::1"]', "to restrict the port of [redis], use `bind`, `from`"),
         ('[cluster]\naccess = ["::1"]', "to restrict the port of [cluster]"),
         ('[dns]\nnot_from = ["::1"]', "to restrict the port of [dns]"),
         (
