@@ -95,8 +95,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not respond"
           description: >-
-            Clients that reach the other nodes keep their backends. Restart the node, or remove its
-            address from DNS and run `meshlb forget` on another node.
+            Clients that reach the other nodes keep their backends. Restart the node. If it is gone
+            for good, run `meshlb forget` on another node, and remove its own address from DNS;
+            the records of floating addresses stay.
 
       - alert: MeshlbPinConflict
         expr: increase(meshlb_pins_total{outcome="conflict"}[15m]) > 0
@@ -127,8 +128,7 @@ groups:
           summary: "Stored values on {{ $labels.instance }} use {{ $value | humanizePercentage }} of their size limit"
           description: >-
             At the limit, writes that need more space fail with `OOM`, so no new user can log in.
-            Raise `redis.max_total` on all nodes and run `meshlb upgrade`, or let sessions expire
-            sooner.
+            Raise `redis.max_total` and run `meshlb push --upgrade`, or let sessions expire sooner.
 
       - alert: MeshlbNoCertificate
         expr: meshlb_acme_failures > 2 or time() - meshlb_acme_next_order_timestamp_seconds > 3600
@@ -278,4 +278,5 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.path }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: Put a new certificate in place, then `meshlb reload`.
+          description: >-
+            Put a new certificate in place, and run `meshlb push`, or `meshlb reload` at each node.
