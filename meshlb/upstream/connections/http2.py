@@ -735,6 +735,7 @@ class SharedConnection(ReactorStream):
         "_opened_at",
         "_slots_to_serve",
         "_will_write",
+        "_write_timeout",
         "backend",
         "fault",
         "has_write_failed",
@@ -782,6 +783,8 @@ class SharedConnection(ReactorStream):
         self._slots_to_serve: dict[Http2Upstream, None] = {}
         """The stream slots on which `serve` has to be called, as an ordered set."""
         self._will_write = False
+        self._write_timeout: TimeoutError | None = None
+        """The error of a write that has found the connection timed out."""
         self.open()
         self.schedule_check(reactor.now + UNACKED_CHECK_S)
         self.write_soon()
@@ -880,6 +883,12 @@ class SharedConnection(ReactorStream):
         self._slots_to_serve.update(dict.fromkeys(self.stalled))
         self.write_soon()
 
+    def _on_write_error(self, error: OSError) -> None:
+        # The kernel reports an error once. To the next read, it looks as if the backend had closed.
+        if isinstance(error, TimeoutError):
+            self._write_timeout = error
+        super()._on_write_error(error)
+
     def on_broken(self) -> None:
         """Handle a failed write: read on, as responses may have come before the backend closed.
 
@@ -910,6 +919,7 @@ class SharedConnection(ReactorStream):
     def broke_off(self, error: OSError | None) -> None:
         """Handle a connection that cannot be read any more; None: the backend has closed it."""
         self.was_closed_by_backend = True
+        error = error or self._write_timeout
         if error is not None:
             self.outcome = reason_with_backend(error, self.outcome)
         self._fail("the backend closed the connection" if error is None else describe(error))

@@ -670,6 +670,18 @@ async def test_only_unacknowledged_bytes_limit_the_outage_that_a_connection_surv
         await eventually(lambda: limit_ms() == 0)
 
 
+async def test_a_time_out_that_a_write_meets_is_not_blamed_on_a_closing_backend(rig: Rig):
+    client, backend = await in_a_long_call(rig)
+    ((shared,),) = rig.backend().reserved.values()
+    shared.cancel_check()
+    shared.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1)
+    with losing_packets(backend.wire.stream.socket):
+        shared.send(LARGE)  # The backlog makes a write the first to see the kernel's error.
+        await client.next(events.ResponseReceived)
+    assert shared.has_write_failed
+    assert shared.fault == "connection timed out"
+
+
 async def test_a_crowd_opens_a_second_connection_before_the_first_is_ready(rig: Rig):
     client = await client_of(rig)
     for _ in range(STREAMS_MAX + 1):
