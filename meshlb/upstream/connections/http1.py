@@ -222,6 +222,7 @@ class Upstream(ReactorStream):
         "_chunks",
         "_held_response",
         "_interim_count",
+        "_is_error_page",
         "_is_event_stream",
         "_left_bytes",
         "_may_have_more_bytes",
@@ -232,6 +233,7 @@ class Upstream(ReactorStream):
         "_reusable",
         "_scanner",
         "_streaming_scan",
+        "_was_lost_in_upload",
         "backend",
         "client",
         "connect_s",
@@ -286,6 +288,10 @@ class Upstream(ReactorStream):
         self._chunks: ChunkedReader | None = None
         self._scanner: BodyScanner | None = None
         self._is_event_stream = False
+        self._is_error_page = False
+        """Whether a response without a Content-Length has an error status."""
+        self._was_lost_in_upload = False
+        """Whether a write has met a reset or a time-out; see `_may_be_truncated`."""
         self._held_response: tuple[ResponseHead, bytes] | None = None
         """The head and the body bytes that wait for a claim, or for `_scanner`."""
         self._streaming_scan: tuple[ResponseHead, BodyScanner] | None = None
@@ -373,6 +379,7 @@ class Upstream(ReactorStream):
         self.response_started = True
         self._reusable = handoff.keep_alive
         self._is_event_stream = handoff.is_event_stream
+        self._is_error_page = False
         self.idle_s_max = handoff.idle_s
         self._left_bytes = handoff.left_bytes
         if handoff.is_chunked:
@@ -421,6 +428,12 @@ class Upstream(ReactorStream):
         """Let the request body flow again."""
         if self.client is not None:
             self.client.resume_upload()
+
+    def _on_write_error(self, error: OSError) -> None:
+        # A broken pipe is no loss: it means that the backend has closed in the normal way before.
+        if isinstance(error, ConnectionResetError | TimeoutError):
+            self._was_lost_in_upload = True
+        super()._on_write_error(error)
 
     def on_broken(self) -> None:
         """Handle a failed write; read on, as the backend may have responded before it closed."""
@@ -528,8 +541,7 @@ class Upstream(ReactorStream):
             self._scan_body(client, b"")
         elif self.response_started and self._held_response is not None:
             self.watch_reading(False)  # A piece waits for its claim; `on_claimed` resumes reading.
-        elif self.response_started and self._body_kind is CLOSE and not was_cut(self._sock):
-            # This is the normal end of such a body, unless TLS has ended without close_notify.
+        elif self.response_started and self._body_kind is CLOSE and not self._may_be_truncated():
             if not client.wants_plain_body:
                 client.on_response_body(b"0\r\n\r\n")  # `_forward_body` has sent it in chunks.
             client.on_response_end(self, reusable=False)
@@ -539,6 +551,14 @@ class Upstream(ReactorStream):
                 "the backend closed before the end of its response",
                 outcome=Reason.BACKEND_CLOSED,
             )
+
+    def _may_be_truncated(self) -> bool:
+        """Return whether the connection was cut, although a read has found a normal end."""
+        if was_cut(self._sock):  # TLS has ended without close_notify.
+            return True
+        # The kernel reports an error only once, and a write may have got it. But a backend that
+        # refuses an upload resets by closing with unread input, and the client should see why.
+        return self._was_lost_in_upload and not self._is_error_page
 
     def _receive_head(self, client: ResponseReceiver, chunk: bytes) -> None:
         """Handle bytes that arrive before the response has started; try the cached head first."""
@@ -707,6 +727,7 @@ class Upstream(ReactorStream):
         if kind is not LENGTH:
             media_type = response.field(b"content-type") or b""
             self._is_event_stream = media_type.lower().startswith(EVENT_STREAM)
+            self._is_error_page = response.status >= 400
         if kind is CHUNKED:
             self._chunks = ChunkedReader(decode=client.wants_plain_body, is_response=True)
         if self._streaming_scan is None:
