@@ -53,12 +53,13 @@ class Pipe:
 
         Returns:
             The number of bytes read from the source, 0 after its FIN; and the tail of these bytes
-            that the target did not accept, which the caller has to send later.
+            that the target did not accept, which the caller has to send later. If the target is
+            broken, that send fails too.
 
         Raises:
             BlockingIOError: the source has received nothing new; or splicing is refused here, and
                 `works` is False from now on.
-            OSError: one of the connections is broken, and the bytes in the pipe are lost.
+            OSError: the source is broken.
         """
         if not self._is_enlarged:
             self._enlarge()
@@ -80,8 +81,6 @@ class Pipe:
             unsent = os.read(self._read_fd, bytes_in_pipe)
             if error.errno in UNSUPPORTED_ERRNOS:
                 self.works = False
-            elif not isinstance(error, BlockingIOError):
-                raise
             return read_bytes, unsent
         return read_bytes, b""
 

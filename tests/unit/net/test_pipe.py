@@ -70,11 +70,10 @@ def test_one_splice_moves_no_more_than_its_limit(pipe, path, monkeypatch):
     assert [spliced(pipe, path) for _ in range(2)] == [(1_000, b""), (500, b"")]
 
 
-def test_a_broken_target_is_an_error_and_leaves_nothing_in_the_pipe(pipe, path):
+def test_a_broken_target_accepts_nothing_and_leaves_nothing_in_the_pipe(pipe, path):
     path.sender.send(b"lost")
     reset(path.reader)
-    with pytest.raises(OSError, match="reset by peer"):
-        spliced(pipe, path)
+    assert spliced(pipe, path) == (4, b"lost")
     other = Path()
     other.sender.send(b"whole")
     assert spliced(pipe, other) == (5, b"")

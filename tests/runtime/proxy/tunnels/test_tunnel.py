@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from meshlb.net.pipe import Pipe
-from meshlb.net.sockets.tcp import unacked_bytes
+from meshlb.net.sockets.tcp import unacked_bytes, unread_bytes
 from meshlb.tunnel.tunnel import RECHECK_S_MAX, STALL_S_MAX
 from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.tunnels.rig import TunnelRig, running
@@ -177,6 +177,29 @@ async def test_bytes_sent_before_a_reset_arrive_before_it(rig: TunnelRig):
         with pytest.raises(trio.BrokenResourceError):
             await read_into(received, backend)
         assert len(received) == 30_000
+
+
+async def test_the_last_bytes_before_a_reset_arrive_although_a_splice_meets_it():
+    class ResettingBackend(Pipe):
+        has_reset = False
+
+        def splice(self, source_fd: int, target_fd: int) -> tuple[int, bytes]:
+            if unread_bytes(source_fd) and not self.has_reset:
+                self.has_reset = True
+                backend.socket._sock.send(b"disk full")
+                reset(backend.socket)
+            return super().splice(source_fd, target_fd)
+
+    async with running() as rig:
+        rig.reactor.pipe.close()
+        pipe = rig.reactor.pipe = ResettingBackend()
+        client, backend = rig.tunnel()
+        with suppress(trio.BrokenResourceError):
+            while not pipe.has_reset:
+                await client.send_all(bytes(60_000))
+                with suppress(trio.ClosedResourceError):
+                    await backend.receive_some(1 << 20)
+        assert await client.receive_some() == b"disk full"
 
 
 async def test_the_backlog_of_a_slow_reader_arrives_though_both_sides_have_ended(rig: TunnelRig):
