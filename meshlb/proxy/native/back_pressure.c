@@ -61,7 +61,11 @@ on_stalled_event(FastPath *self, Exchange *exchange, int fd, uint32_t mask)
 
     Span *unsent = &exchange->stall.unsent;
     PyObject *receiver = exchange->response_started ? exchange->connection : exchange->upstream;
-    ssize_t sent = mask == EPOLLOUT ? send_to(receiver, *unsent) : 0;
+    ssize_t sent = 0;
+    if (mask == EPOLLOUT && exchange->response_started)
+        sent = send_to(receiver, *unsent);
+    else if (mask == EPOLLOUT)
+        sent = upload_to(receiver, *unsent);
     if (would_block(sent))
         return 1;
     /* Python handles a failed send, and any event other than "writable". It gets the event in the

@@ -57,7 +57,7 @@ from meshlb.net.reactor import BROKEN, READ, WRITE, Reactor
 from meshlb.net.sockets.local_ports import skip_time_wait
 from meshlb.net.sockets.tcp import is_silent, keep_alive, no_delay
 from meshlb.net.stream import READ_BYTES, SMALL_READ_BYTES, ReactorStream, SocketChannel
-from meshlb.net.tls.channel import RECORD_BYTES, was_cut
+from meshlb.net.tls.channel import RECORD_BYTES, TlsChannel
 from meshlb.net.tls.failures import reason_with_backend
 from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend
@@ -214,6 +214,7 @@ class Upstream(ReactorStream):
             closed it.
         response_started: whether the head of the response has gone to the client.
         has_socket_options: whether `prepare` has set the socket options.
+        was_lost_in_upload: whether a write has met a reset or a time-out; see `_may_be_truncated`.
     """
 
     __slots__ = (
@@ -222,8 +223,8 @@ class Upstream(ReactorStream):
         "_chunks",
         "_held_response",
         "_interim_count",
-        "_is_error_page",
         "_is_event_stream",
+        "_is_refusal",
         "_left_bytes",
         "_may_have_more_bytes",
         "_parser",
@@ -233,7 +234,6 @@ class Upstream(ReactorStream):
         "_reusable",
         "_scanner",
         "_streaming_scan",
-        "_was_lost_in_upload",
         "backend",
         "client",
         "connect_s",
@@ -243,6 +243,7 @@ class Upstream(ReactorStream):
         "is_private",
         "response_started",
         "reused",
+        "was_lost_in_upload",
     )
 
     is_full_duplex: ClassVar[bool] = False
@@ -253,6 +254,7 @@ class Upstream(ReactorStream):
     is_private: bool
     idle_s_max: float
     connect_s: float
+    was_lost_in_upload: bool
 
     def __init__(
         self,
@@ -288,10 +290,9 @@ class Upstream(ReactorStream):
         self._chunks: ChunkedReader | None = None
         self._scanner: BodyScanner | None = None
         self._is_event_stream = False
-        self._is_error_page = False
-        """Whether a response without a Content-Length has an error status."""
-        self._was_lost_in_upload = False
-        """Whether a write has met a reset or a time-out; see `_may_be_truncated`."""
+        self._is_refusal = False
+        """Whether a response without a Content-Length is a redirect or an error."""
+        self.was_lost_in_upload = False
         self._held_response: tuple[ResponseHead, bytes] | None = None
         """The head and the body bytes that wait for a claim, or for `_scanner`."""
         self._streaming_scan: tuple[ResponseHead, BodyScanner] | None = None
@@ -379,7 +380,7 @@ class Upstream(ReactorStream):
         self.response_started = True
         self._reusable = handoff.keep_alive
         self._is_event_stream = handoff.is_event_stream
-        self._is_error_page = False
+        self._is_refusal = False
         self.idle_s_max = handoff.idle_s
         self._left_bytes = handoff.left_bytes
         if handoff.is_chunked:
@@ -432,7 +433,7 @@ class Upstream(ReactorStream):
     def _on_write_error(self, error: OSError) -> None:
         # A broken pipe is no loss: it means that the backend has closed in the normal way before.
         if isinstance(error, ConnectionResetError | TimeoutError):
-            self._was_lost_in_upload = True
+            self.was_lost_in_upload = True
         super()._on_write_error(error)
 
     def on_broken(self) -> None:
@@ -554,11 +555,11 @@ class Upstream(ReactorStream):
 
     def _may_be_truncated(self) -> bool:
         """Return whether the connection was cut, although a read has found a normal end."""
-        if was_cut(self._sock):  # TLS has ended without close_notify.
-            return True
+        if isinstance(self._sock, TlsChannel):  # Its close_notify proves a normal end.
+            return self._sock.was_cut
         # The kernel reports an error only once, and a write may have got it. But a backend that
         # refuses an upload resets by closing with unread input, and the client should see why.
-        return self._was_lost_in_upload and not self._is_error_page
+        return self.was_lost_in_upload and not self._is_refusal
 
     def _receive_head(self, client: ResponseReceiver, chunk: bytes) -> None:
         """Handle bytes that arrive before the response has started; try the cached head first."""
@@ -727,7 +728,7 @@ class Upstream(ReactorStream):
         if kind is not LENGTH:
             media_type = response.field(b"content-type") or b""
             self._is_event_stream = media_type.lower().startswith(EVENT_STREAM)
-            self._is_error_page = response.status >= 400
+            self._is_refusal = response.status >= 300
         if kind is CHUNKED:
             self._chunks = ChunkedReader(decode=client.wants_plain_body, is_response=True)
         if self._streaming_scan is None:

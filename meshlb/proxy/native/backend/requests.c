@@ -288,7 +288,8 @@ forward_request_body(FastPath *self, Exchange *exchange, Span piece)
             return hand_off_with_unsent(self, exchange, piece);
         return done < 0 ? -1 : 0;
     }
-    Span unsent = piece.size ? send_some(exchange->upstream, piece) : piece;
+    ssize_t sent = piece.size ? upload_to(exchange->upstream, piece) : 0;
+    Span unsent = sent > 0 ? without_first(piece, sent) : piece;
     /* A stall keeps the unsent bytes, and reads no more until the backend has accepted them. */
     return unsent.size ? begin_stall(self, exchange, unsent) : 0;
 }

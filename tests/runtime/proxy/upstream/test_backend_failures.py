@@ -15,7 +15,7 @@ from meshlb.upstream.connections.connector import ENDPOINT_CONNECT_S_MAX
 from tests.runtime.proxy.messages import chunked, get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, reused, running, scripted
 from tests.runtime.proxy.sticky import BY_COOKIE, BY_HEADER, KEYED
-from tests.runtime.proxy.wire import SILENCE_S, Message, Origin, Wire
+from tests.runtime.proxy.wire import Message, Origin, Wire
 from tests.unit.upstream.discovery.resolvers import FakeResolver
 
 
@@ -65,40 +65,35 @@ async def test_a_reset_within_a_body_without_a_stated_end_is_a_reset_for_the_cli
     assert await client.broken() == b""
 
 
-async def stalled_upload_with_a_response(rig: Rig, status: bytes) -> tuple[Wire, Wire]:
-    """Return a client that has got a part of a body without a stated end, and its backend.
-
-    The backend reads nothing, so the node waits to write, and a write will meet any error first.
-    """
+@pytest.mark.parametrize(
+    ("status", "closes_first", "is_complete"),
+    [
+        (b"200 OK", False, False),
+        (b"200 OK", True, True),
+        (b"302 Found", False, True),
+        (b"413 Content Too Large", False, True),
+    ],
+)
+@pytest.mark.parametrize("has_begun", [False, True])
+async def test_a_reset_that_an_upload_meets_cuts_a_success_without_a_stated_end(
+    rig: Rig, status, closes_first, is_complete, has_begun
+):
     client = await rig.client()
-    await client.say(head(b"POST / HTTP/1.1", b"Host: shop", b"Content-Length: 900000000"))
+    await client.say(head(b"POST / HTTP/1.1", b"Host: shop", b"Content-Length: 900000"))
     backend = await rig.accept_head()
-    await backend.say(head(b"HTTP/1.1 " + status) + b"part")
-    await client.until(b"part\r\n")
-    while True:
-        with trio.move_on_after(SILENCE_S) as sending:
-            await client.say(bytes(100_000))
-        if sending.cancelled_caught:
-            return client, backend
+    response = head(b"HTTP/1.1 " + status) + b"part"
+    if has_begun:
+        await backend.say(response)
+        await client.until(b"part\r\n")
+    await client.silent()
 
-
-async def test_a_reset_during_an_upload_does_not_complete_a_body_without_a_stated_end(rig: Rig):
-    client, backend = await stalled_upload_with_a_response(rig, b"200 OK")
+    client.say_now(b"body")  # This event comes first, so a write gets the kernel's error.
+    if not has_begun:
+        backend.say_now(response)
+    if closes_first:
+        backend.stream.socket.shutdown(socket.SHUT_WR)
     backend.reset()
-    assert await client.broken() == b""
-
-
-async def test_the_refusal_of_an_upload_is_complete_despite_its_reset(rig: Rig):
-    client, backend = await stalled_upload_with_a_response(rig, b"413 Content Too Large")
-    backend.reset()
-    await client.hear(chunked())
-
-
-async def test_a_backend_that_closes_normally_during_an_upload_completes_its_body(rig: Rig):
-    client, backend = await stalled_upload_with_a_response(rig, b"200 OK")
-    backend.stream.socket.shutdown(socket.SHUT_WR)
-    backend.reset()
-    await client.hear(chunked())
+    assert (await client.remains()).endswith(chunked()) == is_complete
 
 
 async def test_a_truncated_chunked_body_is_a_reset_for_an_http10_client(rig: Rig):
