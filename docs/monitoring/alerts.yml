@@ -281,5 +281,5 @@ groups:
         annotations:
           summary: "{{ $labels.path }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: >-
-            Put a new certificate in place, and run `meshlb push`. For one in `[cluster]` or in a
-            node's own file, run `meshlb reload` at that node instead.
+            Put a new certificate in place, and run `meshlb push`. For one in `[cluster]`,
+            `[admin]` or a node's own file, replace it and run `meshlb reload` at each node.
