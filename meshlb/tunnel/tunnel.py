@@ -19,6 +19,8 @@ gets all bytes that had come from there, and then a reset. The broken end has tw
 2. `is_lost`: nothing is left to read. The tunnel is aborted once the other side has acknowledged
    all bytes.
 
+In both stages, it is also aborted if the other side stalls for `STALL_S_MAX`.
+
 An idle tunnel hibernates to save memory: it keeps only a `Tunnel` and two descriptors, without
 ends, buffers, socket objects or a task. The next event, or access to an end, wakes the tunnel.
 
@@ -236,7 +238,7 @@ class TunnelEnd(ReactorStream):
     @property
     def may_hand_over(self) -> bool:
         """Whether another process could take over this end."""
-        return self.is_plain and not (self.is_unwritable or self.is_lost)
+        return self.is_plain and not self.is_broken
 
     def handover_state(self) -> TunnelState:
         """Return everything that another process needs to continue with this end."""
@@ -402,6 +404,11 @@ class TunnelEnd(ReactorStream):
         self.tunnel.abort_after_delivery()
 
     @property
+    def is_broken(self) -> bool:
+        """Whether the connection is known to have broken; received bytes may be left to read."""
+        return self.is_unwritable or self.is_lost
+
+    @property
     def has_delivered(self) -> bool:
         """Whether the remote side has acknowledged everything that was sent to it, or is gone."""
         return self.is_gone or not self.undelivered_bytes
@@ -449,11 +456,16 @@ class TunnelEnd(ReactorStream):
         if not self.is_gone:
             self.tunnel.abort()  # The connection still exists, so its input may never end.
             return
+        if self.peer.is_unwritable:
+            self.tunnel.abort()  # Nobody is left to get any bytes.
+            return
         self.is_unwritable = True
         self.stop_writing()
         self.peer.watch_reading(False)
         if self.at_eof:
             self._on_lost()
+        else:
+            self.tunnel.abort_after_delivery()
 
     def abort(self) -> None:
         """End the whole tunnel with a reset; the reactor calls this when a handler has raised."""
@@ -864,13 +876,18 @@ class Tunnel:
 
     @property
     def _is_reset_pending(self) -> bool:
-        return not self._is_hibernating and (self.downstream.is_lost or self.upstream.is_lost)
+        return not self._is_hibernating and (self.downstream.is_broken or self.upstream.is_broken)
 
     def _abort_if_delivered(self, now: float) -> float | None:
         """Abort if the surviving side has all bytes or stalls; else return when to check again."""
-        reader = self.downstream if self.upstream.is_lost else self.upstream
+        broken = self.upstream if self.upstream.is_broken else self.downstream
+        reader = broken.peer
         reader.count_acks_as_progress()
-        if reader.has_delivered or now >= reader.progress_at + STALL_S_MAX:
+        if reader.has_delivered:
+            is_over = broken.is_lost or reader.is_lost  # Otherwise more bytes are yet to be read.
+        else:
+            is_over = now >= reader.progress_at + STALL_S_MAX
+        if is_over:
             self.abort()
             return None
         return now  # Poll again at the next tick of the timer wheel.

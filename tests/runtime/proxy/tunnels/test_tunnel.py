@@ -11,7 +11,7 @@ import trio.testing
 
 from meshlb.net.pipe import Pipe
 from meshlb.net.sockets.tcp import unacked_bytes, unread_bytes
-from meshlb.tunnel.tunnel import RECHECK_S_MAX, STALL_S_MAX
+from meshlb.tunnel.tunnel import RECHECK_S_MAX, STALL_S_MAX, Tunnel
 from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.tunnels.rig import TunnelRig, running
 from tests.runtime.proxy.wire import reset
@@ -246,6 +246,41 @@ async def test_an_end_that_reads_nothing_before_a_reset_is_reset_all_the_same(ri
     assert rig.released == 0
     tunnel.check_deadline(rig.reactor.now + STALL_S_MAX)
     assert rig.released == 1
+
+
+async def with_unread_bytes_of_a_lost_backend(rig: TunnelRig) -> trio.SocketStream:
+    """Return a client that has a backlog, and whose last message has met its backend's reset."""
+    client, backend = await used_tunnel(rig)
+    with trio.CancelScope() as filling:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(backend.send_all, bytes(64 << 20))
+            await eventually(lambda: any(is_stalled(tunnel) for tunnel in rig.tunnels))
+            filling.cancel()
+    reset(backend.socket)
+    await client.send_all(b"late")
+    await eventually(lambda: all(tunnel.upstream.is_unwritable for tunnel in rig.tunnels))
+    return client
+
+
+def is_stalled(tunnel: Tunnel) -> bool:
+    return bool(tunnel.downstream.backlog and unread_bytes(tunnel.upstream.fd))
+
+
+async def test_an_end_that_only_writes_is_reset_although_bytes_for_it_are_unread(rig: TunnelRig):
+    await with_unread_bytes_of_a_lost_backend(rig)
+    (tunnel,) = rig.tunnels
+    assert tunnel.check_deadline(rig.reactor.now) == rig.reactor.now
+    assert rig.released == 0
+    await eventually(
+        lambda: tunnel.closed or not tunnel.check_deadline(rig.reactor.now + STALL_S_MAX)
+    )
+    assert rig.released == 1
+
+
+async def test_a_tunnel_ends_at_once_if_writes_to_both_sides_have_failed(rig: TunnelRig):
+    client = await with_unread_bytes_of_a_lost_backend(rig)
+    reset(client.socket)
+    await eventually(lambda: rig.released == 1)
 
 
 async def test_a_sender_learns_that_the_other_end_has_closed(rig: TunnelRig):

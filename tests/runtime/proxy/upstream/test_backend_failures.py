@@ -93,7 +93,9 @@ async def test_a_reset_that_an_upload_meets_cuts_a_success_without_a_stated_end(
     if closes_first:
         backend.stream.socket.shutdown(socket.SHUT_WR)
     backend.reset()
-    assert (await client.remains()).endswith(chunked()) == is_complete
+    rest = await client.remains()
+    assert has_begun or b"part" in rest
+    assert rest.endswith(chunked()) == is_complete
 
 
 async def test_a_truncated_chunked_body_is_a_reset_for_an_http10_client(rig: Rig):
