@@ -135,7 +135,7 @@ class SockmapEnd(TunnelEnd):
         """Resume reading after a FIN that came too early, if the other end can take bytes."""
         if self.closed or self.at_eof:
             return
-        if not (self.peer.backlog or self.peer.is_unwritable or self.peer.is_lost):
+        if not (self.peer.backlog or self.peer.is_broken):
             self.watch_reading(True)
 
     def attach(self) -> None:

@@ -456,7 +456,7 @@ class TunnelEnd(ReactorStream):
         if not self.is_gone:
             self.tunnel.abort()  # The connection still exists, so its input may never end.
             return
-        if self.peer.is_unwritable:
+        if self.peer.is_broken:
             self.tunnel.abort()  # Nobody is left to get any bytes.
             return
         self.is_unwritable = True
@@ -464,8 +464,6 @@ class TunnelEnd(ReactorStream):
         self.peer.watch_reading(False)
         if self.at_eof:
             self._on_lost()
-        else:
-            self.tunnel.abort_after_delivery()
 
     def abort(self) -> None:
         """End the whole tunnel with a reset; the reactor calls this when a handler has raised."""
@@ -775,7 +773,7 @@ class Tunnel:
         active_s = self._estimate_active_s(now)
         self.count_bytes()
         is_first_check = self._registry.count_outcome(self)
-        if active_s and not is_first_check:
+        if active_s and not (is_first_check or self._is_reset_pending):
             self.params.listener.count_use(self.params.backend, "active_s", active_s)
         if self._is_reset_pending:
             return self._abort_if_delivered(now)
@@ -884,7 +882,8 @@ class Tunnel:
         reader = broken.peer
         reader.count_acks_as_progress()
         if reader.has_delivered:
-            is_over = broken.is_lost or reader.is_lost  # Otherwise more bytes are yet to be read.
+            # Until it is lost, the broken end may have more bytes to read.
+            is_over = broken.is_lost or now >= self._progress_at + self.params.idle_s
         else:
             is_over = now >= reader.progress_at + STALL_S_MAX
         if is_over:
