@@ -48,6 +48,14 @@ begin_stall(FastPath *self, Exchange *exchange, Span unsent)
 }
 
 int
+report_upload_error(FastPath *self, Exchange *exchange)
+{
+    if (errno != ECONNRESET && errno != ETIMEDOUT)
+        return 0;
+    return call_python(self, exchange->upstream, "mark_lost_in_upload", NULL);
+}
+
+int
 on_stalled_event(FastPath *self, Exchange *exchange, int fd, uint32_t mask)
 {
     int is_backend_event = fd == exchange->upstream_fd;
@@ -61,13 +69,11 @@ on_stalled_event(FastPath *self, Exchange *exchange, int fd, uint32_t mask)
 
     Span *unsent = &exchange->stall.unsent;
     PyObject *receiver = exchange->response_started ? exchange->connection : exchange->upstream;
-    ssize_t sent = 0;
-    if (mask == EPOLLOUT && exchange->response_started)
-        sent = send_to(receiver, *unsent);
-    else if (mask == EPOLLOUT)
-        sent = upload_to(receiver, *unsent);
+    ssize_t sent = mask == EPOLLOUT ? send_to(receiver, *unsent) : 0;
     if (would_block(sent))
         return 1;
+    if (sent < 0 && !exchange->response_started && report_upload_error(self, exchange) < 0)
+        return -1;
     /* Python handles a failed send, and any event other than "writable". It gets the event in the
      * next batch, if it still watches for it. */
     if (sent <= 0)

@@ -14,6 +14,11 @@
  */
 int begin_stall(FastPath *self, Exchange *exchange, Span unsent);
 
+/* Tells Python if the send to the backend that has just failed has met a reset or a time-out, which
+ * the kernel reports only once. Returns 0, or -1 with an exception set.
+ */
+int report_upload_error(FastPath *self, Exchange *exchange);
+
 /* Handles an event of either socket of a stalled exchange. Returns 1, or -1 with an exception set.
  */
 int on_stalled_event(FastPath *self, Exchange *exchange, int fd, uint32_t mask);

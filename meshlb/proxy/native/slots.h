@@ -59,7 +59,6 @@
     SLOT(upstream, is_private, bool) \
     SLOT(upstream, idle_s_max, float) \
     SLOT(upstream, connect_s, float) \
-    SLOT(upstream, was_lost_in_upload, bool) \
     SLOT(backend, name, str) \
     SLOT(backend, configured_backend, Backend) \
     SLOT(backend, accepts_pinned, bool) \

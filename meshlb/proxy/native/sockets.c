@@ -45,15 +45,6 @@ send_to(PyObject *stream, Span chunk)
                            : send(descriptor_of(stream), chunk.at, chunk.size, MSG_NOSIGNAL);
 }
 
-inline ssize_t
-upload_to(PyObject *upstream, Span chunk)
-{
-    ssize_t sent = send_to(upstream, chunk);
-    if (sent < 0 && (errno == ECONNRESET || errno == ETIMEDOUT))
-        SET(upstream, was_lost_in_upload, upstream, Py_True);
-    return sent;
-}
-
 inline Span
 send_some(PyObject *stream, Span chunk)
 {

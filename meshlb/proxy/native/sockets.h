@@ -66,10 +66,6 @@ int is_open_and_drained(PyObject *stream);
 /* Writes like send(2), and encrypts if there is TLS. */
 ssize_t send_to(PyObject *stream, Span chunk);
 
-/* Does as `send_to` for a part of a request, and records a reset or a time-out in `upstream`: the
- * kernel reports it only once, and the response may depend on it. */
-ssize_t upload_to(PyObject *upstream, Span chunk);
-
 /* Sends `chunk`, and returns the part that was not sent. An error is not reported: Python fails too
  * when it sends that part. */
 Span send_some(PyObject *stream, Span chunk);

@@ -214,7 +214,6 @@ class Upstream(ReactorStream):
             closed it.
         response_started: whether the head of the response has gone to the client.
         has_socket_options: whether `prepare` has set the socket options.
-        was_lost_in_upload: whether a write has met a reset or a time-out; see `_may_be_truncated`.
     """
 
     __slots__ = (
@@ -234,6 +233,7 @@ class Upstream(ReactorStream):
         "_reusable",
         "_scanner",
         "_streaming_scan",
+        "_was_lost_in_upload",
         "backend",
         "client",
         "connect_s",
@@ -243,7 +243,6 @@ class Upstream(ReactorStream):
         "is_private",
         "response_started",
         "reused",
-        "was_lost_in_upload",
     )
 
     is_full_duplex: ClassVar[bool] = False
@@ -254,7 +253,6 @@ class Upstream(ReactorStream):
     is_private: bool
     idle_s_max: float
     connect_s: float
-    was_lost_in_upload: bool
 
     def __init__(
         self,
@@ -292,7 +290,7 @@ class Upstream(ReactorStream):
         self._is_event_stream = False
         self._is_refusal = False
         """Whether a response without a Content-Length is a redirect or an error."""
-        self.was_lost_in_upload = False
+        self._was_lost_in_upload = False
         self._held_response: tuple[ResponseHead, bytes] | None = None
         """The head and the body bytes that wait for a claim, or for `_scanner`."""
         self._streaming_scan: tuple[ResponseHead, BodyScanner] | None = None
@@ -433,8 +431,12 @@ class Upstream(ReactorStream):
     def _on_write_error(self, error: OSError) -> None:
         # A broken pipe is no loss: it means that the backend has closed in the normal way before.
         if isinstance(error, ConnectionResetError | TimeoutError):
-            self.was_lost_in_upload = True
+            self.mark_lost_in_upload()
         super()._on_write_error(error)
+
+    def mark_lost_in_upload(self) -> None:
+        """Note that a write, here or in the C fast path, has met a reset or a time-out."""
+        self._was_lost_in_upload = True
 
     def on_broken(self) -> None:
         """Handle a failed write; read on, as the backend may have responded before it closed."""
@@ -559,7 +561,7 @@ class Upstream(ReactorStream):
             return self._sock.was_cut
         # The kernel reports an error only once, and a write may have got it. But a backend that
         # refuses an upload resets by closing with unread input, and the client should see why.
-        return self.was_lost_in_upload and not self._is_refusal
+        return self._was_lost_in_upload and not self._is_refusal
 
     def _receive_head(self, client: ResponseReceiver, chunk: bytes) -> None:
         """Handle bytes that arrive before the response has started; try the cached head first."""

@@ -288,7 +288,9 @@ forward_request_body(FastPath *self, Exchange *exchange, Span piece)
             return hand_off_with_unsent(self, exchange, piece);
         return done < 0 ? -1 : 0;
     }
-    ssize_t sent = piece.size ? upload_to(exchange->upstream, piece) : 0;
+    ssize_t sent = piece.size ? send_to(exchange->upstream, piece) : 0;
+    if (sent < 0 && report_upload_error(self, exchange) < 0)
+        return -1;
     Span unsent = sent > 0 ? without_first(piece, sent) : piece;
     /* A stall keeps the unsent bytes, and reads no more until the backend has accepted them. */
     return unsent.size ? begin_stall(self, exchange, unsent) : 0;
