@@ -773,10 +773,10 @@ class Tunnel:
         active_s = self._estimate_active_s(now)
         self.count_bytes()
         is_first_check = self._registry.count_outcome(self)
-        if active_s and not (is_first_check or self._is_reset_pending):
-            self.params.listener.count_use(self.params.backend, "active_s", active_s)
         if self._is_reset_pending:
             return self._abort_if_delivered(now)
+        if active_s and not is_first_check:
+            self.params.listener.count_use(self.params.backend, "active_s", active_s)
 
         params = self.params
         idle_deadline = self._progress_at + params.idle_s
