@@ -97,8 +97,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not respond"
           description: >-
-            Clients that reach the other nodes keep their backends. Restart the node. If it is gone
-            for good, run `meshlb forget` on another node, and remove its own address from DNS;
+            Clients that reach the other nodes keep their backends. Restart the node. If it will not
+            return, run `meshlb forget` on another node, and remove its own address from DNS;
             the records of floating addresses stay.
 
       - alert: MeshlbPinConflict
