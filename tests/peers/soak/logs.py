@@ -19,9 +19,6 @@ LINE_SHOWN_CHARACTERS = 2_000
 
 STALLED_CLIENTS_CUT = "upgrade: disconnected stalled Redis clients"
 
-UNACKNOWLEDGED = "connection timed out"
-"""The reason of a failed request if an HTTP/2 backend has acknowledged nothing for 30 s."""
-
 
 class LogReader:
     """Follows the log of one node."""
@@ -56,21 +53,18 @@ class LogReader:
         elif level != "info":
             self._judge.events.append((at, f"{self._node} logs: {text[:200]}"))
         if event == STALLED_CLIENTS_CUT:
-            self._allow_cuts("an upgrade cut stalled Redis clients", "Redis", at - 1, at)
-        elif event.startswith("request failed") and fields.get("reason") == UNACKNOWLEDGED:
-            # TCP doubles its pauses, so a few short outages can hit all attempts of 30 s.
-            self._allow_cuts("a backend acknowledged nothing for 30 s", "gRPC", at - 1, at)
+            self._allow_redis_cuts(at)
         self._follow_membership(at, event, fields)
         self._follow_sickness(at, event, fields)
 
-    def _allow_cuts(self, title: str, protocol: str, since: float, until: float) -> None:
-        """Excuse the streams of one protocol that this node has cut in that period."""
+    def _allow_redis_cuts(self, at: float) -> None:
+        """Excuse the streams that an upgrade has cut because they were behind with reading."""
 
         def allows(incident: Incident) -> bool:
             return (incident.node, incident.protocol, incident.harm) == cut
 
-        cut = self._node, protocol, Harm.CUT
-        self._judge.causes.append(Cause(title, allows, since, until))
+        cut = self._node, "Redis", Harm.CUT
+        self._judge.causes.append(Cause("an upgrade cut stalled Redis clients", allows, at - 1, at))
 
     def _follow_sickness(self, at: float, event: str, fields: dict[str, Any]) -> None:
         """Note while the node closes idle Redis connections, as it does if its disk is busy."""

@@ -85,19 +85,6 @@ def test_sickness_explains_only_cuts_of_redis_clients_while_it_lasts(tmp_path: P
     assert judge.decide() == others
 
 
-@pytest.mark.parametrize("reason", ["connection timed out", "the backend closed the connection"])
-def test_only_a_backends_time_out_explains_a_cut_call(reason: str, tmp_path: Path) -> None:
-    judge, log = Judge(), tmp_path / "log"
-    at = str(datetime.now(UTC) + timedelta(hours=1))
-    line = {"event": "request failed: …", "level": "warning", "timestamp": at, "reason": reason}
-    log.write_text(f"{json.dumps(line)}\n")
-    LogReader("lb-2", log, judge).read()
-    call = Incident(Harm.CUT, 0, 9_000, "lb-2", "cut", "gRPC")
-    others = [replace(call, protocol="TCP"), replace(call, node="lb-1"), replace(call, since=8_000)]
-    judge.undecided += [*others, call]
-    assert judge.decide() == (others if "timed out" in reason else [*others, call])
-
-
 @pytest.mark.parametrize(
     ("megabytes", "is_level"),
     [
