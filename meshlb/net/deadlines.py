@@ -53,6 +53,11 @@ are ordered sets.
 """
 
 
+def tick_of(at: float) -> int:
+    """Return the bucket for a check at `at`. It rounds up, so that the check is not early."""
+    return int(at / TICK_S) + 1
+
+
 class Deadlines:
     """A timer wheel; `next_at` is when `expire` is due next (inf: never)."""
 
@@ -71,7 +76,7 @@ class Deadlines:
         Returns:
             The number of the bucket (its tick), for `forget`.
         """
-        tick = int(at / TICK_S) + 1  # Round up, so that the check is not early.
+        tick = tick_of(at)
         bucket = self._buckets.get(tick)
         if bucket is None:
             self._buckets[tick] = {subject: None}

@@ -40,7 +40,7 @@ import trio
 
 from meshlb.model import SessionKey
 from meshlb.net.containment import Abortable, abort_after_bug, abort_callback_owner
-from meshlb.net.deadlines import Deadlines, Expiring
+from meshlb.net.deadlines import Deadlines, Expiring, tick_of
 from meshlb.net.direct_poll import DirectPoll, clock_offset_s
 from meshlb.net.native_clients import NativeClient
 from meshlb.net.pipe import Pipe
@@ -354,6 +354,12 @@ class Reactor:
         if self._sleep_scope is not None:
             self._sleep_scope.deadline = self.deadlines.next_at
         return tick
+
+    def reschedule(self, subject: Expiring, at: float, old_at: float) -> None:
+        """Like `schedule`, but cancel the check that was planned for `old_at` (inf: none)."""
+        tick = self.schedule(subject, at)
+        if math.isfinite(old_at) and tick_of(old_at) != tick:
+            self.deadlines.forget(subject, tick_of(old_at))
 
     def schedule_exactly(self, subject: Expiring, at: float) -> None:
         """Like `schedule`, but without rounding up to a tick; see `Deadlines.add_exact`."""

@@ -19,7 +19,8 @@ gets all bytes that had come from there, and then a reset. The broken end has tw
 2. `is_lost`: nothing is left to read. The tunnel is aborted once the other side has acknowledged
    all bytes.
 
-In both stages, the tunnel is also aborted if the other side takes no bytes for `STALL_S_MAX`.
+In both stages, the tunnel is also aborted if the other side takes none of its remaining bytes for
+`STALL_S_MAX`.
 
 An idle tunnel hibernates to save memory: it keeps only a `Tunnel` and two descriptors, without
 ends, buffers, socket objects or a task. The next event, or access to an end, wakes the tunnel.

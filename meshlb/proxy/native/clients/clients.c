@@ -32,6 +32,7 @@ sift(NativeClients *client_set, Py_ssize_t index, Native *client)
 }
 
 /* Makes sure that the timer wheel of the reactor (Python's event loop) checks this set by `due_at`.
+ * The later check is cancelled, as it could stay in the wheel for the whole of `tunnel_idle`.
  */
 static int
 schedule_by(NativeClients *client_set, double due_at)
@@ -40,7 +41,8 @@ schedule_by(NativeClients *client_set, double due_at)
         return 0;
     FastPath *self = client_set->fast_path;
     if (sync_reactor(self) < 0 ||
-        discard_result(call_method(self->reactor, "schedule", "Od", client_set, due_at)) < 0)
+        discard_result(call_method(self->reactor, "reschedule", "Odd", client_set, due_at,
+                                   client_set->scheduled_at)) < 0)
         return -1;
     client_set->scheduled_at = due_at;
     return 0;
