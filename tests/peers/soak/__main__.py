@@ -21,7 +21,7 @@ from tests.own_network import MACHINE, isolated_python
 from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.mesh import duties_given_up
 from tests.peers.site.machines import Cable
-from tests.peers.soak import resources
+from tests.peers.soak import resources, small_tables
 from tests.peers.soak.judge import Judge, clock, describe
 from tests.peers.soak.links import BadLink, shrink_buffers
 from tests.peers.soak.logs import LogReader
@@ -164,6 +164,8 @@ def main() -> None:
             print("There is no control, because haproxy is not installed")
         for node in site.nodes if chosen.release else ():
             node.cwd = extract(RELEASES[chosen.release], folder / f"{node.name}.program", "meshlb")
+        if not chosen.release:  # A release may have other tables.
+            site.steady.run_as(small_tables.__name__)
         site.start()
         soak = Soak(site, links, chosen.seed)
         soak.run(60 * chosen.minutes)
