@@ -34,7 +34,7 @@ import math
 import select
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, cast
 
 import trio
 
@@ -145,6 +145,10 @@ class FastPath(Protocol):
 
     def native_clients(self) -> Sequence[NativeClient]:
         """Return an empty set of clients, which the C code fills."""
+        ...
+
+    def take_check(self, clients: Sequence[NativeClient], /) -> float:
+        """Give up the planned check of an empty set, and return its time; inf if there is none."""
         ...
 
     def accept(self, acceptor: object, fd: int, /) -> int | None:
@@ -293,6 +297,11 @@ class Reactor:
     def native_clients(self) -> Sequence[NativeClient]:
         """Return an empty set for clients that the C code owns; in plain Python it stays empty."""
         return () if self._fast_path is None else self._fast_path.native_clients()
+
+    def cancel_check_if_empty(self, clients: Sequence[NativeClient]) -> None:
+        """Take an empty set of `native_clients` out of the timer wheel, until it gets a client."""
+        if self._fast_path is not None and math.isfinite(at := self._fast_path.take_check(clients)):
+            self.deadlines.forget(cast("Expiring", clients), tick_of(at))
 
     def leave_fast_path(self, fd: int) -> None:
         """Let the handler of `fd` continue the exchange that is in progress on the fast path."""

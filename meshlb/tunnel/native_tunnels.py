@@ -399,6 +399,7 @@ class OwnedTunnels:
         """Bring the counters and the access logs up to date, and drop plans without tunnels."""
         for plan in self.plans:
             plan.sum_up()
+            self.reactor.cancel_check_if_empty(plan.tunnels)
         self.plans = {plan: None for plan in self.plans if plan.tunnels}
         self._plans_max = len(self.plans) + max(len(self.plans), SPARE_PLANS_MAX)
         self.write_lines()

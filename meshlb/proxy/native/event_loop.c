@@ -498,6 +498,7 @@ static PyMethodDef FastPath_methods[] = {
     {"serve", (PyCFunction)FastPath_serve, METH_O, serve_doc},
     {"leave", (PyCFunction)FastPath_leave, METH_O, leave_doc},
     {"native_clients", (PyCFunction)make_native_clients, METH_NOARGS, NULL},
+    {"take_check", (PyCFunction)take_check, METH_O, NULL},
     {"accept", (PyCFunction)FastPath_accept, METH_VARARGS, NULL},
     {"begin", (PyCFunction)FastPath_begin, METH_VARARGS, NULL},
     {"own_flow", (PyCFunction)FastPath_own_flow, METH_VARARGS, NULL},

@@ -266,6 +266,19 @@ make_native_clients(FastPath *self, PyObject *Py_UNUSED(nothing))
     return (PyObject *)client_set;
 }
 
+/* Gives up the planned check of an empty set, and returns its time; infinity if there is none. */
+PyObject *
+take_check(FastPath *Py_UNUSED(self), PyObject *clients)
+{
+    if (!Py_IS_TYPE(clients, &NativeClients_Type))
+        return PyErr_Format(PyExc_TypeError, "expected a set from native_clients()");
+    NativeClients *client_set = (NativeClients *)clients;
+    PyObject *at = PyFloat_FromDouble(client_set->count ? Py_HUGE_VAL : client_set->scheduled_at);
+    if (at != NULL && client_set->count == 0)
+        client_set->scheduled_at = Py_HUGE_VAL;
+    return at;
+}
+
 /* Checks the clients whose deadlines have passed; the reactor's timer wheel calls this. Returns the
  * time of the next check, or None if the wheel need not schedule one.
  */

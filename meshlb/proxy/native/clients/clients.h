@@ -108,3 +108,6 @@ int fail_after_release(FastPath *self, Native *client, int (*clean_up)(FastPath 
 
 /* The method `FastPath.native_clients`, which returns an empty set; see `net/reactor.py`. */
 PyObject *make_native_clients(FastPath *self, PyObject *nothing);
+
+/* The method `FastPath.take_check`; see `net/reactor.py`. */
+PyObject *take_check(FastPath *self, PyObject *clients);
