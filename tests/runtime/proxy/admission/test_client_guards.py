@@ -466,6 +466,14 @@ async def test_clients_of_an_earlier_process_are_judged_by_the_guards_of_their_l
         assert (tuple(admits), list(pools)) == (verdict, ["app"] * (path == b"/open"))
 
 
+async def test_an_earlier_process_learns_that_a_former_forward_proxy_refuses_its_tunnel(tmp_path):
+    head = b"CONNECT a.test:443 HTTP/1.1\r\nHost: a.test:443\r\n\r\n"
+    credentials = ClientCredentials(b"127.0.0.1", False, False, None, head, "127.0.0.2")
+    async with scripted(tmp_path) as rig:
+        *admits, pools = decide_access(rig.plane, "web", credentials, pytest.fail)
+        assert (admits, list(pools)) == ([True, False], [])
+
+
 async def test_a_websocket_of_a_release_that_does_not_record_upgrade_is_known_as_one(tmp_path):
     head = b"GET /chat HTTP/1.1\r\nHost: shop\r\nSec-WebSocket-Version: 13\r\n\r\n"
     credentials = ClientCredentials.unpack(

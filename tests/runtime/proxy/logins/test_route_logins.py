@@ -8,7 +8,7 @@ from h2.errors import ErrorCodes
 from structlog.testing import capture_logs
 
 from meshlb.core.load.rate_limits import LimitSharing
-from meshlb.proxy.logins.login_service import TRIES_MAX, WITHHELD_MAX
+from meshlb.proxy.logins.login_service import TRIES_MAX, WITHHELD_MAX, AuthRequest
 from meshlb.upstream.queueing import Queue
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.http2_end import accepted
@@ -792,6 +792,20 @@ async def test_a_refusal_that_breaks_off_ends_the_clients_connection(rig: Rig):
     assert (await client.head()).status == 403
     await service.close()
     await client.gone()
+
+
+@pytest.mark.plants_bug
+async def test_a_bug_in_forwarding_a_refusal_resets_the_clients_connection(rig: Rig, monkeypatch):
+    client, service, _ = await asked(rig, get(b"/app"))
+    await service.say(head(b"HTTP/1.1 403 No", b"Content-Length: 9"))
+    assert (await client.head()).status == 403
+    monkeypatch.setattr(AuthRequest, "on_response_body", None)
+    with capture_logs() as logs:
+        await service.say(b"no")
+        assert await client.broken() == b""
+        await service.gone()
+    assert [line["event"] for line in logs] == ["internal error on a connection; closing it"]
+    await rig.settled()
 
 
 @pytest.mark.parametrize(
