@@ -170,7 +170,7 @@ class Backend:
 
     Attributes for the reuse of connections:
         idle: keep-alive connections that wait for a request; the most recently used one is last.
-        reserved: the HTTP/2 connections in use, keyed by the client for which each is reserved.
+        reserved: the HTTP/2 connections that are reserved for a client, keyed by that client.
 
     Attributes for passive health checks:
         failures: how many uses in a row have failed, not counting those with `HealthSignal.NONE`.

@@ -32,6 +32,7 @@ only counts them. Python takes such an exchange over before it handles a frame f
 over all of them before the connection ends.
 """
 
+import math
 import socket
 from collections.abc import Hashable
 from contextlib import suppress
@@ -92,13 +93,19 @@ SPARE_WINDOW_BYTES: Final = 8 << 20
 """The most bytes by which the windows of one connection may grow together."""
 
 UNACKED_MS_MAX: Final = 30_000
-"""A connection ends when the backend's machine has acknowledged nothing for this long.
+"""A connection normally ends when the backend's machine has acknowledged nothing for this long.
 
 The kernel alone would try for a quarter of an hour, while new exchanges use the same connection.
 """
 
+UNACKED_MID_RESPONSE_MS_MAX: Final = 180_000
+"""The limit that applies instead if all responses have begun, as their requests cannot be repeated.
+
+TCP doubles its pauses, so four brief outages can hit every retransmission of the first 30 s.
+"""
+
 UNACKED_CHECK_S: Final = 10.0
-"""How often a connection checks whether `UNACKED_MS_MAX` applies."""
+"""How often a connection checks which of these two limits applies."""
 
 SEND_WINDOW_BYTES_MIN: Final = 16_384
 """The send window that a connection needs before another request with a body may use it."""
@@ -734,6 +741,7 @@ class SharedConnection(ReactorStream):
     __slots__ = (
         "_opened_at",
         "_slots_to_serve",
+        "_unacked_limit_ms",
         "_will_write",
         "_write_timeout",
         "backend",
@@ -782,6 +790,7 @@ class SharedConnection(ReactorStream):
         self.stalled: set[Http2Upstream] = set()
         self._slots_to_serve: dict[Http2Upstream, None] = {}
         """The stream slots on which `serve` has to be called, as an ordered set."""
+        self._unacked_limit_ms = 0
         self._will_write = False
         self._write_timeout: TimeoutError | None = None
         """The error of a write that has found the connection timed out."""
@@ -866,17 +875,38 @@ class SharedConnection(ReactorStream):
             self._read()
 
     def check_deadline(self, now: float) -> None:
-        """Set TCP_USER_TIMEOUT to `UNACKED_MS_MAX` only while sent bytes are unacknowledged.
+        """Set TCP_USER_TIMEOUT only while sent bytes are unacknowledged.
 
         The kernel counts from their first transmission, even if the option is set later. On an idle
         connection, the option would let one lost keepalive probe end all streams that are silent.
         """
         if self.closed:
             return
+        limit_ms = self._choose_unacked_limit_ms()
+        if limit_ms and self._unacked_limit_ms == UNACKED_MID_RESPONSE_MS_MAX:
+            # By the next check, the short limit would have sent new requests to another connection.
+            self.reserve(None)
         with suppress(OSError):  # A Unix socket has no such option.
-            limit_ms = UNACKED_MS_MAX if unacked_bytes(self.sock) else 0
-            self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
+            self._set_unacked_limit(limit_ms)
             self.schedule_check(now + UNACKED_CHECK_S)
+
+    def _set_unacked_limit(self, limit_ms: int) -> None:
+        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
+        self._unacked_limit_ms = limit_ms
+
+    def _choose_unacked_limit_ms(self) -> int:
+        """Return the value of TCP_USER_TIMEOUT until the next check; 0 sets no limit."""
+        has_progress = self.poll_last_delivery() > -math.inf
+        if not unacked_bytes(self.sock):
+            return 0
+        if has_progress:  # No limit passes before the next check, so C can keep its streams.
+            return UNACKED_MS_MAX
+        if not self.backend.accepts_pinned:  # Its machine may well be gone.
+            return UNACKED_MS_MAX
+        self._take_over_from_c()  # Only C knows whether the responses on its streams have begun.
+        if all(slot.response_started for slot in self.occupancy.stream_slots):
+            return UNACKED_MID_RESPONSE_MS_MAX
+        return UNACKED_MS_MAX
 
     def on_drained(self) -> None:
         """Continue with the stalled streams, as the socket has taken the whole backlog."""
@@ -1031,6 +1061,8 @@ class SharedConnection(ReactorStream):
     def close(self) -> None:
         """Close the connection; the caller has to notify the streams."""
         if not self.closed:
+            if self._unacked_limit_ms == UNACKED_MID_RESPONSE_MS_MAX:
+                self._set_unacked_limit(UNACKED_MS_MAX)  # The kernel retransmits after a close too.
             skip_time_wait(self._sock)
             super().close()
             self.reserve(None)

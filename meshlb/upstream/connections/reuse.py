@@ -43,7 +43,8 @@ if it misbehaves.
 
 12. While the connection has a request, it is reserved for that client, whose further requests share
     it as long as it has a free stream slot (`take_reserved_stream_slot`). A client here is one
-    downstream connection or, behind a trusted proxy, one client address on that connection.
+    downstream connection or, behind a trusted proxy, one client address on that connection. A
+    connection that waits out an outage loses its reservation (`SharedConnection.check_deadline`).
 13. Only the end of its last exchange makes the connection idle, and so free for any client.
 14. If a request was reset on the connection, it is closed instead. The server may still be working
     on that request, and counts the reset against the connection.

@@ -1,15 +1,18 @@
 """One end of an HTTP/2 connection that a test plays: a backend, or a client. Frames are `h2`'s."""
 
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TypeVar
 
+import trio
 from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.settings import SettingCodes, Settings
 from hyperframe.frame import GoAwayFrame
 
+from meshlb.upstream.connections.http2 import SharedConnection
 from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.wire import Wire
 
@@ -138,3 +141,11 @@ async def client_of(rig: Rig) -> Http2End:
 
 async def status_of(client: Http2End, asked: int) -> bytes:
     return dict((await client.next(events.ResponseReceived, asked)).headers)[b":status"]
+
+
+def unacked_limit_ms(shared: SharedConnection) -> int:
+    """Run the connection's next check now, and return the TCP_USER_TIMEOUT that it has set."""
+    assert shared._check_tick, "expected a planned check"
+    shared.cancel_check()
+    shared.check_deadline(trio.current_time())
+    return shared.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)

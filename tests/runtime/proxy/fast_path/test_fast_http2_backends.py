@@ -19,11 +19,14 @@ from h2.settings import SettingCodes
 
 from meshlb.core.protocols.http2.frames import FRAME_HEAD_BYTES
 from meshlb.native import is_compiled
+from meshlb.net.sockets.tcp import unacked_bytes
 from meshlb.net.tls.channel import direct_openssl
 from meshlb.proxy.exchange.retries import RETRY_BODY_BYTES_MAX
 from meshlb.upstream.connections.http2 import (
     SPARE_WINDOW_BYTES,
     STREAM_BYTES_PER_S,
+    UNACKED_MID_RESPONSE_MS_MAX,
+    UNACKED_MS_MAX,
     WINDOW_BYTES,
     WINDOW_BYTES_MAX,
     Http2Upstream,
@@ -31,14 +34,14 @@ from meshlb.upstream.connections.http2 import (
 )
 from tests.runtime.proxy.fast_path.browser import UNUSUAL
 from tests.runtime.proxy.http2_client import Http2Client, asks
-from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2
+from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2, unacked_limit_ms
 from tests.runtime.proxy.messages import get, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.upstream.tls_backends import backend_context, farm
 from tests.runtime.proxy.upstream.tls_backends import pool as tls_pool
-from tests.runtime.proxy.wire import Wire
+from tests.runtime.proxy.wire import Wire, losing_packets
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
@@ -710,6 +713,20 @@ async def test_an_exchange_in_c_times_out(tmp_path: Path, unhurried):
         asked, stream = await site.ask()
         assert (await site.client.answer(asked)).status == 504
         assert (await site.backend.next(events.StreamReset)).stream_id == stream
+
+
+async def test_a_call_leaves_c_only_in_an_outage_and_gets_the_longer_limit(site: Http2Site):
+    asked, stream = await site.ask(*CALL, ends=False)
+    await site.say(stream, OK, b"first ", ends=False)
+    await eventually(lambda: not unacked_bytes(site.shared.sock))
+    with losing_packets(site.backend.wire.stream.socket):
+        await site.client.send(asked, b"late")
+        await eventually(lambda: unacked_bytes(site.shared.sock))
+        assert (unacked_limit_ms(site.shared), site.in_flight) == (UNACKED_MS_MAX, 1)
+        await eventually(lambda: unacked_limit_ms(site.shared) == UNACKED_MID_RESPONSE_MS_MAX)
+    assert await site.backend.body(stream, size=4) == b"late"
+    await site.say(stream, b"second", DONE)
+    assert (await site.client.answer(asked)).body == b"first second"
 
 
 async def test_a_call_outlives_a_reload(site: Http2Site):

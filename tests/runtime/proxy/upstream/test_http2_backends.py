@@ -2,6 +2,7 @@
 
 import socket
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -16,10 +17,18 @@ from meshlb.proxy.exchange.retries import REFUSALS_MAX, RETRY_BODY_BYTES_MAX, Re
 from meshlb.upstream.connections.http2 import (
     SEND_WINDOW_BYTES_MIN,
     STREAMS_MAX,
+    UNACKED_MID_RESPONSE_MS_MAX,
     UNACKED_MS_MAX,
     SharedConnection,
 )
-from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2, client_of, status_of
+from tests.runtime.proxy.http2_end import (
+    Http2End,
+    accepted,
+    before_http2,
+    client_of,
+    status_of,
+    unacked_limit_ms,
+)
 from tests.runtime.proxy.messages import get, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, RFC_WEBSOCKET
@@ -653,21 +662,64 @@ def test_a_body_that_outgrows_a_second_attempt_is_not_held_in_memory():
 async def test_only_unacknowledged_bytes_limit_the_outage_that_a_connection_survives(rig: Rig):
     client, backend = await in_a_long_call(rig)
     ((shared,),) = rig.backend().reserved.values()
+    assert shared.sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    await eventually(lambda: unacked_limit_ms(shared) == 0)
+    with losing_packets(backend.wire.stream.socket):
+        await client.ask()
+        await eventually(lambda: unacked_limit_ms(shared) == UNACKED_MS_MAX)
+    await backend.request()
+    await eventually(lambda: unacked_limit_ms(shared) == 0)
 
-    def limit_ms() -> int:
-        assert shared._check_tick, "expected a planned check"
-        shared.cancel_check()
-        shared.check_deadline(trio.current_time())
-        return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
 
-    with socket.fromfd(shared.fd, socket.AF_INET, socket.SOCK_STREAM) as sock:
-        assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-        await eventually(lambda: limit_ms() == 0)
-        with losing_packets(backend.wire.stream.socket):
-            await client.ask()
-            await eventually(lambda: limit_ms() == UNACKED_MS_MAX)
-        await backend.request()
-        await eventually(lambda: limit_ms() == 0)
+@asynccontextmanager
+async def in_an_outage(rig: Rig) -> AsyncIterator[tuple[Http2End, SharedConnection]]:
+    """Yield the client of a running response, and its connection, which has the longer limit."""
+    client = await client_of(rig)
+    asked = await client.ask(b"first")
+    backend = await accepted(rig)
+    await backend.body(asked, size=5)
+    await backend.say(asked, b"first", ended=False)
+    assert await status_of(client, asked) == b"200"
+    ((shared,),) = rig.backend().reserved.values()
+    await eventually(lambda: unacked_limit_ms(shared) == 0)
+    with losing_packets(backend.wire.stream.socket):
+        client.frames.send_data(asked, b"late")
+        await client.flush()
+        await eventually(lambda: unacked_limit_ms(shared) == UNACKED_MID_RESPONSE_MS_MAX)
+        yield client, shared
+    assert await backend.body(asked, size=4) == b"late"
+
+
+async def test_a_backend_that_goes_down_in_an_outage_gets_the_shorter_limit(rig: Rig):
+    async with in_an_outage(rig) as (_, shared):
+        rig.backend().set_healthy(False)
+        assert unacked_limit_ms(shared) == UNACKED_MS_MAX
+
+
+async def test_a_request_that_joins_early_in_an_outage_brings_back_the_shorter_limit(rig: Rig):
+    async with in_an_outage(rig) as (client, shared):
+        await client.ask()
+        await eventually(lambda: len(shared.occupancy.stream_slots) == 2)
+        assert unacked_limit_ms(shared) == UNACKED_MS_MAX
+        assert not rig.backend().reserved
+
+
+async def test_a_connection_that_closes_in_an_outage_gets_the_shorter_limit(rig: Rig):
+    async with in_an_outage(rig) as (client, shared):
+        with socket.fromfd(shared.fd, socket.AF_INET, socket.SOCK_STREAM) as sock:
+            await client.wire.stream.aclose()
+            await eventually(lambda: shared.closed)
+            assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == UNACKED_MS_MAX
+
+
+async def test_a_request_late_in_an_outage_uses_another_connection(rig: Rig):
+    async with in_an_outage(rig) as (client, shared):
+        assert unacked_limit_ms(shared) == UNACKED_MID_RESPONSE_MS_MAX
+        asked = await client.ask()
+        other = await accepted(rig)
+        await other.say((await other.request())[0])
+        assert await status_of(client, asked) == b"200"
+        assert unacked_limit_ms(shared) == UNACKED_MID_RESPONSE_MS_MAX
 
 
 async def test_a_time_out_that_a_write_meets_is_not_blamed_on_a_closing_backend(rig: Rig):
