@@ -75,6 +75,7 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.7.1": _ADDED_AFTER_0_7_1,
     "0.8.0": _ADDED_AFTER_0_8_1,
     "0.8.1": _ADDED_AFTER_0_8_1,
+    "0.9.0": (),
 }
 """For each release, the patterns of the options that it does not have."""
 
