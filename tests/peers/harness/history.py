@@ -36,6 +36,7 @@ RELEASES = {
     "0.7.1": "5a16c957",
     "0.8.0": "0efa04cf",
     "0.8.1": "f65fff6c",
+    "0.9.0": "106ea52d",
 }
 """The commit of each release that has a number."""
 

@@ -42,6 +42,7 @@ def released() -> Path:
         RELEASES["0.7.0"],
         RELEASES["0.7.1"],
         RELEASES["0.8.0"],
+        RELEASES["0.8.1"],
         RELEASES[LATEST_RELEASE],
     ],
     ids=[
@@ -55,6 +56,7 @@ def released() -> Path:
         "0.7.0",
         "0.7.1",
         "0.8.0",
+        "0.8.1",
         "latest",
     ],
 )
@@ -124,6 +126,7 @@ def test_a_released_cluster_that_is_upgraded_node_by_node_has_values_in_the_end(
         "0.7.0",
         "0.7.1",
         "0.8.0",
+        "0.8.1",
         LATEST_RELEASE,
     ],
 )
