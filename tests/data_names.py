@@ -56,6 +56,7 @@ CODECS = {"Topic", "PayloadCodec", "record_codec", "Inquiry", "Setting"}
 LOG_CALL = re.compile(r"log\.(debug|info|warning|error|exception|critical)$|report_bug|contextvars")
 KEYWORDS_BECOME_KEYS = {"put", "ask", "_ask", "send", "_send", "fetch", "remark"}
 KEYWORDS_BECOME_KEYS |= {"get", "_fetch_members", "send_for_bytes", "add_remark"}  # after 0.8.1
+KEYWORDS_BECOME_KEYS |= {"_send_with_retries"}
 SENDERS = r"cli/|node/(addresses/address_drain|serving|upgrade)|workers/"
 ORDINARY_KEYWORDS = {None, "timeout_s", "body", "exc_info", "flush"}
 
