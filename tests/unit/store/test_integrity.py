@@ -11,6 +11,7 @@ import structlog
 
 import meshlb
 from meshlb.errors import StoreError, UnusableStoreError
+from meshlb.files.kept_imports import current_snapshot
 from meshlb.store import LmdbPins, integrity, walk
 from meshlb.store.integrity import Owner, check_owner, check_pages
 from tests.fakes.pins import a_key, a_pin
@@ -26,12 +27,20 @@ def written(directory: Path) -> Path:
     return directory / "data.mdb"
 
 
+def plant_checker(program: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (folder / "walk.py").write_text(program)
+    monkeypatch.setattr(walk, "__file__", str(folder / "walk.py"))
+    # A node of an earlier test leaves its snapshot in this process, and that lacks the new file.
+    monkeypatch.setattr(
+        sys, "meta_path", [it for it in sys.meta_path if it is not current_snapshot()]
+    )
+
+
 def test_a_store_that_a_node_has_closed_is_not_read_through(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written(tmp_path)
-    (tmp_path / "walk.py").write_text("print('it is read through'); raise SystemExit(1)")
-    monkeypatch.setattr(walk, "__file__", str(tmp_path / "walk.py"))
+    plant_checker("print('it is read through'); raise SystemExit(1)", tmp_path, monkeypatch)
     assert check_pages(tmp_path)
     with pytest.raises(UnusableStoreError):
         check_pages(tmp_path)  # as after a crash: nobody has marked it since
@@ -58,8 +67,7 @@ def test_a_store_that_fails_the_page_check_is_unusable_with_the_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: str, reason: str
 ) -> None:
     (tmp_path / "data.mdb").write_bytes(b"x")
-    (tmp_path / "walk.py").write_text(program)
-    monkeypatch.setattr(walk, "__file__", str(tmp_path / "walk.py"))
+    plant_checker(program, tmp_path, monkeypatch)
     with pytest.raises(UnusableStoreError, match=reason):
         check_pages(tmp_path)
 
@@ -77,8 +85,7 @@ def test_a_failing_checker_does_not_mark_the_store_as_damaged(
 ) -> None:
     written(tmp_path)
     (tmp_path / "clean").unlink()
-    (tmp_path / "walk.py").write_text(program)
-    monkeypatch.setattr(walk, "__file__", str(tmp_path / "walk.py"))
+    plant_checker(program, tmp_path, monkeypatch)
     with structlog.testing.capture_logs() as logs:
         store = LmdbPins(tmp_path)
     assert reason in logs[0]["reason"].lower() + logs[0]["reason"]
