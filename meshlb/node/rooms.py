@@ -25,13 +25,14 @@ import trio
 from meshlb.core.affinity.address_pins import code_of
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import LIFETIME_S_MAX, Pin, Proposal, endpoint_key
+from meshlb.core.pins.quota import TRIAL_S
 from meshlb.errors import NoQuorumError
 from meshlb.model import BackendId, BackendName, PoolName, SessionKey, position_of
 from meshlb.net.containment import Contained
 from meshlb.node.room_waits import RoomWaits
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.store import LmdbPins
-from meshlb.tunnel.registry import RENEWALS_PER_TTL
+from meshlb.tunnel.registry import tunnel_renewal_interval_s
 from meshlb.tunnel.room_register import ROWS_MAX, RoomBackend, RoomReport
 from meshlb.upstream.pool import ChangedPools
 from meshlb.wire.messages import Rank
@@ -265,9 +266,13 @@ class Rooms:
         table = self._plane.stick_table
         # The backend with the most connections in one process stands for the room.
         _, room_backend = max(room, key=room.__getitem__)
-        self._plane.tunnels.renew_pins(key, room_backend.ttl_s)
+        tunnels = self._plane.tunnels
+        if room_backend.ttl_s == TRIAL_S:  # A single request must not make a trial pin last.
+            tunnels.renew_pins(key, TRIAL_S)
+        else:
+            tunnels.renew_in_advance(key, room_backend.pool, room_backend.rule, room_backend.ttl_s)
         self._renew_at = min(
-            self._renew_at, trio.current_time() + room_backend.ttl_s / RENEWALS_PER_TTL
+            self._renew_at, trio.current_time() + tunnel_renewal_interval_s(room_backend.ttl_s)
         )
 
         pin = table.look_up(key, table.now())

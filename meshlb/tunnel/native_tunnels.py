@@ -19,7 +19,7 @@ import trio
 
 from meshlb.counters import ProxyCounters
 from meshlb.logs.bugs import report_bug
-from meshlb.model import SessionKey
+from meshlb.model import PoolName, SessionKey
 from meshlb.native import c_struct
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.native_clients import NativeClient
@@ -86,7 +86,9 @@ class Registry(Protocol):
     counters: ProxyCounters
     rooms: RoomRegister
 
-    def renew_pins(self, session_key: SessionKey, ttl_s: float) -> None: ...
+    def renew_in_advance(
+        self, session_key: SessionKey, pool_name: PoolName, rule_label: str, ttl_s: float
+    ) -> None: ...
 
     def __len__(self) -> int:
         """Return the number of open tunnels."""
@@ -101,6 +103,7 @@ class Registry(Protocol):
         *,
         event_flags: int | None,
         renew_at: float,
+        began_at: float,
     ) -> Tunnel: ...
 
 
@@ -239,7 +242,10 @@ class TunnelPlan:
 
     def renew(self, key: SessionKey) -> None:
         """Keep the pins (stick-table entries) of a tunnel's session alive."""
-        self.owner.registry.renew_pins(key, self.params.ttl_s)
+        params = self.params
+        self.owner.registry.renew_in_advance(
+            key, params.backend.pool, params.rule_label, params.ttl_s
+        )
 
     def join_room(self, tunnel: NativeClient) -> None:
         """Enter a tunnel into the `RoomRegister`."""
@@ -306,6 +312,7 @@ class TunnelPlan:
                 credentials,
                 event_flags=uncounted_flags,
                 renew_at=renew_at,
+                began_at=history.began_at + history.wait_s,
             )
         except Exception:
             # A tunnel that was registered before the error cleans up by itself when it ends.
@@ -316,7 +323,6 @@ class TunnelPlan:
             raise
 
         try:
-            tunnel.began_at = history.began_at
             tunnel.client_sent_last = has_client_sent_last(history.event_flags)
             if history.sent_bytes:  # Only the backend's first bytes show whether it speaks TLS.
                 tunnel.carries_tls = bool(history.event_flags & CARRIES_TLS)

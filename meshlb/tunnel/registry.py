@@ -20,12 +20,12 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from meshlb.core.affinity.address_pins import renew_address
 from meshlb.core.affinity.decision import Decision
+from meshlb.core.affinity.pin_keeper import renew_pins
 from meshlb.core.affinity.table import StickTable
-from meshlb.core.pins.pin import endpoint_key
+from meshlb.core.pins.pin import LIFETIME_S_MAX, advance_s
 from meshlb.counters import ProxyCounters
-from meshlb.model import SessionKey
+from meshlb.model import PoolName, SessionKey
 from meshlb.net.native_clients import NativeClient
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_pair_of, local_host
@@ -42,16 +42,42 @@ from meshlb.tunnel.outcome_flags import (
 )
 from meshlb.tunnel.room_register import RoomBackend, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
-from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelListener, TunnelParams, TunnelState
+from meshlb.tunnel.tunnel import (
+    RENEWAL_INTERVAL_S_MAX,
+    Tunnel,
+    TunnelEnd,
+    TunnelListener,
+    TunnelParams,
+    TunnelState,
+)
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import HealthSignal
 from meshlb.upstream.pool import Pool
 
-RENEWALS_PER_TTL = 4
-"""How often an open tunnel, or a long response, renews its pin within the pin's idle lifetime."""
+RENEWALS_PER_TTL = 20
+"""How often an open connection touches its pin within the pin's idle lifetime.
+
+Most of these touches write nothing. The time between two of them, plus `touch_gain_s`, must be less
+than the pin's grace period (see `meshlb.core.pins.pin`), so that a timer may also be a little late.
+"""
+
+ADOPTED_RENEWAL_FRACTION = 0.25
+"""How much of the usual wait for its first renewal is left to a tunnel from another process. It may
+have been almost due there.
+"""
 
 PARAMS_MAX = 128
 """How many `TunnelParams`, and how many credentials, are cached so that tunnels can share them."""
+
+
+def renewal_interval_s(ttl_s: float) -> float:
+    """Return the longest time for which an open connection may leave its pin untouched."""
+    return min(ttl_s / RENEWALS_PER_TTL, RENEWAL_INTERVAL_S_MAX)
+
+
+def tunnel_renewal_interval_s(ttl_s: float) -> float:
+    """Return the time between two renewals of a tunnel's pin."""
+    return advance_s(ttl_s) + renewal_interval_s(ttl_s)
 
 
 def _identity(value: Hashable) -> Hashable:
@@ -69,7 +95,7 @@ def _params_of(
     rule_label: str,
 ) -> TunnelParams:
     """Return the parameters of new tunnels; `ttl_s` is None if they have no pins."""
-    renew_every_s = idle_s if ttl_s is None else ttl_s / RENEWALS_PER_TTL
+    renew_every_s = idle_s if ttl_s is None else tunnel_renewal_interval_s(ttl_s)
     return TunnelParams(
         backend, ttl_s or 0.0, renew_every_s, idle_s, is_websocket, listener, labels, rule_label
     )
@@ -309,7 +335,11 @@ class Tunnels:
         """Continue a tunnel that another process has sent."""
         params.backend.enter()
         down, up = map(self._end_of, (downstream, upstream))
-        tunnel = self._register(params, key, down, up, self.shared(credentials))
+        renew_at = None
+        if key is not None:
+            wait_s = renewal_interval_s(params.ttl_s) * ADOPTED_RENEWAL_FRACTION
+            renew_at = self._reactor.now + wait_s
+        tunnel = self._register(params, key, down, up, self.shared(credentials), renew_at)
         tunnel.tally = tally
         tunnel.open_ends()
         return tunnel
@@ -323,6 +353,7 @@ class Tunnels:
         *,
         event_flags: int | None,
         renew_at: float,
+        began_at: float,
     ) -> Tunnel:
         """Register a tunnel that the C code hands over; the caller then calls its `open_ends`.
 
@@ -330,7 +361,7 @@ class Tunnels:
         to count.
         """
         down, up = map(self._end_of, states)
-        tunnel = self._register(params, key, down, up, self.shared(credentials), renew_at)
+        tunnel = self._register(params, key, down, up, self.shared(credentials), renew_at, began_at)
         self._open[tunnel] = event_flags
         params.listener.tunnel_began()
         return tunnel
@@ -349,6 +380,7 @@ class Tunnels:
         up: TunnelEnd,
         credentials: Hashable,
         renew_at: float | None = None,
+        began_at: float | None = None,
     ) -> Tunnel:
         """Create a tunnel from two ends, and enter it into the tables and counts."""
         tunnel = Tunnel(
@@ -359,6 +391,7 @@ class Tunnels:
             upstream=up,
             reactor=self._reactor,
             renew_at=renew_at,
+            began_at=began_at,
         )
         tunnel.credentials = credentials
         if not self._open:
@@ -428,21 +461,24 @@ class Tunnels:
         """Keep the pins of `tunnel` alive: the one to its backend, and the one to its endpoint."""
         # The node's main process renews the pins of rooms.
         if tunnel.key is not None and tunnel not in self.rooms.backend_of:
-            self.renew_pins(tunnel.key, tunnel.params.ttl_s)
+            params = tunnel.params
+            self.renew_in_advance(tunnel.key, params.backend.pool, params.rule_label, params.ttl_s)
+
+    def renew_in_advance(
+        self, session_key: SessionKey, pool_name: PoolName, rule_label: str, ttl_s: float
+    ) -> None:
+        """Record that a session is in use from now on, for `tunnel_renewal_interval_s(ttl_s)`."""
+        lifetime_s = self.ttl_in_force_s(pool_name, rule_label, ttl_s) + advance_s(ttl_s)
+        self.renew_pins(session_key, min(lifetime_s, LIFETIME_S_MAX))
+
+    def ttl_in_force_s(self, pool_name: PoolName, rule_label: str, ttl_s: float) -> float:
+        """Return the ttl for a connection that has begun with `ttl_s`; see `PinKeeper`."""
+        pool = self.rooms.find_pool(pool_name)
+        return ttl_s if pool is None else pool.chooser.pins.ttl_in_force_s(rule_label, ttl_s)
 
     def renew_pins(self, session_key: SessionKey, ttl_s: float) -> None:
         """Keep the pins of a session alive, which may have its connection in another process."""
-        # A session has a second pin if its backend has several addresses.
-        for key in (session_key, endpoint_key(session_key)):
-            pin = self._table.look_up(key, self._table_now())
-            if pin is not None:
-                self._table.touch(key, pin, ttl_s)
-                # A forward proxy's pin to an IP address has further pins, with the pieces of that
-                # address.
-                renew_address(self._table, key, pin, self._table_now())
-            elif key is session_key:
-                # The pin may exist anyway, since a worker cannot read all pins.
-                self._table.touch_unseen(key, ttl_s)
+        renew_pins(self._table, session_key, ttl_s, self._table_now())
 
     def release(self, tunnel: Tunnel) -> None:
         """Remove `tunnel`, which has ended."""

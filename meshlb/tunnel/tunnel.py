@@ -540,6 +540,11 @@ RECHECK_S_MAX = 30.0
 Until the next check, the timer wheel keeps a tunnel that has ended in memory.
 """
 
+RENEWAL_INTERVAL_S_MAX = 60.0
+"""The longest time for which an open connection leaves its pin untouched, unless it has renewed the
+pin in advance. So this is also the longest wait for a tunnel's first renewal.
+"""
+
 SECOND_CHECK_S = 10.0
 """How soon a new, busy tunnel is checked again, as a rollout may be waiting for its activity."""
 
@@ -630,6 +635,7 @@ class Tunnel:
         upstream: TunnelEnd,
         reactor: Reactor,
         renew_at: float | None = None,
+        began_at: float | None = None,
     ) -> None:
         """Join two ends, which may already have a backlog."""
         self._registry = owner
@@ -637,14 +643,16 @@ class Tunnel:
         self._silent_since = 0.0
         self.credentials: Hashable = None
         self.tally: TunnelTally | None = None
-        self.began_at = reactor.now
+        self.began_at = reactor.now if began_at is None else began_at
         self.params = params
         self.key = key
         self.closed = self.client_sent_last = False
         self.carries_tls: bool | None = None
         self.close_flags = 0
         self._join(downstream, upstream)
-        self._renew_at = reactor.now + params.renew_every_s if renew_at is None else renew_at
+        if renew_at is None:
+            renew_at = reactor.now + min(params.renew_every_s, RENEWAL_INTERVAL_S_MAX)
+        self._renew_at = renew_at
 
         # If the outcome is to be counted, the first `check_deadline` does that, so it comes early.
         first_check_s = STILL_WAITING_AFTER_S - self.age_s if params.labels else RECHECK_S_MAX
@@ -842,8 +850,8 @@ class Tunnel:
 
     @property
     def age_s(self) -> float:
-        """The seconds since the start, or since the latest renewal of the pin."""
-        return self._reactor.now - self._renew_at + self.params.renew_every_s
+        """The seconds since `began_at`."""
+        return self._reactor.now - self.began_at
 
     @property
     def has_unacked_bytes(self) -> bool:

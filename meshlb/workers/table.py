@@ -10,7 +10,9 @@ This table is as accurate as the main process's own, for these reasons:
   by then, and the next look-up of every worker finds it.
 - The main process may route by a pin that it does not store (`core.pins.local_pins`). Such a local
   pin ends here by the same rule as there, and after `LOCAL_PIN_S` at the latest.
-- While the main process cannot write its store, the worker asks it about every key.
+- While the main process cannot write its store, the worker asks it about every key, and the main
+  process takes each such claim for a use. Only the pin of an id that a backend has issued is kept
+  as a local pin, because its request is routed by a look-up after the claim.
 - Pins beyond the disk's quota (`core.pins.quota`) are only in the main process's memory. A claim
   fetches such a pin, and `touch_unseen` keeps it from expiring.
 - A worker's own new pins are in its clients' cookies before they are in the store.
@@ -90,19 +92,22 @@ class WorkerTable:
         self._is_degraded = is_degraded
         self._counters = counters
         self._tokens = itertools.count()
-        self._pending_claims: dict[int, tuple[SessionKey, OnDone]] = {}
-        """The key and the callback of each unanswered claim, by its token."""
+        self._pending_claims: dict[int, tuple[Proposal, OnDone]] = {}
+        """The proposal and the callback of each unanswered claim, by its token."""
         self._local_pins = LocalPins()
         """The pins that the main process has answered with, but that are not in the store."""
-        self._next_touch_at: BriefCache[SessionKey, float] = BriefCache()
-        """The earliest time of the next touch, for each key that was just touched."""
+        self._next_touch_at: BriefCache[tuple[SessionKey, float], float] = BriefCache()
+        """The earliest time of the next touch, for each key that was just touched with some ttl. A
+        request's touch must not suppress that of a tunnel, whose ttl may be longer.
+        """
         self.change_counters = change_counters
         self.is_strict = is_strict
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         """Return the pin of `key` that is live at `now`, without asking the main process."""
         if self._is_degraded():
-            return None  # The store may be outdated, so the main process has to be asked.
+            # The store may be outdated, so the main process has to be asked.
+            return self._local_pins.find(key, None, now) if self._local_pins else None
         pin = self._read_store(key)
         if self._local_pins and (local := self._local_pins.find(key, pin, now)) is not None:
             return local
@@ -125,7 +130,7 @@ class WorkerTable:
             self._counters.claims_refused += 1
             on_done(NoQuorumError(str(error)))
         else:
-            self._pending_claims[token] = (proposal.key, on_done)
+            self._pending_claims[token] = (proposal, on_done)
 
     async def claim(self, proposal: Proposal) -> Pin:
         """Claim a pin from a task; see `claim_soon`."""
@@ -135,21 +140,25 @@ class WorkerTable:
         """Handle the main process's answer to a claim."""
         if answer.token not in self._pending_claims:
             return  # The main process has already refused this claim, after an internal error.
-        key, on_done = self._pending_claims.pop(answer.token)
+        proposal, on_done = self._pending_claims.pop(answer.token)
         try:
             if answer.pin is None:
                 on_done(NoQuorumError(answer.reason))
             else:
                 try:
-                    self._keep_if_not_stored(key, answer.pin)
+                    self._keep_if_not_stored(proposal, answer.pin)
                 finally:  # The client gets its answer, even if the store cannot be read.
                     on_done(answer.pin)
         except Exception:
             abort_callback_owner(on_done)  # Report the bug, and close this client if possible.
 
-    def _keep_if_not_stored(self, key: SessionKey, pin: Pin) -> None:
+    def _keep_if_not_stored(self, proposal: Proposal, pin: Pin) -> None:
         """Cache `pin` if it is not in the store, so that not every request has to claim it."""
+        key = proposal.key
         if self._is_degraded():
+            self._local_pins.pop(key, None)
+            if proposal.has_found_issued_id(pin):
+                self._local_pins.add(key, pin, None, until=self._now() + LOCAL_PIN_S)
             return
         stored = self._read_store(key)
         if stored is None or not same_pin(stored, pin):
@@ -182,15 +191,15 @@ class WorkerTable:
         """Tell the main process that `pin` was used; repeats within `TOUCH_AGAIN_S` are skipped."""
         now = self._now()
         # `touched` returns None if the pin's expiry would move too little to be worth a write.
-        if touched(pin, ttl_s, now) is None or now < self._next_touch_at.get(key, 0.0):
+        if touched(pin, ttl_s, now) is None or now < self._next_touch_at.get((key, ttl_s), 0.0):
             return
-        self._next_touch_at.keep(key, now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
+        self._next_touch_at.keep((key, ttl_s), now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
         self._send_or_drop(Touch(key, pin.backend, pin.epoch, ttl_s))
 
     def touch_unseen(self, key: SessionKey, ttl_s: float) -> None:
         """Ask the main process to renew this session's pins, which this worker cannot read."""
-        if (now := self._now()) >= self._next_touch_at.get(key, 0.0):
-            self._next_touch_at.keep(key, now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
+        if (now := self._now()) >= self._next_touch_at.get((key, ttl_s), 0.0):
+            self._next_touch_at.keep((key, ttl_s), now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
             # A session may have a second pin, if its backend has several addresses.
             for pin_key in (key, endpoint_key(key)):
                 self._send_or_drop(Touch(pin_key, NO_BACKEND, 0, ttl_s))

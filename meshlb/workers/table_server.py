@@ -11,6 +11,7 @@ committed to the store before the worker learns of it; see `meshlb.cluster.membe
 from collections.abc import Callable
 from functools import partial
 
+from meshlb.core.affinity.address_pins import renew_address
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import EPOCH_MAX, LIFETIME_S_MAX, Pin, Proposal
 from meshlb.errors import NoQuorumError, WorkerError
@@ -79,6 +80,8 @@ class TableServer:
                     not backend or (pin.backend, pin.epoch) == (backend, epoch)
                 ):
                     self._table.touch(key, pin, ttl_s)
+                    if not backend:  # The worker cannot read the pins of an address either.
+                        renew_address(self._table, key, pin, self._now())
 
     def _on_claimed(self, table: StickTable, token: int, outcome: Pin | NoQuorumError) -> None:
         """Send the worker the outcome of its claim, unless that table is no longer in use."""

@@ -221,9 +221,10 @@ class ReplicatedPins(Machine[Effect]):
             # Another node may pin this key independently; by hashing, both choose the same backend.
             proposal = self.with_hashed_backend(proposal)
 
-        # Pins beyond the disk's quota stay in memory, where the worker that claims cannot see them.
+        # The worker that claims cannot see the pins beyond the disk's quota, and sees none at all
+        # while the store cannot be written.
         quota = self._store.quota
-        if quota.counts:  # There are such pins.
+        if quota.counts or quota.is_disk_failing:
             proposal = self._use_pins_in_memory(proposal)
 
         # When space is short, a new key that a client may have made up gets only a brief lifetime.
@@ -258,7 +259,8 @@ class ReplicatedPins(Machine[Effect]):
         If the key has such a pin, extend its lifetime. If the session has one in some pool of a
         weighted split, return a proposal that keeps the session in that pool.
         """
-        in_memory = self._store.quota
+        quota = self._store.quota
+        in_memory = self._store if quota.is_disk_failing else quota
         key = proposal.key
         now = self._now()
         existing_pin = None if proposal.moved_from else in_memory.get(key)
@@ -269,8 +271,9 @@ class ReplicatedPins(Machine[Effect]):
 
         for pin in map(in_memory.get, proposal.session_keys):
             # Look for a pin to a real backend, rather than one that names a pool of the split.
-            if pin is not None and now < pin.ends_at and not pool_named_by(pin.backend):
-                return replace(proposal, pool=pin.pool, backend=version_name(pin.pool))
+            if pin and pin.backend and now < pin.ends_at and not pool_named_by(pin.backend):
+                # The source shows whether a backend has issued the key; see `Split.inquiry`.
+                return replace(proposal, pool=pin.pool, backend=version_name(pin.pool), by=pin.by)
         return proposal
 
     def _on_move_claimed(

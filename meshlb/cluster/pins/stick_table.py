@@ -24,7 +24,14 @@ from functools import partial
 import trio
 
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
-from meshlb.core.pins.pin import INQUIRY_BACKEND, Pin, Proposal, inquiry_key, is_in_grace
+from meshlb.core.pins.pin import (
+    INQUIRY_BACKEND,
+    Pin,
+    Proposal,
+    inquiry_key,
+    is_in_grace,
+    touch_interval_s,
+)
 from meshlb.errors import NoQuorumError
 from meshlb.model import BackendName, KeySource, PoolName, SessionKey
 from meshlb.net.callbacks import answer_of
@@ -92,15 +99,21 @@ class MemberTable:
 
         An inquiry is a claim of a dummy key. The primary sends its earlier pins ahead of its
         answer, so afterwards the real key's pin is here if it exists. That pin is passed to
-        `on_done`, because a worker may be unable to read it; otherwise the claim's own result is.
+        `on_done`, also in its grace period, because a worker may be unable to read it; otherwise
+        the claim's own result is.
         """
         real_key = inquiry_key(inquiry.key)  # This turns the dummy key back into the real one.
-        if (pin := self.look_up(real_key, self._now())) is not None:
+
+        def find_pin() -> Pin | None:
+            now = self._now()
+            pin = self.look_up(real_key, now - touch_interval_s(inquiry.ttl_s))
+            return pin if pin is not None and now < pin.ends_at else None
+
+        if (pin := find_pin()) is not None:
             on_done(pin)
         else:
             self.claim_as_proposed(
-                inquiry,
-                lambda dummy_result: on_done(self.look_up(real_key, self._now()) or dummy_result),
+                inquiry, lambda dummy_result: on_done(find_pin() or dummy_result)
             )
 
     def _on_move_checked(self, proposal: Proposal, on_done: OnClaimed, may_move: bool) -> None:

@@ -8,7 +8,7 @@ that cannot rely on its cookie.
 Spec: protocol/spec/pins.md.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Final, Generic, TypeVar
 
@@ -19,7 +19,7 @@ from meshlb.core.affinity.lockout import locks_out
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.sessions import FoundSession, has_expired
 from meshlb.core.affinity.table import StickTable
-from meshlb.core.pins.pin import Pin, endpoint_key
+from meshlb.core.pins.pin import Pin, endpoint_key, touch_gain_s
 from meshlb.core.upstream.balancing import Routable
 from meshlb.model import BackendName, PoolName, SessionKey
 
@@ -42,6 +42,18 @@ class PinKeeper(Generic[B]):
         self._pool = pool
         self._backends = backends
         self._table = table
+        self._ttl_s_by_label: dict[str, float] = {}
+
+    def use_rules(self, rules: Iterable[KeyRule]) -> None:
+        """Note the lifetimes of the pool's rules; of two with one label, the later one applies."""
+        self._ttl_s_by_label = {rule.label: rule.ttl_s for rule in rules}
+
+    def ttl_in_force_s(self, rule_label: str, ttl_s: float) -> float:
+        """Return the ttl for a connection that has begun with `ttl_s`, perhaps before a reload.
+
+        Only a longer ttl applies to it, since its renewals are too far apart for a shorter one.
+        """
+        return max(ttl_s, self._ttl_s_by_label.get(rule_label, ttl_s))
 
     def store_minted(self, decision: Decision[B]) -> None:
         """Store the pin of a newly minted key now, unless the key already has one.
@@ -95,15 +107,18 @@ class PinKeeper(Generic[B]):
                 WITHOUT_PIN_S_MAX, rule.reseal_s
             ):
                 self.store_minted(decision)
-            # A worker cannot read the pins that the main process has only in memory.
-            if decision.pin is not None and self._table.look_up(session_key, now) is None:
-                self._table.touch_unseen(session_key, rule.ttl_s)
-            self.keep_alive(rule, session_key, now)
+            if decision.pin is not None:
+                self._renew_key(rule, session_key, now)
+            else:  # Another request may have given the key a pin.
+                self.keep_alive(rule, session_key, now)
         for rule, session_key in decision.other_keys:
-            self.keep_alive(rule, session_key, now)
+            self._renew_key(rule, session_key, now)
+
+    def _renew_key(self, rule: KeyRule, session_key: SessionKey, now: float) -> None:
+        renew_pins(self._table, session_key, self.ttl_in_force_s(rule.label, rule.ttl_s), now)
 
     def keep_alive(self, rule: KeyRule, session_key: SessionKey, now: float) -> None:
-        """Postpone the expiry of a key's pin, unless that has been done recently.
+        """Postpone the expiry of a key's pin, if it has one and that has not been done recently.
 
         If the backend has several addresses, a second pin names the session's address; that one is
         kept alive too.
@@ -113,5 +128,17 @@ class PinKeeper(Generic[B]):
             # `quiet_s` is the remaining lifetime above which a pin needs no renewal.
             if pin is not None and pin.expires_at < now + rule.quiet_s:
                 self._table.touch(key, pin, rule.ttl_s)
-                # The pin of a forward proxy's client has further pins, which spell an IP address.
-                renew_address(self._table, key, pin, now)
+
+
+def renew_pins(table: StickTable, session_key: SessionKey, ttl_s: float, now: float) -> None:
+    """Record a use of all pins of a session that has an open connection."""
+    # A session has a second pin if its backend has several addresses.
+    for key in (session_key, endpoint_key(session_key)):
+        pin = table.look_up(key, now)
+        if pin is None:
+            if key is session_key:  # The pin may exist anyway: not every process can read all pins.
+                table.touch_unseen(key, ttl_s)
+        elif pin.expires_at <= now + ttl_s - touch_gain_s(ttl_s):
+            table.touch(key, pin, ttl_s)
+            # The pin of a forward proxy's client has further pins, which spell an IP address.
+            renew_address(table, key, pin, now)

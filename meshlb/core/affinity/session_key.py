@@ -20,7 +20,7 @@ from typing import Final
 
 from meshlb.core.affinity.key_form import KeyForm, NameForm
 from meshlb.core.affinity.key_kinds import KINDS, KeyCarrier, KeyKind
-from meshlb.core.pins.pin import touch_interval_s
+from meshlb.core.pins.pin import touch_gain_s, touch_interval_s
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.set_cookie import SetCookie, kept_cookies, parse_cookie_date
 from meshlb.model import SESSION_KEY_BYTES, KeySource, PoolName, SessionKey, StickyBy
@@ -123,6 +123,8 @@ class KeyRule:
     """`name` as the bytes to look for, in lower case for a header."""
     quiet_s: float = field(init=False, repr=False, compare=False)
     """The remaining lifetime above which a use of a pin need not postpone its expiry."""
+    grace_s: float = field(init=False, repr=False, compare=False)
+    """For how long a claim still renews a pin that has expired."""
     label: str = field(init=False, repr=False, compare=False)
     """The options that determine the key, as text. Connections find their rule by it, also after a
     hot upgrade. So a release that changed its format would make all clients of rooms reconnect.
@@ -153,7 +155,8 @@ class KeyRule:
         is_case_sensitive = kind.is_case_sensitive and not self.cookie.is_in_header
         token = (self.name if is_case_sensitive else self.name.lower()).encode()
         object.__setattr__(self, "token", token)
-        object.__setattr__(self, "quiet_s", self.ttl_s - touch_interval_s(self.ttl_s))
+        object.__setattr__(self, "quiet_s", self.ttl_s - touch_gain_s(self.ttl_s))
+        object.__setattr__(self, "grace_s", touch_interval_s(self.ttl_s))
 
         label = f"{kind.recorded_as} {token.decode()} {self.is_shared:d}{self.ignores_case:d}"
         label += "" if self.prefixes is None else f"{self.prefixes}"

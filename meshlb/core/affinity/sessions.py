@@ -262,9 +262,9 @@ class SessionFinder:
         cluster renews it on request.
         """
         rule = session.rule
-        # Looking up at an earlier time finds the pins in their grace period too, whose length is
-        # `ttl_s - quiet_s`. `ends_at` is when `max_age` ends a pin for good.
-        pin = session.pin or self._table.look_up(session.key, now - (rule.ttl_s - rule.quiet_s))
+        # Looking up at an earlier time finds the pins in their grace period too. `ends_at` is when
+        # `max_age` ends a pin for good.
+        pin = session.pin or self._table.look_up(session.key, now - rule.grace_s)
         if pin is None and rule.is_shared:
             _, pin = self.pin_under_other_name(rule, session.value, now) or (None, None)
         return pin if pin is not None and now < pin.ends_at else None
@@ -278,7 +278,7 @@ class SessionFinder:
         """
         for key in self._earlier_keys(rule, name) if rule.names_rooms else ():
             # As in `renewable_pin`, include pins that have only just expired.
-            pin = self._table.look_up(key, now - (rule.ttl_s - rule.quiet_s))
+            pin = self._table.look_up(key, now - rule.grace_s)
             if pin is not None and now < pin.ends_at:
                 return key, pin
         return None

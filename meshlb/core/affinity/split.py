@@ -246,13 +246,22 @@ class Split(Generic[V]):
             ids = [(found.rule, found.value) for found in finder.unknown_ids(request, now)] + ids
         for rule, value in ids:
             key = first_pool.chooser.hasher.hash_for_split(self.name, rule, value)
-            keys = (key, *(pool.chooser.hasher.hash(rule, value) for pool in self.pools))
-            if key not in already_asked and all(look_up(any_key, now) is None for any_key in keys):
+            if key in already_asked or look_up(key, now) is not None:
+                continue
+            if not any(pool.chooser.sessions.pin_of(rule, value, now) for pool in self.pools):
                 # The claim has to name some pool. `KeySource.COOKIE` keeps the resulting pin from
                 # counting as that of an id which a backend has issued.
                 name = version_name(first_pool.name)
                 return Proposal(
-                    key, first_pool.name, name, KeySource.COOKIE, UNKNOWN_ID_TTL_S, None
+                    key,
+                    first_pool.name,
+                    name,
+                    KeySource.COOKIE,
+                    UNKNOWN_ID_TTL_S,
+                    None,  # No `max_age_s`.
+                    session_keys=tuple(
+                        pool.chooser.hasher.hash(rule, value) for pool in self.pools
+                    ),
                 )
         return None
 
@@ -364,7 +373,9 @@ class Split(Generic[V]):
 
         for rule, value in ids:
             for pool in self.pools:
-                if pool.chooser.sessions.issued_session(rule, value, now) is not None:
+                # A pin in its grace period counts too: the pool's own `inquiry` renews it.
+                pin = pool.chooser.sessions.pin_of(rule, value, now)
+                if pin is not None and pin.by is rule.kind.recorded_as:
                     return None if pool in failed or self.loses_sessions(pool) else pool
             pin = self._process_state.table.look_up(
                 chooser.hasher.hash_for_split(self.name, rule, value), now

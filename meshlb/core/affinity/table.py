@@ -111,8 +111,8 @@ class StickTable(Protocol):
     def touch(self, key: SessionKey, pin: Pin, ttl_s: float) -> None:
         """Record that `pin` was used now: it expires `ttl_s` seconds from now.
 
-        It is cheap enough to call for each request: nothing is written or sent until a quarter of
-        `ttl_s` has passed since the last time.
+        It is cheap enough to call for each request: nothing is written or sent until
+        `touch_gain_s` has passed since the last time.
         """
 
     def touch_unseen(self, key: SessionKey, ttl_s: float) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 
 from meshlb.core.affinity.rule_order import rules_for_issued_ids
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.core.pins.pin import Pin
+from meshlb.core.pins.pin import Pin, advance_s
 from meshlb.model import BackendName, KeySource, StickyBy
 
 TRANSIT_S_MAX: Final = 10.0
@@ -96,9 +96,10 @@ class IssuedIds:
 
 
 def _longest_ttls_s(rules: Sequence[KeyRule]) -> dict[KeySource, float]:
-    """Return the longest TTL among `rules` for each source of keys."""
+    """Return the longest lifetime of a pin of `rules`, with a tunnel, for each source of keys."""
     return {
-        rule.kind.recorded_as: rule.ttl_s for rule in sorted(rules, key=lambda rule: rule.ttl_s)
+        rule.kind.recorded_as: rule.ttl_s + advance_s(rule.ttl_s)
+        for rule in sorted(rules, key=lambda rule: rule.ttl_s)
     }
 
 

@@ -21,11 +21,15 @@ started plus the monotonic seconds since then. Table time never jumps while the 
 can be compared across a restart of a node, but not between nodes: on the wire an expiry is a
 duration.
 
-A touch is replicated only after a fraction of the ttl has passed since the last one, so a replica
-may consider a pin expired although another node has used it since. Therefore an expired pin has a
-grace period as long as that fraction: no request is routed by the pin, but a claim still finds it,
-and the primary renews it instead of making a new one. A client that comes back within the ttl never
-loses its backend.
+A client that comes back within the ttl of its last use never loses its backend. That follows from
+one rule: no use goes unrecorded for longer than `touch_interval_s`, and an expired pin has a grace
+period of that length. During it no request is routed by the pin, but a claim still finds it, and
+the primary renews it instead of making a new one.
+
+An open connection is a use at every moment, and nothing can be recorded at its end if its node
+dies. So the interval has two parts. A touch is skipped only within `touch_gain_s` of the last one,
+and the rest is the time in which an open connection touches its pin again. With a ttl of a day, the
+parts are 225 and 75 seconds.
 
 Spec: protocol/spec/pins.md, "Merge", "Claims" and "Time and leaving".
 """
@@ -151,6 +155,14 @@ class Proposal:
     def is_failover(self) -> bool:
         """Whether the key leaves an unusable backend, rather than follows a move made elsewhere."""
         return bool(self.moved_from) and self.by_hash != ANY_IF_UNPINNED
+
+    def has_found_issued_id(self, pin: Pin) -> bool:
+        """Return whether this proposal only asks about a session id, and `pin` is that id's pin.
+
+        Such a proposal has the source `COOKIE`, which no id from a backend has.
+        """
+        is_for_same_key = self.backend != INQUIRY_BACKEND
+        return is_for_same_key and self.by is KeySource.COOKIE and pin.by is not KeySource.COOKIE
 
     def rejects(self, pin: Pin) -> bool:
         """Return whether `pin` is the one that the claimer wants to leave, or an older one."""
@@ -322,17 +334,40 @@ def extended_tombstone(pin: Pin, *, now: float) -> Pin | None:
 
 
 TOUCH_FRACTION = 0.25
-"""The fraction of the ttl that must pass before another touch is written and replicated."""
+"""The fraction of the ttl for which a use may go unrecorded."""
 
 GRACE_S_MAX = 300.0
-"""The upper limit of the time between two replicated touches of a pin in use, and so of the grace
-period of an expired pin.
+"""The upper limit of that time, and so of the grace period of an expired pin."""
+
+TOUCH_GAIN_FRACTION = 0.75
+"""The part of `touch_interval_s` in which touches are skipped. The rest is for the timers of open
+connections; see `meshlb.tunnel.registry.RENEWALS_PER_TTL`.
+"""
+
+OVERSTAY_S_MAX = 3_600.0
+"""The longest time by which a pin outlasts its ttl after a tunnel has ended, with its grace period.
+
+So a tunnel with a ttl of days costs one write an hour.
 """
 
 
 def touch_interval_s(ttl_s: float) -> float:
     """Return for how long uses of a pin with this ttl may go unreported to other nodes."""
     return min(ttl_s * TOUCH_FRACTION, GRACE_S_MAX)
+
+
+def touch_gain_s(ttl_s: float) -> float:
+    """Return by how much a touch must postpone a pin's expiry to be written and replicated."""
+    return touch_interval_s(ttl_s) * TOUCH_GAIN_FRACTION
+
+
+def advance_s(ttl_s: float) -> float:
+    """Return for how much longer than its ttl a tunnel renews its pin.
+
+    Tunnels are many, and last for days. So each renewal records their use in advance, and the next
+    one is due that much later. Up to a ttl of 20 minutes, nothing is recorded in advance.
+    """
+    return max(0.0, min(ttl_s * TOUCH_FRACTION, OVERSTAY_S_MAX) - GRACE_S_MAX)
 
 
 def new_lifetime(proposal: Proposal, now: float) -> tuple[float, float]:
@@ -364,7 +399,7 @@ def new_pin(
 def touched(pin: Pin, ttl_s: float, now: float) -> Pin | None:
     """Return `pin` with its expiry postponed; None if it would gain too little for a write."""
     expires_at = min(now + ttl_s, pin.ends_at)
-    if expires_at - pin.expires_at < touch_interval_s(ttl_s):
+    if expires_at - pin.expires_at < touch_gain_s(ttl_s):
         return None
     return with_lifetime(pin, expires_at=expires_at, ends_at=pin.ends_at)
 

@@ -72,6 +72,8 @@ class PinQuota:
         records_max: the limit.
         records: the number of records on disk or on their way there.
         now: when the store last measured these two.
+        is_disk_failing: whether the store cannot be written at all, so that any pin on disk may
+            have a later version in the store's memory.
         trial: the trial pins in memory, oldest first.
         waiting: the other pins in memory, which wait for disk space, oldest first.
         counts: the number of pins in memory for each backend.
@@ -83,6 +85,7 @@ class PinQuota:
         self.records_max = sys.maxsize
         self.records = 0
         self.now = 0.0
+        self.is_disk_failing = False
         self.trial: OrderedDict[SessionKey, Pin] = OrderedDict()
         self.waiting: OrderedDict[SessionKey, Pin] = OrderedDict()
         self.counts: Counter[BackendId] = Counter()

@@ -274,9 +274,9 @@ class EarlierProcesses:
             case "counted":  # By how much its counters have grown.
                 self._reported_counters.retire(WorkerCounters.unpack_known(payload["counts"]))
             case "sessions":  # The pins that its connections still use.
+                rule_label = str(payload.get("rule", ""))  # Releases up to 0.9.0 send none.
                 for number, (key, ttl_s) in enumerate(payload["keys"], 1):
-                    ttl_s = min(float(ttl_s), LIFETIME_S_MAX)
-                    self._plane.tunnels.renew_pins(SessionKey(key), ttl_s)
+                    self._renew(SessionKey(key), rule_label, min(float(ttl_s), LIFETIME_S_MAX))
                     if number % PINS_PER_BATCH_MAX == 0:
                         await trio.lowlevel.checkpoint()
             case "rooms":
@@ -304,6 +304,14 @@ class EarlierProcesses:
                 number = int(payload["number"])
                 keep_newest(process.answers, number, bool(payload["is_busy"]), ANSWERS_MAX)
                 process.long_lived_clients = payload.get("lasting", process.long_lived_clients)
+
+    def _renew(self, key: SessionKey, rule_label: str, ttl_s: float) -> None:
+        """Renew the pins of a session in an earlier process, which has missed any later reload."""
+        table = self._plane.stick_table
+        tunnels = self._plane.tunnels
+        if (pin := table.look_up(key, table.now())) is not None:
+            ttl_s = tunnels.ttl_in_force_s(pin.pool, rule_label, ttl_s)
+        tunnels.renew_pins(key, ttl_s)
 
     async def _answer_pin_queries(
         self, process: EarlierProcessRecord, queries: dict[int, PinQuery]

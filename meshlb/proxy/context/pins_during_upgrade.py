@@ -8,7 +8,8 @@ table.
 While the wrapper is paused, it queues each claim and look-up as a `PinQuery`. The new process
 answers these (see `workers/upgrade/control_channel.py`). If the upgrade fails, this process
 answers them after it has rejoined the cluster. An unanswered query is submitted again, which is
-safe: a second claim of a key finds the pin of the first.
+safe: a second claim of a key finds the pin of the first. Touches, which record that a pin was used,
+are collected for whichever of the two processes has the table next.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -22,6 +23,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import trio
 
+from meshlb.core.affinity.pin_keeper import renew_pins
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import Pin, Proposal, new_pin
 from meshlb.errors import NoQuorumError
@@ -30,7 +32,10 @@ from meshlb.net.callbacks import answer_of
 from meshlb.wire.messages import Rank
 
 QUERIES_MAX: Final = 65_536
-"""The most queries that wait in a paused table; a further claim is refused, and gets 503."""
+"""The most queries that wait in a paused table; a further claim is refused, and gets 503.
+
+As many touches are collected; further ones are lost.
+"""
 
 _UNCACHEABLE: Final = memoryview(array("Q", [0]))
 """A value for `StickTable.change_counters` that keeps routing decisions from being cached."""
@@ -88,6 +93,8 @@ class PinsDuringUpgrade:
         self._unsent: list[int] = []
         """The ids of the queries that `take_queries` has yet to return."""
         self._has_unsent = trio.Event()
+        self._touches: dict[SessionKey, float] = {}
+        """The keys that were used while the table was paused, each with its longest ttl."""
         self._fetched: dict[SessionKey, Pin | None] | None = None
         """The results of look-ups for the current call of `call_with_lookups`; None outside that
         call.
@@ -151,14 +158,24 @@ class PinsDuringUpgrade:
         )
 
     def touch(self, key: SessionKey, pin: Pin, ttl_s: float) -> None:
-        """Postpone the expiry of `pin`, which was just used. While paused, this does nothing."""
+        """Postpone the expiry of `pin`, which was just used."""
         if self._table is not None:
             self._table.touch(key, pin, ttl_s)
+        else:
+            self.touch_unseen(key, ttl_s)
 
     def touch_unseen(self, key: SessionKey, ttl_s: float) -> None:
         """Like `touch`, for a session whose pin `look_up` has not found, but which may have one."""
         if self._table is not None:
             self._table.touch_unseen(key, ttl_s)
+        elif key in self._touches or len(self._touches) < QUERIES_MAX:
+            self._touches[key] = max(ttl_s, self._touches.get(key, 0.0))
+
+    def take_touches(self) -> dict[SessionKey, float]:
+        """Return and forget the keys that were used while paused, each with its ttl."""
+        touches = self._touches
+        self._touches = {}
+        return touches
 
     async def call_with_lookups(self, make_decision: Callable[[float], T]) -> T:
         """Return the result of `make_decision`, fetching the pins that it looks up while paused.
@@ -256,3 +273,5 @@ class PinsDuringUpgrade:
         self._now = now
         self.is_paused = False
         self.resubmit_pending()
+        for key, ttl_s in self.take_touches().items():
+            renew_pins(table, key, ttl_s, now())

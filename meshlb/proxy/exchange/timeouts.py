@@ -32,7 +32,7 @@ from meshlb.proxy.exchange.request_state import (
 )
 from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.proxy.routing.route import Route
-from meshlb.tunnel.registry import RENEWALS_PER_TTL
+from meshlb.tunnel.registry import renewal_interval_s
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.outcome import FAILED, BackendOutcome
 
@@ -198,7 +198,7 @@ def renew_in_flight(
     pool.chooser.pins.renew(decision, now + context.table_ahead_s)
     if decision.minted and decision.pin is None:
         return now  # The key of a new cookie has no pin yet, and gets it from a later call.
-    return now + pool.summary.shortest_ttl_s / RENEWALS_PER_TTL
+    return now + renewal_interval_s(pool.summary.shortest_ttl_s)
 
 
 def count_silent_backend(

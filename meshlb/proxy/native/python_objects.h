@@ -64,6 +64,8 @@
     /* How long a client waits before it counts as kept waiting, or as having given up. */ \
     LIMIT(double, STILL_WAITING_AFTER_S, "outcomes") \
     LIMIT(double, GAVE_UP_AFTER_S, "outcomes") \
+    /* The longest wait for the first renewal of a tunnel's pin. */ \
+    LIMIT(double, RENEWAL_INTERVAL_S_MAX, "tunnel.tunnel") \
     /* The bits that record what has happened in a tunnel, and the codes of WebSocket's Close. */ \
     LIMIT(int, CARRIES_TLS, "tunnel.outcome_flags") \
     LIMIT(int, CLIENT_SENT, "tunnel.outcome_flags") \

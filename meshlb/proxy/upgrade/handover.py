@@ -46,6 +46,7 @@ from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.records import dataclass
 from meshlb.tunnel.inherited_sockmaps import Sockmap, name_to_send, original_name
+from meshlb.tunnel.registry import tunnel_renewal_interval_s
 from meshlb.tunnel.tunnel import SockmapSlot, Tunnel, TunnelParams, TunnelState
 from meshlb.tunnel.websocket_closing import WebSocketClosing
 from meshlb.upstream.backend import Backend
@@ -317,16 +318,18 @@ def _adopt_tunnel(
                 sock.setsockopt(SOL_SOCKET, SO_LINGER, RESET_ON_CLOSE)
         return
 
+    key = None if state["key"] is None else SessionKey(state["key"])
+    # Releases up to 0.9.0 renew pins too rarely, so their interval is not taken over.
+    renew_every_s = tunnel_renewal_interval_s(state["ttl_s"]) if key else state["renew_every_s"]
     params = TunnelParams(
         _backend_of_tunnel(plane, state),
         ttl_s=state["ttl_s"],
-        renew_every_s=state["renew_every_s"],
+        renew_every_s=renew_every_s,
         idle_s=state["idle_s"],
         is_websocket=state["is_websocket"],
         listener=listener.clients,
         rule_label=state.get("rule", ""),  # Releases up to 0.5.1 do not record it.
     )
-    key = None if state["key"] is None else SessionKey(state["key"])
     packed_credentials = state.get("admission")  # Releases up to 0.2.0.dev0 do not record it.
     # If the tunnel's listener was removed, its stand-in's access rules must not apply to it.
     credentials = None

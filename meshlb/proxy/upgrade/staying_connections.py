@@ -250,10 +250,10 @@ class StayingConnections:
         )
         return {name: queue.waiting for name, queue in queues if queue.waiting}
 
-    def sessions_in_use(self) -> dict[SessionKey, float]:
-        """Return the session keys that are in use, each with the idle lifetime of its pin."""
-        ttl_s_by_key = {
-            tunnel.key: tunnel.params.ttl_s
+    def sessions_in_use(self) -> dict[SessionKey, tuple[float, str]]:
+        """Return the session keys that are in use, each with the ttl and the label of its rule."""
+        sessions = {
+            tunnel.key: (tunnel.params.ttl_s, tunnel.params.rule_label)
             for tunnel in self._plane.tunnels
             if tunnel.key is not None
         }
@@ -265,8 +265,9 @@ class StayingConnections:
                 None if private_connection is None else private_connection.decision
             )
             if decision is not None and decision.rule is not None and decision.key is not None:
-                ttl_s_by_key[decision.key] = decision.rule.ttl_s
-        return ttl_s_by_key
+                for rule, key in ((decision.rule, decision.key), *decision.other_keys):
+                    sessions[key] = rule.ttl_s, rule.label
+        return sessions
 
     def _exchanges(self) -> Iterator[Exchange | None]:
         """Yield the exchanges of all HTTP clients; None for an HTTP/1 client that has none."""

@@ -893,6 +893,7 @@ class LmdbPins:
                 why=reason,
             )
         self.degraded = reason
+        self.quota.is_disk_failing = True
         self.on_degraded(True)
         self._retry_at = time.monotonic() + RETRY_S
         self._limit_uncommitted()
@@ -906,6 +907,7 @@ class LmdbPins:
                 forgotten=self.dropped_pins,
             )
             self.degraded = None
+            self.quota.is_disk_failing = False
             self.on_degraded(False)
             self.environment.on_write(True)
 

@@ -24,7 +24,8 @@ From the earlier process:
                kinds                  kind: tunnels other than WebSockets; missing up to 0.3.2
     counted    counts                 by how much `WorkerCounters` have grown, at first from 0
     questions  questions              claims and look-ups of pins, see `pin_queries`
-    sessions   keys                   [key, ttl_s] … of the pins that are in use
+    sessions   keys, rule             [key, ttl_s] … of the pins that are in use, and the label of
+                                      their sticky rule; without `rule` up to 0.9.0
     rooms      is_first, rows,        a `RoomReport` (connections of shared sessions); missing up
                writing                to 0.5.1, and without `writing` up to 0.6.1
     judge      admissions             [listener, packed `ClientCredentials`] … to be checked

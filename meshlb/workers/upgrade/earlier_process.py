@@ -28,7 +28,7 @@ from meshlb import __version__
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.counters import WorkerCounters, growth
 from meshlb.logs.bugs import bugs
-from meshlb.model import StreamAction
+from meshlb.model import SessionKey, StreamAction
 from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.fd_passing import FdMessage
 from meshlb.net.memory import release_free_memory
@@ -38,17 +38,13 @@ from meshlb.proxy.data_plane.cutting_off import CutOffServer
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import BackendRef, LoginTerms, StayingConnections
-from meshlb.tunnel.registry import RENEWALS_PER_TTL
+from meshlb.tunnel.registry import renewal_interval_s
 from meshlb.tunnel.room_register import RoomBackend
 from meshlb.workers.upgrade.control_channel import BUG_LABEL, ControlChannel
 from meshlb.workers.upgrade.pin_queries import deliver_answers, pack_queries
 
 REPORT_EVERY_S: Final = 0.25
 """How often changes are reported."""
-
-RENEW_S_MAX: Final = 60.0
-"""The longest time between two reports of the pins that are in use, which keep them from expiring.
-"""
 
 SESSIONS_PER_MESSAGE_MAX: Final = 4_096
 """The most keys in one message, which keeps it far below `fd_passing.MESSAGE_BYTES_MAX`."""
@@ -215,6 +211,7 @@ class EarlierProcess:
 
     async def _send_final_report(self) -> None:
         self._report_counters()
+        self._report_touches()
         self._report_bugs()
         with trio.move_on_after(FLUSH_S_MAX):
             while True:
@@ -281,6 +278,7 @@ class EarlierProcess:
             with Contained(BUG_LABEL):
                 if trio.current_time() >= self._report_sessions_at:
                     self._report_sessions()
+            self._report_touches()
             self._report_bugs()
             self._request_access_checks()
 
@@ -315,11 +313,25 @@ class EarlierProcess:
 
     def _report_sessions(self) -> None:
         """Report the session keys in use, and schedule the next report before their pins expire."""
-        keys = list(self._staying.sessions_in_use().items())
+        sessions = self._staying.sessions_in_use()
+        keys_by_rule: dict[str, list[tuple[SessionKey, float]]] = {}
+        for key, (ttl_s, rule_label) in sessions.items():
+            keys_by_rule.setdefault(rule_label, []).append((key, ttl_s))
+        for rule_label, keys in keys_by_rule.items():
+            self._send_sessions(keys, rule_label)
+        shortest_ttl_s = min((ttl_s for ttl_s, _ in sessions.values()), default=math.inf)
+        self._report_sessions_at = trio.current_time() + renewal_interval_s(shortest_ttl_s)
+
+    def _report_touches(self) -> None:
+        """Report the session keys that were used since the last report, such as by requests."""
+        with Contained(BUG_LABEL):
+            self._send_sessions(list(self._plane.stick_table.take_touches().items()), "")
+
+    def _send_sessions(self, keys: list[tuple[SessionKey, float]], rule_label: str) -> None:
+        """Have the current process renew these keys, each with its ttl."""
         for start in range(0, len(keys), SESSIONS_PER_MESSAGE_MAX):
-            self._channel.put("sessions", keys=keys[start : start + SESSIONS_PER_MESSAGE_MAX])
-        interval_s = min([RENEW_S_MAX, *(ttl_s / RENEWALS_PER_TTL for _, ttl_s in keys)])
-        self._report_sessions_at = trio.current_time() + interval_s
+            batch = keys[start : start + SESSIONS_PER_MESSAGE_MAX]
+            self._channel.put("sessions", keys=batch, rule=rule_label)
 
     def _request_access_checks(self) -> None:
         """Have the current process check the next batch of clients against its access rules.

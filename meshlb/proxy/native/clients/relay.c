@@ -431,7 +431,7 @@ start_relay(FastPath *self, Relay *relay)
     count_open(plan, 1);
     relay->wait_s = (float)(self->now_s - relay->native.began_at);
     relay->progress_at = self->now_s;
-    relay->renew_at = self->now_s + plan->renew_every_s;
+    relay->renew_at = self->now_s + Py_MIN(plan->renew_every_s, RENEWAL_INTERVAL_S_MAX);
 
     /* The first check counts the outcome of a tunnel that is still open, so it must come soon. */
     double due_at = Py_MIN(next_check_of(relay), self->now_s + STILL_WAITING_AFTER_S);

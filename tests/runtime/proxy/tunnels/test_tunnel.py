@@ -359,7 +359,7 @@ async def test_a_tunnel_renews_its_lease_no_more_often_than_it_says(rig: TunnelR
     now = trio.current_time()
     for later_s in range(0, 1_000, 10):
         rig.reactor.deadlines.expire(now + later_s)
-    assert rig.renewals == 3
+    assert rig.renewals == 4, "after a minute, and then every five minutes"
 
 
 async def test_a_thousand_tunnels_leave_nothing_behind(rig: TunnelRig):

@@ -146,13 +146,14 @@ def test_a_fresh_pin_lives_for_its_ttl_and_no_longer_than_its_max_age(
 @pytest.mark.parametrize(
     ("after_s", "ends_at", "expires_at"),
     [
-        (24.9, NEVER, None),
+        (18.7, NEVER, None),
+        (18.75, NEVER, NOW + 118.75),
         (25.0, NEVER, NOW + 125),
         (90.0, NOW + 150, NOW + 150),
         (90.0, NOW + 110, None),
     ],
 )
-def test_a_use_gives_the_whole_ttl_again_once_a_quarter_of_it_has_passed(
+def test_a_use_gives_the_whole_ttl_again_before_a_quarter_of_it_has_passed(
     after_s: float, ends_at: float, expires_at: float | None
 ) -> None:
     pin = a_pin(expires_at=NOW + TTL_S, ends_at=ends_at)
