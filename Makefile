@@ -55,7 +55,7 @@ PATHS := $(wildcard $(subst ::, ,$(subst ', ,$(subst ", ,$(filter-out -%,$(PYTES
 STANDARD_TIMEOUT := $(if $(PATHS),,--override-ini=faulthandler_timeout=420)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone cases costs coverage mutants gate check fmt demo bench sim beside twins outages sick protocols runbooks guest bugs soak model fuzz lock deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone cases costs coverage mutants gate check fmt demo bench sim beside twins outages sick protocols spellings runbooks guest bugs soak model fuzz lock deb image chart archive dist clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -272,6 +272,10 @@ endif
 # Check each feature with each protocol, in twelve variants of a node: ONLY=udp.
 protocols: $(STAMP)
 	$(BIN)/python -m tests.peers.protocols '$(ONLY)'
+
+# Send generated spellings of closed paths through nodes to real servers: SPELLINGS=100000, SEED=0.
+spellings: $(STAMP)
+	$(BIN)/python -m tests.peers.spellings --spellings $(or $(SPELLINGS),100000) --seed $(or $(SEED),0)
 
 # Type the manual's runbooks on three machines under traffic, as root: SEED=7, or SEEDS=5;
 # ONLY='theft Replace'. BY_HAND=1: type them yourself.

@@ -363,6 +363,15 @@ class ServerTls:
         """Whether clients of some host may be asked for a certificate."""
         return self._has_host_policies or bool(self._default_policy.authorities)
 
+    def client_check_of(self, host: bytes) -> ClientCheckSettings:
+        """Return the options for client certificates that apply to `host`, in lower case."""
+        return self._settings_by_host.find(host)
+
+    def has_certificate_for(self, host: bytes) -> bool:
+        """Return whether a certificate is chosen for `host` by its name, and not as the default."""
+        name = host.decode("latin-1")
+        return bool(self._best_including_sites(name, self._candidates_by_name.find(name)))
+
     @property
     def client_requirements(self) -> tuple[object, ...]:
         """The requirements for clients, as a value that a reload compares to detect changes."""

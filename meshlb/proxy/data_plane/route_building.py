@@ -7,8 +7,6 @@ routes) have changed; its `sites_change` then lists them.
 
 import threading
 from collections.abc import Callable, Mapping
-from functools import partial
-from operator import itemgetter
 
 import trio
 
@@ -23,7 +21,7 @@ from meshlb.proxy.data_plane.reload_preparation import DataPlaneFactory, Prepare
 from meshlb.proxy.listeners.listener import StreamListener
 from meshlb.proxy.listeners.listener_set import ListenerSet
 from meshlb.proxy.rewriting.certificate_fields import identity_fields_of
-from meshlb.proxy.routing.route_matching import RouteTable
+from meshlb.proxy.routing.acme_exception import HttpsListener
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.upstream.pool import Pool
 
@@ -71,7 +69,7 @@ class RouteBuilder:
         The routes' rate limits are added to `limits`, or without it to the limits in force.
         """
         settings = self._settings()
-        listener_pools = ListenerPools(
+        return ListenerPools(
             listener,
             pools,
             forward_proxy_routes=self._resources.forward_routes.get(listener.name),
@@ -84,10 +82,8 @@ class RouteBuilder:
             splits=self._splits,
             sites=settings.sites,
             identity_fields=identity_fields_of(settings),
+            https_listeners=self._https_listeners,
         )
-        # Redirects to HTTPS use this to find the listeners to which they may lead.
-        listener_pools.routes.tls_route_tables = partial(self._https_route_tables, listener.scope)
-        return listener_pools
 
     def for_change(
         self, change: PreparedChange, before: Mapping[str, ListenerPools], loop_thread: int
@@ -142,26 +138,19 @@ class RouteBuilder:
                 sites=change.settings.sites,
                 before=to_update,
                 identity_fields=identity_fields,
-            )
-        for listener in listeners:
-            # Redirects to HTTPS use this to find the listeners to which they may lead.
-            by_listener[listener.name].routes.tls_route_tables = partial(
-                self._https_route_tables, listener.scope
+                https_listeners=self._https_listeners,
             )
         return by_listener
 
-    def _https_route_tables(self, scope: str) -> list[RouteTable]:
-        """Return the routes to which redirects to HTTPS may lead, those at port 443 first."""
-        found = [
-            # The first item is the sort key, and False sorts first.
-            (listener.settings.bind.port != 443, listener.pools.routes)
+    def _https_listeners(self) -> list[HttpsListener]:
+        """Return the HTTP listeners in force that terminate TLS."""
+        return [
+            HttpsListener(listener.settings, listener.tls, listener.pools.routes)
             for listener in self._listeners.current
             if isinstance(listener, StreamListener)
             and listener.tls is not None
             and listener.settings.protocol == "http"
-            and listener.settings.scope == scope
         ]
-        return [routes for _, routes in sorted(found, key=itemgetter(0))]
 
     def _make_internal_pool(self, route: RouteSettings, pages: tuple[ErrorPages, ...]) -> Pool:
         """Return the internal pool of a route that serves static files or the dashboard."""

@@ -263,8 +263,8 @@ def target_without_prefix(prefix: bytes, target: bytes) -> bytes:
     """Return `target` without `prefix`, and with its path normalised as for route matching."""
     path, question_mark, query = target.partition(b"?")
     normalised = plain_path(path)
-    if not normalised.startswith(prefix):
-        # The route has matched the path with repeated slashes merged, as in `//app/cart`.
+    if not (normalised + b"/").startswith(prefix + b"/"):
+        # The route may have matched the path with repeated slashes merged, as in `//app/cart`.
         normalised = compared_path(path)
     rest = normalised[len(prefix) :]
     return (rest if rest.startswith(b"/") else b"/" + rest) + question_mark + query

@@ -34,7 +34,7 @@ from meshlb.core.affinity.dispatch import (
 from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.fields import filter_fields, hyphenated, without_fields
 from meshlb.core.protocols.http.forwarded import with_client_address
-from meshlb.core.protocols.http.paths import path_interpretations
+from meshlb.core.protocols.http.path_readings import TooManyReadingsError, readings_for_login
 from meshlb.core.protocols.http.placeholders import ReturnAddress, login_url
 from meshlb.core.protocols.http.public_host import with_safe_scheme
 from meshlb.core.protocols.http.request import RequestHead
@@ -151,15 +151,20 @@ class ServiceLogin:
         """Return None: decisions are not cached, because the service decides on each request."""
 
     async def decide(self, login_request: LoginRequest) -> LoginDecision | None:
-        """Ask the service about each interpretation of the path, until one is refused.
+        """Ask the service about each reading of the path, until one is refused.
 
         Return None if the service's response is being forwarded to the client.
         """
         path, question_mark, query = login_request.request.target.partition(b"?")
+        try:
+            readings = readings_for_login(path)
+        except TooManyReadingsError:
+            return LoginDecision(status=403)
+
         login_decision: LoginDecision | None = None
-        for path_variant in path_interpretations(path):
+        for reading in readings:
             login_decision = await self._decide_on_target(
-                login_request, path_variant + question_mark + query
+                login_request, reading + question_mark + query
             )
             # A decision has a status only if it does not admit the request.
             if login_decision is None or login_decision.status:

@@ -12,6 +12,7 @@ from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.route import UnlessSettings
 from meshlb.core.expressions import Expression, host_expression_of, path_expression_of
 from meshlb.core.protocols.http import path_patterns
+from meshlb.core.protocols.http.path_readings import RouteSpelling
 from meshlb.core.protocols.http.paths import (
     compared_path,
     normalised_pattern,
@@ -32,8 +33,10 @@ EXPRESSION_MARK: Final = b"~"
 _is_simple_host = re.compile(rb"(?:\*\*?\.)?[^*~]*").fullmatch
 """Matches a host that is literal, except perhaps for a leading `*.` or `**.`."""
 
-_dot_dot_segment = re.compile(rb"(?<=/)(?:\.|%2[Ee]){2}(?=\Z|[/;\\]|%2F|%5C)")
-"""Matches the dots of a `..` segment, also if they are percent-encoded.
+_dot_dot_segment = re.compile(
+    rb"(?:(?<=[/\\])|(?<=%2F|%5C))(?:\.|%2[Ee]){2}(?=\Z|[/;\\]|%2F|%3B|%5C)"
+)
+"""Matches the dots of a `..` segment, also if they or its separators are percent-encoded.
 
 Without this check, `/files../key` could be rewritten by `/public/{1}` to leave that folder.
 """
@@ -72,6 +75,15 @@ class HostPath:
         final_slash_matters = self.is_exact or self.is_pattern or self.is_string_prefix
         path = self.path if final_slash_matters else self.path.rstrip(b"/")
         return self.host, path, self.is_exact, self.is_string_prefix, self.is_pattern
+
+    @property
+    def spelling(self) -> RouteSpelling | None:
+        """How the path is written; None if requests cannot write it differently."""
+        if self.expression is not None:  # A regular expression reads the decoded path.
+            return None
+        is_segment_prefix = not (self.is_exact or self.is_pattern or self.is_string_prefix)
+        path = self.path.rstrip(b"/") if is_segment_prefix else self.path
+        return RouteSpelling.of(path, is_pattern=self.is_pattern)
 
     def url_parts_of(self, target: bytes, authority: bytes = b"") -> UrlParts:
         """Return the host, the query and the path captures of a request, for placeholders."""

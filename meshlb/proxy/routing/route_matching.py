@@ -15,9 +15,8 @@ the request wins, however specific it is.
 
 Paths are compared without their query. `%` escapes, dot segments and repeated slashes are resolved
 first, so that a path cannot reach another pool than the one whose backend would serve it. Servers
-differ in which other paths they treat as equal, such as `/admin;v=1` and `/admin`: a route with
-`refuse` refuses all of these, and one with a login protects them all. Some servers do not resolve
-dot segments, so `/admin/../x` is refused if `/admin` is refused, or has a login that `/x` lacks.
+differ in which other paths they treat as equal, such as `/admin;v=1` and `/admin`. If a listener
+restricts access, `closed_paths` therefore judges each of these readings too.
 
 A look-up has two stages. `RouteTable.find` uses only host and path, so its result can be cached.
 That is enough if the route is unconditional, which means that it accepts every request for its host
@@ -28,28 +27,20 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from enum import IntEnum
 from operator import itemgetter
-from typing import Final
+from typing import Final, cast
 
 from meshlb.bounded import BriefCache, HostMemo
 from meshlb.config.schema.client_checks import ClientChecksByHost
 from meshlb.core.expressions import Expression, host_expression_of
 from meshlb.core.load.rate_limits import Limit
 from meshlb.core.protocols.http import path_patterns
-from meshlb.core.protocols.http.paths import (
-    compared_path,
-    has_dot_segment,
-    is_ambiguous,
-    lenient_path,
-    plain_path,
-    unresolved_interpretations,
-)
+from meshlb.core.protocols.http.path_readings import RouteSpelling, TooManyReadingsError
+from meshlb.core.protocols.http.paths import compared_path
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import server_name_of
 from meshlb.model import PoolName
 from meshlb.native import c_struct
-from meshlb.proxy.actions.acme_challenge import acme_token_of
 from meshlb.proxy.actions.fixed_answer import FixedAnswer
-from meshlb.proxy.actions.redirect import Redirect
 from meshlb.proxy.filters.client_certificate import ClientCertificate
 from meshlb.proxy.filters.filter import Responder
 from meshlb.proxy.filters.order import ordered_chain
@@ -63,6 +54,8 @@ from meshlb.proxy.route_parts.host_path import (
     host_of,
     is_host_pattern,
 )
+from meshlb.proxy.routing.acme_exception import HttpsTargets, redirects_challenge
+from meshlb.proxy.routing.closed_paths import CLOSING_REASONS, closes_by_conditions, strictest_route
 from meshlb.proxy.routing.named_hosts import NamedHosts
 from meshlb.proxy.routing.regex_budget import RegexBudget, TooCostlyError, regex_work_per_byte
 from meshlb.proxy.routing.route import NOT_FOUND_ROUTE, Route
@@ -118,11 +111,11 @@ class RouteTable:
         hosts: caches the path tables to search, by the host as clients write it. The C fast path
             finds routes only through this cache, so a host stays here while one of its routes is
             cached.
-        restricts_access: some routes refuse requests, or require a login or a certificate. All ways
-            in which a backend may interpret a path then have to be checked.
+        restricts_access: some routes refuse requests, require a login or a certificate, or leave
+            some clients without a route. All readings of a path then have to be checked.
         certificate_checks: the client-certificate checks by host; None: all hosts have the same.
-        tls_route_tables: returns the route tables of the TLS listeners, to which redirects to HTTPS
-            lead.
+        https_targets: the listeners to which redirects to HTTPS may lead; None if the table
+            belongs to no listener.
     """
 
     __slots__ = (
@@ -140,11 +133,11 @@ class RouteTable:
         "_wildcard_hosts",
         "certificate_checks",
         "hosts",
+        "https_targets",
         "not_found_route",
         "request_limit",
         "restricts_access",
         "sole_route",
-        "tls_route_tables",
     )
 
     def __init__(
@@ -174,7 +167,7 @@ class RouteTable:
         self.certificate_checks: ClientChecksByHost | None = None
         self.request_limit: Limit | None = None
         """The rate limit for the requests to a forward proxy."""
-        self.tls_route_tables: Callable[[], Iterable[RouteTable]] = tuple  # Returns `()`.
+        self.https_targets: HttpsTargets | None = None
 
         self._ordered_routes = list(routes) if first_wins else []
         """The routes in the file's order; empty if the most specific route wins."""
@@ -197,8 +190,10 @@ class RouteTable:
             ),
             None,
         )
-        self.restricts_access = further_routes_restrict or any(
-            route.restricts_access for first in routes for route in _routes_in_chain(first)
+        self.restricts_access = (
+            further_routes_restrict
+            or any(route.restricts_access for first in routes for route in _routes_in_chain(first))
+            or closes_by_conditions(self._routes)
         )
 
         # The routes by host, if the most specific route wins.
@@ -285,34 +280,24 @@ class RouteTable:
         if route.is_unconditional:
             return route
 
-        def accepts(route: Route, path: bytes) -> bool:
-            return not skip_reason(route, request, path, client, secure=secure)
+        def reason_to_skip(route: Route, path: bytes) -> str:
+            return skip_reason(route, request, path, client, secure=secure)
 
-        selected = self._search(request, accepts, client=client)
-        action = selected.action
-        # A redirect that would loop for a client with TLS is one that only switches to HTTPS.
-        if (
-            acme_token_of(request)
-            and type(action) is Redirect
-            and action.would_loop(request, secure=True)
-        ):
-            # Send an ACME challenge to the application instead of redirecting it to HTTPS: the
-            # application may need the certificate before it is reachable by TLS. First look for
-            # the route to which the redirect would lead.
-            for table in self.tls_route_tables():
-                tls_route = table.select_route(request, client=client, secure=True)
-                if tls_route.pools:
-                    return self._as_built_in(replace(tls_route, id=b"tls %b" % tls_route.id))
+        selected = self._search(request, reason_to_skip, client=client)
+        if self.https_targets is None or not redirects_challenge(selected, request):
+            return selected
 
-            # Then look for a later route with the same host and path that leads to a pool.
-            path = compared_path(request.target)
-            alternatives = (
-                route
-                for route in _routes_in_chain(selected)
-                if route.pools and accepts(route, path)
-            )
-            return next((route for route in alternatives if not route.needs_certificate), selected)
-        return selected
+        path = compared_path(request.target)
+        later_routes = [
+            route for route in _routes_in_chain(selected) if not reason_to_skip(route, path)
+        ]
+        route = self.https_targets.route_for_challenge(request, client, later_routes) or selected
+        is_own_route = any(route is own_route for own_route in (selected, *later_routes))
+        return route if is_own_route else self._as_built_in(replace(route, id=b"tls %b" % route.id))
+
+    def routes_at(self, request: RequestHead) -> Sequence[Route]:
+        """Return the routes that may take `request` by its host and path, for whichever client."""
+        return self._candidates(request.host, compared_path(request.target.partition(b"?")[0]))
 
     def use_pools(self, pools: Mapping[PoolName, Pool]) -> None:
         """Do nothing. A subclass that makes routes on demand gets the listener's pools here."""
@@ -383,15 +368,15 @@ class RouteTable:
     def _search(
         self,
         request: RequestHead,
-        accepts: Callable[[Route, bytes], bool] | None = None,
+        reason_to_skip: Callable[[Route, bytes], str] | None = None,
         *,
         client: bytes | None = None,
     ) -> Route:
         """Find the first route that matches the request, without using the cache of `find`.
 
         Args:
-            accepts: returns whether a route accepts the request, given its normalised path; None:
-                host and path suffice.
+            reason_to_skip: returns the `skip_reason` for a route and a normalised path; None: host
+                and path suffice, and a conditional result means that `select_route` has to decide.
             client: the client whose certificate is checked if the route requires one; None: that
                 check is skipped.
         """
@@ -401,60 +386,39 @@ class RouteTable:
         )
         budget = RegexBudget() if has_expressions else None
 
-        def first(path: bytes) -> Route:
+        def first(path: bytes, *, is_reading: bool = True) -> Route:
             """Return the first route that accepts the request with this normalised `path`."""
+            is_closed = False
             # Cached candidates do not help with regexes, whose searches have to be charged.
             for route in (
                 self._candidates(request.host, path)
                 if budget is None
                 else (route for paths in path_tables for route in paths.matching(path, budget))
             ):
-                if accepts is not None and budget is not None and route.conditions is not None:
+                if reason_to_skip is None:
+                    return route
+                if budget is not None and route.conditions is not None:
                     budget.charge_conditions(route.conditions, request, path)
-                if accepts is None or accepts(route, path):
+                if not (reason := reason_to_skip(route, path)):
                     return route if client is None else self._check_certificate(route, client)
-            return self.not_found_route
+                is_closed |= reason in CLOSING_REASONS
+            return self.refusal_route(404) if is_closed and is_reading else self.not_found_route
 
         path = request.target.partition(b"?")[0]
         try:
-            route = first(b"" if path == ASTERISK_TARGET else compared_path(path))
-
-            # A backend may interpret a path such as `/admin;v=1` differently, so the strictest
-            # route of all interpretations wins. If they need different logins, none can be used.
-            if (
-                self.restricts_access
-                and not route.action.refuses
-                and is_ambiguous(path) is not None
-            ):
-                # `plain_path` keeps repeated slashes. `lenient_path` also takes backslashes and
-                # escaped slashes for separators, and drops parameters such as `;v=1`.
-                other_routes = (first(normalise(path)) for normalise in (plain_path, lenient_path))
-                strictest = _strictest_route([route, *other_routes], is_decided=accepts is not None)
-                route = strictest or self.refusal_route(403)
-
-            # A backend that does not resolve dot segments serves `/admin/../x` below `/admin`, so
-            # the restrictions of that route apply too.
-            is_decided = accepts is not None or route.is_unconditional
-            if (
-                self.restricts_access
-                and is_decided
-                and not route.action.refuses
-                and has_dot_segment(path)
-            ):
-                for literal_route in map(first, unresolved_interpretations(path)):
-                    # Returning a conditional route makes `select_route` search again, and check it.
-                    if literal_route.action.refuses or (
-                        accepts is None and not literal_route.is_unconditional
-                    ):
-                        return literal_route
-                    # Logins with the same `key` admit the same requests.
-                    if literal_route.login and literal_route.login.key != (
-                        route.login and route.login.key
-                    ):
-                        return self.refusal_route(403)
+            if path == ASTERISK_TARGET:
+                return first(b"", is_reading=False)
+            route = first(compared_path(path), is_reading=False)
+            if not self.restricts_access:
+                return route
+            spellings = [spelling for paths in path_tables for spelling in paths.spellings]
+            is_decided = reason_to_skip is not None
+            strictest = strictest_route(route, path, spellings, first, is_decided=is_decided)
         except TooCostlyError as error:
             return self.refusal_route(error.status)
-        return route
+        except TooManyReadingsError:
+            return self.refusal_route(403)
+        return strictest or self.refusal_route(403)
 
     def _check_certificate(self, route: Route, client: bytes) -> Route:
         """Return `route`, or a refusal if `client` lacks the certificate that it requires."""
@@ -560,6 +524,7 @@ class PathTable:
     """The routes of one host, indexed by path. The C fast path searches them as `matching` does.
 
     Attributes:
+        spellings: the paths in access rules that requests can also write differently.
         work_per_path_byte, work_per_head_byte: the worst-case regex work of all these routes for
             each byte of a request's path, and of its head. The fast path searches the routes itself
             if these prove that a request is within its `RegexBudget`.
@@ -570,15 +535,19 @@ class PathTable:
     _prefix_depth: int
     _string_prefixes: list[tuple[bytes, Route]]
     _patterns: list[tuple[list[bytes] | Expression | bytes, Route, int]]
+    spellings: list[RouteSpelling]
+    _decoded_patterns: list[tuple[bytes, ...]]
     work_per_path_byte: int
     work_per_head_byte: int
 
     __slots__ = (
+        "_decoded_patterns",
         "_exact",
         "_patterns",
         "_prefix_depth",
         "_prefixes",
         "_string_prefixes",
+        "spellings",
         "work_per_head_byte",
         "work_per_path_byte",
     )
@@ -598,6 +567,9 @@ class PathTable:
         """The routes for prefixes of whole segments, by the prefix without a final slash."""
         self._prefix_depth = 0
         """The number of segments in the longest key of `_prefixes`."""
+        self.spellings = []
+        self._decoded_patterns = []
+        """The `decoded_pieces` of the `spellings` with escapes, for the C fast path."""
         self.work_per_path_byte = self.work_per_head_byte = 0
 
     @classmethod
@@ -608,6 +580,7 @@ class PathTable:
             if host_matches(route.host_path.host, host):
                 paths._append_in_order(route)
                 paths._add_regex_work(route)
+                paths._add_spellings(route)
         return paths
 
     def _add_regex_work(self, first: Route) -> None:
@@ -615,6 +588,19 @@ class PathTable:
         for path_work, head_work in map(regex_work_per_byte, _routes_in_chain(first)):
             self.work_per_path_byte += path_work
             self.work_per_head_byte += head_work
+
+    def _add_spellings(self, first: Route) -> None:
+        """Add the spellings of `first`, and of the routes that follow it at its host and path."""
+        for route in _routes_in_chain(first):
+            if route.conditions is None and not route.restricts_access:
+                continue
+            exclusions = route.conditions.unless if route.conditions else ()
+            matchers = [cast("HostPathMatcher", exclusion.host_path) for exclusion in exclusions]
+            for host_path in (route.host_path, *(matcher.host_path for matcher in matchers)):
+                if (spelling := host_path.spelling) is not None:
+                    self.spellings.append(spelling)
+                    if spelling.has_escapes:
+                        self._decoded_patterns.append(spelling.decoded_pieces)
 
     def _append_in_order(self, route: Route) -> None:
         """Append `route` to the routes that are tried in order."""
@@ -638,6 +624,7 @@ class PathTable:
     def add(self, route: Route) -> None:
         """Add a route by how specific it is; its path must differ from those added before."""
         self._add_regex_work(route)
+        self._add_spellings(route)
         if route.host_path.is_exact:
             self._exact[route.host_path.path] = route
         elif route.host_path.is_pattern:
@@ -700,7 +687,7 @@ class HostPathMatcher:
     """Matches the host and path of a single route; implements `conditions.HostPathCondition`."""
 
     def __init__(self, route: Route) -> None:
-        self._host = route.host_path.host
+        self.host_path = route.host_path
         self.expression = route.host_path.expression
         is_host_regex = route.host_path.host.startswith(EXPRESSION_MARK)
         self.host_expression = (
@@ -711,7 +698,8 @@ class HostPathMatcher:
 
     def matches(self, request: RequestHead, path: bytes) -> bool:
         """Return whether host and path match; `path` is the request's, after `compared_path`."""
-        return host_matches(self._host, host_of(request.host)) and any(self.paths.matching(path))
+        host = host_of(request.host)
+        return host_matches(self.host_path.host, host) and any(self.paths.matching(path))
 
 
 def skip_reason(
@@ -782,22 +770,3 @@ def _routes_in_chain(first: Route) -> Iterator[Route]:
     while route is not None:
         yield route
         route = route.next_at_host_path
-
-
-def _strictest_route(routes: Sequence[Route], *, is_decided: bool) -> Route | None:
-    """Return the strictest route for a path that backends may interpret in several ways.
-
-    A refusal comes first, then a route with a login. Return None if the routes require different
-    logins, so that no single login is enough.
-
-    Args:
-        routes: the route for each interpretation; the first is this proxy's own.
-        is_decided: the conditions of these routes have been checked. If not, the first conditional
-            route is returned, so that `select_route` searches again and checks them.
-    """
-    unchecked = [] if is_decided else [route for route in routes if not route.is_unconditional]
-    refusing = [route for route in routes if route.action.refuses]
-    with_login = [route for route in routes if route.login is not None]
-    if len({route.login.key for route in with_login if route.login is not None}) > 1:
-        return next(iter([*unchecked, *refusing]), None)
-    return next(iter([*unchecked, *refusing, *with_login, *routes]))

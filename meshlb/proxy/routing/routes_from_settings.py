@@ -13,7 +13,7 @@ host, and last the listener's `pool`.
 """
 
 import itertools
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -57,6 +57,7 @@ from meshlb.proxy.route_parts.host_path import (
     route_name_of,
 )
 from meshlb.proxy.route_parts.route_source import InternalPoolFactory, RouteSource
+from meshlb.proxy.routing.acme_exception import HttpsListener, HttpsTargets
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions, UnlessConditions
 from meshlb.proxy.routing.route import Route
 from meshlb.proxy.routing.route_matching import HostPathMatcher, PathTable, RouteTable
@@ -104,6 +105,7 @@ class ListenerPools:
         sites: Sites = NO_SITES,
         before: "tuple[ListenerPools, SitesChange] | None" = None,
         identity_fields: IdentityFields = MappingProxyType({}),
+        https_listeners: Callable[[], Iterable[HttpsListener]] = tuple,
     ) -> None:
         """Find the pools that `settings` name, and build the routes.
 
@@ -121,6 +123,7 @@ class ListenerPools:
             before: the listener's current `ListenerPools`, and the change of sites since then. The
                 routes that this change does not affect are reused. None: all routes are built.
             identity_fields: the header fields by which each pool is told about client certificates.
+            https_listeners: returns the listeners in force to which redirects to HTTPS may lead.
         """
         self.forward_proxy_routes = forward_proxy_routes
         self.connection_limit = (
@@ -165,6 +168,7 @@ class ListenerPools:
 
         self.routes = forward_proxy_routes or self._make_route_table(settings, challenges)
         self.routes.request_limit = _request_limit_of(settings, source.limits)
+        self.routes.https_targets = HttpsTargets(settings, https_listeners)
         self.routes.use_pools(self.by_name)
         # `ClientChecksByHost` is false if no host has checks of its own.
         self.routes.certificate_checks = self._certificate_checks or None

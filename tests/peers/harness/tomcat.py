@@ -11,7 +11,7 @@ from tests.peers.harness.ports import free_port
 HOME = Path("/usr/share/tomcat10")
 SERVICE = """
 <Service name="e{port}">
-  <Connector address="127.0.0.1" port="{port}">
+  <Connector address="127.0.0.1" port="{port}" {connector}>
     <UpgradeProtocol className="org.apache.coyote.http2.Http2Protocol"/>
   </Connector>
   <Engine name="e{port}" defaultHost="localhost" jvmRoute="{route}">
@@ -33,17 +33,25 @@ WEB = """
 
 
 def tomcat(
-    folder: Path, pages: Mapping[str, str], routes: Mapping[str, int] | None = None
+    folder: Path,
+    pages: Mapping[str, str],
+    routes: Mapping[str, int] | None = None,
+    *,
+    connector: str = "",
 ) -> Backend:
     """Return a server for these JSP `pages`, by their names; Tomcat compiles them itself.
 
-    `routes` has the port for each `jvmRoute`, if there are to be several engines.
+    `routes` has the port for each `jvmRoute`, if there are to be several engines. `connector` has
+    further attributes of the `Connector`.
     """
     require("java")
     if not (HOME / "bin/bootstrap.jar").exists():
         pytest.skip("tomcat10-common is not installed")
     routes = routes or {"only": free_port()}
-    services = "".join(SERVICE.format(route=route, port=port) for route, port in routes.items())
+    services = "".join(
+        SERVICE.format(route=route, port=port, connector=connector)
+        for route, port in routes.items()
+    )
     files = {f"webapps/ROOT/{name}": text for name, text in pages.items()} | {
         "conf/server.xml": f'<Server port="-1">{services}</Server>',
         "conf/web.xml": WEB,

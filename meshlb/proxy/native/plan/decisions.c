@@ -101,7 +101,8 @@ find_plan(FastPath *self, Facts *facts, Span authority)
     int is_unambiguous = path.at != NULL && !(decisions->restricts_access && is_ambiguous(path));
     PyObject *path_tables =
         is_unambiguous ? look_up(decisions->hosts, authority.at, authority.size) : NULL;
-    if (path_tables != NULL) {
+    if (path_tables != NULL &&
+        !(decisions->restricts_access && may_respell_access_rule(path_tables, path))) {
         RouteSearch search = {{meets_route_conditions, NULL}, self, facts};
         int found = 0;
         size_t regex_cost = 0;

@@ -86,8 +86,8 @@ set_target(Scratch *scratch, Facts *facts, EditedHead *head, PyObject *template)
     Span target = target_of(text_of(head));
     int result = replace_with_template(scratch, facts, head, target, template);
     Span path = before_first(target_of(text_of(head)), '?');
-    /* Python's `Rewrite` repairs a path that lacks its first slash, or that has a `..` segment. */
-    head->needs_python |= !begins_with(path, TEXT("/")) || contains(path, TEXT("/.."));
+    /* Python's `Rewrite` repairs a path that lacks its first slash, or may have a `..` segment. */
+    head->needs_python |= !begins_with(path, TEXT("/")) || contains(path, TEXT(".."));
     return result;
 }
 

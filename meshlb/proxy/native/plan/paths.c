@@ -106,6 +106,22 @@ worst_regex_cost(PyObject *paths, Span path, Span head)
            head.size * AS(PathTable, paths)->work_per_head_byte;
 }
 
+int
+may_respell_access_rule(PyObject *path_tables, Span path)
+{
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(path_tables); i++) {
+        const PathTable *paths = AS(PathTable, PyTuple_GET_ITEM(path_tables, i));
+        if (!PyList_GET_SIZE(paths->spellings))
+            continue;
+        if (memchr(path.at, '%', path.size) != NULL)
+            return 1;
+        for (Py_ssize_t j = 0; j < PyList_GET_SIZE(paths->_decoded_patterns); j++)
+            if (matches_pattern(PyList_GET_ITEM(paths->_decoded_patterns, j), path, 0, NULL))
+                return 1;
+    }
+    return 0;
+}
+
 /* How a route's path is compared, as in `route_matching.PathKind`. BEGINNING matches any leading
  * bytes, and PREFIX only whole segments: `/api` matches `/apis` with BEGINNING only.
  */

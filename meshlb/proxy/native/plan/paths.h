@@ -18,6 +18,11 @@ int matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *capture);
  */
 size_t worst_regex_cost(PyObject *paths, Span path, Span head);
 
+/* Returns whether `path` may be another spelling of a path in an access rule, as `/a%3Ab` is of
+ * `/a:b`. `path_tables` is a tuple of `PathTable`s. Python then decides, by `RouteSpelling`.
+ */
+int may_respell_access_rule(PyObject *path_tables, Span path);
+
 /* A search for the first route that matches a path and accepts the request. */
 typedef struct PathSearch {
     /* Returns whether `route` accepts the request, or -1 with an exception set. If this pointer is

@@ -230,7 +230,8 @@ is_ambiguous(Span path)
 {
     return memchr(path.at, ';', path.size) != NULL || memchr(path.at, '\\', path.size) != NULL ||
            (memchr(path.at, '%', path.size) != NULL &&
-            (contains(path, TEXT("%2F")) || contains(path, TEXT("%5C"))));
+            (contains(path, TEXT("%2F")) || contains(path, TEXT("%3B")) ||
+             contains(path, TEXT("%5C")) || contains(path, TEXT("%0A"))));
 }
 
 static inline int

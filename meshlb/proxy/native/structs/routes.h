@@ -16,6 +16,8 @@
     F(int, _prefix_depth) /* The most segments in one of those prefixes. */ \
     F(list, _string_prefixes) /* The routes that match leading bytes, longest first. */ \
     F(list, _patterns) \
+    F(list, spellings) /* The paths in access rules that have other spellings. */ \
+    F(list, _decoded_patterns) /* Those with escapes among them, decoded. */ \
     F(int, work_per_path_byte) \
     F(int, work_per_head_byte)
 STRUCT(PathTable);

@@ -453,7 +453,11 @@ async def test_names_of_fields_beyond_the_limit_are_forgotten_at_the_next_respon
         (b"/app/public/%2e%2E/private?a=/../b", [b"/app/private?a=/../b"], b"/private?a=/../b"),
         (b"/app/%70rivate", [b"/app/private"], b"/private"),
         (b"/app/a;b=c", [b"/app/a;b=c", b"/app/a"], b"/a;b=c"),
-        (b"/app/x/..%2Fprivate", [b"/app/x/..%2Fprivate", b"/app/private"], b"/x/..%2Fprivate"),
+        (
+            b"/app/x/..%2Fprivate",
+            [b"/app/x/..%2Fprivate", b"/app/x/", b"/app/private"],
+            b"/x/..%2Fprivate",
+        ),
         (b"/app//a", [b"/app//a", b"/app/a"], b"//a"),
     ],
 )

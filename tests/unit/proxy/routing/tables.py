@@ -34,5 +34,5 @@ bind = "127.0.0.1:80"
 backend = [{{ name = "a", address = "127.0.0.1:1" }}]
 """
     listener = parse(text, directory=Path("/")).listeners[0]
-    pools: Any = {"app": SimpleNamespace(cookie_name=None, settings=PoolSettings())}
+    pools: Any = {"app": SimpleNamespace(name="app", cookie_name=None, settings=PoolSettings())}
     return ListenerPools(listener, pools, challenges=known or {}).routes

@@ -7,11 +7,7 @@ import pytest
 from meshlb.core.configuration.acme_schedule import ChallengeResponse
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.proxy.actions.acme_challenge import AcmeChallenge
-from meshlb.proxy.actions.fixed_answer import FixedAnswer
-from meshlb.proxy.actions.pool import ToPool
 from meshlb.proxy.actions.redirect import Redirect
-from meshlb.proxy.routing.route import Route
-from meshlb.proxy.routing.route_matching import RouteTable
 from tests.unit.proxy.routing.tables import OFFICE_IP, ask, routes_of
 
 
@@ -138,27 +134,6 @@ def test_an_applications_own_acme_challenge_follows_the_routes(more, is_redirect
     )
     other = routes.select_route(ask("/", "mail.example"), client=b"192.0.2.1", secure=False)
     assert isinstance(other.action, Redirect)
-
-
-@pytest.mark.parametrize(
-    ("target", "is_redirected"),
-    [
-        ("/.well-known/acme-challenge/token", False),
-        ("/.well-known/acme-challenge/../../admin", True),
-        ("/.well-known/acme-challenge/", True),
-        ("/", True),
-    ],
-)
-def test_an_acme_challenge_skips_the_https_redirect_and_reaches_the_tls_pool(target, is_redirected):
-    routes = routes_of(APPLICATION % '{ host = "a.example", pool = "app" }')
-    pool = Route(id=b"1", action=ToPool(routes.find(ask("/", "a.example")).pool))
-    routes.tls_route_tables = lambda: [
-        RouteTable([Route(action=FixedAnswer(404))]),
-        RouteTable([pool]),
-    ]
-    route = routes.select_route(ask(target, "mail.example"), client=b"192.0.2.1", secure=False)
-    assert isinstance(route.action, Redirect) == is_redirected
-    assert is_redirected or (route.pool, route.id) == (pool.pool, b"tls 1")
 
 
 BARE = """

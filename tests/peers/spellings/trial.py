@@ -1,0 +1,154 @@
+"""Sends spellings of closed pages through a compiled and a plain node to real servers."""
+
+import random
+import socket
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, field
+from http.client import HTTPException, HTTPResponse
+from itertools import islice
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import tomlkit
+
+from tests.fakes.certificates import Authority, unverified
+from tests.peers.harness.child import PATIENCE_S
+from tests.peers.harness.mesh import Mesh, Plan, new_secret
+from tests.peers.harness.ports import free_port
+from tests.peers.spellings.generator import spellings
+from tests.peers.spellings.restrictions import RESTRICTIONS
+from tests.peers.spellings.servers import CLOSED, start_servers
+
+LISTENERS = {restriction.listener for restriction in RESTRICTIONS.values()}
+NODES = {"compiled": "1", "plain": "0"}
+"""The value of `MESHLB_NATIVE` for each node."""
+
+
+class Response(NamedTuple):
+    status: int
+    body: bytes
+    target_at_nginx: str | None
+
+
+class Client:
+    """Sends targets exactly as they are given, and keeps its connection for as long as it can."""
+
+    def __init__(self, port: int, *, tls: bool = False) -> None:
+        self._port = port
+        self._tls = unverified() if tls else None
+        self._sock: socket.socket | None = None
+
+    def get(self, host: str, target: str) -> Response:
+        if self._sock is not None:
+            with suppress(ConnectionError, HTTPException):  # The server may have closed it.
+                return self._exchange(self._sock, host, target)
+            self.close()
+        self._sock = socket.create_connection(("127.0.0.1", self._port), PATIENCE_S)
+        if self._tls is not None:
+            self._sock = self._tls.wrap_socket(self._sock)
+        return self._exchange(self._sock, host, target)
+
+    def _exchange(self, sock: socket.socket, host: str, target: str) -> Response:
+        sock.sendall(f"GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+        with HTTPResponse(sock) as response:
+            response.begin()
+            result = Response(response.status, response.read(), response.getheader("X-Target"))
+        if response.will_close:
+            self.close()
+        return result
+
+    def close(self) -> None:
+        if self._sock is not None:
+            self._sock.close()
+            self._sock = None
+
+
+@dataclass
+class Result:
+    """`leaks` has each way to a closed page; `without_node` counts them at each server alone."""
+
+    requests: int = 0
+    leaks: list[str] = field(default_factory=list)
+    leaking_spellings: set[str] = field(default_factory=set)
+    without_node: Counter[str] = field(default_factory=Counter)
+
+
+class Trial:
+    """The servers, and both nodes with a host for each restriction and server."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        servers = start_servers(root)
+        self._ports = {name: server.port for name, server in servers.items()}
+        self.servers = [*servers, "files"]
+        self._direct = {name: Client(port) for name, port in self._ports.items()}
+        self._clients: dict[tuple[str, str], Client] = {}
+        for name, native in NODES.items():
+            tables = self._tables(name)
+            plan = Plan(tables=lambda _, text=tables: text, secret=new_secret())
+            mesh = Mesh(root / name, plan, size=1)
+            (mesh.nodes[0].folder / "users").write_text("staff:!\n")
+            mesh.nodes[0].set_environment(MESHLB_NATIVE=native)
+            mesh.start()
+
+    def _tables(self, node: str) -> str:
+        authority = Authority(self._root, node)
+        files = authority.sign(f"{node}.test")
+        listeners: dict[str, dict[str, Any]] = {}
+        for name in LISTENERS:
+            port = free_port()
+            self._clients[node, name] = Client(port, tls=name == "tls")
+            listeners[name] = {"name": name, "bind": f"127.0.0.1:{port}", "routes": []}
+        listeners["ordered"]["first_route_wins"] = True
+        listeners["tls"]["tls"] = {
+            "cert": str(files.cert), "key": str(files.key),
+            "client_ca": str(authority.ca), "client_verify": "optional",
+        }
+
+        for name, restriction in RESTRICTIONS.items():
+            for server in self.servers:
+                action = (
+                    {"files": str(self._root / "files")} if server == "files" else {"pool": server}
+                )
+                listeners[restriction.listener]["routes"] += [
+                    route | {"host": f"{name}.{server}"} for route in restriction.routes(action)
+                ]
+        pools = {
+            name: {"backend": [{"name": "s1", "address": f"127.0.0.1:{port}"}]}
+            for name, port in (self._ports | {"login": self._ports["werkzeug"]}).items()
+        }
+        return tomlkit.dumps({"listener": list(listeners.values()), "pool": pools})
+
+    def get(self, node: str, restriction: str, server: str, path: str) -> Response:
+        _, listener, prefix = RESTRICTIONS[restriction]
+        return self._clients[node, listener].get(f"{restriction}.{server}", prefix + path)
+
+    def run(self, *, seed: int, count: int, shows_progress: bool = False) -> Result:
+        """Send each spelling to all servers, behind a drawn node and restriction."""
+        rng = random.Random(seed)
+        result = Result()
+        for number, path in enumerate(islice(spellings(seed), count)):
+            if shows_progress and number % 10_000 == 0:
+                print(f"{number:,} spellings, {len(result.leaks):,} leaks", flush=True)
+            node = rng.choice(list(NODES))
+            restriction = rng.choice(list(RESTRICTIONS))
+            for server in rng.sample(self.servers, len(self.servers)):
+                response = self.get(node, restriction, server, path)
+                result.requests += 1
+                if response.body == CLOSED.encode():
+                    result.leaks.append(f"{node} node, {restriction}, {server}: {path}")
+                    result.leaking_spellings.add(path)
+                # The node refuses this path at the other hosts too, as their routes are the same.
+                if response.status in (401, 403) and server not in ("apache", "express", "files"):
+                    break
+
+            # The control: the spellings do reach closed pages where nothing closes them.
+            server = list(self._direct)[number % len(self._direct)]
+            is_reached = self._direct[server].get("localhost", path).body == CLOSED.encode()
+            result.without_node[server] += is_reached
+        return result
+
+    def close(self) -> None:
+        for client in (*self._clients.values(), *self._direct.values()):
+            client.close()

@@ -1,0 +1,58 @@
+"""Which route gets another spelling of a path; `tests/peers/spellings` tries generated ones."""
+
+import pytest
+
+from tests.unit.proxy.routing.tables import OFFICE_IP, ask, routes_of
+
+OPEN = '{ pool = "app" }'
+CLOSED_IN_APP = '{ path = "/app/admin", refuse = 403 }'
+STRIPS = '{ path = "/app", strip_prefix = "/app", pool = "app" }'
+REWRITES = '{ path = "/app/*", rewrite = "/{1}", pool = "app" }'
+FOR_THE_OFFICE = '{ path = "/admin", from = ["10.0.0.0/8"], pool = "app" }'
+PUBLIC = '{ path = "/public", pool = "app" }'
+
+
+def result_of(routes: list[str], target: str, client: str = "192.0.2.1") -> int | str:
+    """Return the status with which the node answers, or else the target that the backend gets."""
+    table = routes_of(f"routes = [{', '.join(routes)}]")
+    route = table.select_route(ask(target), client=client.encode(), secure=False)
+    if route.pool is None:
+        return route.action.status
+    return route.filters.backend_target(target.encode()).decode()
+
+
+@pytest.mark.parametrize(
+    ("routes", "target", "result"),
+    [
+        (['{ path = "/a:b", refuse = 410 }', OPEN], "/a%3ab/c", 410),
+        (['{ path = "/a:b", refuse = 410 }', OPEN], "/a%3Abc", "/a%3Abc"),
+        (['{ path = "/a%2Fb", refuse = 410 }', OPEN], "/a/b", 410),
+        # An open route is not affected by the spellings of its path.
+        (['{ path = "/a:b", answer = {} }', CLOSED_IN_APP, OPEN], "/a%3Ab", "/a%3Ab"),
+        (["{ refuse = 403 }", '{ path = "/a%3Ab", pool = "app" }'], "/a%3Ab", "/a%3Ab"),
+        (["{ refuse = 403 }", '{ path = "/repo/Release", pool = "app" }'], "/repo/./Release",
+         "/repo/./Release"),
+        ([CLOSED_IN_APP, OPEN], "/a//b%2Fc%5Cd\\e;f/g%3Bh/../%2e%2e/i/.", 403),
+        ([OPEN, PUBLIC], "/a//b%2Fc%5Cd\\e;f/g%3Bh/../%2e%2e/i/.",
+         "/a//b%2Fc%5Cd\\e;f/g%3Bh/../%2e%2e/i/."),
+        # A backend stops at its own root, which is `/app` for clients.
+        ([CLOSED_IN_APP, STRIPS], "/app/..%2Fadmin", 403),
+        ([CLOSED_IN_APP, STRIPS], "/app//host/admin", 403),
+        ([CLOSED_IN_APP, STRIPS], "/app/a%2F..%2Fb", "/a%2F..%2Fb"),
+        ([STRIPS], "/appadmin//../app/x", "/x"),
+        ([CLOSED_IN_APP, REWRITES], "/app/..%2Fadmin", 403),
+        ([REWRITES], "/app/a%2F..%5C..%3B/b", "/a%2F%5C%3B/b"),
+        # Strangers have no route to `/admin`.
+        ([FOR_THE_OFFICE, PUBLIC], "/public/..%2Fadmin", 404),
+        ([FOR_THE_OFFICE, PUBLIC], "//public/a;b", "//public/a;b"),
+    ],
+)  # fmt: skip
+def test_a_spelling_is_refused_only_if_a_backend_may_read_it_as_a_closed_path(
+    routes, target, result
+):
+    assert result_of(routes, target) == result
+
+
+def test_a_client_that_may_use_a_path_may_use_its_other_spellings():
+    target = "/public/..%2Fadmin"
+    assert result_of([FOR_THE_OFFICE, PUBLIC], target, OFFICE_IP) == target
