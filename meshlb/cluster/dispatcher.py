@@ -32,6 +32,8 @@ from meshlb.cluster.membership.member_changes import MemberChanges, why_minority
 from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
 from meshlb.cluster.pins.initial_sync import SyncedPeers, TableSync
 from meshlb.cluster.pins.replicated_pins import PINS_MESSAGES, PinsMessage, ReplicatedPins
+from meshlb.cluster.pins.streak_gossip import StreakGossip
+from meshlb.cluster.pins.table_rescue import TableRescue
 from meshlb.cluster.secrets import ClusterKeys, members_needing_secret
 from meshlb.cluster.transport.broadcasts import BestEffortBroadcasts, Broadcasts
 from meshlb.cluster.transport.datagrams import DatagramPort, Reachability
@@ -67,6 +69,7 @@ from meshlb.wire.messages import (
 )
 from meshlb.wire.refusal import Refusal
 from meshlb.wire.values import ValuesMessage
+from meshlb.wire.versions import Feature
 
 _log = structlog.get_logger("meshlb.cluster")
 
@@ -176,16 +179,14 @@ class Dispatcher:
         """Whether DNS names in `join` may soon resolve to further seed addresses."""
         self._now, self._keys = now, keys
         self._created_at, self._last_upkeep_at = now(), -math.inf
-        self._table_sync = TableSync(
-            membership=membership,
-            pins=pins,
-            join_attempts=self._join_attempts,
-            started_at=self._created_at,
-            on_synced=self._on_synced,
-        )
+        self._table_sync = self._new_table_sync()
         """Pulls a peer's stick table until this node is in sync."""
         self._synced_peers = SyncedPeers(pins)
         """Tracks which peers may lack pins of this node, so that the tables are compared first."""
+        self._streak_gossip = StreakGossip(membership, pins, self.broadcasts, self.best_effort)
+        """Tells starting peers since when this node's stick table has been the majority's."""
+        self._table_rescue = TableRescue(membership, pins, self._send)
+        """Fetches the pins that a starting peer of a release up to 0.9.0 would drop."""
         self._links: Links | None = None
         self._timers: MembershipTimers | None = None
         self._member_changes = MemberChanges(
@@ -206,6 +207,15 @@ class Dispatcher:
         self.clusters: Callable[[], tuple[int, ...]] = lambda: ()
         """A getter for the ids of this cluster and its predecessors; empty if it may join any."""
         self._is_leaving = False
+
+    def _new_table_sync(self) -> TableSync:
+        return TableSync(
+            membership=self._membership,
+            pins=self._pins,
+            join_attempts=self._join_attempts,
+            started_at=self._created_at,
+            on_synced=self._on_synced,
+        )
 
     def _new_fitness(self, now: Callable[[], float]) -> Fitness:
         transport = Transport(self._send, self._port.send, lambda to: self.links.to(to) is not None)
@@ -271,6 +281,7 @@ class Dispatcher:
             self._advance_lockdown()
         self._rekeying.step(self.links, now)
         self._check_sync()
+        self._streak_gossip.upkeep()
         self._review_ties()
         try:
             self.fitness.tick()
@@ -460,6 +471,9 @@ class Dispatcher:
             self._synced_peers.on_stream_opened(
                 link.name, link.peer.boot_id, am_synced=self.is_synced()
             )
+            self._table_rescue.on_stream_opened(
+                link.name, is_older_release=not link.dialect.has(Feature.STREAKS)
+            )
         self._feed_membership(swim.StreamOpened(link.name))
         link.send(self._keys.state)
         with Contained("overrides"):
@@ -483,6 +497,7 @@ class Dispatcher:
         are_synced = self.is_synced() and self.is_synced(link.peer)
         self._synced_peers.on_stream_closed(link.name, link.peer.boot_id, are_synced=are_synced)
         self.exited_members.on_link_closed(link.name, link.close_reason, self._membership.members())
+        self._table_rescue.on_stream_closed(link.name)
         self._liveness_throttle.forget(link.name)
         self._reachability.forget(link.name)
         self.best_effort.on_link_closed(link.name)
@@ -560,6 +575,8 @@ class Dispatcher:
         if value_messages:
             self.value_peers.on_messages(link, value_messages)
         if pin_messages and self._exchanges_pins_with(peer):
+            if peer in self._table_rescue.peers:
+                pin_messages = self._table_rescue.intercept(peer, pin_messages)
             self._pins.on_frame(peer, pin_messages)
             self._check_sync()
 
@@ -599,6 +616,7 @@ class Dispatcher:
         self._keys.mark_hash_key_in_use()
         self._pins.table_fetcher.on_synced()
         if not self._is_witness:  # A witness has no pins on which others could rely.
+            self._streak_gossip.on_synced()
             self._resign_if_sick()  # The previous process may have resigned.
             self._perform(self._membership.set_synced(now))
 

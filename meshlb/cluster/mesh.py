@@ -214,7 +214,9 @@ class Mesh:
             ahead_s=self.clock.ahead_s,
             is_strict=is_strict,
         )
-        pins.table_fetcher.note_absence(last_contact, self.clock.now())
+        pins.replication.absence.begin(
+            last_contact, self.clock.now(), has_served_in_minority=store.has_served_in_minority()
+        )
         return pins
 
     def _init_standalone(self, alive_since: Mapping[NodeName, float]) -> None:

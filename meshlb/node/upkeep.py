@@ -6,7 +6,6 @@ Python's garbage collector.
 """
 
 import gc
-import math
 import time
 from collections.abc import Callable
 from typing import Final
@@ -15,8 +14,8 @@ import structlog
 import trio
 
 from meshlb.cluster.mesh import Mesh
+from meshlb.cluster.pins.last_contact import ContactRecorder
 from meshlb.core.clock.ticks import next_tick
-from meshlb.core.pins.pin import TOMBSTONE_GRACE_S
 from meshlb.errors import StoreError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.net import alarms
@@ -30,19 +29,6 @@ SWEEP_ROUND_S: Final = 60.0
 
 SWEEP_STEP_S_MIN, SWEEP_STEP_S_MAX = 0.05, 0.5
 """The shortest and longest pause between two steps of a sweep, each of which checks some pins."""
-
-CONTACT_EVERY_S: Final = 10.0
-"""How often a node records in its store that it is in contact with the majority."""
-
-DOWNTIME_GRACE_S: Final = 60.0
-"""How long a member keeps the pins that expired while it was off, once it has met the majority.
-
-The downtime may only seem long because its clock is fast, and members that return would drop the
-pins that it lacks.
-"""
-
-DOWNTIME_GRACE_S_MAX: Final = 86_400.0
-"""The longest time for which it keeps those pins, even if it does not meet the majority."""
 
 DISK_CHECK_EVERY_S: Final = 10.0
 """How often failed writes of overrides and secrets are retried, and free space is measured."""
@@ -76,28 +62,16 @@ async def maintain_pin_store(store: LmdbPins, mesh: Mesh) -> None:
     now = trio.lowlevel.current_clock().current_time
     sync_at = now() + SYNC_EVERY_S
     retry_writes_at = now() + DISK_CHECK_EVERY_S
-    record_contact_at = -math.inf
-
-    # After a long downtime, a member of a cluster does not trust its clock at first; see
-    # `DOWNTIME_GRACE_S`. For a node that never had contact, `downtime_s` is minus infinity.
-    # `TOMBSTONE_GRACE_S` is the shortest time for which the record of an unpinned key is kept.
-    downtime_s = mesh.clock.now() - (store.last_contact() or math.inf)
-    distrusts_clock = downtime_s > TOMBSTONE_GRACE_S and store.last_member_count() > 1
-    keep_expired_until = now() + DOWNTIME_GRACE_S_MAX if distrusts_clock else -math.inf
-
+    contact = ContactRecorder(store, mesh.clock.now())
     available_bytes = store.environment.available_bytes()
 
     def measure_free_space() -> None:
         nonlocal available_bytes
         available_bytes = store.environment.available_bytes()
 
-    def sweep_cutoff() -> float:
-        """Return the time by which a pin must have expired to be swept."""
-        return mesh.clock.now() - (downtime_s if now() < keep_expired_until else 0.0)
-
     def next_pause_s() -> float:
         """Return the pause before the next step."""
-        if not store.needs_sweep(sweep_cutoff()):
+        if not store.needs_sweep(contact.sweep_cutoff(mesh.clock.now())):
             return SWEEP_STEP_S_MAX
         # At this pace, the steps cover the whole store in `SWEEP_ROUND_S`.
         paced_s = SWEEP_ROUND_S * SWEEP_PINS_MAX / max(1, len(store))
@@ -105,24 +79,19 @@ async def maintain_pin_store(store: LmdbPins, mesh: Mesh) -> None:
 
     def step() -> float | None:
         """Do what is due; return the pause before the next step, or None to stop for a flush."""
-        nonlocal retry_writes_at, record_contact_at, keep_expired_until
+        nonlocal retry_writes_at
         # `mesh.clock` is the stick table's clock, by which pins expire; `now` is trio's clock.
         table_now = mesh.clock.now()
         step_at = now()
         store.update_quota(table_now, available_bytes)
-        if store.needs_sweep(cutoff := sweep_cutoff()):
+        if store.needs_sweep(cutoff := contact.sweep_cutoff(table_now)):
             store.sweep(cutoff)
         # If the wall clock has jumped, this saves its offset from the stick table's clock.
         store.note_wall_clock(mesh.clock.now(), time.time())
 
         # `readiness()[0]` says whether the stick table is in sync.
-        if step_at >= record_contact_at and mesh.is_quorate and mesh.readiness()[0]:
-            record_contact_at = step_at + CONTACT_EVERY_S
-            keep_expired_until = min(keep_expired_until, step_at + DOWNTIME_GRACE_S)
-            # During the grace period no contact is recorded, so that the expired pins would be
-            # kept after another restart too.
-            if step_at >= keep_expired_until:
-                store.note_contact(table_now, members=mesh.member_count)
+        if contact.is_due(table_now) and mesh.readiness()[0]:
+            contact.record(table_now, is_quorate=mesh.is_quorate, members=mesh.member_count)
 
         if step_at >= retry_writes_at:
             retry_writes_at = step_at + DISK_CHECK_EVERY_S

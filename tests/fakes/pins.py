@@ -104,6 +104,9 @@ class DictStore(dict[SessionKey, Pin]):
         start = 0 if after is None else bisect_right(self._ordered, after)
         return [(key, self[key]) for key in self._ordered[start : start + limit]]
 
+    def has_served_in_minority(self) -> bool:
+        return False
+
     def commit(self) -> None:
         self.commits += 1
 

@@ -9,7 +9,7 @@ from itertools import product
 
 import pytest
 
-from meshlb.cluster.pins import replicated_pins
+from meshlb.cluster.pins import absence
 from meshlb.core.pins import pin
 from meshlb.model import NodeName, SessionKey
 from tests.sim.mesh import disk
@@ -33,7 +33,7 @@ Sides = tuple[tuple[NodeName, ...], tuple[NodeName, ...]]
 
 @pytest.fixture(autouse=True)
 def _brief_tombstones(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (pin, replicated_pins):
+    for module in (pin, absence):
         monkeypatch.setattr(module, "TOMBSTONE_GRACE_S", GRACE_S)
     for module in (pin, disk):
         monkeypatch.setattr(module, "TOMBSTONE_EXTEND_BELOW_S", FADES_S)

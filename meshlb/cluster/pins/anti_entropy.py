@@ -280,7 +280,7 @@ class RepairSchedule:
         """Let all comparisons take one bounded step, and schedule the next step if needed."""
         self._step_at = math.inf
         # Once this node has received its table, it knows the checksums that these peers asked for.
-        if not self._replication.is_receiving:
+        if not self._replication.withholds_table:
             for peer, message in self._postponed_requests.items():
                 self._server.begin(peer, message, now)
             self._postponed_requests.clear()
@@ -328,7 +328,7 @@ class RepairSchedule:
 
     def compare(self, peer: NodeName, now: float) -> bool:
         """Start a comparison with `peer`; return False during a table transfer or comparison."""
-        if self._replication.is_receiving:
+        if self._replication.withholds_table:
             return False
         has_begun = self._client.begin(
             peer, self._peer_log_ends.get(peer), self._version_vector.positions_of(peer), now
@@ -418,7 +418,7 @@ class RepairSchedule:
                 del sent_positions[origin]
 
         # While this node is receiving a table, it does not know its checksum.
-        table_checksum = None if self._replication.is_receiving else self._buckets.total
+        table_checksum = None if self._replication.withholds_table else self._buckets.total
         # Send any acknowledgement of the peer's log that has waited for a digest.
         self._replication.acknowledge(peer)
 
@@ -477,7 +477,7 @@ class RepairSchedule:
         match message:
             case Digest():
                 self._receive_digest(peer, message, now)
-            case BucketHashes() if self._replication.is_receiving:
+            case BucketHashes() if self._replication.withholds_table:
                 # This node does not know its checksums yet, and answers as soon as it does.
                 if peer in self._postponed_requests or len(self._postponed_requests) < SERVED_MAX:
                     self._postponed_requests[peer] = message

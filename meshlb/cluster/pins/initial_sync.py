@@ -287,8 +287,14 @@ class TableSync:
 
     @property
     def is_complete(self) -> bool:
-        """Whether this node is in sync and has no gaps."""
-        return self._is_in_sync and not self._pins.replication.gaps
+        """Whether this node is in sync, and has no gap that a live member could fill."""
+        if not self._is_in_sync:
+            return False
+        if not self._pins.replication.gaps:
+            return True
+        # The last member with a table keeps its gaps until another one appears.
+        others = self._membership.members()[1:]
+        return not any(member.is_live and not member.is_witness for member in others)
 
     def advance(self, connected: set[NodeName], now: float) -> None:
         """Pull a table if something is missing, and determine whether this node is in sync.
@@ -301,6 +307,8 @@ class TableSync:
         ignored = {member.name for member in others if me.is_witness or member.is_witness}
         others = [member for member in others if member.name not in ignored]
         connected = connected - ignored
+        if replication.absence.withholds_table:  # Prefer the members that show what was deleted.
+            others.sort(key=lambda member: not replication.absence.is_covered_by(member.name))
         if replication.stalls_by_peer:  # Prefer the members with the fewest stalled pulls.
             others.sort(key=lambda member: replication.stalls_by_peer[member.name])
 

@@ -72,6 +72,10 @@ class TableStore(PinStore, Protocol):
         """The limit on the number of pins on disk, and the pins kept in memory because of it."""
         ...
 
+    def has_served_in_minority(self) -> bool:
+        """Return whether the table was in use without the majority since it last had one."""
+        ...
+
     def commit(self) -> None:
         """Make sure that all records put so far survive the process."""
         ...

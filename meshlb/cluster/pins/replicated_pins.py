@@ -56,9 +56,7 @@ from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import (
     ANY_BACKEND,
     ANY_IF_UNPINNED,
-    DRIFT_MS_MAX,
     MS_PER_S,
-    TOMBSTONE_GRACE_S,
     Pin,
     Proposal,
     extended_tombstone,
@@ -190,6 +188,10 @@ class ReplicatedPins(Machine[Effect]):
         self._grace_until = -math.inf
         """No claim times out before this time; see `LATE_ROUND_S`."""
         self.lane.wake_at(self.next_deadline())
+
+    def now(self) -> float:
+        """Return the table time."""
+        return self._now()
 
     # Claims of this node -----------------------------------------------------------------
 
@@ -615,13 +617,6 @@ class ReplicatedPins(Machine[Effect]):
             self.on_pulled()
 
 
-AWAY_S_MAX: Final = 60.0
-"""How long a node may be away and still catch up by comparing tables. After a longer absence it
-pulls a whole table, because a comparison does not show how long pins live. After a short absence,
-the next use of each pin corrects its lifetime.
-"""
-
-
 class TableFetcher:
     """Chooses how to fetch the pins of a peer: by a bulk copy, by a comparison, or in chunks."""
 
@@ -631,28 +626,11 @@ class TableFetcher:
         self._repair = repair
         self._is_joining = True
         """Whether this node has not been in sync since it started, so its table is not in use."""
-        self._is_table_recent = False
-        """Whether this node is in sync, or was in the majority within `AWAY_S_MAX` of its start."""
-
-    def note_absence(self, away_since: float | None, now: float) -> None:
-        """Note for how long this node was away before this start.
-
-        `away_since` is when it was last in the majority; None if it never was.
-        """
-        away_s = math.inf if away_since is None else now - away_since
-        if away_s < -AWAY_S_MAX:  # The wall clock has gone back, which may hide any absence.
-            away_s = math.inf
-        self._is_table_recent = away_s <= AWAY_S_MAX
-        # After so long, peers may have dropped the tombstones of pins that this table still has.
-        if away_since is not None and away_s > TOMBSTONE_GRACE_S:
-            self._replication.away_since_ms = round(away_since * MS_PER_S)
-            # Allow for pins that peers with slow clocks stamp from now on.
-            self._replication.back_since_ms = round(now * MS_PER_S) - DRIFT_MS_MAX
 
     def on_synced(self) -> None:
         """Note that this node now holds the whole table."""
         self._is_joining = False
-        self._is_table_recent = True
+        self._replication.absence.end()
 
     def begin(self, peer: NodeName, *, is_synced: bool, now: float) -> None:
         """Get the table of `peer`, unless a pull or a comparison is under way.
@@ -673,14 +651,11 @@ class TableFetcher:
 
     def _may_compare(self, peer: NodeName, *, is_synced: bool) -> bool:
         """Return whether the tables are probably similar, and may be compared."""
-        is_likely_alike = self._is_table_recent or not is_synced
-        return (
-            is_likely_alike
-            # After a long absence, a comparison would spread pins that were deleted meanwhile.
-            and self._replication.away_since_ms is None
-            and self._replication.may_compare(peer)
-            and not self._is_empty()
-        )
+        absence = self._replication.absence
+        # A comparison would leave a peer that has an old disk with lifetimes that are too short.
+        is_recent = absence.is_brief and not absence.is_outdated(peer)
+        is_likely_alike = is_recent or not (self._is_joining and is_synced)
+        return is_likely_alike and self._replication.may_compare(peer) and not self._is_empty()
 
     def _is_empty(self) -> bool:
         return not self._store.scan(None, 1)

@@ -40,14 +40,23 @@ from typing import Final
 
 import structlog
 
+from meshlb.cluster.pins.absence import Absence
 from meshlb.cluster.pins.interfaces import IncomingCopy, LocalTable
 from meshlb.core.pins.log import LogPositions, ReplicationLog
-from meshlb.core.pins.pin import DRIFT_MS_MAX, MS_PER_S, Pin, StampClock
+from meshlb.core.pins.pin import MS_PER_S, Pin, StampClock, same_pin
 from meshlb.errors import StoreError, WireError
 from meshlb.model import BootId, NodeName, SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.limits import PACKED_PIN_BYTES, PINS_PER_MESSAGE_MAX
-from meshlb.wire.messages import Delta, DeltaAck, PullChunk, PullRequest, Rank, TableRun, ViewMarker
+from meshlb.wire.messages import (
+    Delta,
+    DeltaAck,
+    PinRecord,
+    PullChunk,
+    PullRequest,
+    TableRun,
+    ViewMarker,
+)
 
 _log = structlog.get_logger("meshlb.cluster")
 
@@ -74,6 +83,11 @@ millisecond, or three if all are new.
 
 DEFERRED_MAX: Final = 64
 """The most log entries that `append_deferred` holds back; a larger batch would save no more."""
+
+LIFETIME_GAIN_S_MIN: Final = 5.0
+"""By how much a pin has to outlive a peer's copy of it, for the peer to have missed a use. Smaller
+differences come from delays and from the wall clock at a restart.
+"""
 
 UNKNOWN_PEER: Final = NodeName("")
 """The placeholder for the peer of a pull that was interrupted by a restart of this node."""
@@ -102,6 +116,8 @@ class _Pull:
     """True if `RepairSchedule` compares the tables, so the peer sends neither a copy nor chunks."""
     had_own_pins: bool = False
     """True if this node's table held pins when the pull started, which other members may lack."""
+    covers_absence: bool = False
+    """True if the peer's table has held all that is on this node's disk; see `Absence`."""
 
 
 class Replication:
@@ -143,11 +159,8 @@ class Replication:
         """Peers whose whole table was pulled on the present stream."""
         self.has_pulled_synced = False
         """Whether the whole table of a member in sync has been pulled."""
-        self.back_since_ms = 0
-        """The earliest stamp that a pin can have if it was made after this node's long absence."""
-        self.away_since_ms: int | None = None
-        """When this node was last in the majority, if it was away for longer than tombstones are
-        kept. An older pin that a member in sync lacks was deleted: it is dropped, and not sent."""
+        self.absence = Absence()
+        """For how long this node was away, and whose table shows what was deleted meanwhile."""
         self.on_stale: Callable[[SessionKey, Pin], None] = lambda key, pin: None
         """Called to drop each pin that the cluster deleted while this node was away."""
         self.merge_old_record: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
@@ -260,8 +273,8 @@ class Replication:
         self._chunks_only_peers.discard(pull.peer)
         self._stalls_on_stream.pop(pull.peer, None)
         if pull.is_peer_synced:
-            # The pins that were deleted during this node's absence have now been dropped.
-            self.away_since_ms = None
+            # The pins of this node's disk have now been dropped, or told to the others.
+            self.absence.end()
         self.pulled_from.add(pull.peer)
         self.has_pulled_synced |= pull.is_peer_synced
         self.gaps -= pull.gaps_filled
@@ -300,6 +313,11 @@ class Replication:
         return self._pull is not None and not self._pull.is_comparison
 
     @property
+    def withholds_table(self) -> bool:
+        """Whether this node's table must not be compared yet: it is about to change as a whole."""
+        return self.is_receiving or self.absence.withholds_table
+
+    @property
     def is_replaying(self) -> bool:
         """Whether a peer's copy is in use, and `replay` has yet to merge the old table into it."""
         return self._pull is not None and self._pull.is_replaying
@@ -322,12 +340,21 @@ class Replication:
 
     def _merge_replaced(self, key: SessionKey, pin: Pin, now: float) -> None:
         """Merge one record of the old table, and replicate it if peers may lack it."""
-        assert self._pull is not None
-        is_missing_in_copy = self._store.get(key) is None
+        pull = self._pull
+        assert pull is not None
+        copied = self._store.get(key)
         # Skip a pin that has expired, or that the cluster deleted while this node was away.
-        if pin.expires_at <= now or (is_missing_in_copy and self._is_stale(pin, now)):
+        if pin.expires_at <= now or (copied is None and self._is_stale(pin, now)):
             return
-        if self.merge_old_record(key, pin) and self._pull.had_own_pins:
+        is_news = self.merge_old_record(key, pin) or (
+            copied is not None
+            and same_pin(copied, pin)
+            and self._has_missed_use(pin, peer_expires_at=copied.expires_at)
+        )
+        # A restart has lost the knowledge of whose copy this is. The next pull decides whether the
+        # pin was deleted, and tells it otherwise.
+        is_undecided = pull.peer == UNKNOWN_PEER and self.absence.has_outlasted_tombstones
+        if is_news and pull.had_own_pins and not is_undecided:
             self._log.append(key, pin)
 
     def _replicate_pins_missing_from(
@@ -338,43 +365,46 @@ class Replication:
         upto: SessionKey | None,
         now: float,
     ) -> None:
-        """Put the local pins that `chunk` lacks, or has in another version, into the log.
+        """Put the local pins that `chunk` lacks, or has in an outdated version, into the log.
 
         The chunk covers the keys above `after`, up to and including `upto`; None means no bound.
         Pins that the cluster deleted while this node was away are dropped instead.
         """
-        # A pin's version is how often the key was pinned again, who has agreed on it, and its
-        # stamp.
-        peer_versions = {
-            record.key: (record.epoch, record.rank, record.stamp_ms) for record in chunk.pins
-        }
+        peer_records = {record.key: record for record in chunk.pins}
         while page := self._store.scan(after, PINS_PER_MESSAGE_MAX):
             for key, pin in page:
                 if upto is not None and key > upto:
                     return
-                if self._is_stale(pin, now) and key not in peer_versions:
+                record = peer_records.get(key)
+                if record is None and self._is_stale(pin, now):
                     self.on_stale(key, pin)
-                elif peer_versions.get(key) == (pin.epoch, pin.rank, pin.stamp_ms):
-                    continue
                 # Peers ignore an expired pin, so it would only be sent again and again.
-                elif pin.expires_at > now:
+                elif pin.expires_at > now and (record is None or self._adds_to(record, pin, now)):
                     self._log.append(key, pin)
             after = page[-1][0]
 
-    def _is_stale(self, pin: Pin, now: float) -> bool:
-        """Return whether `pin` is from before a long absence, so that others may have deleted it.
+    def _adds_to(self, record: PinRecord, pin: Pin, now: float) -> bool:
+        """Return whether `pin` is another version than a peer's `record`, or was used since."""
+        # A pin's version is how often the key was pinned again, who has agreed on it, and its
+        # stamp.
+        if (record.epoch, record.rank, record.stamp_ms) != (pin.epoch, pin.rank, pin.stamp_ms):
+            return True
+        return self._has_missed_use(pin, peer_expires_at=now + record.expires_in_ms / MS_PER_S)
 
-        A fast clock may have given an old pin a later stamp. So a pin that a quorum has agreed on
-        is also old if its stamp lies in the future, or in the absence, when this node had no
-        quorum.
-        """
+    def _has_missed_use(self, pin: Pin, *, peer_expires_at: float) -> bool:
+        """Return whether the peer's copy of `pin` would expire too early, as on an old disk."""
         assert self._pull is not None
-        if self.away_since_ms is None or not self._pull.is_peer_synced:
-            # Only the table of a member in sync shows that a missing pin was deleted.
-            return False
-        is_made_since_return = self.back_since_ms <= pin.stamp_ms <= now * MS_PER_S + DRIFT_MS_MAX
-        return pin.stamp_ms <= self.away_since_ms or (
-            pin.rank is Rank.QUORATE and not is_made_since_return
+        return (
+            pin.expires_at > peer_expires_at + LIFETIME_GAIN_S_MIN and not self._pull.covers_absence
+        )
+
+    def _is_stale(self, pin: Pin, now: float) -> bool:
+        """Return whether `pin` was deleted during this node's absence, if the peer lacks it."""
+        assert self._pull is not None
+        return (
+            self._pull.covers_absence
+            and self.absence.has_outlasted_tombstones
+            and self.absence.predates_return(pin, now)
         )
 
     # Positions ---------------------------------------------------------------------------
@@ -422,8 +452,12 @@ class Replication:
         self._streams.send(peer, PullRequest(pull.request, wants_copy))
 
     def may_compare(self, peer: NodeName) -> bool:
-        """Return False if a copy or a comparison with `peer` has failed."""
-        return peer not in self._chunks_only_peers
+        """Return whether a comparison with `peer` can replace a pull of its table."""
+        return (
+            peer not in self._chunks_only_peers
+            # After a long absence, a comparison would spread pins that were deleted meanwhile.
+            and not self.absence.has_outlasted_tombstones
+        )
 
     def begin_comparison(self, peer: NodeName, *, is_synced: bool, now: float) -> None:
         """Treat a comparison with `peer` as the current pull, until `finish_comparison` ends it.
@@ -451,6 +485,7 @@ class Replication:
             gaps_filled=gaps_filled,
             progress_at=now,
             timeout_s=timeout_s,
+            covers_absence=is_synced and self.absence.is_covered_by(peer),
         )
         self._counters.pulls_started += 1
         return self._pull

@@ -198,6 +198,9 @@ table instead of only comparing it with its own.
 _MEMBER_COUNT_KEY = b"members"
 """The metadata key of the number of members when this node was last in the majority."""
 
+_MINORITY_KEY = b"minority"
+"""The metadata key that is set if this node has served in a minority since its last contact."""
+
 _log = structlog.get_logger(__name__)
 
 
@@ -333,8 +336,13 @@ class LmdbPins:
         return entries_needed
 
     def _load_metadata(self, transaction: Any) -> None:
-        """Load the last contact, clock offset and member count from LMDB and the journal."""
-        keys = clock_steps.LAST_CONTACT_KEY, clock_steps.CLOCK_OFFSET_KEY, _MEMBER_COUNT_KEY
+        """Load the clock offset and all about the last contact from LMDB and the journal."""
+        keys = (
+            clock_steps.LAST_CONTACT_KEY,
+            clock_steps.CLOCK_OFFSET_KEY,
+            _MEMBER_COUNT_KEY,
+            _MINORITY_KEY,
+        )
         self._metadata: Rows = {key: transaction.get(key, b"", db=self._meta_table) for key in keys}
         self._metadata |= self._batch.metadata
 
@@ -378,6 +386,16 @@ class LmdbPins:
         """Return the number of members when this node was last in the majority; 0 if unknown."""
         return int.from_bytes(self._metadata[_MEMBER_COUNT_KEY], "little")
 
+    def has_served_in_minority(self) -> bool:
+        """Return whether `note_minority` was called after the last contact."""
+        return bool(self._metadata[_MINORITY_KEY])
+
+    def note_minority(self) -> None:
+        """Record that this node serves clients without the majority. Never raises."""
+        if self.last_contact() is not None and not self.has_served_in_minority():
+            self._set_metadata(_MINORITY_KEY, b"\1")
+            self._commit()
+
     def note_contact(self, now: float, *, members: int = 0) -> None:
         """Record that this node is in the majority of a cluster with `members` members.
 
@@ -385,6 +403,8 @@ class LmdbPins:
         passed, the next write or `close`. Never raises; see `degraded`.
         """
         must_commit = now >= self._save_contact_at or members != self.last_member_count()
+        if self.has_served_in_minority():
+            self._set_metadata(_MINORITY_KEY, b"")
         now_ms = round(now * MS_PER_S)
         self._set_metadata(clock_steps.LAST_CONTACT_KEY, now_ms.to_bytes(8, "little"))
         self._set_metadata(_MEMBER_COUNT_KEY, members.to_bytes(2, "little"))

@@ -3,8 +3,10 @@
 import time
 from dataclasses import replace
 
+import pytest
 import trio
 
+from meshlb.cluster.pins.majority_streak import Streak
 from meshlb.core.pins.pin import TOMBSTONE_GRACE_S, with_lifetime
 from meshlb.core.pins.slots import SlotMap
 from meshlb.model import MemberState, NodeName, SessionKey
@@ -25,6 +27,9 @@ async def test_a_pin_that_was_deleted_while_a_member_was_away_stays_deleted() ->
         for node in nodes[:2]:  # the tombstones of the even ones are gone long ago
             for number in range(0, 20, 2):
                 node.dropped(key_of(number))
+            # The two have been in the majority for a day.
+            now = node.mesh.clock.now()
+            node.mesh.pins.replication.absence.streaks.adopt(Streak(now - 86_400.0, now))
         again = Node(
             "c",
             join=[nodes[0].address],
@@ -32,7 +37,6 @@ async def test_a_pin_that_was_deleted_while_a_member_was_away_stays_deleted() ->
             pins=nodes[2].store,
             last_contact=time.time() - TOMBSTONE_GRACE_S - 1.0,
         )
-        again.mesh.pins.replication.away_since_ms = round((time.time() + 1) * 1_000)
         await nursery.start(again.run)
         await until(lambda: again.is_synced)
         for number in range(20):
@@ -40,6 +44,20 @@ async def test_a_pin_that_was_deleted_while_a_member_was_away_stays_deleted() ->
             assert is_there == bool(number % 2)
         await until(lambda: nodes[0].sees_alive("a", "b", "c"))
         assert len(nodes[0].store) == len(nodes[1].store) == 10
+
+
+@pytest.mark.parametrize("first", [("a",), ("a", "b")], ids=["alone", "as-a-majority"])
+async def test_members_that_start_first_with_empty_disks_get_the_pins_of_a_later_one(
+    first: tuple[str, ...],
+) -> None:
+    disk = {key_of(n): replace(a_pin("s1"), expires_at=time.time() + 600.0) for n in range(20)}
+    async with cluster(*first) as (nodes, nursery):
+        last_contact = time.time() - 2 * TOMBSTONE_GRACE_S
+        late = Node("c", join=[nodes[0].address], pins=disk, last_contact=last_contact)
+        await nursery.start(late.run)
+        await until(lambda: late.is_synced)
+        assert all(map(late.look_up, disk))
+        await until(lambda: all(node.look_up(key) for node in nodes for key in disk))
 
 
 async def test_a_tombstone_is_kept_for_as_long_as_a_member_is_away(nodes: list[Node]) -> None:

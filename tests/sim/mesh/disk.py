@@ -57,6 +57,7 @@ class Disk(dict[SessionKey, Pin]):
     """Table time at which the process was last with the majority."""
     count: int = 0
     """How many members the cluster had then."""
+    has_served_in_minority = False
     before: dict[SessionKey, Pin] | None = None
     """The table that a copy has replaced, until all of it was looked at."""
 
@@ -67,6 +68,7 @@ class Disk(dict[SessionKey, Pin]):
         self.votes = votes.Disk()
         self.before = self.contact = None
         self.count = 0
+        self.has_served_in_minority = False
         self.generation += 1
 
 
@@ -117,6 +119,25 @@ class Store(DictStore):
             if pin.expires_at <= now - (0.0 if pin.is_tombstone else GRACE_S_MAX):
                 del self._disk[key], self[key]
                 self.buckets.replace(key, pin, None)
+
+    # The last contact with the majority --------------------------------------------------
+
+    def last_contact(self) -> float | None:
+        return self._disk.contact
+
+    def last_member_count(self) -> int:
+        return self._disk.count
+
+    def has_served_in_minority(self) -> bool:
+        return self._disk.has_served_in_minority
+
+    def note_contact(self, now: float, *, members: int) -> None:
+        self._disk.contact = now
+        self._disk.count = members
+        self._disk.has_served_in_minority = False
+
+    def note_minority(self) -> None:
+        self._disk.has_served_in_minority = True
 
     # Copies ------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from meshlb.cluster.dispatcher import Dispatcher
 from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
 from meshlb.cluster.mesh import UPKEEP_S
 from meshlb.cluster.pins.interfaces import LocalTable
+from meshlb.cluster.pins.last_contact import ContactRecorder
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.cluster.pins.stick_table import MemberTable
 from meshlb.cluster.secrets import ClusterKeys
@@ -155,7 +156,7 @@ class Process:
             ahead_s=self._table_ahead_s,
             is_strict=self._is_strict,
         )
-        self.pins.table_fetcher.note_absence(self.disk.contact, self.table_now())
+        self._note_absence()
         watched = self.pins.claims
         watched.__class__ = WatchedClaims
         assert isinstance(watched, WatchedClaims)
@@ -194,6 +195,15 @@ class Process:
         self._value_streams = SimStreams(self, is_coded=is_coded)
         if Feature.VALUES in self.versions.features:  # The first release knows of no votes.
             self._take_part_in_votes()
+
+    def _note_absence(self) -> None:
+        """Read the last contact with the majority, as `Mesh` and `maintain_pin_store` do."""
+        self.pins.replication.absence.begin(
+            self.store.last_contact(),
+            self.table_now(),
+            has_served_in_minority=self.store.has_served_in_minority(),
+        )
+        self._contact = ContactRecorder(self.store, self.table_now())
 
     def _take_part_in_votes(self) -> None:
         """Agree on the voters, without any values; as `NodeValues` and `Mesh.attach_values`."""
@@ -325,10 +335,19 @@ class Process:
     def _upkeep_now(self) -> None:
         self.dispatcher.upkeep()
         if self._rng.random() < 0.1:
-            self.store.sweep(self.table_now())
-        if self.membership.ownership.quorate and self.membership.me.synced:
-            self.disk.contact = self.table_now()
-            self.disk.count = self.membership.cluster_size
+            self.sweep()
+        self.record_contact()
+
+    def sweep(self) -> None:
+        """Sweep the store, as `maintain_pin_store` does."""
+        self.store.sweep(self._contact.sweep_cutoff(self.table_now()))
+
+    def record_contact(self) -> None:
+        """Record the contact with the majority, as `maintain_pin_store` does."""
+        now = self.table_now()
+        if self._contact.is_due(now) and not self.dispatcher.not_ready_reason:
+            is_quorate = self.membership.ownership.quorate
+            self._contact.record(now, is_quorate=is_quorate, members=self.membership.cluster_size)
 
     def fading(self, key: SessionKey, stone: Pin) -> bool:
         """As `Mesh.fading`."""

@@ -1,10 +1,11 @@
 import pytest
 
-from meshlb.cluster.pins.replicated_pins import AWAY_S_MAX
+from meshlb.cluster.pins.absence import AWAY_S_MAX
+from meshlb.cluster.pins.majority_streak import StreakReport
 from meshlb.cluster.pins.replication import PULL_STALL_S
 from meshlb.core.pins.pin import TOMBSTONE_GRACE_S
 from meshlb.model import BootId
-from meshlb.wire.messages import BucketHashes, Digest, Message, PullRequest
+from meshlb.wire.messages import BucketHashes, DeltaAck, Digest, Message, PullRequest
 from tests.fakes.claims import B
 from tests.fakes.pins import NOW, a_key, a_pin
 from tests.unit.cluster.pins.stepped_node import SteppedNode
@@ -22,7 +23,7 @@ def joining(*, pins: int = 0, away_s: float | None = None) -> SteppedNode:
     """A node that has started with so many pins on its disk."""
     world = SteppedNode()
     world.pins.update({a_key(number): a_pin() for number in range(pins)})
-    world.turns.table_fetcher.note_absence(None if away_s is None else NOW - away_s, NOW)
+    world.turns.replication.absence.begin(None if away_s is None else NOW - away_s, NOW)
     world.sent.clear()
     return world
 
@@ -47,6 +48,31 @@ def test_tables_are_compared_after_a_short_absence_and_pulled_otherwise(
     world.turns.pull(B, is_synced=is_synced)
     assert begins_with in (asked_for(world), type(asked_for(world)))
     assert world.turns.replication.pulling_from == B
+
+
+@pytest.mark.parametrize(
+    ("report", "begins_with"),
+    [
+        (StreakReport(86_400_000, 0, True), BucketHashes),  # It has run on.
+        (StreakReport(20_000, 20_000, False), BucketHashes),  # It was stopped with this node.
+        (StreakReport(600_000, 600_000, False), PullRequest),  # It has an old disk.
+    ],
+)
+def test_a_peer_with_an_old_disk_is_not_compared_with_because_it_needs_the_lifetimes(
+    report: StreakReport, begins_with: type
+) -> None:
+    world = joining(pins=3, away_s=30.0)
+    world.turns.replication.absence.streaks.receive(B, report, NOW)
+    world.turns.pull(B, is_synced=True)
+    assert type(asked_for(world)) is begins_with
+
+
+def test_a_table_that_may_hold_deleted_pins_is_not_compared_before_the_pull() -> None:
+    world = joining(pins=3, away_s=2 * TOMBSTONE_GRACE_S)
+    world.turns.replication.absence.streaks.receive(B, StreakReport(86_400_000, 0, True), NOW)
+    world.turns.on_frame(B, [DeltaAck(BootId(0), 0), Digest(BootId(2), 1, 7, ())])
+    world.turns.run_once()
+    assert BucketHashes not in map(type, world.sent)
 
 
 def test_no_comparison_begins_while_a_table_is_on_its_way() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.cluster.pins.table_transfer import CopySender
-from meshlb.core.pins.pin import Pin
+from meshlb.core.pins.pin import Pin, same_pin
 from meshlb.model import BootId, SessionKey
 from meshlb.store import LmdbPins
 from meshlb.store.pins.bulk import LIFETIME_MS_MAX
@@ -22,14 +22,19 @@ class CopyReceiver(Replicator):
 
     def __init__(self, folder: Path) -> None:
         self.store, self.theirs = LmdbPins(folder / "own"), LmdbPins(folder / "theirs")
+        self.restart()
+
+    def restart(self) -> None:
+        """Start again with the same store."""
         super().__init__(self.store)
         self.replication.on_stream_opened(A)
         self.replication.on_ack(A, DeltaAck(BootId(0), 0))
         self.replication.merge_old_record = self._merge
 
     def _merge(self, key: SessionKey, pin: Pin) -> bool:
+        copied = self.store.get(key)
         self.store.put(key, pin)
-        return True
+        return copied is None or not same_pin(copied, pin)
 
     def copy(self, *, now: float = 0.0) -> None:
         """All runs of a copy, and what it has replaced."""
@@ -54,21 +59,60 @@ def receiver(tmp_path: Path) -> Iterator[CopyReceiver]:
     receiver.theirs.close()
 
 
+BACK_AT = 10_000.0
+
+
+def lasting(*, stamp_ms: int = 50, for_s: float = 600.0) -> Pin:
+    return replace(pin(stamp_ms=stamp_ms), expires_at=BACK_AT + for_s)
+
+
+def fill(store: LmdbPins, pins: dict[int, Pin]) -> None:
+    for number, each in pins.items():
+        store.put(a_key(number), each)
+    store.commit()
+
+
 def test_pins_of_a_replaced_table_are_replicated_unless_deleted_meanwhile(
     receiver: CopyReceiver,
 ) -> None:
-    for number, stamp_ms in ((1, 50), (2, 50), (3, 200)):
-        receiver.store.put(a_key(number), pin(stamp_ms=stamp_ms))
-    receiver.store.put(a_key(4), replace(pin(stamp_ms=300), expires_at=5.0))
-    receiver.store.commit()
-    receiver.theirs.put(a_key(2), pin(stamp_ms=50))
-    receiver.theirs.commit()
-    receiver.replication.away_since_ms = 100
-    receiver.copy(now=10.0)
+    made_since = lasting(stamp_ms=10_000_000)
+    fill(receiver.store, {1: lasting(), 2: lasting(), 3: made_since, 4: lasting(for_s=-500.0)})
+    fill(receiver.theirs, {2: lasting()})
+    receiver.come_back(left_at=0.1, now=BACK_AT)
+    receiver.copy(now=BACK_AT)
     assert receiver.told() == [a_key(3)]
     assert [k for k, _ in receiver.store.scan(None, 10)] == [a_key(2), a_key(3)]
     assert receiver.replication.has_pulled_synced
-    assert receiver.replication.away_since_ms is None
+    assert not receiver.replication.absence.has_outlasted_tombstones
+
+
+def test_a_copy_of_an_old_disk_deletes_nothing_and_its_owner_hears_of_later_uses(
+    receiver: CopyReceiver,
+) -> None:
+    fill(receiver.store, {1: lasting(), 2: lasting(), 3: lasting()})
+    fill(receiver.theirs, {2: lasting(for_s=599.0), 3: lasting(for_s=9.0)})
+    receiver.come_back(left_at=0.1, now=BACK_AT, has_peer_run_on=False)
+    receiver.copy(now=BACK_AT)
+    assert receiver.told() == [a_key(1), a_key(3)]
+
+
+@pytest.mark.parametrize("has_peer_run_on", [True, False])
+def test_a_replay_that_a_crash_has_interrupted_leaves_the_decision_to_the_next_pull(
+    receiver: CopyReceiver, has_peer_run_on: bool
+) -> None:
+    fill(receiver.store, {1: lasting()})
+    receiver.replication.pull(A, is_synced=True, now=BACK_AT, may_copy=True)
+    run = CopySender(receiver.theirs, 1).next_part(stamp_ms=0, now=BACK_AT)
+    receiver.replication.on_table_run(A, run, BACK_AT)
+
+    receiver.restart()
+    receiver.come_back(left_at=0.1, now=BACK_AT, has_peer_run_on=has_peer_run_on)
+    while receiver.replication.is_replaying:
+        receiver.replication.replay(BACK_AT)
+    assert receiver.told() == []
+    receiver.copy(now=BACK_AT)
+    kept = [] if has_peer_run_on else [a_key(1)]
+    assert receiver.told() == [key for key, _ in receiver.store.scan(None, 10)] == kept
 
 
 def test_pins_received_during_a_copy_to_an_empty_node_are_not_replicated_again(

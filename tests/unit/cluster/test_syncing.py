@@ -1,3 +1,5 @@
+from dataclasses import replace
+
 from structlog.testing import capture_logs
 
 from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
@@ -6,7 +8,7 @@ from meshlb.cluster.pins.replication import PULL_STALL_S
 from meshlb.core.membership.events import StreamReceived
 from meshlb.core.membership.membership import Membership
 from meshlb.core.membership.timings import LAN
-from meshlb.model import Address, BootId
+from meshlb.model import Address, BootId, MemberState
 from meshlb.wire.messages import Delta, PullChunk, PullRequest, PushPull
 from meshlb.wire.refusal import Refusal
 from meshlb.wire.versions import WITNESS_VERSIONS
@@ -84,6 +86,20 @@ def test_a_node_in_sync_fills_a_gap_and_stays_in_sync() -> None:
     assert node.pulls() == 2
     assert node.syncing.reason == ""
     assert node.synced_at == [0.0]
+
+
+def test_a_gap_that_no_live_member_can_fill_does_not_keep_the_last_node_busy() -> None:
+    node = Node()
+    node.meet(synced=True)
+    node.consider()
+    node.world.turns.on_frame(B, [PullChunk(1, (), last=True)])
+    node.consider()
+    node.world.turns.on_frame(B, [Delta(STARTED, 5, 6, ())])
+    assert not node.syncing.is_complete
+    left = replace(told(B, synced=True), state=MemberState.LEFT)
+    node.membership.receive(StreamReceived(B, (left,)), 0.0)
+    assert node.syncing.is_complete
+    assert node.world.turns.replication.gaps == {B}, "the next member fills it"
 
 
 def test_a_refused_node_without_peers_is_not_in_sync_until_admitted() -> None:

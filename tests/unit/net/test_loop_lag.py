@@ -25,7 +25,7 @@ class EmptyStore(list):
 
 
 async def test_a_node_without_a_cluster_measures_its_lag(mock_clock, nursery):
-    mesh = SimpleNamespace(clock=SimpleNamespace(now=float), is_quorate=False)
+    mesh = SimpleNamespace(clock=SimpleNamespace(now=float), readiness=lambda: (False, ""))
     nursery.start_soon(maintain_pin_store, EmptyStore(), mesh)
     await trio.testing.wait_all_tasks_blocked()
     mock_clock.jump(SWEEP_STEP_S_MAX + 0.25)

@@ -7,11 +7,10 @@ from typing import Any
 import pytest
 import trio
 
+from meshlb.cluster.pins import last_contact
+from meshlb.cluster.pins.last_contact import CONTACT_EVERY_S, DOWNTIME_GRACE_S
 from meshlb.errors import StoreError
-from meshlb.node import upkeep
 from meshlb.node.upkeep import (
-    CONTACT_EVERY_S,
-    DOWNTIME_GRACE_S,
     SWEEP_PINS_MAX,
     SWEEP_ROUND_S,
     SWEEP_STEP_S_MIN,
@@ -25,6 +24,7 @@ class Store:
     def __init__(self) -> None:
         self.swept: list[float] = []
         self.contacts: list[float] = []
+        self.has_served_in_minority = False
         self.flushed = 0
         self.fails = False
         self.environment = self
@@ -49,6 +49,9 @@ class Store:
     def note_contact(self, now: float, *, members: int) -> None:
         assert members == 3
         self.contacts.append(now)
+
+    def note_minority(self) -> None:
+        self.has_served_in_minority = True
 
     def available_bytes(self) -> int:
         return 0
@@ -117,6 +120,8 @@ async def test_contact_is_recorded_periodically_and_only_with_a_majority(
         assert with_it.contacts[2] - with_it.contacts[0] >= 2 * CONTACT_EVERY_S
         assert without.swept
         assert without.contacts == []
+        assert without.has_served_in_minority
+        assert not with_it.has_served_in_minority
 
 
 async def test_operator_overrides_are_persisted_periodically(
@@ -141,7 +146,7 @@ async def test_a_large_store_is_swept_more_often(autojump_clock) -> None:
 async def test_pins_that_expired_during_a_long_pause_are_kept_for_a_while(
     autojump_clock, monkeypatch, quorate: bool, kept_s: float
 ) -> None:
-    monkeypatch.setattr(upkeep, "DOWNTIME_GRACE_S_MAX", 200)
+    monkeypatch.setattr(last_contact, "DOWNTIME_GRACE_S_MAX", 200)
     store = Store()
     store.contacts, store.needs_sync = [-100_000.0], False
     async with kept(store, quorate=quorate):

@@ -3,6 +3,7 @@
 from typing import Any
 
 from meshlb.cluster.pins.interfaces import LocalTable
+from meshlb.cluster.pins.majority_streak import StreakReport
 from meshlb.cluster.pins.replication import Replication
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin, StampClock
@@ -31,6 +32,13 @@ class Replicator:
         self.counters = MeshCounters()
         table = LocalTable(NodeName("me"), self if store is None else store, self, self.counters)
         self.replication = Replication(table, ReplicationLog(OURS), StampClock())
+
+    def come_back(self, *, left_at: float, now: float = 0.0, has_peer_run_on: bool = True) -> None:
+        """Start at `now` after an absence, during which A has been in the majority, or off."""
+        absence = self.replication.absence
+        absence.begin(left_at, now)
+        began_ms_ago = round((now - left_at + 1.0) * 1_000) if has_peer_run_on else 0
+        absence.streaks.receive(A, StreakReport(began_ms_ago, 0, False), now)
 
     def get(self, key: SessionKey) -> Pin | None:
         return self.table.get(key)

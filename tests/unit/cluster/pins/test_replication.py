@@ -12,7 +12,7 @@ from meshlb.cluster.pins.replication import (
     PULL_STALL_S,
     LogCoalescer,
 )
-from meshlb.core.pins.pin import record_from_pin
+from meshlb.core.pins.pin import Pin, record_from_pin
 from meshlb.model import BootId, NodeName, SessionKey
 from meshlb.wire.messages import Delta, DeltaAck, PullChunk, PullRequest, Rank, ViewMarker
 from tests.fakes.pins import a_key
@@ -258,7 +258,7 @@ def test_pins_missing_from_a_pulled_table_are_replicated(rig: Replicator) -> Non
     rig.table = {a_key(n): pin() for n in range(6)}
     rig.table[a_key(2)] = pin("newer", stamp_ms=0)
     theirs = [record_from_pin(a_key(n), pin(), now=0.0) for n in (1, 2, 3)]
-    theirs[0] = replace(theirs[0], expires_in_ms=1)
+    theirs[0] = replace(theirs[0], expires_in_ms=theirs[0].expires_in_ms - 1_000)
     rig.replication.pull(A, is_synced=True, now=0.0)
     rig.said(A)
     rig.replication.on_chunk_merged(A, PullChunk(1, tuple(theirs[:2]), False), 0.0)
@@ -285,35 +285,54 @@ def test_after_a_pull_expired_pins_are_not_replicated_but_newly_agreed_ones_are(
     assert told == [a_key(2)]
 
 
-def test_a_node_away_longer_than_tombstones_last_drops_pins_that_others_deleted(
-    rig: Replicator,
-) -> None:
+BACK_AT = 10_000.0
+
+
+def lasting(*, stamp_ms: int, for_s: float = 600.0) -> Pin:
+    return replace(pin(stamp_ms=stamp_ms), expires_at=BACK_AT + for_s)
+
+
+def pull_in_chunks(
+    rig: Replicator, theirs: dict[SessionKey, Pin]
+) -> tuple[list[SessionKey], list[SessionKey]]:
+    """Pull the table of A, which is in sync; return the keys that are dropped, and those told."""
     rig.replication.on_ack(A, DeltaAck(BootId(0), 0))
     stale: list[SessionKey] = []
     rig.replication.on_stale = lambda key, pin: stale.append(key)
-    rig.replication.away_since_ms = 100
-    rig.table = {
-        a_key(1): pin(stamp_ms=50),
-        a_key(2): pin(stamp_ms=50),
-        a_key(3): pin(stamp_ms=200),
-    }
-    rig.replication.back_since_ms = 190
-    rig.table |= {a_key(4): pin(stamp_ms=150), a_key(5): pin(stamp_ms=3_600_000)}  # By fast clocks.
-    theirs = (record_from_pin(a_key(2), pin(stamp_ms=50), now=0.0),)
-    rig.replication.pull(A, is_synced=True, now=0.0)
+    records = tuple(record_from_pin(key, pin, now=BACK_AT) for key, pin in theirs.items())
+    rig.replication.pull(A, is_synced=True, now=BACK_AT)
     rig.said(A)
-    rig.replication.on_chunk_merged(A, PullChunk(1, theirs, False), 0.0)
-    rig.replication.on_chunk_merged(A, PullChunk(1, (), True), 0.0)
-    assert stale == [a_key(1), a_key(4), a_key(5)]
+    rig.replication.on_chunk_merged(A, PullChunk(1, records, False), BACK_AT)
+    rig.replication.on_chunk_merged(A, PullChunk(1, (), True), BACK_AT)
     rig.flush(A)
-    told = [record.key for m in rig.said(A) if isinstance(m, Delta) for record in m.pins]
+    return stale, [record.key for m in rig.said(A) if isinstance(m, Delta) for record in m.pins]
+
+
+def test_a_node_away_longer_than_tombstones_last_drops_pins_that_others_deleted(
+    rig: Replicator,
+) -> None:
+    rig.come_back(left_at=0.1, now=BACK_AT)
+    # The last two stamps come from fast clocks.
+    stamps_ms = {1: 50, 2: 50, 3: 10_000_000, 4: 150, 5: 13_600_000}
+    rig.table = {a_key(number): lasting(stamp_ms=ms) for number, ms in stamps_ms.items()}
+    stale, told = pull_in_chunks(rig, {a_key(2): lasting(stamp_ms=50)})
+    assert stale == [a_key(1), a_key(4), a_key(5)]
     assert told == [a_key(3)], "what it made since is news"
-    assert rig.replication.away_since_ms is None
+    assert not rig.replication.absence.has_outlasted_tombstones
+
+
+def test_a_peer_that_was_off_as_well_is_told_the_pins_and_the_uses_that_it_lacks(
+    rig: Replicator,
+) -> None:
+    rig.come_back(left_at=0.1, now=BACK_AT, has_peer_run_on=False)
+    rig.table = {a_key(number): lasting(stamp_ms=50) for number in (1, 2, 3)}
+    theirs = {a_key(2): lasting(stamp_ms=50, for_s=599.0), a_key(3): lasting(stamp_ms=50, for_s=9)}
+    assert pull_in_chunks(rig, theirs) == ([], [a_key(1), a_key(3)])
 
 
 def test_where_nobody_is_in_sync_nothing_is_dropped(rig: Replicator) -> None:
     rig.replication.on_ack(A, DeltaAck(BootId(0), 0))
-    rig.replication.away_since_ms = 100
+    rig.come_back(left_at=-7_200.0)
     rig.table = {a_key(1): pin(stamp_ms=50)}
     rig.replication.pull(A, is_synced=False, now=0.0)
     rig.said(A)
@@ -322,4 +341,4 @@ def test_where_nobody_is_in_sync_nothing_is_dropped(rig: Replicator) -> None:
     (delta,) = rig.said(A)
     assert isinstance(delta, Delta)
     assert [record.key for record in delta.pins] == [a_key(1)]
-    assert rig.replication.away_since_ms == 100
+    assert rig.replication.absence.has_outlasted_tombstones

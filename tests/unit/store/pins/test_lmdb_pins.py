@@ -102,6 +102,19 @@ def test_a_pin_that_is_renewed_in_its_grace_period_is_counted_again(store: LmdbP
     assert store.sweep(NOW + 20) == 0
 
 
+def test_service_in_a_minority_outlives_the_process_until_the_next_contact(tmp_path: Path) -> None:
+    for is_in_majority in (True, False, True):
+        store = LmdbPins(tmp_path)
+        if is_in_majority:
+            store.note_contact(NOW)
+        else:
+            store.note_minority()
+        store.close()
+        again = LmdbPins(tmp_path)
+        assert again.has_served_in_minority() != is_in_majority
+        again.close()
+
+
 def test_the_last_contact_outlives_the_process(tmp_path: Path) -> None:
     store = LmdbPins(tmp_path)
     assert store.last_contact() is None

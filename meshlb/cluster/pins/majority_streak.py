@@ -1,0 +1,125 @@
+"""Tracks for how long this node's stick table has been the majority's, and each peer's.
+
+A *streak* is a period in which a table was in sync and in the majority, so that it got every agreed
+pin and every deletion. Only such a table shows that a missing pin was deleted; see `absence`.
+A streak belongs to the table, not to the process: a node that pulls a peer's table continues that
+peer's streak, so a rolling restart does not end it. A stop of the whole cluster does.
+
+All times are table time, the clock by which pins expire.
+
+Spec: protocol/spec/replication.md, A4 and A6.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from meshlb.bounded import keep_newest
+from meshlb.core.pins.log import PEERS_MAX
+from meshlb.core.pins.pin import MS_PER_S
+from meshlb.model import NodeName
+from meshlb.records import dataclass
+from meshlb.wire.topics import Topic
+
+PAUSE_S_MAX: Final = 60.0
+"""The longest time without the majority that does not end a streak, as when a voter restarts."""
+
+
+class StreakReport(NamedTuple):
+    """The latest streak of the sender's table."""
+
+    began_ms_ago: int
+    ended_ms_ago: int
+    has_met_receiver: bool
+    """Whether the sender has seen the receiver in sync during the streak, which still lasts."""
+
+
+STREAK: Final = Topic("majority-streak", StreakReport, in_lockdown=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Streak:
+    """A period in which a table was in sync and in the majority."""
+
+    began_at: float
+    ended_at: float
+    """The last time at which the table is known to have been in the majority."""
+
+
+class MajorityStreaks:
+    """The latest streak of this node's table, and those of the connected peers."""
+
+    def __init__(self) -> None:
+        self._began_at: float | None = None
+        """When this table's latest streak began; None if it has had none."""
+        self._ended_at = 0.0
+        self._met: dict[NodeName, None] = {}
+        """The members that were in sync during this streak; the dict serves as an ordered set."""
+        self._peers: dict[NodeName, tuple[Streak, bool]] = {}
+        """The streak of each peer, and whether the peer has seen this node in sync during it."""
+
+    # This node ---------------------------------------------------------------------------
+
+    def note_majority(self, now: float, in_sync: Sequence[NodeName]) -> bool:
+        """Note that this node is in the majority with the members `in_sync`, and in sync itself.
+
+        Call this every few seconds. A process that has stood still was not there to see anything,
+        so a long pause between two calls ends the streak too.
+
+        Returns:
+            Whether a new streak begins.
+        """
+        is_new = self._began_at is None or now > self._ended_at + PAUSE_S_MAX
+        if is_new:
+            self._began_at = now
+            self._met.clear()
+        self._ended_at = now
+        for name in in_sync:
+            if name not in self._met:
+                keep_newest(self._met, name, None, PEERS_MAX)
+        return is_new
+
+    def adopt(self, streak: Streak) -> None:
+        """Continue the streak of a table that this node has loaded or pulled, if it is later."""
+        if self._began_at is None or streak.ended_at > self._ended_at:
+            self._began_at = streak.began_at
+            self._ended_at = streak.ended_at
+
+    def has_met(self, peer: NodeName, now: float) -> bool:
+        """Return whether the streak still lasts, and this process has seen `peer` in sync in it."""
+        return peer in self._met and now <= self._ended_at + PAUSE_S_MAX
+
+    def report_for(self, peer: NodeName, now: float) -> StreakReport | None:
+        """Return what to tell `peer`; None if this table has never been in the majority."""
+        if self._began_at is None:
+            return None
+        return StreakReport(
+            round((now - self._began_at) * MS_PER_S),
+            round((now - self._ended_at) * MS_PER_S),
+            self.has_met(peer, now),
+        )
+
+    # Peers -------------------------------------------------------------------------------
+
+    def receive(self, peer: NodeName, report: StreakReport, now: float) -> None:
+        """Keep the report of `peer` until its stream closes."""
+        if not 0 <= report.ended_ms_ago <= report.began_ms_ago:
+            raise ValueError("a streak must begin before it ends, and end before now")
+        streak = Streak(now - report.began_ms_ago / MS_PER_S, now - report.ended_ms_ago / MS_PER_S)
+        keep_newest(self._peers, peer, (streak, report.has_met_receiver), PEERS_MAX)
+
+    def forget(self, peer: NodeName) -> None:
+        """Forget the report of `peer`, as its stream has closed."""
+        self._peers.pop(peer, None)
+
+    @property
+    def reporting_peers(self) -> Iterable[NodeName]:
+        """The peers that have reported a streak."""
+        return self._peers.keys()
+
+    def of_peer(self, peer: NodeName) -> Streak | None:
+        """Return the streak of `peer`; None if it has none, or runs a release up to 0.9.0."""
+        return self._peers[peer][0] if peer in self._peers else None
+
+    def was_met_by(self, peer: NodeName) -> bool:
+        """Return whether `peer` has seen this node in sync during its streak."""
+        return peer in self._peers and self._peers[peer][1]
