@@ -34,7 +34,7 @@ thief's.
 Spec: protocol/spec/sealing.md, "Keyring" and "After a theft".
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -225,9 +225,16 @@ class ClusterKeys:
         book = self._book.mark_hash_key_used(wall_ms=self._wall_ms()).with_hash_key(hash_key)
         self._adopt(book, "command at this node")
 
-    def restore_cookie_keys(self, cookie_keys: Collection[CookieKey]) -> None:
-        """Make all members accept the cookies that were encrypted with a backup's `cookie_keys`."""
-        self._adopt(self._book.with_restored_cookies(cookie_keys), "command at this node")
+    def restore_cookie_keys(
+        self, cookie_keys: Sequence[CookieKey], hash_key: HashKey | None
+    ) -> None:
+        """Make all members accept the cookies that were encrypted with a backup's `cookie_keys`.
+
+        Call this before `replace_hash_key`, since the backup's `hash_key` shows whose backup it is.
+        """
+        now_s = self.clock_ms() // 1_000 + 1
+        book = self._book.with_restored_cookies(cookie_keys, hash_key, now_s=now_s)
+        self._adopt(book, "command at this node")
 
     def _adopt(self, book: KeyBook, reason: str) -> None:
         """Switch to `book`, and apply and save what has changed; `reason` is for the log."""

@@ -145,7 +145,10 @@ class SavedCluster(NamedTuple):
     orders: bytes
     """The overrides that operators have set, as an encoded batch of override messages."""
     cookie_keys: tuple[CookieKey, ...] = ()
-    """The keys with which a cluster that has other secrets can decrypt this cluster's cookies."""
+    """The keys with which a cluster that has other secrets can decrypt this cluster's cookies.
+
+    Those of the secrets in use come first, and have the date of the backup.
+    """
 
 
 # The codecs for the records in a backup file, and for the bodies of the admin API's backup routes.

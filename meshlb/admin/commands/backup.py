@@ -200,7 +200,7 @@ def adopt_hash_key(stores: BackupParts, saved: SavedCluster, *, is_new: bool) ->
         # An equal hash key does not mean that the cluster still has the backup's secrets, as the
         # hash key outlives the secret that it was made from. So the cookie keys are needed.
         if mesh.keys is not None:
-            mesh.keys.restore_cookie_keys(saved.cookie_keys)
+            mesh.keys.restore_cookie_keys(saved.cookie_keys, saved.hash_key)
         return ""
     if mesh.keys is None:
         return (
@@ -216,8 +216,8 @@ def adopt_hash_key(stores: BackupParts, saved: SavedCluster, *, is_new: bool) ->
     # reaches a majority.
     if not mesh.is_quorate or mesh.membership.voters - {mesh.name, *mesh.live_peers()}:
         return "this cluster has another hash key, and an absent member may have pins; start it"
+    mesh.keys.restore_cookie_keys(saved.cookie_keys, saved.hash_key)
     mesh.keys.replace_hash_key(saved.hash_key)
-    mesh.keys.restore_cookie_keys(saved.cookie_keys)
     return ""
 
 

@@ -17,9 +17,9 @@ Spec: protocol/spec/sealing.md, "Keyring".
 """
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import field, replace
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final, Self
 
 from meshlb.core.affinity.cookie import COOKIE_KEY_BYTES, cookie_key_of, replaced_secret
@@ -220,13 +220,47 @@ class KeyBook:
         return book.use_key(key_id, by=by, wall_ms=wall_ms)
 
     def all_cookie_keys(self, now_s: int) -> tuple[CookieKey, ...]:
-        """Return the cookie keys of current and retired secrets, for a backup."""
+        """Return the cookie keys of current and retired secrets, for a backup.
+
+        The current ones come first, and have one date, which the next key does not have.
+        """
+        if self.cookie_keys and self.cookie_keys[0].until_s == now_s:
+            now_s += 1
         return (*(CookieKey(key, now_s) for key in self._current_cookie_keys()), *self.cookie_keys)
 
-    def with_restored_cookies(self, keys: Iterable[CookieKey]) -> Self:
-        """Accept the cookies of a backup's cluster too, as if its secrets had been retired."""
-        current_keys = self._current_cookie_keys()
-        return self._with_cookie_keys(cookie for cookie in keys if cookie.key not in current_keys)
+    def with_restored_cookies(
+        self, keys: Sequence[CookieKey], hash_key: HashKey | None, *, now_s: int
+    ) -> Self:
+        """Accept the cookies of a backup's cluster too, as if its secrets had been retired.
+
+        That cluster has gone on sealing cookies after the backup, so its current secrets count as
+        retired only now. But no secret that is known as retired gets this date: it may be stolen.
+
+        Args:
+            keys: the backup's `all_cookie_keys`.
+            hash_key: the backup's hash key, which this book must not have adopted yet.
+        """
+        if not keys:
+            return self
+        saved_at_s = keys[0].until_s
+        in_use = {key.key for key in takewhile(lambda key: key.until_s == saved_at_s, keys)}
+        retired_here = {key.key for key in self.cookie_keys}
+        # The cluster that has made the backup lacks one of its secrets only if it has dropped that
+        # secret since, which need not have left a cookie key.
+        is_own_backup = (
+            hash_key == self.hash_key and NEVER_USED < self.hash_key_born_ms < saved_at_s * 1_000
+        )
+        to_redate = set() if is_own_backup else in_use - retired_here
+
+        ignored = set(self._current_cookie_keys())
+        # Without a removal, the keys here are from earlier restores, which a later backup updates.
+        if self.removed:
+            ignored |= retired_here
+        return self._with_cookie_keys(
+            CookieKey(key.key, now_s) if key.key in to_redate else key
+            for key in keys
+            if key.key not in ignored
+        )
 
     def _current_cookie_keys(self) -> list[bytes]:
         keyring = self.keyring()

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from meshlb.core.affinity.cookie import cookie_key_of
 from meshlb.core.configuration.keyring import REMOVALS_MAX, STAMP_MS_MAX, KeyBook, first_hash_key
 from meshlb.model import ClusterSecret, HashKey, NodeName
 from meshlb.wire.limits import KEY_OVERRIDES_MAX, KEYRING_SECRETS_MAX
@@ -144,3 +145,54 @@ def test_a_book_keeps_no_more_installed_secrets_than_a_keyring_takes() -> None:
     for number in range(KEYRING_SECRETS_MAX + 1):
         book = book.install(ClusterSecret(bytes([number]) * 32), by=A, wall_ms=number)
     assert len(book.installed) == KEYRING_SECRETS_MAX
+
+
+# Restores
+
+SAVED_AT_S, RESTORED_AT_S = 1_000, 90_000
+
+
+def serving(*configured: ClusterSecret, since_s: int = 1) -> KeyBook:
+    return KeyBook.of(configured).mark_hash_key_used(wall_ms=since_s * 1_000)
+
+
+def restored(book: KeyBook, lost: KeyBook, now_s: int = RESTORED_AT_S) -> KeyBook:
+    return book.with_restored_cookies(lost.all_cookie_keys(SAVED_AT_S), lost.hash_key, now_s=now_s)
+
+
+def retired_at_s(book: KeyBook, secret: ClusterSecret) -> int:
+    return next(key.until_s for key in book.cookie_keys if key.key == cookie_key_of(secret))
+
+
+def test_the_secrets_in_use_at_a_backup_count_as_retired_at_the_first_restore() -> None:
+    lost = serving(OLD, NEW)
+    book = restored(serving(NEXT), lost)
+    assert retired_at_s(book, OLD) == retired_at_s(book, NEW) == RESTORED_AT_S
+    assert restored(book, lost, now_s=2 * RESTORED_AT_S) == book
+
+
+def test_a_cluster_that_is_rebuilt_from_its_first_secret_counts_as_a_new_one() -> None:
+    lost = serving(OLD).install(NEW, by=A, wall_ms=1)
+    assert retired_at_s(restored(serving(OLD, since_s=80_000), lost), NEW) == RESTORED_AT_S
+
+
+@pytest.mark.parametrize("at_s", [500, SAVED_AT_S, SAVED_AT_S + 5])
+def test_a_secret_that_the_backup_knows_as_retired_keeps_its_date(at_s: int) -> None:
+    lost = serving(OLD, NEW).retire([OLD], by=A, wall_ms=1, now_s=at_s)
+    book = restored(serving(NEXT), lost)
+    assert (retired_at_s(book, OLD), retired_at_s(book, NEW)) == (at_s, RESTORED_AT_S)
+
+
+@pytest.mark.parametrize("at_s", [500, 2_000])
+def test_a_secret_that_the_cluster_has_retired_keeps_its_date(at_s: int) -> None:
+    book = serving(NEW, OLD).retire([OLD], by=A, wall_ms=1, now_s=at_s)
+    assert retired_at_s(restored(book, serving(OLD)), OLD) == at_s
+
+
+def test_a_secret_that_the_cluster_has_dropped_since_its_own_backup_stays_dead() -> None:
+    before = serving(OLD, NEW)
+    for book in (
+        before.remove(key_id_of(OLD), by=A, wall_ms=1),
+        replace(before, configured=(NEW,)),
+    ):
+        assert retired_at_s(restored(book, before), OLD) == SAVED_AT_S
