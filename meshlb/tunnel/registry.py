@@ -298,11 +298,13 @@ class Tunnels:
         """
         backend.record_health_signal(HealthSignal.GOOD)
         rule = decision.rule
+        key = decision.key if rule is not None else None
+        if key is None and decision.other_keys:  # The handshake's response has begun the session.
+            rule, key = decision.other_keys[0]
         ttl_s, rule_label = (None, "") if rule is None else (rule.ttl_s, rule.label)
         params = self.params_of(
             backend.configured_backend, ttl_s, idle_s, is_websocket, listener, labels, rule_label
         )
-        key = decision.key if rule is not None else None
         interned_credentials = self.shared(credentials)
 
         fast_path = self._reactor.fast_path

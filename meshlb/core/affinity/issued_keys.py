@@ -145,6 +145,27 @@ class IssuedKeys(Generic[B]):
                 `extract_issued`, `location_in`, `issued_session_ids` and `json_ids`.
         """
         proposals: list[Proposal] = []
+        if not backend.is_sticky:
+            return proposals
+        for rule, value in self._named_keys(lines, backend, now, new_ids):
+            if rule.is_shared and self._is_pinned_anywhere(rule, value, now):
+                continue  # Any backend may mention a room that is at another backend.
+            key = self._hasher.hash(rule, value)
+            if self._table.look_up(key, now) is None:  # No response moves a pin.
+                proposals += self._pins_for(rule, value, key, backend)
+
+        if new_ids and (self.reads_locations or self.learning_rules):
+            for rule, value in self._created_keys(new_ids):
+                if not self._is_pinned_anywhere(rule, value, now):
+                    key = self._hasher.hash(rule, value)
+                    proposals += self._pins_for(rule, value, key, backend)
+        return proposals
+
+    def _named_keys(
+        self, lines: bytes, backend: B, now: float, new_ids: Mapping[str, bytes]
+    ) -> list[tuple[KeyRule, bytes]]:
+        """Return the keys that a response has under the name of a rule, each with that rule."""
+        keys: list[tuple[KeyRule, bytes]] = []
         cookies = issued_cookies(lines, now) if self._application_rules else []
         field_block = b"\n" + lines  # `field_value` expects a line break before each field.
         values_by_rule = [
@@ -152,8 +173,8 @@ class IssuedKeys(Generic[B]):
             for rule in self._field_rules
             if (value := field_value(field_block, rule.token)) is not None
         ]
-        if not (backend.is_sticky and (cookies or new_ids or values_by_rule)):
-            return proposals
+        if not (cookies or new_ids or values_by_rule):
+            return keys
 
         values_by_rule += [
             (rule, extract_issued(rule, cookies, new_ids)) for rule in self._application_rules
@@ -172,20 +193,9 @@ class IssuedKeys(Generic[B]):
                 ):
                     # The client gets the cookie as the old proxy would have edited it.
                     value = old_cookie.edit_value(issued_value, backend.name)
-                if not (value := rule.form.key_in(value)):
-                    continue
-                if rule.is_shared and self._is_pinned_anywhere(rule, value, now):
-                    continue  # Any backend may mention a room that is at another backend.
-                key = self._hasher.hash(rule, value)
-                if self._table.look_up(key, now) is None:  # No response moves a pin.
-                    proposals += self._pins_for(rule, value, key, backend)
-
-        if new_ids and (self.reads_locations or self.learning_rules):
-            for rule, value in self._created_keys(new_ids):
-                if not self._is_pinned_anywhere(rule, value, now):
-                    key = self._hasher.hash(rule, value)
-                    proposals += self._pins_for(rule, value, key, backend)
-        return proposals
+                if value := rule.form.key_in(value):
+                    keys.append((rule, value))
+        return keys
 
     def _pins_for(self, rule: KeyRule, value: bytes, key: SessionKey, backend: B) -> list[Proposal]:
         """Return the pin of `key` to `backend`, and for each split a version pin to this pool."""
@@ -236,7 +246,19 @@ class IssuedKeys(Generic[B]):
         ids = [
             (r, r.form.key_in(new_ids[r.name])) for r in self._protocol_rules if r.name in new_ids
         ]
-        ids += self._ids_in_json(new_ids)
+        return self._with_other_keys(decision, ids + self._ids_in_json(new_ids))
+
+    def with_keys_in_head(
+        self, decision: Decision[B], lines: bytes, backend: B, now: float
+    ) -> Decision[B]:
+        """Do as `with_issued_ids` for the keys that the field `lines` of a response issue."""
+        keys = self._named_keys(lines, backend, now, NO_IDS)
+        # A response that mentions a room is no use of it.
+        return self._with_other_keys(decision, [(r, value) for r, value in keys if not r.is_shared])
+
+    def _with_other_keys(
+        self, decision: Decision[B], ids: Sequence[tuple[KeyRule, bytes]]
+    ) -> Decision[B]:
         decision = copy(decision)
         decision.other_keys += tuple((rule, self._hasher.hash(rule, value)) for rule, value in ids)
         return decision

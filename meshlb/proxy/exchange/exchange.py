@@ -576,6 +576,7 @@ class Exchange(ResponseReceiver):
             response, state.request, upstream, location_keys
         )
         if awaits_pin:
+            state.note_keys_in_head(response.lines_to_forward, upstream.backend)
             state.switch_wait(Wait.PIN)
         return awaits_pin
 

@@ -424,11 +424,19 @@ class RequestState:
         if self.decision is not None and (pool := self.route.pool) is not None:
             self.decision = pool.chooser.issued_keys.with_issued_ids(self.decision, ids)
 
+    def note_keys_in_head(self, lines: bytes, backend: Backend) -> None:
+        """Do as `note_issued_ids` for the keys in the field `lines` of the response."""
+        if self.decision is not None and (pool := self.route.pool) is not None:
+            self.decision = pool.chooser.issued_keys.with_keys_in_head(
+                self.decision, lines, backend, self.context.table_now
+            )
+
     def renew_session(self, now: float) -> None:
         """Renew the session's pins, because a long response may outlast their idle lifetime."""
         if self.decision is not None and self.request is not None:
-            # Adding `table_ahead_s` converts the reactor's time to the stick table's.
-            self.current_pool().chooser.pins.renew(self.decision, now + self.context.table_ahead_s)
+            renew_session_in(
+                self.route.pool or self.current_pool(), self.decision, self.context, now
+            )
 
     def variables(self) -> RequestVariables:
         """Return the request's values for variables in header fields, computed only once."""
@@ -598,3 +606,12 @@ class RequestState:
 
     def amend_log_line(self, line: AccessLine, backend: Backend | None) -> None:
         """Change the request's `line` for the access log, before it is used."""
+
+
+def renew_session_in(
+    pool: Pool, decision: Decision[Backend], context: ListenerContext, now: float
+) -> None:
+    """Renew the pins of a response in progress, by the `ttl` that `pool` has after any reload."""
+    pool = context.clients.tunnels.rooms.find_pool(pool.name) or pool
+    # Adding `table_ahead_s` converts the reactor's time to the stick table's.
+    pool.chooser.pins.renew(decision, now + context.table_ahead_s)

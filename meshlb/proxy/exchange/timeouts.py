@@ -29,6 +29,7 @@ from meshlb.proxy.exchange.request_state import (
     AWAITING_PIN,
     AWAITING_UPLOAD,
     DECIDING_PHASES,
+    renew_session_in,
 )
 from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.proxy.routing.route import Route
@@ -194,8 +195,7 @@ def renew_in_flight(
     """Renew the session of an exchange in the C fast path; return when to do that again."""
     pool = route.pools[0]
     decision = session.decision
-    # Adding `table_ahead_s` converts the reactor's time to the stick table's.
-    pool.chooser.pins.renew(decision, now + context.table_ahead_s)
+    renew_session_in(pool, decision, context, now)
     if decision.minted and decision.pin is None:
         return now  # The key of a new cookie has no pin yet, and gets it from a later call.
     return now + renewal_interval_s(pool.summary.shortest_ttl_s)

@@ -8,15 +8,17 @@ pin is claimed here only for an exchange that can wait for that in C, so no clai
 Python takes the exchange over.
 """
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Literal
 
 from meshlb.bounded import Memo
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.issued_session_ids import may_ask_for_id, session_id_scanner
+from meshlb.core.affinity.issued_session_ids import EVENT_STREAM, may_ask_for_id, session_id_scanner
 from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.protocols.http.fields import field_value
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
+from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.core.protocols.http.soap import is_plain_xml, soap_scanner
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import KnownSession
@@ -27,6 +29,9 @@ from meshlb.proxy.plans.steps import Count
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
+
+PAGE_BYTES_MAX: Final = 1 << 20
+"""The longest response that stays in C if it begins a session; a longer one is a download."""
 
 
 class LazyRequestHead(RequestHead):
@@ -254,6 +259,16 @@ def _agreed_session(
     )
 
 
+def _may_last(
+    received: bytes, head_bytes: int, is_body_complete: bool, parse: Callable[[], ResponseHead]
+) -> bool:
+    """Return whether a response is an event stream or a download that has yet to end."""
+    if is_body_complete:
+        return False
+    content_type = field_value(received[:head_bytes], b"content-type") or b""
+    return content_type.lower().startswith(EVENT_STREAM) or parse().body.length > PAGE_BYTES_MAX
+
+
 def claim_for_response(
     context: ListenerContext,
     route: Route,
@@ -322,7 +337,8 @@ def claim_for_response(
         }
 
     # A response that cannot wait in C stays there only if it needs no new pin.
-    if after_claim is None:
+    # So does one that may last: only Python keeps such a pin alive until the response ends.
+    if after_claim is None or _may_last(received, head_bytes, is_body_complete, parse_response):
         return not issued_keys.propose_pins(
             header_lines, session.backend, context.table_now, new_ids
         )

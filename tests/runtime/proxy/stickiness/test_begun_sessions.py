@@ -129,3 +129,24 @@ async def test_a_backend_may_leave_behind_a_response_that_waits(tmp_path):
         assert (await client.message()).body == b"s1"
         await client.say(COME_BACK)
         backend = await rig.accept_request("s1")
+
+
+@pytest.mark.parametrize(
+    "response_head",
+    [
+        head(b"HTTP/1.1 200 OK", BEGUN, b"Content-Type: text/event-stream"),
+        head(b"HTTP/1.1 200 OK", BEGUN, b"Content-Length: 9999999"),
+        head(b"HTTP/1.1 101 Switching", BEGUN, b"Upgrade: websocket", b"Connection: Upgrade"),
+    ],
+    ids=["event stream", "download", "websocket"],
+)
+async def test_a_lasting_response_renews_the_pin_of_the_session_that_it_began(
+    tmp_path, unhurried, response_head
+):
+    upgrade = (b"Upgrade: websocket", b"Connection: Upgrade") if b" 101 " in response_head else ()
+    async with scripted(tmp_path, sticky=BY_APPLICATION + '\nttl = "3s"') as rig:
+        client, backend = await rig.asked(get(b"/", *upgrade))
+        await backend.say(response_head)
+        await client.head()
+        ((key, first),) = rig.table.pins.items()
+        await eventually(lambda: rig.table.pins[key].expires_at > first.expires_at)
