@@ -398,12 +398,15 @@ class PeerHealthChecks:
     async def _passes_probe(self, query: ReachQuery) -> bool:
         """Probe the backend of `query` now, and return whether it passes.
 
-        Unless its pool has rooms, a backend that has failed a probe lately fails without a new one.
+        Unless its pool has rooms, a backend that has failed a probe lately fails without a new one,
+        and one that is too busy for probes passes.
         """
         has_rooms = self._has_rooms(query.pool)
         backend = self._backend_to_check(query.pool, query.backend, is_room=has_rooms)
         if backend is None or describe_address(backend.address) != query.address:
             return False
+        if not has_rooms and self._backend_watch.prober.is_busy(backend):
+            return True
         if has_rooms or not self._backend_watch.prober.has_failed_lately(backend):
             with trio.move_on_after(ANSWER_S_MAX):
                 fault = await self._backend_watch.probe_now(backend, self._pools()[query.pool])

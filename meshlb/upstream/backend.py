@@ -48,6 +48,7 @@ from meshlb.net.dns.host_names import ResolvedAddress, SocketAddress, UnixSocket
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.connecting import known_sockaddr
 from meshlb.net.stream import ReactorStream, close_in_batches
+from meshlb.upstream.health.activity import Activity, ActivityFinder, SharedCounts
 from meshlb.upstream.health.outage import Outage
 from meshlb.upstream.health.udp_port import UdpPort
 from meshlb.upstream.outcome import UNUSED, BackendOutcome, HealthSignal
@@ -108,6 +109,9 @@ class Occupancy(Protocol):
     def cluster_total(self) -> int:
         """Return the number of connections from all nodes, as far as they are known."""
 
+    def activity_at(self, address: str) -> Activity:
+        """Return the activity that all processes of this node see at a socket address."""
+
 
 class Backend:
     """A backend, its state and its connections.
@@ -165,7 +169,7 @@ class Backend:
         peer_connections: how many exchanges and tunnels of other nodes use it, as far as is known.
         peer_queued_requests: how many requests wait for it at other nodes, as far as is known.
         occupancy: the count shared by several processes of a node; None if there is one process.
-        shared_count: `occupancy.own_counter`, this process's count; `enter` and `leave` change it.
+        shared_counts: the cells of `occupancy` and `activity`, for the C code.
         capacity: its connection limit and request queue; None if connections are not limited.
 
     Attributes for the reuse of connections:
@@ -176,6 +180,7 @@ class Backend:
         failures: how many uses in a row have failed, not counting those with `HealthSignal.NONE`.
         failure_threshold: `on_failure` is called after this many failures in a row, and after each
             further multiple of it; 0: never.
+        activity: counts the connections and responses at its address, for the whole node.
         outage: tracks since when the backend refuses connections, for instance while it restarts.
         udp_port: tracks the replies and refusals that datagrams to the backend have got.
 
@@ -198,17 +203,19 @@ class Backend:
     reserved: dict[Hashable, list[ReactorStream]]
     connections: int
     failures: int
-    shared_count: memoryview | None
+    shared_counts: SharedCounts
     capacity: Capacity | None
 
     __slots__ = (
         "_admin_state",
+        "_find_activity",
         "_healthy",
         "_last_state",
         "_on_change",
         "_retired",
         "accepts_new",
         "accepts_pinned",
+        "activity",
         "address",
         "asks_for_drain",
         "capacity",
@@ -244,7 +251,7 @@ class Backend:
         "proxy_protocol",
         "reason",
         "reserved",
-        "shared_count",
+        "shared_counts",
         "sockaddr",
         "startup_grace_until",
         "state_since",
@@ -298,7 +305,13 @@ class Backend:
         # Load
         self.connections = self.peer_connections = self.peer_queued_requests = 0
         self.occupancy = occupancy
-        self.shared_count = None if occupancy is None else occupancy.own_counter
+        self._find_activity: ActivityFinder | None = None
+        self.activity = Activity()
+        self.shared_counts = SharedCounts(
+            None if occupancy is None else occupancy.own_counter, self.activity
+        )
+        if occupancy is not None:
+            self.share_activity(occupancy.activity_at)
         self.capacity = None
         # Reuse of connections
         self.idle = []
@@ -509,6 +522,7 @@ class Backend:
             self.state_since = time.monotonic()
         if not self.accepts_pinned:
             self.close_idle()
+            self.outage.give_up()
 
         if (self.accepts_new, self.accepts_pinned, self.weight) != before:
             self.on_share_changed()
@@ -579,21 +593,32 @@ class Backend:
             return self.connections + self.peer_connections
         return self.occupancy.cluster_total()
 
+    def share_activity(self, find_activity: ActivityFinder) -> None:
+        """Share `activity` with all other users of the address, unless it is shared already."""
+        if self._find_activity is not None:
+            return
+        self._find_activity = find_activity
+        if self.sockaddr is not None:
+            self.activity = find_activity(str(self.sockaddr[1]))
+            self.shared_counts.activity = self.activity.cells
+        for endpoint in self.endpoints:
+            endpoint.share_activity(find_activity)
+
     # Uses of the backend
 
     def enter(self) -> None:
         """Count an exchange, a tunnel or a flow that begins, or an attempt to connect for one."""
         configured_backend = self.configured_backend
         configured_backend.connections += 1
-        if configured_backend.shared_count is not None:
-            configured_backend.shared_count[0] += 1
+        if configured_backend.occupancy is not None:
+            configured_backend.occupancy.own_counter[0] += 1
 
     def leave(self, outcome: BackendOutcome = UNUSED) -> None:
         """End a use that began with `enter`, and judge the backend by its `outcome`."""
         configured_backend = self.configured_backend
         configured_backend.connections -= 1
-        if configured_backend.shared_count is not None:
-            configured_backend.shared_count[0] -= 1
+        if configured_backend.occupancy is not None:
+            configured_backend.occupancy.own_counter[0] -= 1
         if configured_backend.capacity is not None:
             configured_backend.capacity.wake_next()
         status = outcome.status
@@ -664,6 +689,8 @@ class Endpoint(Backend):
         self.sockaddr = known_sockaddr(self.address)
         self.has_host_name = False
         self.configured_backend = configured_backend
+        if (find_activity := configured_backend._find_activity) is not None:
+            self.share_activity(find_activity)
         self.ip = ip
         self.since_ms = since_ms
         self.code = code_of(ip)

@@ -158,6 +158,7 @@ class Pool:
         """Whether `set_backends` has run before `replace`, which then keeps that list."""
         self._redispatchable = Queue()  # The queued requests that any backend may serve.
         self._reactor = context.reactor
+        self._activities = context.activities
 
         self.discovered: BackendSettingsList = (
             before.discovered if before and settings.discover else ()
@@ -326,6 +327,7 @@ class Pool:
             backend.pool = self.name
             backend.on_state = self._on_backend_state
             backend.on_failure = self._on_failure
+            backend.share_activity(self._activities.activity_at)
             # This many failures in a row trigger `on_failure`; 0 turns that off.
             backend.failure_threshold = self.settings.health.failures or 0
             backend.set_capacity(

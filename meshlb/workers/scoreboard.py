@@ -11,7 +11,9 @@ it is aligned and written as a whole. The numbers are
   `AcceptShare`;
 - the connections of each worker, and of the other nodes, to each backend: every process balances by
   their sum;
-- the memory and the disk space that the buffered bodies of each worker take.
+- the memory and the disk space that the buffered bodies of each worker take;
+- the activity at each backend's address. These are the only numbers that all processes write; see
+  `meshlb.upstream.health.activity`.
 
 Only the numbers about the store depend on each other. The main process writes the store, then the
 count of writes, then the counts of moved pins by key, then their overall count. A worker reads them
@@ -25,6 +27,8 @@ independent, or are read only after a message from their writer.
 
 import mmap
 import os
+import time
+import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final, Self
 
@@ -36,12 +40,21 @@ from meshlb.model import BackendId, BackendName, PoolName
 from meshlb.net.containment import keep_running
 from meshlb.net.memory_order import ordered
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferUsage
+from meshlb.upstream.health.activity import ACTIVITY_BYTES, Activity
 
 WORKERS_MAX: Final = 256
 """The most workers for which the scoreboard has space."""
 BACKENDS_MAX: Final = 4_096
 """The number of backends with an index on the scoreboard; connections to others are counted by each
 worker separately."""
+
+ACTIVITIES_MAX: Final = 1 << 17
+"""The number of cells for activities. The hash of an address chooses its cell, so that processes
+need not agree on one.
+
+With 100 busy addresses, one dead backend in 1,300 shares its cell with one of them. It then looks
+busy, and keeps its sessions for half a minute longer.
+"""
 
 OTHER_NODES_ROW: Final = 0
 """The row for the connections of other nodes. Each worker has the row of its number, from 1; the
@@ -53,13 +66,15 @@ main process, which serves datagrams, has the one after them."""
 #   connections       for each backend, one 4-byte cell for each row
 #   change counters   8 bytes each
 #   buffered bytes    8 bytes for each row, first in memory and then on disk
+#   activities        `ACTIVITY_BYTES` each
 _ROWS: Final = WORKERS_MAX + 2
 _HEADER_BYTES: Final = 4_096
 _CELL_BYTES: Final = 4
 _COUNTERS_OFFSET: Final = _HEADER_BYTES + BACKENDS_MAX * _ROWS * _CELL_BYTES
 _BUFFERS_OFFSET: Final = _COUNTERS_OFFSET + 8 * CHANGE_COUNTERS
-_BOARD_BYTES: Final = _BUFFERS_OFFSET + 8 * 2 * _ROWS
-"""The total size, five megabytes of address space; pages that are never written take no memory."""
+_ACTIVITIES_OFFSET: Final = _BUFFERS_OFFSET + 8 * 2 * _ROWS
+_BOARD_BYTES: Final = _ACTIVITIES_OFFSET + ACTIVITIES_MAX * ACTIVITY_BYTES
+"""The total size, nine megabytes of address space; pages that are never written take no memory."""
 
 # The indices of the numbers in the header.
 _WRITE_COUNT: Final = 0
@@ -84,7 +99,8 @@ class Scoreboard:
         self._header = memory[:_HEADER_BYTES].cast("Q")
         self._connection_cells = memory[_HEADER_BYTES:_COUNTERS_OFFSET].cast("i")
         self._change_counters = memory[_COUNTERS_OFFSET:_BUFFERS_OFFSET].cast("Q")
-        self._buffered_bytes = memory[_BUFFERS_OFFSET:].cast("Q")
+        self._buffered_bytes = memory[_BUFFERS_OFFSET:_ACTIVITIES_OFFSET].cast("Q")
+        self._activities = memory[_ACTIVITIES_OFFSET:]
         # These two views access the same memory, but with memory barriers.
         self._ordered_header = ordered(self._header)
         self._ordered_counters = ordered(self._change_counters)
@@ -104,6 +120,7 @@ class Scoreboard:
         self._connection_cells.release()
         self._change_counters.release()
         self._buffered_bytes.release()
+        self._activities.release()
         os.close(self.fd)
 
     # The store ---------------------------------------------------------------------------
@@ -187,7 +204,7 @@ class Scoreboard:
         assert 0 <= index < BACKENDS_MAX
         assert workers <= WORKERS_MAX
         return SharedOccupancy(
-            self._connection_cells, index * _ROWS, worker=worker, workers=workers
+            self._connection_cells, index * _ROWS, self._activities, worker=worker, workers=workers
         )
 
     def set_remote_connections(self, index: int, connections: int) -> None:
@@ -212,11 +229,22 @@ class Scoreboard:
 class SharedOccupancy:
     """The connections to one backend; implements `meshlb.upstream.backend.Occupancy`."""
 
-    __slots__ = ("_cells", "_end", "_local_start", "_start", "own_counter", "processes")
+    __slots__ = (
+        "_activities",
+        "_cells",
+        "_end",
+        "_local_start",
+        "_start",
+        "own_counter",
+        "processes",
+    )
 
-    def __init__(self, cells: memoryview, start: int, *, worker: int, workers: int) -> None:
+    def __init__(
+        self, cells: memoryview, start: int, activities: memoryview, *, worker: int, workers: int
+    ) -> None:
         """Use the backend's cells from index `start` on; `own_counter` is the cell of `worker`."""
         self._cells = cells
+        self._activities = activities
         self._start = start
         self._local_start = start + 1  # The first cell is that of the other nodes.
         self._end = start + workers + 2  # The last cell is that of the main process.
@@ -234,6 +262,12 @@ class SharedOccupancy:
     def cluster_total(self) -> int:
         """Return the connections of all nodes, as far as they are known."""
         return sum(self._cells[self._start : self._end])
+
+    def activity_at(self, address: str) -> Activity:
+        """Return the activity that all processes of this node see at a socket address."""
+        start = zlib.crc32(address.encode()) % ACTIVITIES_MAX * ACTIVITY_BYTES
+        # Each process has its own offset in trio's clock.
+        return Activity(self._activities[start : start + ACTIVITY_BYTES], time.monotonic)
 
 
 class BackendIndices:

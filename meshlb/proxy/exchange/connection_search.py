@@ -32,6 +32,7 @@ from meshlb.proxy.exchange.request_state import (
     IDLE,
 )
 from meshlb.upstream.backend import Backend
+from meshlb.upstream.connections.connect_retries import RetryWindow
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.reuse import (
     ClientKey,
@@ -352,6 +353,7 @@ class ConnectionSearch:
             on_failed=partial(reporting.count_unreachable, state),
             waits=state.waits,
             host=state.backend_host(request) if state.connector.uses_request_host_as_sni else "",
+            retry_window=RetryWindow(state.started_at, state.timeout_at()),
         )
 
         if state.decision is not decision or self._exchange.closed:

@@ -39,6 +39,7 @@ from meshlb.proxy.listeners.pool_choice import agree_on_pool, choose_pool_locall
 from meshlb.proxy.listeners.tcp_plan import ConnectAttempt, FailedAttempt, TcpPlan
 from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.upstream.backend import Backend
+from meshlb.upstream.connections.connect_retries import RetryWindow
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.reuse import release
 from meshlb.upstream.outcome import UNUSED
@@ -334,6 +335,7 @@ class TcpClient(ReactorStream):
             address_pair=address_pair,
             waited_s=self._spent_in_c_s,
             on_failed=self._failed_backends.append,
+            retry_window=RetryWindow(self._started_at),
         )
 
     def review(self, access_policy: AccessPolicy) -> None:

@@ -68,7 +68,7 @@
     SLOT(backend, reserved, dict) \
     SLOT(backend, connections, int) \
     SLOT(backend, failures, int) \
-    SLOT(backend, shared_count, memoryview | None) \
+    SLOT(backend, shared_counts, SharedCounts) \
     SLOT(backend, capacity, Capacity | None) \
     SLOT(expression, beginning, bytes) \
     SLOT(expression, search, Callable) \

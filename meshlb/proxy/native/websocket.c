@@ -8,6 +8,7 @@
 #include "websocket.h"
 
 #include "backend/bare_connections.h"
+#include "backend/connections.h"
 #include "backend/responses.h"
 #include "http1_syntax.h"
 #include "clients/relay.h"
@@ -119,6 +120,7 @@ begin_bare_tunnel(FastPath *self, Exchange *exchange, size_t early_bytes)
     relay->outcome_bits = early_bytes ? BACKEND_SENT : 0; /* Frames may have come with the 101. */
     relay->needs_keepalive = 1; /* The relay enables TCP keepalive at the backend's socket later. */
     plan->connects++;
+    count_activity(plan->backend, 0);
     release_exchange(self, exchange);
     release_http_client(client);
 

@@ -26,7 +26,8 @@ opened at once. `obtain` handles those cases.
 
 In a task, the calls nest as follows: `obtain` loops over backends with `_try_backend`,
 `_connect_to_endpoint` over the endpoints if there are any, and `_connect_through_restart` over the
-retries during a restart. `_queue_and_connect` queues and connects once.
+retries during a restart. `_queue_and_connect` queues once, and connects; for a session it
+tries again after a time-out, by the rules of `connect_retries`.
 
 If a backend has a host name, each of its addresses is an `Endpoint`. An endpoint is a `Backend`
 too, and its `configured_backend` is the backend that it belongs to.
@@ -75,6 +76,11 @@ from meshlb.outcomes import Reason
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.claimant import Claimant
+from meshlb.upstream.connections.connect_retries import (
+    NewSessions,
+    RetryWindow,
+    connect_with_retries,
+)
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.http2_connector import Http2Connector
 from meshlb.upstream.connections.reuse import (
@@ -86,6 +92,7 @@ from meshlb.upstream.connections.reuse import (
 )
 from meshlb.upstream.discovery.endpoint_affinity import EndpointChooser
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
+from meshlb.upstream.health.activity import LocalActivities
 from meshlb.upstream.health.outage import RESTART_S_MAX
 from meshlb.upstream.outcome import UNUSED, BackendOutcome, HealthSignal
 from meshlb.upstream.queueing import QueuedRequest
@@ -148,6 +155,7 @@ class PoolContext:
         find_offset: returns how many picks into its round this process starts round robin, so that
             the cluster's processes do not all begin with the same backend.
         samples: the exchanges that are sampled to diagnose faulty sticky rules.
+        activities: the activity at the addresses of backends that are not on the scoreboard.
         speed_up_tls: called with each TLS connection after its handshake, so that the C code can
             take over the encryption; see `TlsChannel.records`.
     """
@@ -162,6 +170,7 @@ class PoolContext:
     cookie_clock: CookieClock = field(default_factory=CookieClock)
     find_offset: FindOffset = no_offset
     samples: SampleQueue = field(default_factory=SampleQueue)
+    activities: LocalActivities = field(default_factory=LocalActivities)
     speed_up_tls: Callable[[TlsChannel], None] = lambda _: None
 
 
@@ -220,6 +229,7 @@ class Connector:
         # A policy that counts connections has to see those that wait for a claim, too. But under
         # `max_connections`, counting a slow claim would keep out a request that has a pin.
         self._counts_claims_as_load = balances_by_connections and settings.max_connections is None
+        self._new_sessions = NewSessions()
         self._throttle = LogThrottle(LOG_EVERY_S)
         self._tls = tls
         self._speed_up_tls = context.speed_up_tls
@@ -323,7 +333,9 @@ class Connector:
             decision.proposal = None
             decision.refusal = str(outcome)
             return
-        self._chooser.apply_pin(decision, outcome, self._table_now())
+        table_now = self._table_now()
+        self._new_sessions.note_claim(decision, outcome, now=self._reactor.now, table_now=table_now)
+        self._chooser.apply_pin(decision, outcome, table_now)
         if decision.backend is None:  # This node cannot use the agreed backend.
             self._chooser.redispatch(decision, failed)
 
@@ -504,6 +516,7 @@ class Connector:
         on_failed: Callable[[Backend], None] = lambda _: None,
         waits: Waits | None = None,
         host: str = "",
+        retry_window: RetryWindow | None = None,
     ) -> Upstream | None:
         """Carry out the steps of `dispatch` in this pool, until the client has a connection.
 
@@ -521,16 +534,27 @@ class Connector:
             waits: records how long the request waits, and for what.
             host: the TLS server name, if `uses_request_host_as_sni` is set; empty for the pool's
                 own name.
+            retry_window: how long the client may wait for the backend of its session; with None,
+                it leaves at the first connect time-out.
 
         Returns:
             None if `dispatch` has given up on this pool; `dispatch.step` then says what follows.
         """
         waits = waits or Waits()
-        requirements = _Requirements(
-            fresh, client, is_upgrade, address_pair, queue_entry, waits, host
-        )
         # The first attempt got half of the time-out. Any longer wait was this node's own delay.
-        timeout_s = max(self._connect_timeout_s - waited_s, self._connect_timeout_s / 2)
+        waited_s = min(waited_s, self._connect_timeout_s / 2)
+        timeout_s = self._connect_timeout_s - waited_s
+        requirements = _Requirements(
+            fresh,
+            client,
+            is_upgrade,
+            address_pair,
+            queue_entry,
+            waits,
+            host,
+            retry_window,
+            waited_s,
+        )
         try:
             while dispatch.has_pool:
                 backend = dispatch.decision.backend
@@ -549,6 +573,7 @@ class Connector:
                     return upstream
                 elif dispatch.failed:  # The next backend gets the full time-out.
                     timeout_s = self._connect_timeout_s
+                    requirements = replace(requirements, waited_s=0.0)
         finally:
             self._reactor.update_time()
         return None
@@ -568,9 +593,16 @@ class Connector:
         backend = decision.backend
         assert backend is not None
         has_no_session = _has_no_session(decision)
+        may_use_any_backend = has_no_session or decision.has_new_pin or bool(dispatch.failed)
+        retry_window = None if may_use_any_backend else requirements.retry_window
+        if retry_window is not None and self._new_sessions.is_first_client(
+            decision, retry_window.arrived_at
+        ):
+            retry_window = None
         requirements = replace(
             requirements,
-            may_use_any_backend=has_no_session or decision.has_new_pin or bool(dispatch.failed),
+            retry_window=retry_window,
+            may_use_any_backend=may_use_any_backend,
             # On its last attempt, a request stays in the queue of its backend.
             may_redispatch=has_no_session and not dispatch.is_last_attempt,
         )
@@ -682,10 +714,13 @@ class Connector:
                 break
             endpoints = endpoint.configured_backend.endpoints
             is_last_endpoint = len(failed_endpoints) + 1 >= len(endpoints)
+            is_awaited = requirements.retry_window is not None and _is_only_way_to_session(
+                endpoint, failed_endpoints
+            )
             try:
                 return await self._connect_through_restart(
                     endpoint,
-                    requirements,
+                    requirements if is_awaited else replace(requirements, retry_window=None),
                     timeout_s if is_last_endpoint else min(timeout_s, ENDPOINT_CONNECT_S_MAX),
                     has_alternative=not is_last_endpoint
                     or self._chooser.balancer.has_alternative(
@@ -697,6 +732,10 @@ class Connector:
                 if endpoint_error.status == 503:
                     raise
                 error = endpoint_error
+                has_timed_out = error.outcome is Reason.CONNECT_TIMEOUT
+                if is_awaited and has_timed_out and not endpoint.configured_backend.healthy:
+                    break  # The other addresses have gone down during the wait, too.
+                requirements = replace(requirements, waited_s=0.0)
                 failed_endpoints.append(endpoint)
                 timeout_s = self._connect_timeout_s
         raise error
@@ -811,28 +850,41 @@ class Connector:
 
         backend.enter()  # Occupy the slot while connecting.
         upstream: Upstream | None = None
+        retry_window = requirements.retry_window
         try:
-            if self._http2 is None or requirements.is_upgrade:
-                proxy_header = (
-                    b""
-                    if proxy_version is None
-                    else _proxy_header(proxy_version, requirements.address_pair)
-                )
-                upstream = await self._connect(backend, proxy_header, timeout_s, requirements.host)
-            else:
-                upstream = await self._http2.obtain(
-                    backend, requirements.client, fresh=requirements.fresh, timeout_s=timeout_s
-                )
-        except UpstreamError as error:
-            if error.status != 503:  # A 503 is the fault of this node, not of the backend.
-                self._counters.connect_failures += 1
-            raise
+            upstream = await connect_with_retries(
+                backend,
+                partial(self._connect_once, backend, requirements),
+                first_timeout_s=timeout_s,
+                timeout_s=self._connect_timeout_s,
+                waited_s=requirements.waited_s,
+                until=-math.inf if retry_window is None else retry_window.ends_at,
+            )
         finally:
             if upstream is None:
                 backend.leave()
         if upstream.backend.is_cut_off:  # The backend was cut off while we were connecting.
             release(upstream, UNUSED, reusable=False)
             raise _ElsewhereError
+        return upstream
+
+    async def _connect_once(
+        self, backend: Backend, requirements: "_Requirements", timeout_s: float
+    ) -> Upstream:
+        """Make one attempt to get a new connection, or a stream slot of HTTP/2."""
+        try:
+            if self._http2 is not None and not requirements.is_upgrade:
+                return await self._http2.obtain(
+                    backend, requirements.client, fresh=requirements.fresh, timeout_s=timeout_s
+                )
+            version = backend.configured_backend.proxy_protocol
+            header = b"" if version is None else _proxy_header(version, requirements.address_pair)
+            upstream = await self._connect(backend, header, timeout_s, requirements.host)
+        except UpstreamError as error:
+            if error.status != 503:  # A 503 is the fault of this node, not of the backend.
+                self._counters.connect_failures += 1
+            raise
+        backend.activity.note_accepted()
         return upstream
 
     async def _open_socket(
@@ -887,6 +939,8 @@ class _Requirements:
     queue_entry: QueuedRequest | None
     waits: Waits
     host: str
+    retry_window: RetryWindow | None
+    waited_s: float
     may_use_any_backend: bool = False
     """Whether the request may go to any backend: it has no session yet, or its backend failed."""
     may_redispatch: bool = False
@@ -898,6 +952,18 @@ def _has_no_session(decision: Decision[Backend]) -> bool:
     # `minted`: the key was generated just now, for a new load-balancer cookie. Without a `rule`,
     # the request has no session key at all.
     return decision.minted or decision.rule is None
+
+
+def _is_only_way_to_session(endpoint: Backend, failed_endpoints: Collection[Backend]) -> bool:
+    """Return whether a session would be lost if its client went on from `endpoint` to another."""
+    backend = endpoint.configured_backend
+    if backend.has_many_endpoints:  # These are replicas, and the pinned one is tried first.
+        return not failed_endpoints
+    # The IPv4 and the IPv6 address of one machine lead to the same sessions.
+    return not any(
+        other.accepts_pinned and other is not endpoint and other not in failed_endpoints
+        for other in backend.endpoints
+    )
 
 
 def _proxy_header(version: ProxyVersion, address_pair: AddressPair | None) -> bytes:

@@ -622,6 +622,7 @@ class Upstream(ReactorStream):
         self, client: ResponseReceiver, response: ResponseHead, after_head: bytes
     ) -> None:
         """Forward a final head and the bytes after it, or hold both while a session is learned."""
+        self.backend.activity.cells[self.reused] += 1.0
         if not (client.learns_sessions and client.learn_from_head(response, self)):
             self._start_response(client, response, after_head)
         elif self.client is not client:

@@ -149,4 +149,5 @@ class Http2Connector:
                 f"{address_text}: {reason} within {timeout_s:g} s",
                 outcome=Reason.CONNECT_TIMEOUT,
             )
+        backend.activity.note_accepted()
         return connection

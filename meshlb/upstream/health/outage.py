@@ -11,7 +11,8 @@ waiting request times out, however long this node takes to get to the last one.
 """
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, Protocol, TypeVar
 
 import trio
@@ -51,7 +52,7 @@ class Outage:
             process knows.
     """
 
-    __slots__ = ("_is_trying", "_last_refused_at", "_waiting", "since")
+    __slots__ = ("_is_trying", "_last_refused_at", "_retries", "_waiting", "since")
 
     def __init__(self) -> None:
         """Begin with a backend that accepts connections."""
@@ -59,6 +60,8 @@ class Outage:
         self._last_refused_at = -math.inf
         self._is_trying = False
         self._waiting = trio.lowlevel.ParkingLot()
+        self._retries: set[trio.CancelScope] = set()
+        """The sessions that connect again after a time-out; see `connections.connect_retries`."""
 
     def note_refusal(self, since: float) -> bool:
         """Record a refused attempt that began at `since`; return whether a new outage begins.
@@ -77,6 +80,21 @@ class Outage:
         """Note that the backend accepts connections, and let all requests go on."""
         self.since = math.inf
         self._waiting.unpark_all()
+
+    @contextmanager
+    def until_given_up(self, *, deadline: float) -> Iterator[None]:
+        """Run a block that is cancelled by `give_up`, or at `deadline` on trio's clock."""
+        with trio.move_on_at(deadline) as scope:
+            self._retries.add(scope)
+            try:
+                yield
+            finally:
+                self._retries.remove(scope)
+
+    def give_up(self) -> None:
+        """End the blocks of `until_given_up`, because the backend may no longer be used."""
+        for scope in self._retries:
+            scope.cancel()
 
     async def try_again(
         self, backend: Restartable, connect: Callable[[], Awaitable[T]], *, until: float

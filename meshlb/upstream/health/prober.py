@@ -11,6 +11,7 @@ client would find. These are the rules:
   is not a start: the next process continues with the counts and the timers of this one.
 - When a request fails to connect, the next probe is brought forward. Such early probes alone do not
   take down a backend that may just be restarting: see `_Watch.should_ignore_result`.
+- Probes that time out do not take down a backend that is busy or briefly paused: see `stalls`.
 - A backend that has failed too many requests in a row is in cooldown for `health.rest`: it is down,
   and is not probed either. The first probe after that decides alone.
 - A probe that gets the `drain_status` has passed, but the backend drains. A single probe begins
@@ -72,11 +73,9 @@ from meshlb.upstream.health.panic import (
     kept_by_panic,
 )
 from meshlb.upstream.health.silent_probe import SilentProbe
+from meshlb.upstream.health.stalls import JITTER_FRACTION, ProbeProgress, Stall
 from meshlb.upstream.health.udp_port import UdpPort
 from meshlb.upstream.pool import ChangedPools, Pool
-
-JITTER_FRACTION: Final = 0.1
-"""The fraction by which intervals vary, so that the probes of many nodes do not coincide."""
 
 STARTING_PROBES_MAX: Final = 32
 """How many probes may be starting at a time; more would delay the event loop.
@@ -226,6 +225,8 @@ class _Watch:
     """The error message of the latest probe; empty if it has passed or has timed out."""
     brief_failures: tuple[tuple[float, str], ...] = ()
     """The latest brief failures, each as (time of its end, error); see `BRIEF_FAILURES_MAX`."""
+    stall: Stall = field(default_factory=Stall)
+    """Tracks the probes that time out."""
 
     def note_probe(self, backend: Backend, reason: str, began_at: float) -> None:
         """Record when a probe began, and the brief failure that it ends, if any."""
@@ -455,6 +456,13 @@ class Prober:
             watch.failed_at > min(since, watch.passed_at) for watch in self._watches_of(backend)
         )
 
+    def is_busy(self, backend: Backend) -> bool:
+        """Return whether `backend` serves clients, although a recent probe could not connect."""
+        since = trio.current_time() - RECENT_FAILURE_S
+        return backend.healthy and any(
+            watch.stall.was_excused_after(since) for watch in self._watches_of(backend)
+        )
+
     def passes_steadily(self, backend: Backend, *, since: float, steady_intervals: int) -> bool:
         """Return whether `backend` is up, has passed a probe after `since`, and passes steadily.
 
@@ -602,6 +610,10 @@ class Prober:
         while True:
             if watch.due_at > -math.inf:
                 watch.was_brought_forward = await _wait_until_due(watch)
+                earliest_at, _ = _decision_times(backend, watch)
+                is_deciding = watch.health.contrary_results + 1 >= watch.pool.settings.health.fall
+                if is_deciding and trio.current_time() < earliest_at:
+                    await trio.sleep_until(earliest_at)
             if watch.is_in_cooldown:
                 await _wait_out_cooldown(watch)
                 # Forget the earlier results, so that the next probe decides alone.
@@ -611,7 +623,9 @@ class Prober:
             watch.probe_now = trio.Event()
             watch.due_at = -math.inf
             began_at = trio.current_time()
-            reason = await self._probe(backend, watch.pool, udp_probe=udp_probe)
+            progress = ProbeProgress()
+            watch.stall.before_probe(backend.activity)
+            reason = await self._probe(backend, watch.pool, udp_probe=udp_probe, progress=progress)
             if reason is None or udp_probe.is_inconclusive:
                 # There is no result, so try again soon.
                 await trio.sleep(min(watch.pool.settings.health.interval_s, RETRY_S_MAX))
@@ -621,14 +635,20 @@ class Prober:
 
             reason = _apply_drain_request(backend, watch.pool, reason)
             watch.note_probe(backend, reason, began_at)
-            # A cooldown may have begun during the probe.
-            if not (watch.is_in_cooldown or watch.should_ignore_result(good=not reason)):
+            reason = self._apply_stall_rules(backend, watch, reason, progress, began_at)
+            # A cooldown may have begun during the probe. A time-out is never too early to count,
+            # because the deciding probe has waited for its time.
+            if not (
+                watch.is_in_cooldown
+                or (watch.should_ignore_result(good=not reason) and not progress.has_timed_out)
+            ):
                 if self._closes_connections(backend, watch, reason):
                     await self._record_after_closing(backend, watch, reason)
                 else:
                     self._record(backend, watch, reason)
             interval_s = self._interval_s(watch.pool, is_passing=backend.healthy and not reason)
-            watch.due_at = trio.current_time() + interval_s
+            _, latest_at = _decision_times(backend, watch)
+            watch.due_at = min(trio.current_time() + interval_s, latest_at)
 
             if backend.healthy or not watch.pool.settings.health.has_standbys:
                 backend.passed_standby_check = False
@@ -637,6 +657,25 @@ class Prober:
             if backend.passed_standby_check or (backend.healthy and not reason):
                 # The backend has come up, so its grace period for starting is over.
                 backend.configured_backend.startup_grace_until = -math.inf
+
+    def _apply_stall_rules(
+        self, target: Backend, watch: _Watch, reason: str, progress: ProbeProgress, began_at: float
+    ) -> str:
+        """Record a probe in `watch.stall`; return its error, which is empty if it is excused."""
+        health = _health_settings_of(target, watch.pool)
+        probes_traffic_port = health.port in (None, target.address.port)
+        if not progress.has_timed_out:
+            watch.stall.note_answer(began_at, has_passed=not reason)
+            has_connected = progress.is_connected and probes_traffic_port and not reason
+            if has_connected and _connects_like_clients(health, watch.pool):
+                target.activity.note_accepted()
+            return reason
+        is_up = target.healthy and target not in self._unprobed
+        may_be_excused = is_up and probes_traffic_port and not progress.is_connected
+        is_excused = watch.stall.note_timeout(
+            began_at, target.activity, may_be_excused=may_be_excused
+        )
+        return "" if is_excused else reason
 
     async def _probe_standby(self, backend: Backend, pool: Pool) -> None:
         """Find out whether a backend that is down is a healthy standby, such as a replica."""
@@ -663,6 +702,7 @@ class Prober:
         *,
         as_standby: bool = False,
         udp_probe: SilentProbe | None = None,
+        progress: ProbeProgress | None = None,
     ) -> str | None:
         """Run one probe as soon as the concurrency limits allow it; return the result of `probe`.
 
@@ -684,7 +724,9 @@ class Prober:
         if limiter.borrowed_tokens < min(FEW_PROBES_MAX, probes_max):
             limiter.acquire_nowait()
             try:
-                return await _probe_backend(backend, pool, health, detector, udp_probe, None)
+                return await _probe_backend(
+                    backend, pool, health, detector, udp_probe, progress, None
+                )
             finally:
                 limiter.release()
 
@@ -700,7 +742,7 @@ class Prober:
 
             try:
                 return await _probe_backend(
-                    backend, pool, health, detector, udp_probe, let_next_begin
+                    backend, pool, health, detector, udp_probe, progress, let_next_begin
                 )
             finally:
                 let_next_begin()
@@ -790,6 +832,7 @@ async def _probe_backend(
     health: HealthSettings,
     detector: mysql.Detector | None,
     udp_probe: SilentProbe | None,
+    progress: ProbeProgress | None,
     on_waiting: Callable[[], None] | None,
 ) -> str | None:
     """Call `probe` with the address and the protocol settings of `backend` and its pool."""
@@ -802,6 +845,7 @@ async def _probe_backend(
         speaks_http2=pool.settings.protocol == "h2" and health.scheme is None,
         detector=detector,
         silent=udp_probe,
+        progress=progress,
         on_waiting=on_waiting,
     )
 
@@ -833,6 +877,19 @@ async def _wait_out_cooldown(watch: _Watch) -> None:
         next_at = trio.current_time() + watch.pool.settings.health.interval_s
         await trio.sleep_until(min(watch.cooldown_until, next_at))
     watch.cooldown_until = -math.inf
+
+
+def _decision_times(target: Backend, watch: _Watch) -> tuple[float, float]:
+    """Return `Stall.decision_times`; there are no bounds if no probe can take `target` down."""
+    if not target.healthy or PANIC_PREFIX in target.reason:
+        return -math.inf, math.inf
+    return watch.stall.decision_times(watch.pool.settings, target.activity, trio.current_time())
+
+
+def _connects_like_clients(health: HealthSettings, pool: Pool) -> bool:
+    """Return whether a passed probe has made all the handshakes that a client needs."""
+    asks_by_http2 = health.path is not None or health.protocol == "grpc"
+    return health.scheme is None and (pool.settings.protocol != "h2" or asks_by_http2)
 
 
 def _is_in_service(target: Backend) -> bool:
@@ -941,6 +998,7 @@ async def probe(
     speaks_http2: bool = False,
     detector: mysql.Detector | None = None,
     silent: SilentProbe | None = None,
+    progress: ProbeProgress | None = None,
     on_waiting: Callable[[], None] | None = None,
 ) -> str | None:
     """Probe once, without cookies; redirects are not followed.
@@ -952,6 +1010,7 @@ async def probe(
         speaks_http2: whether to send the request by HTTP/2.
         detector: remembers from earlier probes whether the backend is a MySQL server.
         silent: remembers the errors of earlier UDP probes of this backend.
+        progress: is told how far the probe has got, unless it uses UDP.
         on_waiting: called once the probe merely waits for the backend, unless it ends before that.
 
     Returns:
@@ -959,6 +1018,7 @@ async def probe(
         asks for a drain. None if this node is out of descriptors, and could not make the probe.
     """
     conversation = Conversation(settings, detector or mysql.Detector(), on_waiting)
+    progress = progress or ProbeProgress()
     uses_udp = settings.path is None and settings.protocol == "udp"
     try:
         if uses_udp and not settings.steps:
@@ -969,13 +1029,21 @@ async def probe(
             return ""
 
         run_probe = partial(
-            _probe_by_connection, address, settings, proxy_protocol, tls, speaks_http2, conversation
+            _probe_by_connection,
+            address,
+            settings,
+            proxy_protocol,
+            tls,
+            speaks_http2,
+            conversation,
+            progress,
         )
         if uses_udp:
             run_probe = partial(_probe_by_datagrams, address, conversation)
         timeout_message = await _run_with_timeout(run_probe, settings.timeout_s, on_waiting)
         if conversation.has_passed:
             return ""
+        progress.has_timed_out = bool(timeout_message) and not uses_udp
         # A step that is still waiting explains a time-out better than the general message.
         return conversation.fault or timeout_message
     except UpstreamError as error:
@@ -1039,11 +1107,13 @@ async def _probe_by_connection(
     tls: UpstreamTls | None,
     speaks_http2: bool,
     conversation: Conversation,
+    progress: ProbeProgress,
 ) -> None:
     """Return if the backend is healthy; else raise `UpstreamError`, as `connect_tcp` does."""
     proxy_header = b"" if proxy_protocol is None else partial(_proxy_header, proxy_protocol)
     # The caller's time-out covers the whole probe, including the connect.
     with await connect(address, tls, timeout_s=math.inf, first=proxy_header) as sock:
+        progress.is_connected = True
         host = settings.host or _host_of(address, tls)
         has_tls = tls is not None
         try:

@@ -24,6 +24,7 @@ from meshlb.proxy.content.static_files import _thread_pools
 from meshlb.proxy.data_plane.reload_preparation import SINGLE_PROCESS, ProcessRole
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import Backend
+from meshlb.upstream.health.activity import Activity
 from meshlb.wire.messages import Rank
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.patience import PATIENCE_S, TEST_S_MAX, patient_reactor
@@ -423,6 +424,9 @@ class LocalOccupancy:
 
     def cluster_total(self) -> int:
         return self.own_counter[0] + self.others
+
+    def activity_at(self, address: str) -> Activity:
+        return Activity()
 
 
 async def reused(rig: Rig) -> tuple[Wire, Wire]:

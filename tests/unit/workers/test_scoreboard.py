@@ -5,8 +5,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from meshlb.config.schema import BackendSettings
 from meshlb.core.pins.digest import Buckets
 from meshlb.model import BackendId, BackendName, PoolName
+from meshlb.upstream.backend import Backend, set_addresses
 from meshlb.workers import scoreboard as scoreboard_module
 from meshlb.workers.scoreboard import WORKERS_MAX, BackendIndices, Scoreboard
 
@@ -192,3 +194,23 @@ def test_a_replaced_backend_shares_its_count_with_its_successor(scoreboard: Scor
     after.own_counter[0] += 1
     before.own_counter[0] -= 1
     assert after.node_total() == 2
+
+
+def test_all_processes_see_the_activity_at_an_address(scoreboard: Scoreboard) -> None:
+    def backend(index: int, worker: int, address: str) -> Backend:
+        settings = BackendSettings.model_validate({"name": "s1", "address": address})
+        return Backend(settings, occupancy=scoreboard.occupancy(index, worker=worker, workers=2))
+
+    named = backend(0, 1, "app.test:80")
+    set_addresses(named, [("10.0.0.1", 0), ("10.0.0.2", 0)])
+    in_worker, other_address = named.endpoints
+    in_other_pool = backend(1, 3, "10.0.0.1:80")
+
+    in_worker.activity.note_timeout(5.0, in_worker.activity.accepted_count)
+    other_address.activity.note_accepted()
+    backend(2, 2, "10.0.0.1:81").activity.note_accepted()
+    assert in_other_pool.activity.silent_s >= 5.0
+    assert not in_other_pool.activity.served_count
+    in_other_pool.activity.note_accepted()
+    assert in_worker.activity.served_count
+    assert not in_worker.activity.silent_s

@@ -15,10 +15,18 @@ add_to_connection_count(PyObject *backend, int delta)
 {
     PyObject *configured_backend = GET(backend, configured_backend, backend);
     /* The processes of a node see each other's counts through shared memory. */
-    PyObject *shared_count = GET(backend, shared_count, configured_backend);
+    PyObject *shared_count =
+        AS(SharedCounts, GET(backend, shared_counts, configured_backend))->connections;
     if (shared_count != Py_None)
         *(int *)PyMemoryView_GET_BUFFER(shared_count)->buf += delta;
     return ADD_INTEGER(backend, connections, configured_backend, delta);
+}
+
+void
+count_activity(PyObject *backend, int is_reused)
+{
+    PyObject *cells = AS(SharedCounts, GET(backend, shared_counts, backend))->activity;
+    ((double *)PyMemoryView_GET_BUFFER(cells)->buf)[is_reused]++;
 }
 
 /* Returns whether queued requests wait for a free connection slot at `configured_backend`, and no

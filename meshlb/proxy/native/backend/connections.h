@@ -17,6 +17,11 @@
  */
 int add_to_connection_count(PyObject *backend, int delta);
 
+/* Counts that `backend` has accepted a connection; or, if `is_reused` is 1, that it has begun a
+ * response on one that was kept alive. See `upstream/health/activity.py`.
+ */
+void count_activity(PyObject *backend, int is_reused);
+
 /* Returns whether the limit of `configured_backend` allows another request now, and no request is
  * queued for it. The result is also 0 if an exception is set.
  */

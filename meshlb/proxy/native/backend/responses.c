@@ -94,8 +94,11 @@ void
 record_forwarded_piece(FastPath *self, Exchange *exchange, const ResponsePiece *piece,
                        size_t body_bytes)
 {
-    if (!exchange->response_started)
+    if (!exchange->response_started) {
         exchange->response_at = self->now_s;
+        count_activity(GET(upstream, backend, exchange->upstream),
+                       GET(upstream, reused, exchange->upstream) == Py_True);
+    }
     exchange->response_started = 1;
     exchange->response.body_state = piece->state_after;
     exchange->response.body_bytes += body_bytes;

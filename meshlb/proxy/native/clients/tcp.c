@@ -76,6 +76,7 @@ on_connecting_event(FastPath *self, Native *client, int fd, uint32_t mask)
         return hand_off_for_retry(self, relay);
 
     relay->plan->connects++;
+    count_activity(relay->plan->backend, 0);
     relay->needs_keepalive = 1; /* The relay enables TCP keepalive at the backend's socket later. */
     if (watch_native(self, client, fd, EPOLLIN) < 0 ||
         watch_native(self, client, relay->ends[CLIENT_END].fd, EPOLLIN) < 0 ||

@@ -38,5 +38,6 @@
     EACH(Occupancy, "upstream.connections.http2") \
     EACH(Limit, "core.load.rate_limits") \
     EACH(Bucket, "core.load.rate_limits") \
+    EACH(SharedCounts, "upstream.health.activity") \
     EACH(Capacity, "upstream.queueing") \
     EACH(QueuedRequest, "upstream.queueing")

@@ -1,4 +1,4 @@
-/* Rate limits on clients, and the limit on the concurrent requests of a backend.
+/* Rate limits on clients, and a backend's counts and its limit on concurrent requests.
  *
  * Each `F(type, name)` is also an attribute of the Python class with the struct's name, which
  * documents it; see `struct.h`.
@@ -28,6 +28,12 @@ STRUCT(Limit);
     F(float, unreported) /* The requests that other processes do not know of yet. */ \
     F(bool, is_report_due) /* The bucket is queued for the next report. */
 STRUCT(Bucket);
+
+/* The counts of one backend that other processes may see. */
+#define SharedCounts_FIELDS(F) \
+    F(object, connections) /* A view of one int; None if there is one process. */ \
+    F(memoryview, activity) /* A view of doubles. */
+STRUCT(SharedCounts);
 
 /* The limit on the concurrent requests of one backend, and its queue. */
 #define Capacity_FIELDS(F) \
