@@ -28,6 +28,7 @@ from meshlb.cluster.backends.overrides import Overrides
 from meshlb.cluster.fitness import Fitness, Transport
 from meshlb.cluster.member_loop import Machine, MemberLoop
 from meshlb.cluster.membership.ended_members import ExitedMembers
+from meshlb.cluster.membership.known_members import forgotten_addresses
 from meshlb.cluster.membership.member_changes import MemberChanges, why_minority
 from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
 from meshlb.cluster.pins.initial_sync import SyncedPeers, TableSync
@@ -314,6 +315,14 @@ class Dispatcher:
         """
         self._perform(self._membership.set_voters(now.voters, now.proven, self._now()))
         self.value_peers.on_view_changed()
+        self._forget_refusals_at_forgotten_members()
+
+    def _forget_refusals_at_forgotten_members(self) -> None:
+        """Keep whatever now runs at a forgotten member's address from delaying the initial sync."""
+        earlier_members = self._join_attempts.earlier_members
+        self._table_sync.forget_refusals(
+            *forgotten_addresses(earlier_members, self._membership.voters)
+        )
 
     # Membership --------------------------------------------------------------------------
 
@@ -543,6 +552,7 @@ class Dispatcher:
             self._table_sync.on_refused(
                 address, refusal, is_peer_synced=is_peer_synced, now=self._now()
             )
+            self._forget_refusals_at_forgotten_members()
             if refusal is Refusal.NAME_TAKEN:
                 # Dial it again soon: that member may still list an earlier start of this node as
                 # alive.

@@ -600,7 +600,7 @@ class ClusterMember:
             on_override=on_override,
             counters=counters,
             refusals=refusals,
-            join_attempts=_new_join_attempts(me, cluster, seeds),
+            join_attempts=_new_join_attempts(me, cluster, seeds, self._known_members),
             now=mesh.loop.now,
             keys=self.keys,
         )
@@ -649,7 +649,11 @@ class ClusterMember:
         Once this node is in the majority, the addresses of its last run are no longer used as
         seeds.
         """
-        self._known_members.save_if_changed(self.membership.members()[1:])
+        self._known_members.save_if_changed(
+            self.membership.members()[1:],
+            voters=self.membership.voters,
+            seeds=self._discovery.seeds().addresses,
+        )
         if self._known_members.addresses and self.membership.ownership.quorate:
             self._known_members.addresses = ()
             self._discovery.set_join(self._join)
@@ -703,11 +707,13 @@ def _new_keys(
     )
 
 
-def _new_join_attempts(me: Identity, cluster: ClusterOptions, seeds: Seeds) -> JoinAttempts:
+def _new_join_attempts(
+    me: Identity, cluster: ClusterOptions, seeds: Seeds, known: KnownMembers
+) -> JoinAttempts:
     alone_at = trio.current_time() + (
         DNS_PEER_WAIT_STRICT_S if cluster.is_strict else DNS_PEER_WAIT_S
     )
-    return JoinAttempts(me.address, seeds, dns_settles_at=alone_at)
+    return JoinAttempts(me.address, seeds, dns_settles_at=alone_at, earlier_members=known.names)
 
 
 def _new_membership(

@@ -14,14 +14,15 @@ Spec: protocol/spec/replication.md, "Joining", R12; protocol/spec/membership.md,
 
 import math
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from types import MappingProxyType
 from typing import Final
 
 import structlog
 import trio
 
 from meshlb.config.values.kinds import DnsSeed
-from meshlb.model import Address
+from meshlb.model import Address, NodeName
 from meshlb.net.containment import run_once
 from meshlb.records import dataclass
 
@@ -135,9 +136,17 @@ class JoinAttempts:
 
     Attributes:
         seeds: the addresses at which to look now.
+        earlier_members: the members that earlier runs of this node have met, by their addresses.
     """
 
-    def __init__(self, me: Address, seeds: Seeds, *, dns_settles_at: float = math.inf) -> None:
+    def __init__(
+        self,
+        me: Address,
+        seeds: Seeds,
+        *,
+        dns_settles_at: float = math.inf,
+        earlier_members: Mapping[Address, NodeName] = MappingProxyType({}),
+    ) -> None:
         """Start with all addresses untried.
 
         Args:
@@ -146,6 +155,7 @@ class JoinAttempts:
             dns_settles_at: until this time, DNS names may still resolve to further members.
         """
         self._me = me
+        self.earlier_members = earlier_members
         self._dns_settles_at = dns_settles_at
         self._known = {me}
         """The addresses that have been seeds so far; `set_seeds` only marks others as untried."""

@@ -1,12 +1,21 @@
 """Nodes that start while others live, or all together: who is in sync, and who is a majority."""
 
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
 import trio
 import trio.testing
 
 from meshlb.cluster.pins.initial_sync import CONNECT_WAIT_S_MAX
 from meshlb.cluster.transport.links import DialFailure
-from meshlb.model import Address
+from meshlb.core.consensus.events import VotersProven
+from meshlb.model import Address, MemberState
+from meshlb.store.files import members_file
 from meshlb.wire.messages import Rank
+from meshlb.wire.seal import cluster_label
+from tests.fakes.swim import told
 from tests.peers.harness.ports import free_port
 from tests.runtime.cluster.kit import Node, cluster, key_of, proposal, until
 from tests.tasks import running_tasks
@@ -99,3 +108,28 @@ async def test_a_node_that_has_stood_still_does_not_take_the_silence_for_an_answ
         node.part.dispatcher.on_dial_failed(address, DialFailure.TIMED_OUT)  # The tick comes later.
         assert not node.is_synced
         await node.stop()
+
+
+@pytest.mark.parametrize(
+    "stranger",
+    [{"cluster": "staging"}, {"secrets": (b"x" * 32,)}, {"name": "a"}],
+    ids=["another cluster", "another secret", "the same name"],
+)
+@pytest.mark.parametrize("is_in_join", [False, True])
+async def test_the_only_voter_starts_whatever_runs_at_a_forgotten_members_address(
+    tmp_path: Path, stranger: dict[str, Any], is_in_join: bool
+) -> None:
+    async with running_tasks() as nursery:
+        other = Node(**{"name": "b"} | stranger)
+        await nursery.start(other.run)
+        await until(lambda: other.is_synced)
+        # Releases up to 0.9.0 leave a forgotten member in the file.
+        forgotten = replace(told("b", MemberState.ALIVE), address=other.address)
+        members_file(tmp_path, cluster_label("shop")).save([forgotten])
+
+        node = Node("a", data_dir=tmp_path, join=[other.address] if is_in_join else [])
+        await nursery.start(node.run)
+        await until(lambda: "refused by" in node.mesh.readiness()[1])
+        only_me = frozenset({node.mesh.name})
+        node.part.dispatcher.on_voters_changed(VotersProven(only_me, only_me))
+        await until(lambda: node.is_synced)

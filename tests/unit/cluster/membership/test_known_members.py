@@ -2,9 +2,10 @@
 
 from pathlib import Path
 
-from meshlb.cluster.membership.known_members import KnownMembers
+from meshlb.cluster.membership.known_members import KnownMembers, forgotten_addresses
+from meshlb.core.consensus.electorate import VOTERS_MAX
 from meshlb.core.membership.members import Member
-from meshlb.model import MemberState
+from meshlb.model import MemberState, NodeName
 from meshlb.store.files import members_file
 from meshlb.wire.seal import cluster_label
 from tests.fakes.swim import address_of, told
@@ -43,6 +44,26 @@ def test_the_last_live_member_keeps_the_addresses_of_its_former_peers(tmp_path: 
     members.save_if_changed([member("b", MemberState.DEAD)])
     members.save_if_changed([])
     assert known(tmp_path).addresses == (address_of("b"),)
+
+
+def test_a_forgotten_member_stays_known_only_while_join_leads_to_it(tmp_path: Path) -> None:
+    members = known(tmp_path)
+    only_me = [NodeName("a")]
+    in_join = [address_of("c")]
+    members.save_if_changed([member("b"), member("c")], seeds=in_join)
+    members.save_if_changed([member("b")], seeds=in_join)
+    members.save_if_changed([], voters=[*only_me, NodeName("b")], seeds=in_join)
+    assert known(tmp_path).addresses == (address_of("b"), address_of("c"))
+    members.save_if_changed([], voters=only_me, seeds=in_join)
+    assert forgotten_addresses(known(tmp_path).names, only_me) == {address_of("c")}
+    members.save_if_changed([], voters=only_me)
+    assert known(tmp_path).addresses == ()
+
+
+def test_a_member_without_a_vote_is_not_forgotten_if_not_all_members_vote() -> None:
+    names = {address_of("b"): NodeName("b")}
+    assert not forgotten_addresses(names, [])
+    assert not forgotten_addresses(names, [NodeName(f"v{n}") for n in range(VOTERS_MAX)])
 
 
 def test_a_damaged_file_keeps_no_node_from_starting(tmp_path: Path) -> None:
