@@ -890,6 +890,8 @@ class PoolView:
     clients: ClientsView | None = None
     has_rooms: bool = False
     """Whether one of its sticky rules is `shared`."""
+    fails_over: bool | None = None
+    """False if a sticky rule has `failover = false`. Releases up to 0.9.0 omit this field."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,6 +26,8 @@ from meshlb.config.credential_files import (
 )
 from meshlb.config.faults.origins import with_file
 from meshlb.config.schema import ClusterSettings, ListenerSettings, RouteSettings, Settings
+from meshlb.config.schema.pool import StickySettings
+from meshlb.config.values.kinds import BackendSource
 from meshlb.config.values.log_destinations import is_unlikely_file_name
 from meshlb.core.access.destinations import ANY
 from meshlb.core.affinity.key_kinds import KeyCarrier
@@ -83,6 +85,8 @@ def _warnings_for_merged_settings(settings: Settings) -> Iterator[str]:
     yield from _sticky_rules_on_added_headers(settings)
     yield from _cookie_rules_with_application_names(settings)
     yield from _learning_rules_without_group(settings)
+    yield from _claims_in_two_rules(settings)
+    yield from _no_failover_with_dns(settings)
     yield from _forbidden_tls_1_2(settings)
     yield from _lowered_security_level(settings)
     yield from _splits_before_login(settings)
@@ -318,6 +322,37 @@ def _learning_rules_without_group(settings: Settings) -> Iterator[str]:
                     " match with its `/`, and differs from the id that `learn` finds; put the id"
                     " in parentheses, as in '^/jobs/([^/]+)'"
                 )
+
+
+def _claims_in_two_rules(settings: Settings) -> Iterator[str]:
+    """Find rules that read the same claim in different places, and so give a user two pins."""
+    for name, pool in settings.pools.items():
+        first_rules: dict[str, tuple[int, StickySettings]] = {}
+        for index, rule in enumerate(pool.sticky):
+            if rule.jwt_claim is None:
+                continue
+            first_index, first = first_rules.setdefault(rule.jwt_claim, (index, rule))
+            # Rules that differ only in `regex` have the same keys, and so do all shared ones.
+            is_same_place = (rule.by, rule.name) == (first.by, first.name)
+            if not is_same_place and not (rule.shared and first.shared):
+                yield (
+                    f"pool.{name}.sticky[{index}].jwt_claim: sticky[{first_index}] reads this claim"
+                    " too, but each rule has its own pins, so a user may be at two backends; keep"
+                    " one rule and add a `cookie` rule, or give both rules `shared = true`"
+                )
+
+
+def _no_failover_with_dns(settings: Settings) -> Iterator[str]:
+    """Find `failover = false` in pools whose backends DNS can take away."""
+    for name, pool in settings.pools.items():
+        index = next((index for index, rule in enumerate(pool.sticky) if not rule.failover), None)
+        if index is not None and isinstance(pool.discover, BackendSource):
+            yield (
+                f"pool.{name}.sticky[{index}].failover = false: a backend that leaves DNS is"
+                " removed, and its sessions move; make sure that"
+                f" {pool.discover.name} also lists servers that are down, or list the backends in"
+                " place of `discover`"
+            )
 
 
 def _splits_before_login(settings: Settings) -> Iterator[str]:

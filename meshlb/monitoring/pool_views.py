@@ -152,8 +152,7 @@ class PoolViews:
                 # An unavailable pool is harmless if its routes split their clients among several
                 # pools, and the others serve them.
                 unserved=fault.sentence if fault and pool.name not in with_fallback else "",
-                has_rooms=pool.has_rooms,  # A room is a session whose key many clients share.
-                cookie_ttl_s=next((r.ttl_s for r in pool.rules if r.by is StickyBy.COOKIE), None),
+                **_sticky_fields(pool),
             )
 
         return tuple(map(view, pools))
@@ -234,6 +233,15 @@ def _state_reason(pool: Pool, backend: Backend) -> str:
     if backend.asks_for_drain and backend.healthy and not backend.reason:
         return ASKS_FOR_DRAIN
     return backend.reason
+
+
+def _sticky_fields(pool: Pool) -> dict[str, Any]:
+    """Return the fields of a `PoolView` that describe the pool's sticky rules."""
+    return {
+        "has_rooms": pool.has_rooms,  # A room is a session whose key many clients share.
+        "fails_over": all(rule.fails_over for rule in pool.rules),
+        "cookie_ttl_s": next((r.ttl_s for r in pool.rules if r.by is StickyBy.COOKIE), None),
+    }
 
 
 def _response_fields(stats: ResponseStatistics | None) -> dict[str, Any]:

@@ -44,6 +44,13 @@ class MoveReason(enum.StrEnum):
     UNREACHABLE = "unreachable"
 
 
+class FirstProtocol(enum.StrEnum):
+    """The protocol with which a TCP client begins, in a pool with an `mqtt` or `rdp` rule."""
+
+    EXPECTED = "expected_protocol"
+    OTHER = "other_protocol"
+
+
 @c_struct
 class SessionMeter:
     """The session counts of one pool in one process; a reload keeps them.
@@ -76,7 +83,7 @@ class SessionMeter:
         self.known = self.new_sessions = self.keyless = self.sample_count = 0
         self.sample_at = -math.inf if is_sticky else math.inf
         self._events = Counter[str]()
-        """The counts by the values of `MoveReason` and `IdOutcome`."""
+        """The counts by the values of `MoveReason`, `IdOutcome` and `FirstProtocol`."""
         self.quick_bursts_left = QUICK_BURSTS
 
     def sample_more(self) -> None:
@@ -112,8 +119,12 @@ class SessionMeter:
         """Count a response in which a sticky rule with `learn` has looked for a session id."""
         self._events[outcome.value] += 1
 
+    def count_protocol(self, protocol: FirstProtocol) -> None:
+        """Count a connection in whose first bytes a sticky rule has looked for a key."""
+        self._events[protocol.value] += 1
+
     def counts(self) -> dict[str, int]:
-        """Return the counts by `SESSION_KINDS`, `MoveReason` and `IdOutcome`.
+        """Return the counts by `SESSION_KINDS`, `MoveReason`, `IdOutcome` and `FirstProtocol`.
 
         The `SESSION_KINDS` are left out as long as all of them are zero.
         """

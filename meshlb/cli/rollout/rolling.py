@@ -4,6 +4,9 @@ Sticky sessions do not return to an emptied backend, so it may get too little tr
 Then it is given some sessions of the next backend, which have to move anyway. A backend that fails
 is put into maintenance, and `--rollback`, if given, restores the old release in reverse order.
 
+In a pool with `failover = false`, sessions wait for their backend instead. Only a failed release or
+a rollback moves them.
+
 The progress is saved in a `RolloutProgress`, so that an interrupted rollout can continue. There,
 `done` lists the backends that have passed, and `current` is the one for which the deploy or
 rollback command was started. `is_installed` says that this command has succeeded. `held` has the
@@ -65,6 +68,8 @@ class RollingDeployment:
         self._narrator = narrator
         self._pool = steering.pool
         self._selected = named
+        self._fails_over = steering.fails_over()
+        """Whether the pool's sessions may move; None if the node is too old to say."""
         self._moved_share = 0.0
         """The share of the next backend's sessions that has moved to the backend being watched."""
         self._next_move_at = 0.0
@@ -94,6 +99,15 @@ class RollingDeployment:
         # earlier run has left a backend out of service, or in the middle of its deployment.
         if pending and not self._progress.held and not self._progress.is_installed:
             self._steering.require_not_last(pending[0])
+        if self._fails_over is None:
+            self._narrator.warn(
+                "the node is too old to report `failover = false`, so all sessions will move"
+            )
+        elif not self._fails_over:
+            self._narrator.record_event(
+                f"pool {self._pool} has `failover = false`, so sessions wait for their backend;"
+                " only a failed release or a rollback moves them"
+            )
         return pending
 
     def run(self) -> str:
@@ -116,6 +130,11 @@ class RollingDeployment:
                 self._restore_undeployed()
         progress.plan = ""
         return f"the release is on {', '.join(progress.done)}"
+
+    @property
+    def _keeps_sessions(self) -> bool:
+        """Whether sessions stay at a backend during its deployment; in a rollback they move."""
+        return self._fails_over is False and not self._progress.failure
 
     def _pending(self) -> list[str]:
         """Return the backends left to deploy, in order.
@@ -150,6 +169,8 @@ class RollingDeployment:
         progress = self._progress
         standbys = self._steering.standbys
         next_backend = next((other for other in later if other not in standbys), "")
+        if self._keeps_sessions:
+            next_backend = ""  # Its sessions may not move to supply traffic.
         try:
             slowness_factor = self._install("deploy", name, done=progress.done)
             result, detail = self._enable_and_judge(
@@ -208,7 +229,12 @@ class RollingDeployment:
         # An interrupted run may have completed the command already.
         if not (progress.current == name and progress.is_installed):
             meter = TrafficMeter(steering.cluster, [self._pool])
-            steering.empty_backend(name, done=done, is_urgent=role == "rollback")
+            # A backend in maintenance has lost its sessions already.
+            is_in_maintenance = override_state(steering.checked_backend(name)) == "maintenance"
+            if self._keeps_sessions and not is_in_maintenance:
+                steering.hold_sessions(name)
+            else:
+                steering.empty_backend(name, done=done, is_urgent=role == "rollback")
             counts = meter.read()
             own_counts = counts.pop((self._pool, name), Tally())
             slowness_factor = handicap_of(own_counts, summed(counts.values()))
@@ -237,6 +263,8 @@ class RollingDeployment:
         old = [other for other in others if other not in self._progress.done] or others
         passed = [] if self._progress.failure else self._progress.done
         meter = TrafficMeter(steering.cluster, [self._pool])
+        # Clients that have waited for the backend reconnect at once, before the meter counts them.
+        returned = steering.checked_backend(name).cluster.tunnels if self._keeps_sessions else 0
         steering.set_state(name, "up")
         self._watch.until_healthy(self._pool, name)  # Maintenance has hidden whether it is down.
         self._maybe_bad.discard(name)
@@ -265,8 +293,8 @@ class RollingDeployment:
             if next_backend or not passed:
                 # Only in a rollback: the old release need not prove itself.
                 return bool(self._progress.failure)
-            # The release has passed elsewhere, and the last backend can get only new sessions,
-            # unless users move once more. Wait for more traffic only if it has had some.
+            # The release has passed elsewhere, and this backend can get only new sessions, unless
+            # users move who otherwise would not. Wait for more traffic only if it has had some.
             return is_time_up if served else not steering.checked_backend(name).cluster.in_flight
 
         return self._watch.judge(
@@ -278,6 +306,7 @@ class RollingDeployment:
             passed=[(self._pool, other) for other in passed],
             may_end_unjudged=may_end_unjudged,
             handicap=slowness_factor,
+            served_already=returned,
         )
 
     def _would_bring_traffic(self, next_backend: BackendView, has_traffic: bool) -> bool:

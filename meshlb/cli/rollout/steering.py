@@ -75,6 +75,10 @@ class PoolSteering:
         """Return the backends as they are now."""
         return self.cluster.backends(self.pool)
 
+    def fails_over(self) -> bool | None:
+        """Return False if the pool has `failover = false`; None if the node does not say."""
+        return self.cluster.pool(self.pool).fails_over
+
     def is_out_by_rollout(self, backend: BackendView) -> bool:
         """Return whether a rollout's override keeps `backend` out of service."""
         # The admin API calls an override `order`.
@@ -186,6 +190,17 @@ class PoolSteering:
             raise RolloutStopError(
                 "timeout", f"something is left at {describe_remainder(remainder)}"
             )
+
+    def hold_sessions(self, name: str) -> None:
+        """Drain a backend whose remaining sessions have to wait for it, by `failover = false`.
+
+        It stays draining, because maintenance would send them elsewhere.
+        """
+        remainder = self._until_empty(name, self.drain(name))
+        if remainder.missing:
+            raise RolloutStopError("unknown", describe_silent_nodes(remainder.missing))
+        if not remainder.empty:
+            self._narrator.record_event(f"{name}: its sessions stay, and wait for its return")
 
     def close_connections(self, name: str) -> None:
         """Send the clients of a backend in maintenance elsewhere; it need not become empty."""

@@ -229,6 +229,7 @@ class ReleaseWatch:
         passed: Collection[BackendKey] = (),
         may_end_unjudged: Callable[[int, bool], bool] = lambda served, is_over: False,
         handicap: float = 1.0,
+        served_already: int = 0,
     ) -> Comparison:
         """Compare the release until it has passed; raise `BadReleaseError` if it does not.
 
@@ -242,9 +243,10 @@ class ReleaseWatch:
             may_end_unjudged: returns whether the step may end with too little traffic, given the
                 number of clients served and whether its time is up.
             handicap: how many times slower than the others the new release's machine is anyway.
+            served_already: the clients that the new release has accepted before `meter` began.
         """
         started_at = time.monotonic()
-        new_periods = list[Tally]()
+        new_periods = [Tally(served=served_already)] if served_already else []
         old_periods = list[Tally]()
         self._counts_at_release |= {backend: meter.counts_at_start[backend] for backend in new}
         passed_counts = {

@@ -67,8 +67,9 @@ class Decision(Generic[B]):
     expiry has been postponed since.
     """
     other_keys: tuple[tuple[KeyRule, SessionKey], ...] = ()
-    """Further keys that the exchange uses, with their rules: a session id next to a cookie, or one
-    that the response has issued. Their pins are kept alive with that of `key`."""
+    """Further keys that the exchange uses, with their rules: a session id next to a cookie, one
+    that the response has issued, or the cookie at whose backend a token's claim begins. Their pins
+    are kept alive with that of `key`."""
     has_unknown_id: bool = False
     """Whether a rule with the option `learn` has ignored a key in the request, because no backend
     is known to have issued it. That may yet change, so the decision is not cached.

@@ -22,7 +22,12 @@ from meshlb.core.affinity.key_form import KeyForm, NameForm
 from meshlb.core.affinity.key_kinds import KINDS, KeyCarrier, KeyKind
 from meshlb.core.pins.pin import touch_gain_s, touch_interval_s
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.core.protocols.http.set_cookie import SetCookie, kept_cookies, parse_cookie_date
+from meshlb.core.protocols.http.set_cookie import (
+    SetCookie,
+    kept_cookies,
+    parse_cookie_date,
+    read_set_cookie,
+)
 from meshlb.model import SESSION_KEY_BYTES, KeySource, PoolName, SessionKey, StickyBy
 from meshlb.records import dataclass
 
@@ -211,6 +216,12 @@ def key_in_target(rule: KeyRule, target: bytes) -> bytes:
     """Return the raw key that `rule` finds in a request's `target`; empty if it finds none."""
     found = rule.pattern.match(target)
     return rule.form.key_in(found[1]) if found else b""
+
+
+def all_cookies_set(lines: bytes) -> list[SetCookie]:
+    """Return each cookie that a response's `lines` set, also one that a later line replaces."""
+    cookies = (read_set_cookie(field, now=None) for field in _set_cookie_fields(lines))
+    return [cookie for cookie in cookies if cookie is not None and not cookie.is_deletion]
 
 
 def issued_cookies(lines: bytes, now: float) -> list[SetCookie]:

@@ -49,6 +49,9 @@ _COOKIE: Final[StickyBy] = StickyBy.COOKIE
 _APP_COOKIE: Final[StickyBy] = StickyBy.APP_COOKIE
 """Module-level aliases, because looking up an enum member in its class costs ten times as much."""
 
+_RoutingRule = tuple[int, KeyRule, KeyRule | None]
+"""A rule's index in the order of trying, the rule, and its `FoundSession.cookie_rule`."""
+
 
 @dataclass(slots=True, eq=False)
 class FoundSession:
@@ -135,10 +138,9 @@ class SessionFinder:
 
         cookie_rules = dict(rules_of_first_visits(rules, has_non_http_clients=has_non_http_clients))
         routing = http_routing_rules(rules, has_non_http_clients=has_non_http_clients)
-        self._routing_rules = tuple(
+        self._routing_rules: tuple[_RoutingRule, ...] = tuple(
             (index, rule, cookie_rules.get(rule)) for index, rule in enumerate(routing)
         )
-        """(index, rule, `FoundSession.cookie_rule`) for each rule, in the order of trying."""
         self._soap_rule_index = next(
             (index for index, rule, _ in self._routing_rules if rule.by is StickyBy.SOAP), None
         )
@@ -193,8 +195,26 @@ class SessionFinder:
                 if (value := extract_key(rule, None, client)) is not None:
                     return self._session_of_value(rule, value, now)
             return None
+        return self._find_in_request(self._routing_rules, request, client, now)
 
-        for index, rule, cookie_rule in self._routing_rules:
+    def cookie_behind_claim(
+        self, session: FoundSession, request: RequestHead | None, now: float
+    ) -> FoundSession | None:
+        """Return the session of the cookie that comes with a token, if `session` is its claim.
+
+        A browser gets its token only when it logs in, and goes on sending some requests without it.
+        So the claim has to begin where the cookie is. A shared claim belongs to no one browser.
+        """
+        if not session.rule.jwt_claim or session.rule.is_shared or request is None:
+            return None
+        cookie_rules = [row for row in self._routing_rules if row[1].by in (_COOKIE, _APP_COOKIE)]
+        return self._find_in_request(cookie_rules, request, b"", now)
+
+    def _find_in_request(
+        self, rules: Sequence[_RoutingRule], request: RequestHead, client: bytes, now: float
+    ) -> FoundSession | None:
+        """Return the session that the first of `rules` with a key in `request` finds."""
+        for index, rule, cookie_rule in rules:
             if rule.by is _COOKIE:
                 values = (
                     _values_in_header(rule, request)

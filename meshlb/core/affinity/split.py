@@ -321,6 +321,8 @@ class Split(Generic[V]):
             return self._move(session, pool, failed)
 
         # The client has no session yet.
+        if sessions and sessions[0][0].found.rule.jwt_claim:
+            favoured = _pool_of_cookie(sessions, request, now) or favoured
         if favoured is not None and (favoured in failed or self.loses_sessions(favoured)):
             favoured = None
         if not sessions:  # It has no key either, so there is nothing to agree on.
@@ -494,6 +496,22 @@ def _locate_session(
     sealed_at = cookie.refreshed_at
     overdue_s = max(0.0, now - sealed_at - found.rule.ttl_s - found.rule.reseal_s)
     return PoolSession(found, began_at, cookie.backend, cookie.epoch, sealed_at, overdue_s)
+
+
+def _pool_of_cookie(
+    claims: Sequence[tuple[PoolSession, V]], request: RequestHead | None, now: float
+) -> V | None:
+    """Return the pool in which the cookie that comes with a token's claim has its session."""
+    sessions = [
+        (_locate_session(by_cookie, pool.chooser, request, now), pool)
+        for claim, pool in claims
+        if (by_cookie := pool.chooser.sessions.cookie_behind_claim(claim.found, request, now))
+    ]
+    active = _active_sessions(sorted(sessions, key=_session_sort_key))
+    usable = (
+        pool for at, pool in active if pool.chooser.can_serve_session(at.backend, at.pinned_at)
+    )
+    return next(usable, None)
 
 
 def _may_yield_to_ids(sessions: Sequence[tuple[PoolSession, V]]) -> bool:

@@ -1,8 +1,8 @@
 """Finds a session key in the first bytes of a TCP connection, for protocols whose client begins.
 
-A protocol is one `KeyReader`: a function from all bytes received so far to the key, to
-`NoKey.NONE`, or to `NoKey.YET`. Once it has given another answer than `NoKey.YET`, further bytes do
-not change that answer. So a client has the same key however the network divides its bytes.
+A protocol is one `KeyReader`: a function from all bytes received so far to the key, or to a
+`NoKey`. Once it has given another answer than `NoKey.YET`, further bytes do not change that answer.
+So a client has the same key however the network divides its bytes.
 
 A reader checks only what it needs in order to find the key. The backend judges the rest.
 """
@@ -23,7 +23,9 @@ class NoKey(enum.Enum):
     """Why a reader returns no key."""
 
     NONE = enum.auto()
-    """The bytes are of another protocol, or the client has not named itself."""
+    """The client speaks the protocol, but has not named itself."""
+    OTHER_PROTOCOL = enum.auto()
+    """The bytes begin another protocol, such as TLS."""
     YET = enum.auto()
     """More bytes are needed."""
     TOO_FAR = enum.auto()
@@ -42,13 +44,16 @@ class FoundKey(NamedTuple):
 
 def find_key(readers: Sequence[KeyReader], received: bytes) -> FoundKey | NoKey:
     """Return the key that the first of `readers` to recognise `received` finds, or why not."""
+    reason = NoKey.OTHER_PROTOCOL
     for reader in readers:
         answer = reader(received[:FIRST_BYTES_MAX])
         if isinstance(answer, bytes):
             return FoundKey(reader, answer)
         if answer is NoKey.YET:
             return NoKey.YET if len(received) < FIRST_BYTES_MAX else NoKey.TOO_FAR
-    return NoKey.NONE
+        if answer is NoKey.NONE:
+            reason = answer
+    return reason
 
 
 class KeyedClient(bytes):
@@ -104,7 +109,7 @@ def read_mqtt_client_id(received: bytes) -> bytes | NoKey:
     if not received:
         return NoKey.YET
     if received[0] != _CONNECT:
-        return NoKey.NONE
+        return NoKey.OTHER_PROTOCOL
     if isinstance(body := _after_length(received, 1), NoKey):
         return body
     name_at, packet_end = body
@@ -113,7 +118,7 @@ def read_mqtt_client_id(received: bytes) -> bytes | NoKey:
         if name.startswith(received[name_at : name_at + len(name)]):
             break
     else:
-        return NoKey.NONE
+        return NoKey.OTHER_PROTOCOL
     level_at = name_at + len(name)
     if len(received) <= level_at:
         return NoKey.YET
@@ -172,7 +177,7 @@ def read_rdp_user(received: bytes) -> bytes | NoKey:
     whole farm.
     """
     if not _TPKT_VERSION.startswith(received[:2]):
-        return NoKey.NONE
+        return NoKey.OTHER_PROTOCOL
     if len(received) <= _TPDU_TYPE_AT:
         return NoKey.YET
     packet_end = int.from_bytes(received[2:4])

@@ -18,11 +18,12 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.reports import BackendReports, Until
 from meshlb.core.affinity.json_ids import IdOutcome
 from meshlb.core.affinity.rule_check import NO_EVIDENCE_S, RuleCheck, RuleFault
+from meshlb.core.affinity.rule_order import first_bytes_readers
 from meshlb.core.affinity.samples import RuleFlaw, SessionSample
 from meshlb.model import BackendName, NodeName, PoolName
 from meshlb.monitoring.facts.response_statistics import WINDOW_S
 from meshlb.upstream.pool import Pool
-from meshlb.upstream.session_meter import SESSION_KINDS, MoveReason
+from meshlb.upstream.session_meter import SESSION_KINDS, FirstProtocol, MoveReason
 from meshlb.views import SessionsView
 from meshlb.wire.limits import NAME_BYTES_MAX
 from meshlb.wire.paging import paginate
@@ -32,6 +33,12 @@ CHECKED_POOLS_MAX: Final = 256
 """The most pools that have a `RuleCheck`, which takes up to 200 kB.
 
 Beyond that, the least recently sampled check without a fault is evicted.
+"""
+
+OTHER_PROTOCOL_MIN: Final = 10
+OTHER_PROTOCOL_FACTOR: Final = 9
+"""An `mqtt` or `rdp` rule does not work if this many recent connections begin with another
+protocol, and this many times as many as speak the rule's.
 """
 
 _COUNT_MAX: Final = 2**53
@@ -109,6 +116,24 @@ class SessionStatistics:
             for key, count in self._local_counts().items()
             if key.endswith(suffix)
         }
+
+    def other_protocols(self, pools: Iterable[Pool]) -> dict[Pool, int]:
+        """Return the recent connections of each pool whose clients rarely speak its protocol."""
+        pools = [pool for pool in pools if first_bytes_readers(pool.rules)]
+        if not pools:
+            return {}
+        totals = self._totals()
+        recent = self._local_counts()
+        found = {}
+        for pool in pools:
+            other = recent[f"{pool.name}/{FirstProtocol.OTHER}"]
+            expected_key = f"{pool.name}/{FirstProtocol.EXPECTED}"
+            # Devices stay connected for days, so for a while only port scanners may connect.
+            open_connections = sum(backend.load for backend in pool.backends.values())
+            expected = max(recent[expected_key], min(totals[expected_key], open_connections))
+            if other >= max(OTHER_PROTOCOL_MIN, OTHER_PROTOCOL_FACTOR * expected):
+                found[pool] = other
+        return found
 
     def _local_counts(self) -> Counter[str]:
         return self._totals() - self._snapshots[0][1]

@@ -33,6 +33,7 @@ from meshlb.monitoring.rules.internal_errors import bug_findings
 from meshlb.monitoring.rules.outages import outage_findings
 from meshlb.monitoring.rules.stickiness import (
     duplicate_id_findings,
+    other_protocol_findings,
     split_room_findings,
     stickiness_findings,
 )
@@ -135,6 +136,11 @@ RULES: Final = (
         wakes_witness=lambda member: member.absent.hosts(),
     ),
     Rule(from_live_node=lambda sources, _: stickiness_findings(sources.rule_checks.failing())),
+    Rule(
+        from_live_node=lambda sources, _: other_protocol_findings(
+            sources.sessions.other_protocols(sources.serving.plane.pools.values())
+        )
+    ),
     Rule(from_live_node=lambda sources, _: duplicate_id_findings(sources.sessions.duplicate_ids())),
     # A room is a session that many clients share. It is split if they are at several backends.
     Rule(

@@ -5,12 +5,15 @@ key many clients share, such as a document; it is split if its connections are a
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from meshlb.core.affinity.rule_check import RuleCheck
 from meshlb.core.affinity.samples import RuleFlaw
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
+
+if TYPE_CHECKING:  # A witness loads the rules, but has no pools.
+    from meshlb.upstream.pool import Pool
 
 _FLAW_DETAILS: Final = {
     RuleFlaw.WRONG_NAME: "backends set the cookie {cookie}, but the rule looks for {keys}",
@@ -43,6 +46,15 @@ NOT_STICKY: Final = {
     )
     for flaw in RuleFlaw
 }
+
+OTHER_PROTOCOL: Final = FindingType(
+    "stickiness",
+    WARNING,
+    "{pool}",
+    text="The sticky rule of pool {pool} does not work",
+    detail="the rule looks for {keys}, but nearly all connections ({count} at this node in the last"
+    " minutes) begin with TLS or another protocol; give the listener `tls`, or use `source-ip`",
+)
 
 DUPLICATE_IDS: Final = FindingType(
     "duplicate_ids",
@@ -101,6 +113,13 @@ def stickiness_findings(checks: Mapping[str, RuleCheck]) -> Iterator[Finding]:
         if check.fault is not None:
             keys = [_describe_key(rule) for rule in check.rules]
             yield NOT_STICKY[check.fault.flaw](pool=pool, cookie=check.fault.cookie, keys=keys)
+
+
+def other_protocol_findings(counts: Mapping["Pool", int]) -> Iterator[Finding]:
+    """Yield a finding for each pool whose `mqtt` or `rdp` rule cannot read what clients send."""
+    for pool, count in counts.items():
+        keys = [_describe_key(rule) for rule in pool.rules if rule.kind.read_first_bytes]
+        yield OTHER_PROTOCOL(pool=pool.name, keys=keys, count=count)
 
 
 def duplicate_id_findings(counts: Mapping[str, int]) -> Iterator[Finding]:

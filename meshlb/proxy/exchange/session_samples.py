@@ -8,7 +8,7 @@ had when the request arrived; it is empty if it had none.
 import time
 
 from meshlb.core.affinity.samples import SampledExchange
-from meshlb.core.affinity.session_key import issued_cookies
+from meshlb.core.affinity.session_key import all_cookies_set, issued_cookies
 from meshlb.model import KeySource
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.proxy.route_parts.host_path import host_of
@@ -31,9 +31,11 @@ def add_sample(state: RequestState, status: int, lines: bytes, sampled_at: float
         return
     cookies = issued_cookies(lines, state.table_now)
     taken_cookie = ""
-    for rule in pool.rules:
-        if any(pool.chooser.cookies.is_overwritten_by(rule, cookie) for cookie in cookies):
-            taken_cookie = rule.name
+    # In a session's first response, the load-balancer cookie replaces the application's.
+    for cookie in all_cookies_set(lines) if cookies else ():
+        for rule in pool.rules:
+            if pool.chooser.cookies.is_overwritten_by(rule, cookie):
+                taken_cookie = rule.name
     # A single backend cannot lose a session to another one, but it can lose its cookie.
     if len(pool.backends) < 2 and not (state.pinned_to or taken_cookie):
         return

@@ -24,6 +24,7 @@ from meshlb.proxy.listeners.handshakes import (
     Handshake,
     ListenerHandshakes,
 )
+from meshlb.upstream.session_meter import FirstProtocol
 
 
 class WaitOutcome(enum.StrEnum):
@@ -45,6 +46,8 @@ class FirstBytes(NamedTuple):
 
     received: bytes
     key: FoundKey | None
+    protocol: FirstProtocol | None
+    """Whether the client speaks the protocol of a rule; None if it has sent too little to say."""
 
 
 class FirstBytesHandshake(Handshake[FirstBytes]):
@@ -96,15 +99,19 @@ class FirstBytesHandshake(Handshake[FirstBytes]):
         self._received += piece
         answer = find_key(self._readers, self._received)
         if isinstance(answer, FoundKey):
-            self._pass_on(WaitOutcome.FOUND, answer)
+            self._pass_on(WaitOutcome.FOUND, FirstProtocol.EXPECTED, answer)
         elif answer is NoKey.NONE:
-            self._pass_on(WaitOutcome.ABSENT, None)
+            self._pass_on(WaitOutcome.ABSENT, FirstProtocol.EXPECTED)
+        elif answer is NoKey.OTHER_PROTOCOL:
+            self._pass_on(WaitOutcome.ABSENT, FirstProtocol.OTHER)
         elif answer is NoKey.TOO_FAR:
-            self._pass_on(WaitOutcome.TOO_FAR, None)
+            self._pass_on(WaitOutcome.TOO_FAR, FirstProtocol.EXPECTED)
 
-    def _pass_on(self, outcome: WaitOutcome, key: FoundKey | None) -> None:
+    def _pass_on(
+        self, outcome: WaitOutcome, protocol: FirstProtocol | None, key: FoundKey | None = None
+    ) -> None:
         self._context.listener_counters.connection_keys[outcome.value] += 1
-        self._finish(FirstBytes(self._received, key))
+        self._finish(FirstBytes(self._received, key, protocol))
 
     def fail(self, reason: str) -> None:
         """Pass the client on without a key after a time-out; otherwise disconnect it."""

@@ -289,6 +289,9 @@ class ProtocolChoice:
         def on_done(first_bytes: FirstBytes) -> None:
             if self._is_still_admitted(sock, client, began_at):
                 target = self._pools.target
+                if first_bytes.protocol is not None:
+                    for pool in target.pools if isinstance(target, Split) else (target,):
+                        pool.connector.meter.count_protocol(first_bytes.protocol)
                 sent = ServerNameResult(None, first_bytes.received)
                 self._start_tunnel(sock, client, address_pair, target, sent, key=first_bytes.key)
 

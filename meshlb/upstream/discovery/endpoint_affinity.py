@@ -193,6 +193,8 @@ class EndpointChooser:
         chosen = _choose_by_hash(candidates, key, decision.pin, decision.client_cookie)
         if not backend.has_many_endpoints:
             return chosen
+        if decision.rule.jwt_claim:
+            chosen = self._endpoint_of_cookie(decision, candidates, failed) or chosen
 
         if decision.forbids_failover:
             kept_pin = pin_until_grace_ends(
@@ -235,6 +237,19 @@ class EndpointChooser:
         return _pinned_endpoint(backend, agreed_pin, candidates, failed) or _unpinned_substitute(
             decision, chosen
         )
+
+    def _endpoint_of_cookie(
+        self,
+        decision: Decision[Backend],
+        candidates: Sequence[Endpoint],
+        failed: Collection[Backend],
+    ) -> Endpoint | None:
+        """Return the endpoint of the cookie at whose backend a token's claim begins, if any."""
+        assert decision.backend is not None
+        for _, key in decision.other_keys:
+            if (pin := self._table.look_up(endpoint_key(key), self._table_now())) is not None:
+                return _pinned_endpoint(decision.backend, pin, candidates, failed)
+        return None
 
     def _may_be_ahead_of_dns(self, pin: Pin) -> bool:
         """Return whether `pin` is so new that this node may have yet to learn of its address."""

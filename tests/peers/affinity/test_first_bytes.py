@@ -23,6 +23,7 @@ from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASES, with_bytecode
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret, replace_in_file
 from tests.peers.harness.mosquitto import NEW_SESSION, SESSION_PRESENT, mosquitto
+from tests.peers.harness.ports import free_port
 from tests.peers.harness.recipes import Recipe, two_servers
 from tests.peers.harness.upgrades import upgrade
 
@@ -244,3 +245,35 @@ def test_a_member_of_an_earlier_release_holds_the_pins_of_devices(
     reached = {packet: server_for(first.port, packet) for packet in packets}
     assert {packet: server_for(second.port, packet) for packet in reversed(packets)} == reached
     wait_until(lambda: len(older.pins()) == CLIENTS, "the older member has all pins")
+
+
+@WITH_AND_WITHOUT_WORKERS
+def test_a_finding_says_that_clients_begin_with_tls_but_not_that_they_lack_an_id(
+    start_node: StartNode, servers: list[Backend], workers: int
+) -> None:
+    def tables(node: Node) -> str:
+        return "".join(
+            f'[[listener]]\nname = "{pool}"\nbind = "127.0.0.1:{port}"\nprotocol = "tcp"\n'
+            f'pool = "{pool}"\n[pool.{pool}]\nsticky = [{MQTT[0]}]\n'
+            f'backend = [{{ name = "s1", address = "127.0.0.1:{servers[0].port}" }}]\n'
+            for pool, port in ports.items()
+        )
+
+    def reported() -> list[str]:
+        findings = json.loads(meshlb(node, "status", "--json").stdout)["findings"]
+        return [each["text"] for each in findings if "TLS or another protocol" in each["detail"]]
+
+    ports = {pool: free_port() for pool in ("nameless", "scanned", "encrypted")}
+    node = start_node(tables=tables, workers=workers)
+    with ExitStack() as stack:
+        for number in range(3):
+            device = stack.enter_context(connect(ports["scanned"]))
+            device.sendall(packet := mqtt_connect(f"meter-{number}"))
+            echoing_server(device, packet)
+        for _ in range(20):
+            server_for(ports["nameless"], mqtt_connect(""))
+            server_for(ports["scanned"], b"GET / HTTP/1.1\r\n\r\n")
+        for _ in range(20):
+            server_for(ports["encrypted"], b"\x16\x03\x01")
+        wait_until(lambda: bool(reported()), "a finding appears")
+        assert reported() == ["The sticky rule of pool encrypted does not work"]

@@ -181,6 +181,23 @@ def test_the_rollback_of_a_canary_frees_its_clients(site: Site) -> None:
     assert site.wait_until_served(session) in POOLS["blue"]
 
 
+def test_a_rollout_keeps_the_sessions_until_a_release_fails(site: Site) -> None:
+    sessions = {
+        name: [site.session_at(name), site.session_at(name, by_cookie=True)]
+        for name in POOLS["blue"]
+    }
+    rollout = ("rollout", "--pool", "blue", "--min-requests", "0", "--observe", "1s")
+    rollout += ("--drain", "0s", "--move", "1s", "--deploy")
+    done = meshlb(site.nodes[0], *rollout, "true")
+    assert done.returncode == 0, done
+    assert "only a failed release or a rollback moves them" in done.stdout + done.stderr
+    for name, its_sessions in sessions.items():
+        assert [site.answers(session) for session in its_sessions] == [{name}, {name}]
+
+    assert meshlb(site.nodes[0], *rollout, "false").returncode != 0
+    assert [site.wait_until_served(session) for session in sessions["s1"]] == ["s2", "s2"]
+
+
 def test_unpin_frees_one_client_and_the_removal_of_its_backend_all_others(site: Site) -> None:
     freed, other = site.session_at("s1"), site.session_at("s1")
     browser = site.session_at("s1", by_cookie=True)

@@ -102,8 +102,10 @@ class Trial:
             listeners[name] = {"name": name, "bind": f"127.0.0.1:{port}", "routes": []}
         listeners["ordered"]["first_route_wins"] = True
         listeners["tls"]["tls"] = {
-            "cert": str(files.cert), "key": str(files.key),
-            "client_ca": str(authority.ca), "client_verify": "optional",
+            "cert": str(files.cert),
+            "key": str(files.key),
+            "client_ca": str(authority.ca),
+            "client_verify": "optional",
         }
 
         for name, restriction in RESTRICTIONS.items():

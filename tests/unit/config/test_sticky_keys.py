@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config.advice import warnings
-from meshlb.config.loader import load
+from meshlb.config.loader import load, parse
 from meshlb.config.releases import unknown_options
 from tests.unit.config.samples import COOKIE, FORWARD, MINIMAL, UDP, advice, faults_of
 
@@ -140,3 +140,36 @@ def test_a_rule_on_first_bytes_that_no_client_reaches_gets_a_warning(
     found = [warning for warning in warnings(load(file)) if "pool.a" in warning]
     assert len(found) == len(expected), found
     assert all(part in warning for part, warning in zip(expected, found, strict=True))
+
+
+IN_HEADER = 'by = "header", name = "Authorization", jwt_claim = "sub"'
+IN_QUERY = 'by = "query", name = "access_token", jwt_claim = "sub"'
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_warned"),
+    [
+        (IN_HEADER, IN_QUERY, True),
+        (IN_HEADER, IN_QUERY.replace("sub", "tenant"), False),
+        (f"{IN_HEADER}, shared = true", f"{IN_QUERY}, shared = true", False),
+    ],
+)
+def test_one_claim_in_two_rules_gets_a_warning(first, second, is_warned) -> None:
+    found = advice("http", f"{{ {first} }}, {{ {second} }}")
+    assert ["may be at two backends" in warning for warning in found] == [True] * is_warned
+
+
+@pytest.mark.parametrize(
+    ("backends", "failover", "is_warned"),
+    [
+        ('discover = "dns:brokers.internal:1883"', "false", True),
+        ('discover = "srv:_mqtt._tcp.brokers.internal"', "false", True),
+        ('discover = "dns:brokers.internal:1883"', "true", False),
+        ('backend = [{ name = "s1", address = "broker.internal:1883" }]', "false", False),
+    ],
+)
+def test_no_failover_with_backends_from_dns_gets_a_warning(backends, failover, is_warned) -> None:
+    listener = '[[listener]]\nname = "a"\nbind = "127.0.0.1:1883"\nprotocol = "tcp"\npool = "a"\n'
+    pool = f'[pool.a]\n{backends}\nsticky = [{{ by = "mqtt", failover = {failover} }}]'
+    found = warnings(parse(listener + pool, directory=Path("/")))
+    assert ["leaves DNS" in warning for warning in found] == [True] * is_warned

@@ -77,6 +77,12 @@ async def test_a_taken_cookie_name_is_sampled_also_in_a_pool_with_one_backend(tm
         assert [sample.taken_cookie for sample in rig.plane.samples.take()] == ["shop"] * 3
 
 
+async def test_a_taken_cookie_name_is_sampled_also_if_our_cookie_replaces_it(tmp_path):
+    async with scripted(tmp_path, sticky='sticky = [{ by = "cookie", name = "shop" }]') as rig:
+        await rig.answered(get(b"/login"), b"", b"Set-Cookie: shop=a1b2c3; Path=/")
+        assert [sample.taken_cookie for sample in rig.plane.samples.take()] == ["shop"]
+
+
 async def test_each_tcp_connection_counts_once(tmp_path):
     async with scripted(tmp_path, protocol="tcp", sticky='sticky = [{ by = "source-ip" }]') as rig:
         for _ in range(4):

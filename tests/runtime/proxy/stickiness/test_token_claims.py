@@ -2,12 +2,13 @@
 
 import pytest
 
+from meshlb.model import BackendState
 from meshlb.native import is_compiled
 from tests.fakes.tokens import new_token
 from tests.runtime.proxy.fast_path.traffic import BY_PYTHON, by_python, exchange
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, ok
-from tests.runtime.proxy.rig import Rig, scripted
+from tests.runtime.proxy.rig import Rig, eventually, scripted
 
 RULE = 'by = "header", name = "Authorization", jwt_claim = "sub"'
 BY_CLAIM = f"sticky = [{{ {RULE} }}]"
@@ -124,3 +125,75 @@ async def test_an_operator_finds_a_session_by_its_claim_or_by_any_of_its_tokens(
         for text in ("ann", new_token(sub="ann"), f"Bearer {new_token(sub='ann')}"):
             (session,) = sessions.find_by_text(text.encode(), rig.table.now())
             assert session.pin.backend == "s1"
+
+
+TWO_POOLS = """
+[pool.other]
+sticky = [{{ {rule} }}, {{ by = "cookie" }}]
+health = {{ interval = "10m" }}
+[[pool.other.backend]]
+name = "s3"
+address = "127.0.0.1:{port}"
+"""
+
+
+async def browsers_that_log_in(rig: Rig, field: bytes, *, returns_first: bool = False):
+    """Return the backends that six browsers reach with their cookie, and then with a token too."""
+    recorders = {name: rig.record(name) for name in rig.origins}
+
+    async def visit(request: bytes):
+        before = {name: len(recorder.requests) for name, recorder in recorders.items()}
+        response = await rig.response_to(request)
+        (name,) = (name for name, count in before.items() if len(recorders[name].requests) > count)
+        return name, response
+
+    pages = [await visit(get(b"/", field)) for _ in range(6)]
+    with_token = {}
+    for user in (4, 0, 2, 5, 3, 1):  # The balancing must not happen to repeat its order.
+        cookie = b"Cookie: " + pages[user][1].cookie
+        if returns_first:
+            await visit(get(b"/", cookie, field))
+        with_token[user], _ = await visit(bearing(new_token(sub=user), cookie, field))
+    return [name for name, _ in pages], [with_token[user] for user in range(6)]
+
+
+@in_c_and_python
+@pytest.mark.parametrize("has_pin", [False, True])
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_a_claim_begins_at_the_backend_of_its_cookie_unless_it_is_shared(
+    tmp_path, field, has_pin, is_shared
+):
+    rules = f'sticky = [{{ {RULE}, shared = {str(is_shared).lower()} }}, {{ by = "cookie" }}]'
+    async with scripted(tmp_path, "s1", "s2", pool=rules) as rig:
+        by_cookie, by_token = await browsers_that_log_in(rig, field, returns_first=has_pin)
+        assert set(by_cookie) == {"s1", "s2"}
+        assert (by_token == by_cookie) is not is_shared
+
+
+@in_c_and_python
+async def test_a_claim_begins_in_the_pool_of_its_cookie(tmp_path, field):
+    rules = f'sticky = [{{ {RULE} }}, {{ by = "cookie" }}]'
+    async with scripted(tmp_path, "s1", "s2", pool=rules) as rig:
+        rig.add_backend("s3")
+        split = 'http"\nroutes = [{ split = { app = 50, other = 50 } }]\n'
+        other_pool = TWO_POOLS.format(rule=RULE, port=rig.origins["s3"].port)
+        await rig.reload(('http"\npool = "app"\n', split), more=other_pool)
+        await eventually(lambda: rig.backend("s3", "other").accepts_new)
+        by_cookie, by_token = await browsers_that_log_in(rig, field)
+        assert set(by_cookie) == {"s1", "s2", "s3"}
+        assert by_token == by_cookie
+
+
+@pytest.mark.parametrize(
+    ("state", "backend"), [(BackendState.DRAINING, "s1"), (BackendState.MAINTENANCE, "s2")]
+)
+async def test_a_claim_follows_an_applications_cookie_while_its_backend_serves_sessions(
+    tmp_path, state, backend
+):
+    rules = f'sticky = [{{ {RULE} }}, {{ by = "app-cookie", name = "id" }}]'
+    async with scripted(tmp_path, "s1", "s2", pool=rules) as rig:
+        await rig.answered(get(b"/login"), b"", b"Set-Cookie: id=a1b2c3", b"Connection: close")
+        rig.backend("s1").set_admin_state(state)
+        assert await backends_of(rig, bearing(new_token(sub="ann"), b"Cookie: id=a1b2c3")) == [
+            backend
+        ]

@@ -27,6 +27,7 @@ def test_backends_that_only_a_panic_keeps_up_come_before_the_healthy_one():
         backends=lambda: known,
         is_out_by_operator=lambda backend: False,
         require_not_last=lambda name: None,
+        fails_over=lambda: True,
     )
     journal = SimpleNamespace(progress=RolloutProgress())
     assert RollingDeployment(steering, None, None, journal, None, ()).plan() == ["s2", "s3", "s1"]

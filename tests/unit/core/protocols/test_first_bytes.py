@@ -59,13 +59,9 @@ WITHOUT_KEY = {
     "an empty id": mqtt_connect("", password=b"secret"),
     "an empty id in MQTT 5": mqtt_connect("", 5),
     "a later MQTT": mqtt_connect("meter-7", 6),
-    "another name than MQTT": b"\x10\x20\x00\x04AM",
     "a length of five bytes": b"\x10\xff\xff\xff\xff",
     "an id beyond its packet": b"\x10\x0d\x00\x04MQTT\x04\x00\x00\x00\x00\x05abcde",
     "properties beyond their packet": b"\x10\x0d\x00\x04MQTT\x05\x00\x00\x00\x7f",
-    "a PUBLISH": b"\x30",
-    "HTTP": b"G",
-    "TLS": b"\x16",
     "RDP without a name": rdp_request(),
     "RDP without negotiation": bytes.fromhex("0300000b06e00000000000"),
     "an empty name": rdp_request(line="Cookie: mstshash="),
@@ -89,6 +85,11 @@ def test_a_key_is_found_as_soon_as_it_is_complete(packet: bytes, key: bytes) -> 
 @pytest.mark.parametrize("sent", WITHOUT_KEY.values(), ids=WITHOUT_KEY)
 def test_a_client_without_a_key_is_not_kept_waiting(sent: bytes) -> None:
     assert find_key(READERS, sent) is NoKey.NONE
+
+
+@pytest.mark.parametrize("sent", [b"\x16", b"G", b"\x30", b"\x10\x20\x00\x04AM", b"\x03\x01"])
+def test_another_protocol_is_told_from_a_missing_name(sent: bytes) -> None:
+    assert find_key(READERS, sent) is NoKey.OTHER_PROTOCOL
 
 
 def test_the_packets_of_other_tests_are_those_of_freerdp() -> None:

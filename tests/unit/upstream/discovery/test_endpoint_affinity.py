@@ -278,3 +278,12 @@ async def test_without_failover_a_session_leaves_its_address_only_when_dns_drops
 
     node.lead(other_ip)
     assert (await node.chooser.find(decision, ())).ip == other_ip
+
+
+async def test_a_claim_begins_at_the_address_of_the_cookie_that_comes_with_it() -> None:
+    node = Node(DictTable(), A, B, C)
+    by_claim = KeyRule(by=StickyBy.HEADER, name="Authorization", ttl_s=3600.0, jwt_claim="sub")
+    for number, address_of_cookie in enumerate(await node.places()):
+        cookie_keys = ((RULE, node.decision(number).key),)
+        decision = replace(node.decision(1_000 + number), rule=by_claim, other_keys=cookie_keys)
+        assert (await node.chooser.find(decision, ())).ip == address_of_cookie
