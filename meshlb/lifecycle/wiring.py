@@ -674,6 +674,7 @@ class Node:
             spawner=self.parts.worker_spawner,
         )
         plane = self._new_plane(workers.role)
+        plane.proxy_habits.adopt(self.parts.state.proxy_habits)
         self.parts.kubernetes.attach_discoverer(plane.backend_watch.discoverer)
         return Serving(plane, workers)
 
@@ -1040,6 +1041,7 @@ class Node:
             pinged=[*self._sensors.pings.ever_worked],
             backends=self.serving.plane.backend_watch.pack(),
             admitted=self.serving.limits.bucket_levels(),
+            proxy_habits=self.serving.plane.proxy_habits.pack(),
             redis=self.redis.state(),
             reloads=(self.reloader.succeeded, self.reloader.failed),
             revoked=[*self.reloader.credentials.revoked],

@@ -29,6 +29,7 @@ from meshlb.workers.messages import (
     EarlierConnections,
     FindLongRequests,
     KeepConnections,
+    KnownProxies,
     MergeRoomNames,
     OverrideSplits,
     SampleMore,
@@ -52,6 +53,7 @@ Notice = (
     | MergeRoomNames
     | CookieClock
     | SampleMore
+    | KnownProxies
 )
 """The messages that take effect at once, and get no answer."""
 
@@ -77,6 +79,8 @@ def apply_notice(plane: DataPlane, notice: Notice) -> None:
             plane.rate_limits.set_sharing(part=limit_fraction, processes=processes, owed_s=owed_s)
         case Admitted(payload, is_total):
             plane.rate_limits.receive(payload, trio.current_time(), is_total=is_total)
+        case KnownProxies(habits):
+            plane.proxy_habits.adopt(habits)
         case CloseAfterResponse():
             address_draining.close_after_response(plane)
         case KeepConnections():

@@ -20,6 +20,7 @@ from meshlb.core.affinity.samples import SessionSample
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.pins.pin import Pin, Proposal
+from meshlb.core.protocols.http.proxy_habits import PackedHabit, Sighting
 from meshlb.errors import WireError, WorkerError
 from meshlb.logs.bugs import Bug
 from meshlb.model import BackendId, BackendName, BackendState, PoolName, SessionKey
@@ -423,6 +424,18 @@ class Admitted(NamedTuple):
     """Whether the counts are whole bucket levels instead of increments."""
 
 
+class ProxySightings(NamedTuple):
+    """What a worker has seen of the forwarding headers that trusted proxies write."""
+
+    sightings: tuple[Sighting, ...]
+
+
+class KnownProxies(NamedTuple):
+    """What the main process has concluded from the `ProxySightings` of all workers."""
+
+    habits: tuple[PackedHabit, ...]
+
+
 class CounterReport(NamedTuple):
     """The worker's counters since its start, see `meshlb.counters.WorkerCounters.pack`."""
 
@@ -504,6 +517,8 @@ Message = (
     | BugReport
     | ReportRooms
     | SampleMore
+    | ProxySightings
+    | KnownProxies
 )
 
 EssentialMessage = (
@@ -529,7 +544,13 @@ a report makes the supervisor send all states again.
 """
 
 SupervisorMessage = (
-    Accepting | Admitted | ConnectFailed | IdentifyBackend | SampleReport | RoomReport
+    Accepting
+    | Admitted
+    | ConnectFailed
+    | IdentifyBackend
+    | SampleReport
+    | RoomReport
+    | ProxySightings
 )
 """The messages that a `WorkerSlot` passes on to the supervisor."""
 

@@ -330,7 +330,8 @@ class ListenerSettings(DeclaredTable):
 
     A proxy that writes only one of `X-Forwarded-For` and `Forwarded` may pass on the other one
     unchecked. If the two name different clients, meshlb uses the header that it has seen this proxy
-    send alone.
+    send alone lately. Until then, or if the proxy writes a word such as `unknown`, [the client is
+    not known](security.md#clients-that-a-proxy-does-not-name), and has the address `0.0.0.0`.
     """
 
     abort_on_close: Annotated[bool, FLAG] = option_for(

@@ -68,6 +68,8 @@ class NodeState(NamedTuple):
     """The kind and digest of each revoked credential; a tool may delete their record on disk."""
     used_addresses: Sequence[str] = ()
     """The floating addresses at which this node may have connections, even after a lapsed lease."""
+    proxy_habits: Sequence[Sequence[Any]] = ()
+    """Which forwarding header each trusted proxy writes; see `ProxyHabits.pack`."""
 
     def members_on_clock(self, now: float) -> dict[NodeName, float]:
         """Return `members` with their times converted to another clock, which now shows `now`."""

@@ -363,7 +363,8 @@ class AccessPolicy:
             if credentials.tls is None
             else credentials.tls.identify_client(credentials.client)
         )
-        return request, self._context.forwarding.facts(peer, request, secure=credentials.secure)
+        forwarding = self._context.forwarding
+        return request, forwarding.facts(peer, request, secure=credentials.secure, is_new=False)
 
     def _check_request(self, credentials: ClientCredentials) -> bool | PasswordCheck:
         """Return whether the request is admitted, or the password check that has to come first."""

@@ -17,6 +17,7 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.core.protocols.http.forwarded import Forwarding
+from meshlb.core.protocols.http.proxy_habits import ProxyHabits
 from meshlb.counters import ListenerCounters, ProxyCounters
 from meshlb.errors import DownstreamError
 from meshlb.model import Address, SessionKey
@@ -90,6 +91,7 @@ class ListenerContext:
     recorder: RequestRecorder
 
     __slots__ = (
+        "_proxy_habits",
         "buffers",
         "cache",
         "certificate_expiries",
@@ -126,6 +128,7 @@ class ListenerContext:
         table_ahead_s: float,
         counters: ProxyCounters,
         buffers: BufferLimits,
+        proxy_habits: ProxyHabits,
         share_of: Callable[[int], int],
     ) -> None:
         """Start without clients. Call `apply` next.
@@ -139,6 +142,7 @@ class ListenerContext:
         self.nursery = nursery
         self.counters = counters
         self.buffers = buffers
+        self._proxy_habits = proxy_habits
         self.stick_table = table
         self.table_ahead_s = table_ahead_s
         self.listener_counters = listener_counters = counters.listeners.setdefault(
@@ -182,7 +186,9 @@ class ListenerContext:
         if not (cache_stays_valid and self.heads.drops_cookies_of(pools)):
             self._leave_fast_path()
         if not cache_stays_valid:
-            self.forwarding = Forwarding(settings.trusted_proxies)
+            self.forwarding = Forwarding(
+                settings.trusted_proxies, self._proxy_habits, settings.name
+            )
 
         self.settings = settings
         self.routes = pools.routes
@@ -391,7 +397,7 @@ class ListenerContext:
             with suppress(DownstreamError):  # A reload may have lowered the limits of heads.
                 request = self.heads.parser.parse(credentials.head)
                 client_facts = self.forwarding.facts(
-                    credentials.client, request, secure=credentials.secure
+                    credentials.client, request, secure=credentials.secure, is_new=False
                 )
                 line = line._replace(
                     client=client_facts.address.decode(),

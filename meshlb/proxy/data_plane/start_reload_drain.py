@@ -19,6 +19,7 @@ The plane ends with `drain` when the node leaves. A hot upgrade calls `pause_tab
 `stand_down` if the new process takes over, or `use_table` if it fails.
 """
 
+import math
 import socket
 import sys
 import threading
@@ -39,6 +40,7 @@ from meshlb.core.affinity.table import StickTable
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.load.rate_limits import Limits
 from meshlb.core.pins.pin import Proposal
+from meshlb.core.protocols.http.proxy_habits import ProxyHabits
 from meshlb.counters import ProxyCounters
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import Address, BackendName, PoolName, StreamAction
@@ -111,6 +113,7 @@ class DataPlane:
         backend_closing: closes the tunnels to a drained backend.
         backend_watch: resolves the names of backends, and follows their health.
         rate_limits: the rate limits of routes and listeners, which count clients' requests.
+        proxy_habits: which forwarding header each trusted proxy writes.
         splits: the state of the routes that divide new sessions between pools by weight: the
             overrides of their weights, and the counts of their picks.
         round_robin_offset: the index of this node's first process among all processes of the
@@ -152,6 +155,7 @@ class DataPlane:
         self._inherited_sockets = dict(sockets)
         self._counters = ProxyCounters()
         self.rate_limits = Limits()
+        self.proxy_habits = ProxyHabits(lambda: reactor.now, self._forget_identified_clients)
         self.round_robin_offset = 0
         # This wrapper passes calls on to `table`, or queues them while an upgrade has closed it.
         self.stick_table = PinsDuringUpgrade(table, table_now)
@@ -165,6 +169,7 @@ class DataPlane:
             access_logs=self._access_logs,
             tracers=Tracers(self._counters),
             buffers=BufferLimits(settings.node.buffers, self._counters.buffers, role.buffer_usage),
+            proxy_habits=self.proxy_habits,
             role=role,
             table=self.stick_table,
             table_now=self.stick_table.now,
@@ -185,6 +190,12 @@ class DataPlane:
 
     def _clients_by_listener(self) -> list[ListenerClients]:
         return [listener.clients for listener in self.listeners]
+
+    def _forget_identified_clients(self, listener_name: str) -> None:
+        """Have the C code ask again who the clients behind a listener's proxies are."""
+        for listener in self.stream_listeners:
+            if listener.name == listener_name:
+                listener.context.cache.decisions.callback_results.shrink(math.inf)
 
     @property
     def tunnels(self) -> Tunnels:

@@ -12,7 +12,7 @@ from meshlb.bounded import BriefCache
 from meshlb.core.access.networks import Networks
 from meshlb.core.expressions import Expression, expression_of
 from meshlb.core.protocols.http import path_patterns
-from meshlb.core.protocols.http.forwarded import parse_address
+from meshlb.core.protocols.http.forwarded import UNKNOWN_CLIENT, parse_address
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.certificate_patterns import normalise_certificate_pattern
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
@@ -20,6 +20,8 @@ from meshlb.proxy.filters.cors import Cors
 
 CLIENTS_MAX: Final = 65_536
 """The most clients for which a route caches its network check; a full cache is emptied."""
+
+_EVERY_ADDRESS: Final = "0.0.0.0/0"
 
 NamedPatterns = Iterable[tuple[str, str]]
 """Pairs of a name, such as that of a header field, and the pattern or regex for its value."""
@@ -309,7 +311,7 @@ class RouteConditions:
             return "method"
         if self.scheme is not None and (self.scheme == "https") is not secure:
             return "scheme"
-        if not self.allows_client(client):
+        if not (self._allows_unknown if client == UNKNOWN_CLIENT else self.allows_client(client)):
             return "from"
         if self.field_conditions and not self.field_conditions.are_met_by(request, client):
             return (
@@ -330,6 +332,15 @@ class RouteConditions:
                 client, self._check_networks(client), CLIENTS_MAX
             )
         return is_allowed
+
+    @property
+    def _allows_unknown(self) -> bool:
+        """Whether the route's networks allow a client whose address is not known.
+
+        It is not in a list merely because that has `0.0.0.0/8`, as lists of local networks may.
+        """
+        is_listed = not self.allowed_networks or _EVERY_ADDRESS in self.allowed_networks
+        return is_listed and _EVERY_ADDRESS not in self.excluded_networks
 
     def _check_networks(self, client: bytes) -> bool:
         address = parse_address(client)

@@ -6,8 +6,9 @@ client is 10.0.0.5. The request parser has already taken these headers out of th
 
 A proxy writes either `X-Forwarded-For` or `Forwarded` (RFC 7239), seldom both, and passes the other
 header on as its client sent it. So if both are present and name different clients, one may be
-forged. We then use the header that this proxy has sent alone in other requests; until that is
-known, we use neither.
+forged. We then use the header that this proxy has sent alone in other requests; see `proxy_habits`.
+Until that is known, the client is `UNKNOWN_CLIENT`, as it is if a proxy writes `unknown`. It must
+not pass for its proxy, whose address is usually one that access rules admit.
 
 `Forwarded` is a comma-separated list of elements such as `for=192.0.2.1;proto=https`. It is read
 from its end, because the nearest proxy has written the last element. The syntax is that of RFC 7239
@@ -24,9 +25,10 @@ from dataclasses import field
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
-from meshlb.bounded import BriefCache, cache
+from meshlb.bounded import BriefCache
 from meshlb.core.access.networks import Networks
 from meshlb.core.protocols.http.fields import TOKEN_CHAR, field_value, hyphenated
+from meshlb.core.protocols.http.proxy_habits import ProxyHabits
 from meshlb.core.protocols.http.request import RequestHead, is_host
 from meshlb.core.protocols.tls.client_identity import TlsClient
 from meshlb.records import dataclass
@@ -35,6 +37,13 @@ Ip = IPv4Address | IPv6Address
 
 CLIENTS_MAX: Final = 8_192
 """The maximum number of addresses in each cache; a full cache is emptied."""
+
+UNKNOWN_CLIENT: Final = b"0.0.0.0"
+"""The address of a client that its proxy has not named beyond doubt.
+
+Backends get it too. If they got no address, or a word such as `unknown`, nginx and others would
+fall back on the address of a proxy.
+"""
 
 _X_FORWARDED_FOR: Final = b"x-forwarded-for"
 _FORWARDED: Final = b"forwarded"
@@ -78,7 +87,8 @@ class ReportedClient:
     """The client of a request according to either `X-Forwarded-For` or `Forwarded`.
 
     Attributes:
-        hops: the addresses in the header that can be believed, starting with the client's.
+        hops: the addresses in the header that can be believed, starting with the client's. That is
+            `UNKNOWN_CLIENT` in place of an item that is not an address.
         has_untrusted_hop: whether the search, from right to left, has ended at an untrusted hop, or
             at an item that is not an address. False if the header names only trusted proxies.
         proto: the protocol that the client speaks; None if no proxy reports it.
@@ -90,6 +100,16 @@ class ReportedClient:
     proto: bytes | None = None
     host: bytes | None = None
 
+    @classmethod
+    def unknown(cls) -> "ReportedClient":
+        """Return a client of which nothing can be believed."""
+        return cls([UNKNOWN_CLIENT], has_untrusted_hop=True)
+
+    @property
+    def is_unknown(self) -> bool:
+        """Whether there is a client behind the proxies, but its address is not known."""
+        return self.hops[:1] == [UNKNOWN_CLIENT]
+
 
 class ClientFacts(NamedTuple):
     """The client of a request, as routes, access and sticky rules, placeholders and logs see it.
@@ -98,8 +118,9 @@ class ClientFacts(NamedTuple):
     """
 
     address: bytes
-    """The address of the original client; see `Forwarding.origin`. It is a `TlsClient` (a subclass
-    of bytes) if the connection was asked for a client certificate.
+    """The address of the original client: the last hop that is not a trusted proxy, or
+    `UNKNOWN_CLIENT`. It is a `TlsClient` (a subclass of bytes) if the connection was asked for a
+    client certificate.
     """
     secure: bool
     """Whether the original client uses TLS."""
@@ -112,31 +133,40 @@ class ClientFacts(NamedTuple):
 class Forwarding:
     """Determines the original client of each request on one listener."""
 
-    def __init__(self, trusted: Iterable[str] = ()) -> None:
-        """Believe the forwarding headers of proxies in the networks `trusted`."""
+    def __init__(self, trusted: Iterable[str], habits: ProxyHabits, listener: str) -> None:
+        """Believe the forwarding headers of proxies in the networks `trusted`.
+
+        What is learnt of these proxies is kept in `habits`, under the name of the `listener`.
+        """
+        self._habits = habits
+        self._listener = listener
         self._trusted = Networks.of(trusted)
         self._direct_clients: BriefCache[tuple[bytes, bytes, bool], ClientFacts] = BriefCache()
         """A cache for clients that are not trusted proxies, by (address, host, uses TLS)."""
         self._trust_cache: BriefCache[bytes, bool] = BriefCache()
-        self._header_written_by: dict[bytes, bytes] = {}
-        """For each proxy's address, the header that it has sent without the other:
-        `x-forwarded-for` or `forwarded`. It is empty if the proxy has sent each of them alone.
-        """
 
-    def facts(self, peer: bytes, request: RequestHead, *, secure: bool = False) -> ClientFacts:
+    def facts(
+        self, peer: bytes, request: RequestHead, *, secure: bool = False, is_new: bool = True
+    ) -> ClientFacts:
         """Return the original client of `request`, and the forwarding headers for the backend.
 
         Args:
             peer: the address at the other end of the connection, as text.
             secure: whether the connection uses TLS.
+            is_new: False for the recorded request of an open connection, which does not show what
+                its proxy writes today.
         """
         if self._trusted and self.is_trusted(peer):
-            headers, reported_client = self._read_headers(peer, request)
-            secure = _is_secure(headers, reported_client, request, secure)
             if not request.forwarding_headers:
+                # The request is the proxy's own, such as a health check.
+                secure = _is_secure({}, ReportedClient(), request, secure)
                 return ClientFacts(peer, secure, _direct_lines(peer, request.host, secure), True)
+            headers, reported_client = self._read_client(
+                peer, dict(request.forwarding_headers), is_new=is_new
+            )
+            secure = _is_secure(headers, reported_client, request, secure)
             lines = _relayed_lines(peer, request, headers, reported_client, secure)
-            origin = self.origin(peer, request)
+            origin = reported_client.hops[0] if reported_client.hops else peer
             # A `TlsClient` is an address that also carries the connection's certificate; keep that.
             address = peer.with_address(origin) if type(peer) is TlsClient else origin
             return ClientFacts(address, secure, lines, True)
@@ -161,34 +191,12 @@ class Forwarding:
             is_trusted = self._trust_cache.keep(client, self._look_up_trust(client), CLIENTS_MAX)
         return is_trusted
 
-    def origin(self, peer: bytes, request: RequestHead) -> bytes:
-        """Return the address of the original client: the last hop that is not a trusted proxy.
-
-        `peer` is the address at the other end of the connection. If an item of the header is not
-        an address, the result is the proxy that wrote that item.
-        """
-        if not request.forwarding_headers or not self.is_trusted(peer):
-            return peer
-        _, reported = self._read_client(peer, dict(request.forwarding_headers))
-        hops = reported.hops
-        return hops[0] if hops else peer
-
     def _look_up_trust(self, client: bytes) -> bool:
         address = parse_address(client)
         return address is not None and self._trusted.has(address)
 
-    def _read_headers(
-        self, proxy: bytes, request: RequestHead
-    ) -> tuple[dict[bytes, bytes], ReportedClient | None]:
-        """Return the forwarding headers by name, and the client that they report.
-
-        The client is parsed only if there is a `Forwarded` header, and is None otherwise.
-        """
-        headers = dict(request.forwarding_headers)
-        return self._read_client(proxy, headers) if _FORWARDED in headers else (headers, None)
-
     def _read_client(
-        self, proxy: bytes, headers: dict[bytes, bytes]
+        self, proxy: bytes, headers: dict[bytes, bytes], *, is_new: bool
     ) -> tuple[dict[bytes, bytes], ReportedClient]:
         """Return those of the forwarding headers that can be believed, and the client they report.
 
@@ -196,20 +204,26 @@ class Forwarding:
         """
         xff_value = headers.get(_X_FORWARDED_FOR)
         forwarded_value = headers.get(_FORWARDED)
+        from_xff = self._read_x_forwarded_for(xff_value or b"")
         if forwarded_value is None:
-            if xff_value is not None:
-                self._record_sole_header(proxy, _X_FORWARDED_FOR)
-            return headers, self._read_x_forwarded_for(xff_value or b"")
+            # A request of another trusted proxy, such as its health check, teaches nothing: for its
+            # clients, that proxy may write the other header.
+            if is_new and from_xff.has_untrusted_hop:
+                self._habits.observe(self._listener, proxy, _X_FORWARDED_FOR)
+            return headers, from_xff
+        from_forwarded = self._read_forwarded(forwarded_value)
         if xff_value is None:
-            self._record_sole_header(proxy, _FORWARDED)
-            return headers, self._read_forwarded(forwarded_value)
+            if is_new and from_forwarded.has_untrusted_hop:
+                self._habits.observe(self._listener, proxy, _FORWARDED)
+            if not from_forwarded.hops and _ends_in_malformed_element(forwarded_value):
+                return headers, ReportedClient.unknown()
+            return headers, from_forwarded
 
         # Both headers are present, and the proxy may have passed one of them on unchecked.
-        from_xff = self._read_x_forwarded_for(xff_value)
-        from_forwarded = self._read_forwarded(forwarded_value)
         if from_forwarded.has_untrusted_hop and not from_xff.has_untrusted_hop:
-            # `X-Forwarded-For` names only trusted proxies, so it contradicts nothing.
-            return headers, from_forwarded
+            # `X-Forwarded-For` names only trusted proxies, so it contradicts nothing. Replace it,
+            # or the backend would take one of them for the client.
+            return {**headers, _X_FORWARDED_FOR: b", ".join(from_forwarded.hops)}, from_forwarded
         if not from_forwarded.has_untrusted_hop or from_xff.hops[:1] == from_forwarded.hops[:1]:
             # `Forwarded` names no other client. Take its protocol but not its host: if the proxy
             # writes only `X-Forwarded-For`, that host comes from the client.
@@ -217,23 +231,13 @@ class Forwarding:
             return headers, from_xff
 
         # They name different clients. Keep only the header that this proxy is known to write.
-        known_header = self._header_written_by.get(proxy)
-        others = {
-            name: headers[name] for name in headers if name not in (_X_FORWARDED_FOR, _FORWARDED)
-        }
+        known_header = self._habits.header_of(self._listener, proxy)
+        others = _other_headers(headers)
         if known_header == _X_FORWARDED_FOR:
             return {_X_FORWARDED_FOR: xff_value, **others}, from_xff
         if known_header == _FORWARDED:
             return {_FORWARDED: forwarded_value, **others}, from_forwarded
-        return others, ReportedClient()
-
-    def _record_sole_header(self, proxy: bytes, name: bytes) -> None:
-        """Record that `proxy` has sent the header `name` without the other one."""
-        known_header = self._header_written_by.get(proxy)
-        if known_header is None:
-            cache(self._header_written_by, proxy, name, CLIENTS_MAX)
-        elif known_header != name:
-            self._header_written_by[proxy] = b""
+        return headers, ReportedClient.unknown()
 
     def _read_x_forwarded_for(self, xff_value: bytes) -> ReportedClient:
         """Read `X-Forwarded-For` from right to left, up to the first untrusted hop."""
@@ -265,42 +269,50 @@ class Forwarding:
         the hop before it.
         """
         address = _address_of(node)
-        if address is not None:
-            hop = str(address).encode()
-            reported_client.hops.insert(0, hop)
-            if self.is_trusted(hop):
-                return False
+        hop = UNKNOWN_CLIENT if address is None else str(address).encode()
+        reported_client.hops.insert(0, hop)
+        if address is not None and self.is_trusted(hop):
+            return False
         reported_client.has_untrusted_hop = True
         return True
+
+
+def _other_headers(headers: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    """Return the forwarding headers that do not name the client."""
+    return {name: headers[name] for name in headers if name not in (_X_FORWARDED_FOR, _FORWARDED)}
 
 
 def _relayed_lines(
     proxy: bytes,
     request: RequestHead,
     headers: dict[bytes, bytes],
-    reported_client: ReportedClient | None,
+    reported_client: ReportedClient,
     secure: bool,
 ) -> bytes:
     """Return the forwarding headers from the trusted `proxy`, with its address appended."""
-    lines = []
-    xff_value = headers.get(_X_FORWARDED_FOR)
-    forwarded_value = headers.get(_FORWARDED)
-    if xff_value is None:
-        # Translate the hops of `Forwarded`, if any, into `X-Forwarded-For`.
-        xff_value = b", ".join(reported_client.hops) if reported_client is not None else b""
-    lines.append((_X_FORWARDED_FOR, xff_value + b", " + proxy if xff_value else proxy))
-    if forwarded_value is not None:
-        lines.append((_FORWARDED, forwarded_value + b", for=" + _forwarded_node(proxy)))
-
     # Keep the proxy's other forwarding headers, and add the protocol and the host if it sent none.
-    others = {name: headers[name] for name in headers if name not in (_X_FORWARDED_FOR, _FORWARDED)}
+    others = _other_headers(headers)
     if b"x-forwarded-proto" not in others:
         others[b"x-forwarded-proto"] = _proto(secure)
-    host = reported_client.host if reported_client is not None else None
+    host = reported_client.host
     if host is None or is_host(host) is None:
         host = request.host
     if host:
         others.setdefault(b"x-forwarded-host", host)
+
+    xff_value = headers.get(_X_FORWARDED_FOR)
+    forwarded_value = headers.get(_FORWARDED)
+    is_unknown = reported_client.is_unknown
+    if xff_value is None or is_unknown:
+        xff_value = b", ".join(reported_client.hops)
+    if forwarded_value is not None and is_unknown:
+        elements = [b"for=" + _forwarded_node(hop) for hop in reported_client.hops]
+        elements[0] += b';host="%b";proto=%b' % (safe_host_parameter(host), _proto(secure))
+        forwarded_value = b", ".join(elements)
+
+    lines = [(_X_FORWARDED_FOR, xff_value + b", " + proxy if xff_value else proxy)]
+    if forwarded_value is not None:
+        lines.append((_FORWARDED, forwarded_value + b", for=" + _forwarded_node(proxy)))
     lines.extend(others.items())
     return b"".join([b"%b: %b\r\n" % (name.title(), value) for name, value in lines])
 
@@ -367,24 +379,20 @@ def _direct_lines(client: bytes, host: bytes, secure: bool) -> bytes:
 
 def _is_secure(
     headers: dict[bytes, bytes],
-    reported_client: ReportedClient | None,
+    reported_client: ReportedClient,
     request: RequestHead,
     secure: bool,
 ) -> bool:
     """Return whether a trusted proxy's client uses TLS, or `secure` if the proxy does not say."""
     # Without `X-Forwarded-For`, the client comes from `Forwarded`, so its protocol does too.
-    if (
-        reported_client is not None
-        and reported_client.proto is not None
-        and b"x-forwarded-for" not in headers
-    ):
+    if reported_client.proto is not None and b"x-forwarded-for" not in headers:
         return reported_client.proto.lower() in (b"https", b"wss")
     for name in TLS_INDICATOR_HEADERS:
         # `headers` has only `Forwarded` and `X-Forwarded-*`, so the others come from `request`.
         value = headers.get(name) if name.startswith(b"x-forwarded-") else request.field(name)
         if value:
             return value.partition(b",")[0].strip(b" \t").lower() in _TLS_VALUES
-    if reported_client is not None and reported_client.proto is not None:
+    if reported_client.proto is not None:
         return reported_client.proto.lower() in (b"https", b"wss")
     return secure
 
@@ -444,6 +452,11 @@ _find_pairs = re.compile(
 ).findall
 
 _escaped = re.compile(rb"\\(.)", re.DOTALL)
+
+
+def _ends_in_malformed_element(value: bytes) -> bool:
+    """Return whether the nearest proxy has written something in `Forwarded` that is not valid."""
+    return bool(value.strip(b" \t,;")) and not any(forwarded_elements_reversed(value))
 
 
 def forwarded_elements_reversed(value: bytes) -> Iterator[dict[bytes, bytes]]:

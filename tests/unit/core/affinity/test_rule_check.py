@@ -9,6 +9,7 @@ from meshlb.core.affinity.rule_check import NO_EVIDENCE_S, TRACKED_MAX, RuleChec
 from meshlb.core.affinity.samples import RuleFlaw, SampledExchange
 from meshlb.core.affinity.session_key import KeyRule, extract_key, issued_cookies
 from meshlb.core.protocols.http.forwarded import ClientFacts, Forwarding
+from meshlb.core.protocols.http.proxy_habits import ProxyHabits
 from meshlb.core.protocols.http.request import RequestParser, find_cookie
 from meshlb.model import StickyBy
 
@@ -59,7 +60,8 @@ class SessionBackends:
             self.pins[each] = backend, self.now + self.rule.ttl_s
         jar.update(given)
         fields = "".join(f"Set-Cookie: {n}={v}; {self.attributes}\r\n" for n, v in given.items())
-        client, cookies = Forwarding().facts(address, request), issued_cookies(fields.encode(), 0)
+        forwarding = Forwarding((), ProxyHabits(float, print), "web")
+        client, cookies = forwarding.facts(address, request), issued_cookies(fields.encode(), 0)
         client = ClientFacts(address, False, b"", True) if self.is_relayed else client
         seen = SampledExchange(request, request.host, client, self.status, cookies, [self.rule])
         by = self.rule.kind.recorded_as if key or self.rule is BY_OWN else None

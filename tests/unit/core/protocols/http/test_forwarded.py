@@ -1,19 +1,18 @@
 """For whom a request is made: said by whom, and believed of whom."""
 
-from ipaddress import ip_network
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.protocols.http import forwarded as forwarding
 from meshlb.core.protocols.http.forwarded import (
-    CLIENTS_MAX,
+    UNKNOWN_CLIENT,
     Forwarding,
     forwarded_elements_reversed,
     parse_address,
     with_client_address,
 )
+from meshlb.core.protocols.http.proxy_habits import PROXIES_MAX, ProxyHabits
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.protocols.tls.client_identity import TlsClient
 
@@ -26,8 +25,16 @@ def request(*lines: str, host: str = "shop.example:8080") -> RequestHead:
     return RequestParser().parse("\r\n".join(every).encode())
 
 
+def listener(*trusted: str) -> Forwarding:
+    return Forwarding(trusted, ProxyHabits(lambda: 0.0, lambda name: None), "web")
+
+
 def trusting() -> Forwarding:
-    return Forwarding([ip_network("10.0.0.0/8"), ip_network("fd00::/8")])
+    return listener("10.0.0.0/8", "fd00::/8")
+
+
+def origin_at(writer: Forwarding, peer: bytes, head: RequestHead) -> bytes:
+    return writer.facts(peer, head).address
 
 
 OWN = (
@@ -38,7 +45,7 @@ OWN = (
 
 
 def test_tls_is_https():
-    writer = Forwarding()
+    writer = listener()
     for _ in range(2):  # Neither is told for the other.
         assert (
             b"X-Forwarded-Proto: https\r\n" in writer.facts(STRANGER, request(), secure=True).lines
@@ -47,16 +54,16 @@ def test_tls_is_https():
 
 
 def test_a_host_is_not_taken_from_another_request():
-    writer = Forwarding()
+    writer = listener()
     assert b"Host: a\r\n" in writer.facts(STRANGER, request(host="a")).lines
     assert b"Host: b\r\n" in writer.facts(STRANGER, request(host="b")).lines
 
 
-@pytest.mark.parametrize("writer", [Forwarding(), trusting()])
+@pytest.mark.parametrize("writer", [listener(), trusting()])
 def test_forwarding_headers_from_an_untrusted_client_are_ignored(writer):
     claims = request("X-Forwarded-For: 1.1.1.1", "X-Forwarded-Proto: https", "Forwarded: for=x")
     assert writer.facts(STRANGER, claims).lines == OWN
-    assert writer.origin(STRANGER, claims) == STRANGER
+    assert origin_at(writer, STRANGER, claims) == STRANGER
 
 
 def test_lookalike_spellings_of_forwarding_headers_are_dropped():
@@ -133,17 +140,17 @@ def test_a_proxy_is_trusted_by_its_address(client, is_trusted):
         ("1.1.1.1, 203.0.113.7, 10.1.1.1", b"203.0.113.7"),
         ("203.0.113.7", b"203.0.113.7"),
         ("10.1.1.1, 10.2.2.2", b"10.1.1.1"),
-        ("203.0.113.7, unknown, 10.1.1.1", b"10.1.1.1"),
+        ("203.0.113.7, unknown, 10.1.1.1", UNKNOWN_CLIENT),
         ("203.0.113.7:51234, 10.1.1.1:80", b"203.0.113.7"),
         ("[2001:db8::7]:51234", b"2001:db8::7"),
         ("[2001:db8::7]", b"2001:db8::7"),
-        ("203.0.113.7:", PROXY),
+        ("203.0.113.7:", UNKNOWN_CLIENT),
         ("203.0.113.7, , 10.1.1.1,", b"203.0.113.7"),
         ("", PROXY),
     ],
 )
 def test_the_origin_is_the_last_that_a_trusted_proxy_vouches_for(stated, origin):
-    assert trusting().origin(PROXY, request(f"X-Forwarded-For: {stated}")) == origin
+    assert origin_at(trusting(), PROXY, request(f"X-Forwarded-For: {stated}")) == origin
 
 
 @pytest.mark.parametrize(
@@ -157,23 +164,23 @@ def test_the_origin_is_the_last_that_a_trusted_proxy_vouches_for(stated, origin)
         ("for=203.0.113.7:4711", b"203.0.113.7"),
         ('for="203.0.113.7:_p-1"', b"203.0.113.7"),
         ('for="[2001:db8::1]:_port"', b"2001:db8::1"),
-        ("for=203.0.113.7, for=unknown, for=10.1.1.1", b"10.1.1.1"),
-        ("for=203.0.113.7, for=_hidden", PROXY),
+        ("for=203.0.113.7, for=unknown, for=10.1.1.1", UNKNOWN_CLIENT),
+        ("for=203.0.113.7, for=_hidden", UNKNOWN_CLIENT),
         ('for=1.1.1.1, for="1.1.1.1, for=203.0.113.7', b"203.0.113.7"),
         ("proto=https", PROXY),
-        ('for="1.1.1.1', PROXY),
+        ('for="1.1.1.1', UNKNOWN_CLIENT),
         ("", PROXY),
     ],
 )
 def test_the_client_address_is_also_read_from_forwarded(stated, origin):
-    assert trusting().origin(PROXY, request(f"Forwarded: {stated}")) == origin
+    assert origin_at(trusting(), PROXY, request(f"Forwarded: {stated}")) == origin
 
 
 def test_several_fields_are_one_list():
     said = request(
         "Forwarded: for=1.1.1.1", "FORWARDED: for=203.0.113.7", "forwarded: for=10.1.1.1"
     )
-    assert trusting().origin(PROXY, said) == b"203.0.113.7"
+    assert origin_at(trusting(), PROXY, said) == b"203.0.113.7"
     lines = trusting().facts(PROXY, said).lines
     assert lines.startswith(b"X-Forwarded-For: 203.0.113.7, 10.1.1.1, 10.0.0.9\r\n")
 
@@ -191,27 +198,27 @@ def test_a_client_cannot_choose_its_address_by_the_field_that_its_proxy_does_not
 ):
     writer = trusting()
     both = request(forged, true)
-    assert writer.origin(PROXY, both) == PROXY
+    assert origin_at(writer, PROXY, both) == UNKNOWN_CLIENT
     assert b"1.1.1.1" not in writer.facts(PROXY, both).lines
-    assert writer.origin(PROXY, request(true)) == STRANGER
-    assert writer.origin(PROXY, both) == STRANGER
+    assert origin_at(writer, PROXY, request(true)) == STRANGER
+    assert origin_at(writer, PROXY, both) == STRANGER
     lines = writer.facts(PROXY, both).lines
     assert lines.startswith(b"X-Forwarded-For: 203.0.113.7, 10.0.0.9\r\n")
     assert dropped not in lines
     assert b"evil" not in lines
-    assert writer.origin(b"10.0.0.8", both) == b"10.0.0.8"
+    assert origin_at(writer, b"10.0.0.8", both) == UNKNOWN_CLIENT
 
 
 def test_a_proxy_that_writes_both_fields_is_believed_where_they_agree():
     both = request(LIST, ELEMENTS + ";proto=https")
-    assert trusting().origin(PROXY, both) == STRANGER
+    assert origin_at(trusting(), PROXY, both) == STRANGER
     lines = trusting().facts(PROXY, both).lines
     assert b"Forwarded: for=203.0.113.7;proto=https, for=10.0.0.9\r\n" in lines
     assert b"X-Forwarded-Proto: https\r\n" in lines
     further = request("X-Forwarded-For: 203.0.113.7, 10.1.1.1", "Forwarded: for=10.1.1.1")
-    assert trusting().origin(PROXY, further) == STRANGER
+    assert origin_at(trusting(), PROXY, further) == STRANGER
     further = request("X-Forwarded-For: 10.1.1.1", "Forwarded: for=203.0.113.7, for=10.1.1.1")
-    assert trusting().origin(PROXY, further) == STRANGER
+    assert origin_at(trusting(), PROXY, further) == STRANGER
 
 
 @pytest.mark.parametrize(
@@ -327,9 +334,9 @@ def test_a_proxy_that_has_sent_each_field_alone_is_believed_in_neither_if_they_d
     listed, element = "X-Forwarded-For: 192.0.2.1", "Forwarded: for=192.0.2.2"
     writer, origins = trusting(), []
     for alone in (listed, listed, element):
-        writer.origin(PROXY, request(alone))
-        origins.append(writer.origin(PROXY, request(listed, element)))
-    assert origins == [b"192.0.2.1", b"192.0.2.1", PROXY]
+        origin_at(writer, PROXY, request(alone))
+        origins.append(origin_at(writer, PROXY, request(listed, element)))
+    assert origins == [b"192.0.2.1", b"192.0.2.1", UNKNOWN_CLIENT]
 
 
 def test_a_service_that_relies_on_the_client_address_finds_it_in_forwarded_too():
@@ -341,7 +348,9 @@ def test_a_service_that_relies_on_the_client_address_finds_it_in_forwarded_too()
 
 def test_a_stranger_cannot_name_another_origin():
     forged = request("X-Forwarded-For: 192.0.2.1")
-    assert [each.origin(STRANGER, forged) for each in (Forwarding(), trusting())] == [STRANGER] * 2
+    assert [origin_at(each, STRANGER, forged) for each in (listener(), trusting())] == [
+        STRANGER
+    ] * 2
 
 
 def test_a_service_that_relies_on_the_client_address_finds_it_once_in_each_field():
@@ -352,10 +361,10 @@ def test_a_service_that_relies_on_the_client_address_finds_it_once_in_each_field
 
 def test_the_habits_of_a_limited_number_of_proxies_are_remembered() -> None:
     writer, listed, both = trusting(), request(LIST), request("Forwarded: for=1.1.1.1", LIST)
-    assert writer.origin(PROXY, listed) == STRANGER
-    for number in range(CLIENTS_MAX):
-        writer.origin(b"10.1.%d.%d" % divmod(number, 256), listed)
-    assert writer.origin(PROXY, both) == PROXY
+    assert origin_at(writer, PROXY, listed) == STRANGER
+    for number in range(PROXIES_MAX):
+        origin_at(writer, b"10.1.%d.%d" % divmod(number, 256), listed)
+    assert origin_at(writer, PROXY, both) == UNKNOWN_CLIENT
 
 
 @pytest.mark.parametrize("peer", [PROXY, STRANGER])
@@ -389,7 +398,7 @@ def test_host_and_scheme_come_from_the_kind_of_field_that_names_the_client(said,
 )
 def test_the_list_decides_if_both_fields_differ_only_in_trusted_hops(listed, elements, origin):
     both = request(f"X-Forwarded-For: {listed}", f"Forwarded: {elements}")
-    assert trusting().origin(PROXY, both) == origin
+    assert origin_at(trusting(), PROXY, both) == origin
 
 
 def test_forwarded_is_also_rewritten_for_a_request_without_a_host():
@@ -409,3 +418,39 @@ def test_forwarded_is_also_rewritten_for_a_request_without_a_host():
 def test_no_other_field_adds_a_parameter_to_the_element_for_a_login_service(line):
     told = with_client_address(b"Forwarded: for=a\r\n%b\r\n" % line, STRANGER)
     assert b"forged" not in told.replace(line, b"")
+
+
+@pytest.mark.parametrize(
+    ("said", "listed", "elements"),
+    [
+        (["X-Forwarded-For: 1.1.1.1, unknown, 10.1.1.1"], b"0.0.0.0, 10.1.1.1, 10.0.0.9", None),
+        (
+            [LIST, "Forwarded: for=1.1.1.1;host=evil"],
+            b"0.0.0.0, 10.0.0.9",
+            b'for=0.0.0.0;host="shop.example:8080";proto=http, for=10.0.0.9',
+        ),
+        (
+            ["Forwarded: for=_hidden;proto=https;host=a.test"],
+            b"0.0.0.0, 10.0.0.9",
+            b'for=0.0.0.0;host="a.test";proto=https, for=10.0.0.9',
+        ),
+    ],
+)
+def test_a_backend_is_told_in_each_header_that_the_client_is_not_known(said, listed, elements):
+    lines = trusting().facts(PROXY, request(*said)).lines
+    told = dict(line.split(b": ") for line in lines.splitlines())
+    assert (told[b"X-Forwarded-For"], told.get(b"Forwarded")) == (listed, elements)
+
+
+def test_the_health_check_of_an_outer_proxy_teaches_nothing_about_its_clients():
+    """The outer proxy writes `X-Forwarded-For`, and the inner one appends to `Forwarded`."""
+    writer = trusting()
+    assert origin_at(writer, PROXY, request("Forwarded: for=10.1.1.1")) == b"10.1.1.1"
+    forged = request(LIST, "Forwarded: for=192.168.0.1, for=10.1.1.1")
+    assert origin_at(writer, PROXY, forged) == UNKNOWN_CLIENT
+
+
+def test_the_recheck_of_an_open_connection_teaches_nothing():
+    writer = trusting()
+    assert writer.facts(PROXY, request(LIST), is_new=False).address == STRANGER
+    assert origin_at(writer, PROXY, request(LIST, "Forwarded: for=1.1.1.1")) == UNKNOWN_CLIENT

@@ -1,0 +1,54 @@
+"""Requests whose trusted proxy does not name their client beyond doubt."""
+
+import pytest
+
+from meshlb.core.protocols.http.proxy_habits import DOUBT_GROWTH, DOUBT_S_MIN
+from tests.runtime.proxy.messages import get
+from tests.runtime.proxy.rig import Rig, scripted
+
+pytestmark = pytest.mark.usefixtures("either_way")
+
+IS_LISTED = '["127.0.0.0/8", "0.0.0.0/8"]'
+OPEN = "answer = { status = 200 }"
+UNKNOWN = [
+    (b"X-Forwarded-For: 127.0.0.5", b"Forwarded: for=203.0.113.7"),
+    (b"X-Forwarded-For: unknown",),
+    (b"Forwarded: for=_hidden",),
+]
+
+
+def listener(*routes: str) -> str:
+    listed = ", ".join(f"{{ {route} }}" for route in routes)
+    return f'trusted_proxies = ["127.0.0.1"]\nfirst_route_wins = true\nroutes = [{listed}]'
+
+
+async def status(rig: Rig, *fields: bytes) -> int:
+    client = await rig.client()
+    await client.say(get(b"/", *fields))
+    return (await client.message()).status
+
+
+@pytest.mark.parametrize(
+    ("routes", "expected"),
+    [
+        ([f"not_from = {IS_LISTED}, refuse = 403", OPEN], 403),
+        ([f"from = {IS_LISTED}, {OPEN}", "refuse = 403"], 403),
+        ([f"from = {IS_LISTED}, answer = {{ status = 201 }}", OPEN], 200),
+        ([f"not_from = {IS_LISTED}, answer = {{ status = 201 }}", OPEN], 201),
+        (['not_from = ["0.0.0.0/0", "::/0"], refuse = 403', OPEN], 200),
+    ],
+)
+async def test_an_unknown_client_gets_nothing_that_depends_on_its_address(
+    tmp_path, routes, expected
+):
+    async with scripted(tmp_path, listener=listener(*routes)) as rig:
+        assert [await status(rig, *fields) for fields in UNKNOWN * 2] == [expected] * 6
+
+
+async def test_a_cached_client_does_not_hide_that_its_proxy_has_switched_back(tmp_path):
+    async with scripted(tmp_path, listener=listener(f"not_from = {IS_LISTED}, {OPEN}")) as rig:
+        listed, element = b"X-Forwarded-For: 203.0.113.7", b"Forwarded: for=203.0.113.7"
+        for field in (listed, listed, element, listed):
+            assert await status(rig, field) == 200
+        ((_, _, header, _, _, doubt_s),) = rig.plane.proxy_habits.pack()
+        assert (header, doubt_s) == (b"x-forwarded-for", DOUBT_S_MIN * DOUBT_GROWTH)
