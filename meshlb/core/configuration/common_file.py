@@ -74,6 +74,10 @@ class PushedFile(NamedTuple):
     """The user that pushed the file, for operators to see."""
     asked: NodeName
     """The node that received the push from the operator, and proposes it."""
+    carried_over: tuple[str, ...] = ()
+    """The names of the attachments that the operator has not sent. They come from the previous
+    push, and are only for nodes that have missed it. Releases up to 0.9.0 ignore this.
+    """
     unknown: tuple[Any, ...] = ()
     """Further fields that a later release has appended; `pack` writes them back."""
 
@@ -247,8 +251,11 @@ def _file_to_row(file: PushedFile | None) -> tuple[Any, ...] | None:
 
 def _file_from_row(row: list[Any] | None) -> PushedFile | None:
     """Reverse `_file_to_row`: trailing fields that this release does not know go into `unknown`."""
-    known_count = PushedFile._fields.index("unknown")
-    return None if row is None else PushedFile._make((*row[:known_count], tuple(row[known_count:])))
+    if row is None:
+        return None
+    ident, packed, digest, by, asked, *later = row
+    carried_over = tuple(later[0]) if later else ()  # Releases up to 0.9.0 do not write it.
+    return PushedFile(ident, packed, digest, by, asked, carried_over, tuple(later[1:]))
 
 
 def propose_push(

@@ -820,8 +820,19 @@ class PushParticipant:
                 find_include_changes = partial(
                     include_changes_for, path, file, number, previous_push=None, is_forced=True
                 )
+                # A push that the node has skipped counts as handled, but has another digest.
+                has_previous_push = (
+                    self._handled_push[0] == number - 1 and self.file.digest in agreed.earlier[:1]
+                )
+                find_attachment_writes = partial(
+                    missed_attachment_writes,
+                    path,
+                    file,
+                    number,
+                    has_previous_push=has_previous_push,
+                )
                 file_changes = {
-                    **await _in_thread(missed_attachment_writes, path, file, number),
+                    **await _in_thread(find_attachment_writes),
                     **await _in_thread(find_include_changes),
                 }
                 if self.file.digest == file.digest and not file_changes:

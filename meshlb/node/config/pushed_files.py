@@ -3,7 +3,8 @@
 A push gives all nodes the same configuration; its attachments are the files that come with it.
 
 Files that the push does not change stay as they are on this node, whoever wrote them. A file that
-was edited by hand since the previous push is overwritten only with `--force`. A credential that
+was edited by hand since the previous push is overwritten only with `--force`, and only by a file
+that the operator has sent, not by one that is carried over from that push. A credential that
 `meshlb keys rotate` has replaced never comes back, not even with `--force`. The files are moved
 into place by `meshlb.node.config.common_file`.
 """
@@ -84,6 +85,8 @@ def attachment_writes(
     to_write: dict[Path, NewFile] = {}
     faults = []
     for item in _differing_attachments(config_path, file):
+        if item.name in file.carried_over:
+            continue  # The local file may be newer, and lack a user who has been removed since.
         # Three contents are compared: the pushed one, the local one, and that of the previous push.
         previous = previous_attachments.get(item.name)
         previous_content = None if previous is None else previous.content
@@ -144,11 +147,17 @@ def _backup_with_pushed_content(differing: _DifferingFile) -> Path | None:
 
 
 def missed_attachment_writes(
-    config_path: Path, file: PushedFile, number: int
+    config_path: Path, file: PushedFile, number: int, *, has_previous_push: bool
 ) -> dict[Path, NewFile]:
-    """Return the files to write on a node that missed the push; later manual changes are kept."""
+    """Return the files to write on a node that missed the push; later manual changes are kept.
+
+    Args:
+        has_previous_push: whether this is the only push that the node has missed.
+    """
     to_write: dict[Path, NewFile] = {}
     for differing in _differing_attachments(config_path, file):
+        if has_previous_push and differing.name in file.carried_over:
+            continue  # The node has had this content, so its own is newer, whatever its date.
         # A file that was modified after the push that brought this content is kept.
         if (
             differing.local_content is None

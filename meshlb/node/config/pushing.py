@@ -172,6 +172,7 @@ class ConfigPusher:
             previous_push = await self._propose(file, is_forced=is_forced)
             try:
                 await self._await_prepared()
+                self._refuse_outdated_writes(file, is_forced=is_forced)
                 agreed = await self._commit(file)
             except BaseException:
                 await self._abort(file)
@@ -275,11 +276,31 @@ class ConfigPusher:
         # A lone node may be where the file was edited, and would then have nothing to write.
         if name == common_file.MAIN_FILE_LABEL or len(all_effects) == 1:
             return False
+        return not any(effects.may_write(self._relative_name(name)) for effects in all_effects)
+
+    def _relative_name(self, name: str) -> str:
+        """Return the name of an attachment as `PushEffects` spell it."""
         folder = self.participant.file.path.absolute().parent
-        return not any(
-            member_effects.may_write(os.path.relpath(folder / name, folder))
-            for member_effects in all_effects
-        )
+        return os.path.relpath(folder / name, folder)
+
+    def _refuse_outdated_writes(self, file: PushedFile, *, is_forced: bool) -> None:
+        """Raise `AdminError` if a member would replace its own file by that of an earlier push.
+
+        Releases up to 0.9.0 do that in a forced push, as they ignore `PushedFile.carried_over`.
+        """
+        if not is_forced:
+            return
+        own_release = self._releases.of(self.participant.name)
+        faults = [
+            f"{member}: runs {self._release_of(member)}, which would replace its {name} by that of"
+            " an earlier push: upgrade it first, or send the current file with the push"
+            for member in sorted(self._live_members())
+            if self._releases.of(member) != own_release
+            for name in file.carried_over
+            if self._effects.get(member, PushEffects()).may_write(self._relative_name(name))
+        ]
+        if faults:
+            raise _refusal_error(faults)
 
     async def preview(
         self,
@@ -299,6 +320,7 @@ class ConfigPusher:
             previous_push = await self._propose(file, is_forced=is_forced)
             try:
                 await self._await_prepared()
+                self._refuse_outdated_writes(file, is_forced=is_forced)
             except AdminError as error:
                 faults += error.faults
             finally:
@@ -396,6 +418,7 @@ class ConfigPusher:
                     included=included,
                 )
             )
+            file = file._replace(carried_over=tuple(sorted(all_attachments.keys() - attached)))
             if secret is not None:
                 file = file.signed(secret)
             await self.participant.check(file, is_forced=is_forced)

@@ -120,5 +120,13 @@ def test_the_fields_of_a_later_release_outlast_a_push_but_not_a_theft():
     value["proposed"].append(["trailing"])
     agreed = common_file.commit_push(common_file.unpack(msgpack.packb(value)), b"a", 5)
     after = msgpack.unpackb(common_file.pack(agreed))
-    assert (after.keys(), after["made-up"], after["file"][5:]) == (value.keys(), 1, [["trailing"]])
+    assert (after.keys(), after["made-up"], after["file"][6:]) == (value.keys(), 1, [["trailing"]])
     assert b"made-up" not in common_file.pack(common_file.forget_untrusted_pushes(agreed, None))
+
+
+def test_a_push_of_an_earlier_release_carries_nothing_over():
+    pushed = file(b"a")._replace(carried_over=("users",))
+    value = msgpack.unpackb(common_file.pack(proposed(AgreedFile(), pushed)))
+    assert common_file.unpack(msgpack.packb(value)).proposed == pushed
+    del value["proposed"][5:]
+    assert common_file.unpack(msgpack.packb(value)).proposed == file(b"a")

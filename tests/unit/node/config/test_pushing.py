@@ -578,6 +578,37 @@ async def test_a_hand_edited_file_is_kept_or_backed_up_on_a_forced_push(
     assert (place.parent / "users.before-push-3").read_bytes() == ALI + BEA
 
 
+@pytest.mark.parametrize("is_forced", [False, True])
+async def test_a_push_without_files_brings_no_removed_user_back(
+    mock_clock: MockClock, cluster: Cluster, is_forced: bool
+) -> None:
+    first, _, away = cluster.members.values()
+    await first.push(WITH_USERS, attachments={"lists/users": ALI + BEA})
+    for member in cluster.members.values():
+        place = member.file.path.parent / "lists/users"
+        place.write_bytes(ALI)
+        os.utime(place, (0, 0))  # Some tools keep the date of their source.
+    cluster.live.remove(away.name)
+    away.is_deaf = away.is_cut_off = True
+    more = WITH_USERS + b"# more"
+    await first.push(more, is_forced=is_forced)
+    away.is_deaf = away.is_cut_off = False
+    cluster.live.append(away.name)
+    cluster.greet(away)
+    await trio.sleep(common_file.CHECK_EVERY_S + 1)
+    assert cluster.all_use(more)
+    assert users_at(cluster) == [ALI] * 3
+
+    (first.file.path.parent / "lists/users").unlink()
+    with pytest.raises(AdminError):
+        await first.push(more + b"# again", is_forced=is_forced)
+    assert users_at(cluster) == [None, ALI, ALI]
+
+    # The operator can still go back to the list, by sending it.
+    await first.push(more, attachments={"lists/users": ALI + BEA}, is_forced=True)
+    assert users_at(cluster) == [ALI + BEA] * 3
+
+
 async def test_a_returning_member_takes_pushed_files_but_keeps_newer_local_ones(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:

@@ -192,7 +192,7 @@ def test_no_push_brings_a_replaced_password_back_and_none_needs_force(config: Pa
     }
     assert (
         attachment_writes(config, old, 2, previous_attachments={}, is_forced=True)
-        == missed_attachment_writes(config, old, 2)
+        == missed_attachment_writes(config, old, 2, has_previous_push=False)
         == {}
     )
     chosen = attachment_writes(
