@@ -252,7 +252,9 @@ class LimitSettings(Table):
     """The name of the header, for `by = "header"`."""
 
     group: Annotated[str, LABEL] | None = if_unset("each route counts on its own")
-    """A name under which several routes with the same limit count a client's requests together."""
+    """A name under which several routes with the same limit count a client's requests together,
+    whatever their pools. With `by = "session"`, pools that set their own cookies have separate
+    sessions."""
 
 
 class UnlessSettings(Table):

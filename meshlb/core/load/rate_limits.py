@@ -24,11 +24,12 @@ Spec: protocol/spec/broadcast.md, B18 and B92.
 """
 
 import math
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from meshlb.cache_budget import budget
+from meshlb.model import PoolName
 from meshlb.native import c_struct
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.messages import Payload
@@ -381,17 +382,27 @@ class LimitSharing(NamedTuple):
     """Their fraction of any cluster-wide limit, from 0 to 1."""
 
 
+class LimitIdentity(NamedTuple):
+    """What the routes that count together have in common."""
+
+    id: bytes
+    header: str | None
+    """For a limit by a header, the spelling of its name that is hashed into the clients' keys."""
+    key_pool: PoolName | None = None
+    """The pool whose name is hashed into these keys; None: the pool of the request."""
+
+
 class Limits:
     """All rate limits of one process.
 
     Attributes:
-        ambiguous_ids: the ids that several limits of the present configuration would have in
-            common; each of these limits gets a more specific id instead.
+        identities: the identities of the routes' limits in the present configuration; see
+            `proxy.filters.limit_identities`.
         sharing: the processes with which this one shares the limits.
     """
 
     def __init__(self) -> None:
-        self.ambiguous_ids: Collection[bytes] = ()
+        self.identities: Mapping[bytes, LimitIdentity] = {}
         self._limits: WeakValueDictionary[bytes, Limit] = WeakValueDictionary()
         self.sharing = LimitSharing()
 
@@ -419,21 +430,18 @@ class Limits:
         return self._limits.get(id_)
 
     def apply_plan(
-        self, contested: Collection[bytes], planned: Iterable[tuple[Limit, float, int]]
+        self, identities: Mapping[bytes, LimitIdentity], planned: Iterable[tuple[Limit, float, int]]
     ) -> None:
         """Put the limits of a `LimitPlan` in force; `planned` has (limit, rate, burst)."""
-        self.ambiguous_ids = contested
+        self.identities = identities
         for limit, requests_per_s, burst in planned:
             limit.configure(requests_per_s=requests_per_s, burst=burst)
             self._limits[limit.id] = limit
         self._apply_sharing()
 
-    def plan(self, contested: Collection[bytes]) -> "LimitPlan":
-        """Begin to collect the limits of a configuration that is not in force yet.
-
-        `contested` becomes `ambiguous_ids` once the plan is applied.
-        """
-        return LimitPlan(self, contested)
+    def plan(self, identities: Mapping[bytes, LimitIdentity]) -> "LimitPlan":
+        """Begin to collect the limits of a configuration that is not in force yet."""
+        return LimitPlan(self, identities)
 
     def set_sharing(self, *, part: float, processes: int, owed_s: float = 0.0) -> None:
         """Adapt all limits to the set of processes that can exchange reports now.
@@ -519,8 +527,8 @@ class LimitPlan:
     only once, however many are new.
     """
 
-    def __init__(self, limits: Limits, contested: Collection[bytes]) -> None:
-        self.ambiguous_ids = contested
+    def __init__(self, limits: Limits, identities: Mapping[bytes, LimitIdentity]) -> None:
+        self.identities = identities
         self._limits = limits
         self._planned: dict[bytes, tuple[Limit, float, int]] = {}
         """The (limit, rate, burst) of each id."""
@@ -536,4 +544,4 @@ class LimitPlan:
 
     def apply(self) -> None:
         """Put the limits of the configuration in force."""
-        self._limits.apply_plan(self.ambiguous_ids, self._planned.values())
+        self._limits.apply_plan(self.identities, self._planned.values())

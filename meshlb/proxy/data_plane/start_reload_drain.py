@@ -66,7 +66,7 @@ from meshlb.proxy.data_plane.route_building import RouteBuilder
 from meshlb.proxy.data_plane.stats import PlaneStats
 from meshlb.proxy.exchange.event_stream_draining import end_streams
 from meshlb.proxy.fast_path.loading import enable_fast_path, enable_fast_path_for_tls
-from meshlb.proxy.filters.rate_limit import conflicting_limit_ids
+from meshlb.proxy.filters.limit_identities import limit_identities
 from meshlb.proxy.listeners.listener import DRAIN_GRACE_S, StreamListener
 from meshlb.proxy.listeners.listener_set import Listener, ListenerSet
 from meshlb.proxy.listeners.sockets_in_reload import find_sockets, is_bound
@@ -316,7 +316,7 @@ class DataPlane:
                 self._route_builder.nursery = self._nursery
                 # The plan collects the rate limits of the routes, which take effect together at
                 # `apply`.
-                limit_plan = self.rate_limits.plan(conflicting_limit_ids(self._settings.listeners))
+                limit_plan = self.rate_limits.plan(limit_identities(self._settings.listeners))
                 for settings in self._settings.listeners:
                     sock = self._inherited_sockets.pop(settings.name, None)
                     if not sock:
@@ -409,7 +409,7 @@ class DataPlane:
                 sites_change, listeners={**sites_change.listeners, **dict.fromkeys(sockets.unbound)}
             )
 
-        limit_plan = self.rate_limits.plan(conflicting_limit_ids(settings.listeners))
+        limit_plan = self.rate_limits.plan(limit_identities(settings.listeners))
         # This is filled below, because its values are built from `change`.
         listener_pools: dict[str, ListenerPools] = {}
         change = PreparedChange(

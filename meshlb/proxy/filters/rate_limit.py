@@ -15,19 +15,19 @@ Python hashes the header once, and C counts further requests with the same facts
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final, Self
 
-from meshlb.config.schema import ListenerSettings, RouteSettings
-from meshlb.config.schema.route import LimitSettings
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.config.schema import RouteSettings
+from meshlb.core.affinity.session_key import KeyRule, extract_key
 from meshlb.core.affinity.split import Split
-from meshlb.core.load.rate_limits import Limit, LimitPlan, Limits
+from meshlb.core.load.rate_limits import LimitPlan, Limits
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.model import StickyBy
-from meshlb.net.connection_rate import key_of_address, limit_id_of
+from meshlb.model import PoolName, StickyBy
+from meshlb.net.connection_rate import key_of_address
 from meshlb.proxy.filters.filter import AdmissionResult, Filter, FilteredRequest
+from meshlb.proxy.filters.limit_identities import identity_of, params_of
 from meshlb.proxy.plans.facts import Fact, Piece, fact_of_rule
 from meshlb.proxy.plans.steps import Do, Step
 from meshlb.proxy.route_parts.host_path import route_name_of
@@ -50,24 +50,27 @@ RETRY_AFTER_S_MAX: Final = 86_400
 class RateLimit(Filter):
     """Counts the requests that are on their way to a pool, and refuses those beyond `limit`."""
 
-    __slots__ = ("_header_rule", "_params", "_route", "limit")
+    __slots__ = ("_header_rule", "_key_pool", "_params", "_route", "limit")
 
-    def __init__(self, limit: Limit, settings: RouteSettings) -> None:
-        """Count with `limit`, for the route with these `settings`."""
+    def __init__(self, settings: RouteSettings, limits: Limits | LimitPlan) -> None:
+        """Count the requests of the route with these `settings`, with one of the `limits`."""
         assert settings.limit is not None
-        self.limit = limit
+        identity = identity_of(settings, limits)
+        requests_per_s, burst = params_of(settings.limit)
+        self.limit = limits.of(identity.id, requests_per_s=requests_per_s, burst=burst)
+        self._key_pool = identity.key_pool
         self._route = settings
         self._params = settings.limit
         self._header_rule: KeyRule | None = None
         """The rule by which the header's value is hashed; None unless the limit is by a header."""
         if self._params.by == "header":
-            self._header_rule = KeyRule(StickyBy.HEADER, self._params.name or "", 0.0)
+            self._header_rule = KeyRule(StickyBy.HEADER, identity.header or "", 0.0)
 
     @classmethod
     def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if settings.limit is None:
             return None
-        return cls(counter_of(settings, source.limits), settings)
+        return cls(settings, source.limits)
 
     def admit(self, state: FilteredRequest, request: RequestHead) -> AdmissionResult:
         if (destination := state.destination) is None:
@@ -89,14 +92,11 @@ class RateLimit(Filter):
         """
         key: bytes | None = None
         if self._header_rule is not None:
-            value = request.field(self._header_rule.token)
-            key = (
-                _first_pool(destination).chooser.hasher.hash(self._header_rule, value)
-                if value
-                else None
-            )
+            if value := request.field(self._header_rule.token):
+                hasher = _first_pool(destination).chooser.hasher
+                key = hasher.hash(self._header_rule, value, self._key_pool)
         elif self._params.by == "session":
-            key = _session_key(destination, request, client, table_now)
+            key = _session_key(destination, request, client, table_now, self._key_pool)
         return key_of_address(client) if key is None else key
 
     def plan(self, draft: PlanDraft) -> None:
@@ -184,11 +184,16 @@ def _first_pool(destination: Pool | Split[Pool]) -> Pool:
 
 
 def _session_key(
-    destination: Pool | Split[Pool], request: RequestHead, client: bytes, now: float
+    destination: Pool | Split[Pool],
+    request: RequestHead,
+    client: bytes,
+    now: float,
+    key_pool: PoolName | None,
 ) -> bytes | None:
     """Return the key of the session by which `request` is routed.
 
-    Return None if no session has begun, or if other clients may send its key too.
+    Return None if no session has begun, or if other clients may send its key too. With
+    `key_pool`, return the key that the same session id would have in that pool.
     """
     pools: Sequence[Pool]
     if isinstance(destination, Split):
@@ -204,7 +209,17 @@ def _session_key(
         if (session := sessions.find(request, client, now)) and sessions.is_established(
             session, now
         ):
-            return session.key if session.rule.is_own_to_client else None
+            rule = session.rule
+            if not rule.is_own_to_client:
+                return None
+            if key_pool is None or rule.by is StickyBy.COOKIE:  # Each pool sets its own cookie.
+                return session.key
+            # Of several cookies with one name, the first need not be that of the session.
+            hasher = pool.chooser.hasher
+            value = extract_key(rule, request, client)
+            if value is None or hasher.hash(rule, value) != session.key:
+                return session.key
+            return hasher.hash(rule, value, key_pool)
     return None
 
 
@@ -218,62 +233,3 @@ def too_many_requests(route: str, wait_s: float) -> LocalResponse:
 def retry_after_valid_s(wait_s: float) -> float:
     """Return the time until the `Retry-After` for `wait_s`, which is rounded up, changes."""
     return wait_s - max(0, math.ceil(wait_s) - 1)
-
-
-def counter_of(settings: RouteSettings, limits: Limits | LimitPlan) -> Limit:
-    """Return the counter for the requests of a route that has a `limit`."""
-    limit = settings.limit
-    assert limit is not None
-    coverage = _coverage_id(settings)
-    params = _params_of(limit)
-    # Equal routes at other nodes, or at other listeners of the same site, share one count. They
-    # still do while a reload has changed the parameters at some nodes and not yet at others.
-    # The ambiguous ids are those from `conflicting_limit_ids`.
-    id_ = limit_id_of(coverage, params) if coverage in limits.ambiguous_ids else coverage
-    requests_per_s, burst = params
-    return limits.of(id_, requests_per_s=requests_per_s, burst=burst)
-
-
-def conflicting_limit_ids(listeners: Iterable[ListenerSettings]) -> frozenset[bytes]:
-    """Return the ids of the limits whose rate or burst differs between listeners.
-
-    These limits cannot share a count, so `counter_of` adds their parameters to their ids.
-    """
-    params_by_id: dict[bytes, set[tuple[float, int]]] = {}
-    for listener in listeners:
-        for route in listener.routes:
-            if route.limit is not None:
-                params_by_id.setdefault(_coverage_id(route), set()).add(_params_of(route.limit))
-    return frozenset(coverage for coverage, variants in params_by_id.items() if len(variants) > 1)
-
-
-def _params_of(limit: LimitSettings) -> tuple[float, int]:
-    """Return the rate per second, and the burst."""
-    return limit.requests / limit.per_s, limit.burst or limit.requests
-
-
-def _coverage_id(settings: RouteSettings) -> bytes:
-    """Return an id for the requests that a limit covers and for how it identifies clients."""
-    limit = settings.limit
-    assert limit is not None
-    if limit.group is not None:
-        return limit_id_of("group", limit.group, limit.by, limit.name)
-    # The id has to be the same in all releases. So the conditions that were added later, which are
-    # those in `optional_conditions` or with one of `newer_suffixes`, count only if they are set.
-    newer_suffixes = "_regex", "also", "certificate"
-    optional_conditions = (settings.header, settings.cookie, settings.query, settings.unless)
-    return limit_id_of(
-        settings.host,
-        settings.path,
-        settings.exact,
-        *settings.from_,
-        None,  # This separates the two lists.
-        *settings.not_from,
-        settings.scheme,
-        *settings.method,
-        settings.pool,
-        limit.by,
-        limit.name,
-        *(condition for condition in optional_conditions if condition),
-        *((name, value) for name, value in settings if name.endswith(newer_suffixes) and value),
-    )

@@ -10,7 +10,7 @@ from meshlb.config.changes import differences
 from meshlb.config.schema import PoolSettings
 from meshlb.core.load.rate_limits import Limits
 from meshlb.model import PoolName
-from meshlb.proxy.filters.rate_limit import conflicting_limit_ids
+from meshlb.proxy.filters.limit_identities import limit_identities
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from tests.steps import steps_of
 
@@ -68,7 +68,7 @@ def read(text: str) -> Settings:
 def make_routes(settings: Settings) -> None:
     """As a reload does, with pools of which routes need no more than that they differ."""
     pools = {PoolName(name): StandInPool() for name in settings.pools}
-    limits = Limits().plan(conflicting_limit_ids(settings.listeners))
+    limits = Limits().plan(limit_identities(settings.listeners))
     for listener in settings.listeners:
         ListenerPools(listener, pools, limits=limits)  # type: ignore[arg-type]  # See above.
     limits.apply()

@@ -17,8 +17,9 @@ from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import counted
 from tests.runtime.proxy.messages import chunked, get, head, ok, post
 from tests.runtime.proxy.rig import Rig
+from tests.runtime.proxy.routing.rigs import HEALTH_AND_API_POOL
 from tests.runtime.proxy.sticky import BY_COOKIE
-from tests.runtime.proxy.wire import Message, Wire
+from tests.runtime.proxy.wire import Message, Origin, Wire
 
 SLOW = 'requests = 3, per = "1d"'
 """Nobody is let in again while a test runs."""
@@ -319,3 +320,40 @@ async def test_the_routes_of_a_group_count_requests_together(tmp_path):
     async with limited(tmp_path, limit, listener=other) as running:
         await served(running, get(b"/a"))
         assert (await running.response_to(get(b"/b"))).status == 429
+
+
+@pytest.mark.usefixtures("either_way")
+@pytest.mark.parametrize("by", ["header", "session"])
+async def test_a_group_counts_a_key_together_over_pools_splits_and_files(tmp_path, by):
+    (tmp_path / "www").mkdir()
+    destinations = {"app": 'pool = "app"', "api": 'pool = "api"'}
+    if by == "header":
+        destinations |= {"split": "split = { api = 1, app = 1 }", "files": 'files = "www"'}
+    routes = ""
+    for path, destination in destinations.items():
+        name = f', name = "{"x-key" if path == "api" else "X-Key"}"' if by == "header" else ""
+        limit = f'limit = {{ requests = 2, per = "1d", group = "g", by = "{by}"{name} }}'
+        routes += f'[[listener.routes]]\npath = "/{path}"\n{destination}\n{limit}\n'
+    api, by_key = Origin(), '{ by = "header", name = "X-Key" }'
+    health = HEALTH_AND_API_POOL.format(name="", port=api.port).replace('{ by = "cookie" }', by_key)
+    sticky = f"sticky = [{by_key}]"
+    async with rig.scripted(tmp_path, listener=routes, sticky=sticky, health=health) as running:
+        running.origins["a1"] = api
+
+        async def served_by(origin: str, path: bytes, key: bytes = b"ann") -> None:
+            client = await running.client()
+            await client.say(get(path, b"X-Key: " + key))
+            backend = await running.accept(origin)
+            await backend.message()
+            await backend.say(ok(b"", b"Connection: close"))
+            assert (await client.message()).status == 200
+
+        # The request that begins a session is counted by its address.
+        for _ in range(2 if by == "session" else 1):
+            await served_by("s1", b"/app")
+            await served_by("a1", b"/api")
+        for path in destinations:
+            response = await running.response_to(get(b"/" + path.encode(), b"X-Key: ann"))
+            assert response.status == 429, path
+        if by == "header":
+            await served_by("a1", b"/api", b"bob")

@@ -242,14 +242,15 @@ def test_a_client_below_its_limit_is_refused_nowhere(
 def test_a_planned_limit_gets_its_terms_only_once_the_plan_is_applied() -> None:
     owner = Limits()
     used = owner.of(b"used", requests_per_s=0.001, burst=2)
-    plan = limits.LimitPlan(owner, contested=[b"shared"])
+    identities = {b"route": limits.LimitIdentity(b"new", None)}
+    plan = limits.LimitPlan(owner, identities)
     assert plan.of(b"used", requests_per_s=0.001, burst=5) is used
     new = plan.of(b"new", requests_per_s=0.001, burst=1)
     assert plan.of(b"new", requests_per_s=0.001, burst=1) is new
     assert (let_in(used, 9, 1.0), owner.find(b"new")) == (2, None)
     plan.apply()
     assert (let_in(used, 9, 1.0, b"other"), let_in(new, 9, 1.0)) == (5, 1)
-    assert (owner.find(b"new"), owner.ambiguous_ids) == (new, [b"shared"])
+    assert (owner.find(b"new"), owner.identities) == (new, identities)
 
 
 def one_of_two() -> Limit:

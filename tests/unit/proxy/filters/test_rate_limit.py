@@ -7,10 +7,10 @@ import pytest
 from meshlb.config import parse
 from meshlb.core.load.rate_limits import KEY_BYTES_MAX, Limits
 from meshlb.net.connection_rate import key_of_address
+from meshlb.proxy.filters.limit_identities import limit_identities
 from meshlb.proxy.filters.rate_limit import (
     RETRY_AFTER_S_MAX,
-    conflicting_limit_ids,
-    counter_of,
+    RateLimit,
     retry_after_valid_s,
     too_many_requests,
 )
@@ -29,7 +29,7 @@ pool = "app"
 def limit_of(limits: Limits, said: str) -> object:
     text = ROUTES + said
     (route,) = parse(text, directory=Path("/")).listeners[0].routes
-    return None if route.limit is None else counter_of(route, limits)
+    return None if route.limit is None else RateLimit(route, limits).limit
 
 
 @pytest.mark.parametrize(
@@ -73,11 +73,11 @@ def test_a_new_rate_updates_the_limit_and_conflicting_listeners_get_separate_one
     route = '[[listener.routes]]\npool = "app"\nlimit = { requests = 9 }\n'
     text = f"{more}{route}{ROUTES}limit = {{ requests = 5 }}"
     listeners = parse(text, directory=Path("/")).listeners
-    limits.ambiguous_ids = conflicting_limit_ids(listeners)
-    made = [counter_of(route, limits) for each in listeners for route in each.routes]
+    limits.identities = limit_identities(listeners)
+    made = [RateLimit(route, limits).limit for each in listeners for route in each.routes]
     assert made[0] is not made[1]
-    limits.ambiguous_ids = conflicting_limit_ids(listeners[:1])
-    assert limits.ambiguous_ids == frozenset()
+    limits.identities = limit_identities(listeners[:1])
+    assert RateLimit(listeners[0].routes[0], limits).limit is first
 
 
 def test_retry_after_is_between_one_second_and_its_maximum() -> None:
@@ -90,3 +90,54 @@ def test_retry_after_is_between_one_second_and_its_maximum() -> None:
 )
 def test_a_refusal_is_reused_until_its_retry_after_would_change(wait_s, expected):
     assert retry_after_valid_s(wait_s) == pytest.approx(expected)
+
+
+def ids_of(folder: Path, *routes: str) -> list[str]:
+    """Return the ids of the limits of `routes`, each of which is at a listener of its own."""
+    text = ""
+    for name in "abc":
+        (folder / name).mkdir(parents=True, exist_ok=True)
+        text += f'[pool.{name}]\nbackend = [{{ name = "s1", address = "127.0.0.1:9001" }}]\n'
+    for port, route in enumerate(routes, 80):
+        text += f'[[listener]]\nname = "web{port}"\nbind = "127.0.0.1:{port}"\n'
+        text += f"[[listener.routes]]\n{route}\n"
+        text += "" if "limit" in route else "limit = { requests = 5 }\n"
+    listeners = parse(text, directory=folder).listeners
+    limits = Limits().plan(limit_identities(listeners))
+    return [RateLimit(each.routes[0], limits).limit.id.hex() for each in listeners]
+
+
+DIFFERENT_ROUTES = [
+    *(f'files = "{name}"' for name in "ab"),
+    *(f"split = {{ a = 1, {name} = 1 }}" for name in "bc"),
+    *(f'pool = "a"\n{name} = {{ x = "1" }}' for name in ("header", "cookie", "query")),
+    'pool = "a"\nheader = { x = "1" }\ncookie = { y = "1" }',
+    'pool = "a"\ncookie = { x = "1" }\nquery = { y = "1" }',
+]
+
+
+def test_different_routes_count_apart_and_equal_ones_together_at_any_node(tmp_path: Path) -> None:
+    ids = ids_of(tmp_path, *DIFFERENT_ROUTES, *DIFFERENT_ROUTES)
+    assert len(set(ids)) == len(DIFFERENT_ROUTES)
+    assert ids_of(tmp_path / "other node", *reversed(DIFFERENT_ROUTES))[::-1] * 2 == ids
+    assert len({*ids_of(tmp_path, "split = { a = 1, b = 1 }", "split = { a = 9, b = 1 }")}) == 1
+
+
+RELEASED_IDS = {
+    ('files = "a"',): ["b7928f61f4f364d7"],
+    ("split = { a = 1, b = 1 }",): ["b7928f61f4f364d7"],
+    ('pool = "a"\nquery = { x = "1" }',): ["05ed0256f0a37c0b"],
+    ('files = "a"', 'files = "b"\nlimit = { requests = 6 }'): [
+        "0e315aee8f47fde7",
+        "76321f1f1a332306",
+    ],
+    ('pool = "a"\nlimit = { requests = 5, group = "g", by = "header", name = "X-Key" }',): [
+        "a4975680a8d2d401"
+    ],
+}
+"""Routes, and the ids under which release 0.9.0 counts them."""
+
+
+@pytest.mark.parametrize(("routes", "ids"), RELEASED_IDS.items())
+def test_limits_keep_the_ids_of_earlier_releases(tmp_path, routes, ids):
+    assert ids_of(tmp_path, *routes) == ids
