@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from meshlb.core.protocols.http.forwarded import TLS_INDICATOR_HEADERS, ClientFacts
+from meshlb.core.protocols.http.forwarded import TLS_INDICATOR_HEADERS, UNKNOWN_CLIENT, ClientFacts
 from meshlb.core.protocols.http.framing import CLOSE
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.core.protocols.http.request import RequestHead
@@ -214,6 +214,15 @@ def route_accepts(plan_request: CallbackRequest) -> CallbackResult:
     route = plan_request.route
     request = plan_request.request
     client = plan_request.client
+    conditions = route.conditions
+    if (
+        client.address == UNKNOWN_CLIENT
+        and conditions is not None
+        and (conditions.allowed_networks or conditions.excluded_networks)
+    ):
+        # The result also depends on the other routes; see `routing.unknown_client`.
+        _, selected = choose_route(plan_request)
+        return NOT_CACHED, selected.id == route.id
     path = compared_path(request.target.partition(b"?")[0])
     return ALWAYS_VALID, not skip_reason(route, request, path, client.address, secure=client.secure)
 

@@ -26,6 +26,7 @@ and path. Otherwise `RouteTable.select_route` searches again, and checks the con
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from enum import IntEnum
+from functools import partial
 from operator import itemgetter
 from typing import Final, cast
 
@@ -34,6 +35,7 @@ from meshlb.config.schema.client_checks import ClientChecksByHost
 from meshlb.core.expressions import Expression, host_expression_of
 from meshlb.core.load.rate_limits import Limit
 from meshlb.core.protocols.http import path_patterns
+from meshlb.core.protocols.http.forwarded import UNKNOWN_CLIENT
 from meshlb.core.protocols.http.path_readings import RouteSpelling, TooManyReadingsError
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.core.protocols.http.request import RequestHead
@@ -59,6 +61,7 @@ from meshlb.proxy.routing.closed_paths import CLOSING_REASONS, closes_by_conditi
 from meshlb.proxy.routing.named_hosts import NamedHosts
 from meshlb.proxy.routing.regex_budget import RegexBudget, TooCostlyError, regex_work_per_byte
 from meshlb.proxy.routing.route import NOT_FOUND_ROUTE, Route
+from meshlb.proxy.routing.unknown_client import route_for_unknown_client
 from meshlb.upstream.pool import Pool
 
 CACHED_ROUTES_MAX: Final = 4_096
@@ -280,10 +283,16 @@ class RouteTable:
         if route.is_unconditional:
             return route
 
-        def reason_to_skip(route: Route, path: bytes) -> str:
-            return skip_reason(route, request, path, client, secure=secure)
+        def reason_to_skip(route: Route, path: bytes, address: bytes = client) -> str:
+            return skip_reason(route, request, path, address, secure=secure)
 
-        selected = self._search(request, reason_to_skip, client=client)
+        if client == UNKNOWN_CLIENT:
+            search = partial(self._search, request, client=client)
+            selected = route_for_unknown_client(
+                client, search, reason_to_skip, self.not_found_route
+            )
+        else:
+            selected = self._search(request, reason_to_skip, client=client)
         if self.https_targets is None or not redirects_challenge(selected, request):
             return selected
 

@@ -9,6 +9,7 @@ from tests.runtime.proxy.rig import Rig, scripted
 pytestmark = pytest.mark.usefixtures("either_way")
 
 IS_LISTED = '["127.0.0.0/8", "0.0.0.0/8"]'
+DENIED = '["198.51.100.0/24"]'
 OPEN = "answer = { status = 200 }"
 UNKNOWN = [
     (b"X-Forwarded-For: 127.0.0.5", b"Forwarded: for=203.0.113.7"),
@@ -35,14 +36,34 @@ async def status(rig: Rig, *fields: bytes) -> int:
         ([f"from = {IS_LISTED}, {OPEN}", "refuse = 403"], 403),
         ([f"from = {IS_LISTED}, answer = {{ status = 201 }}", OPEN], 200),
         ([f"not_from = {IS_LISTED}, answer = {{ status = 201 }}", OPEN], 201),
+        ([f"from = {DENIED}, refuse = 403", OPEN], 403),
+        ([f'from = {DENIED}, not_from = ["198.51.100.0/28"], refuse = 403', OPEN], 403),
+        ([f'from = {DENIED}, method = ["PUT"], refuse = 403', OPEN], 200),
+        ([f'from = {DENIED}, path = "/other", refuse = 403', OPEN], 200),
+        ([f"not_from = {DENIED}, {OPEN}", "refuse = 403"], 403),
+        (
+            [f"not_from = {IS_LISTED}, {OPEN}", f"from = {IS_LISTED}, answer = {{ status = 201 }}"],
+            200,
+        ),
+        ([f'from = {DENIED}, pool = "app", users_file = "users"', 'pool = "app"'], 401),
+        ([f'from = {IS_LISTED}, pool = "app"', 'pool = "app", users_file = "users"'], 401),
+        ([f'from = {IS_LISTED}, pool = "app", users_file = "users"', OPEN], 200),
         (['not_from = ["0.0.0.0/0", "::/0"], refuse = 403', OPEN], 200),
     ],
 )
 async def test_an_unknown_client_gets_nothing_that_depends_on_its_address(
     tmp_path, routes, expected
 ):
+    (tmp_path / "users").write_text("nobody:!\n")
     async with scripted(tmp_path, listener=listener(*routes)) as rig:
         assert [await status(rig, *fields) for fields in UNKNOWN * 2] == [expected] * 6
+
+
+@pytest.mark.parametrize("target", [b"/admin", b"/admin;v=1", b"/a%2F..%2Fadmin"])
+async def test_no_spelling_takes_an_unknown_client_past_a_deny_list(tmp_path, target):
+    routes = listener(f'path = "/admin", from = {DENIED}, refuse = 403', OPEN)
+    async with scripted(tmp_path, listener=routes) as rig:
+        assert (await rig.response_to(get(target, *UNKNOWN[0]))).status == 403
 
 
 async def test_a_cached_client_does_not_hide_that_its_proxy_has_switched_back(tmp_path):
