@@ -1,6 +1,7 @@
 """A worker's stick table against a store that is a dict and a main process that is a list."""
 
 from array import array
+from dataclasses import replace
 
 import pytest
 import trio.testing
@@ -10,7 +11,7 @@ from meshlb.core.pins.local_pins import LOCAL_PIN_S
 from meshlb.core.pins.pin import Pin, endpoint_key
 from meshlb.counters import WorkerCounters
 from meshlb.errors import NoQuorumError, WorkerError
-from meshlb.model import SessionKey
+from meshlb.model import KeySource, SessionKey
 from meshlb.wire.messages import Rank
 from meshlb.workers import table as table_module
 from meshlb.workers.messages import Claim, ClaimResult, CreateUnclaimed, Message, Touch
@@ -241,3 +242,22 @@ def test_a_session_that_only_the_main_process_can_see_is_kept_alive_there() -> N
     for message in worker.said:
         main_process.table_server.handle(message)
     assert main_process.table.touched == [(key, 60.0) for key in main_process.table.pins]
+
+
+def test_while_the_store_cannot_be_written_the_fetched_pin_of_an_issued_id_is_found() -> None:
+    worker = WorkerSide()
+    worker.is_degraded = True
+    issued = a_pin("s2", by=KeySource.HEADER)
+    inquiry = replace(a_proposal(a_key()), by=KeySource.COOKIE)
+    worker.table.claim_soon(inquiry, worker.outcomes.append)
+    worker.table.on_claim_result(ClaimResult(0, issued, ""))
+    assert worker.look_up() == issued
+    worker.now += LOCAL_PIN_S
+    assert worker.look_up() is None
+
+
+def test_the_touch_of_a_request_does_not_suppress_the_longer_one_of_a_tunnel() -> None:
+    worker = WorkerSide()
+    for ttl_s in (TTL_S, 2 * TTL_S):
+        worker.table.touch(a_key(), a_pin(expires_at=NOW + 1), ttl_s)
+    assert len(worker.said) == 2

@@ -424,3 +424,13 @@ def test_an_expired_cookie_of_a_retired_secret_is_a_session_only_with_its_pin(
         cluster.pins[key] = replace(pin, expires_at=cluster.now + COOKIE.ttl_s)
     pool, version_pin = node.split.choose(client.request, client.name, cluster.now)
     assert (pool.name, version_pin) == ("canary" if has_pin else "stable", None)
+
+
+@pytest.mark.parametrize("pool", NAME.split("+"))
+def test_an_issued_id_keeps_its_pool_while_its_pin_is_in_its_grace_period(pool: str) -> None:
+    cluster = Cluster()
+    node = Node(cluster, (COOKIE,))
+    node.issue(pool, b"", sid=b"A" * 20)
+    cluster.now += COOKIE.ttl_s + COOKIE.grace_s - 1
+    request = Client("ann", "/socket.io/?EIO=4&transport=polling&sid=" + "A" * 20).request
+    assert node.split.pool_if_pinned(request, b"ann", cluster.now) is node.pools[pool]

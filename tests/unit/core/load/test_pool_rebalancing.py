@@ -61,3 +61,9 @@ def test_an_id_stays_after_a_slow_delivery_or_a_lowered_ttl(beyond_ttl_s):
     assert IssuedIds([[replace(HEADER, ttl_s=3_600), COOKIE]], balances_by_hash=False).may_include(
         pin, 0.0
     )
+
+
+def test_an_id_stays_although_its_websocket_has_renewed_it_in_advance():
+    rules = [replace(HEADER, ttl_s=7 * 86_400), replace(COOKIE, ttl_s=86_400)]
+    pin = a_pin("s1", by=HEADER.kind.recorded_as, expires_at=86_400 + 3_000)
+    assert IssuedIds([rules], balances_by_hash=False).may_include(pin, 0.0)

@@ -132,3 +132,13 @@ async def test_a_claim_beyond_the_limit_of_open_questions_is_refused():
     for _ in range(QUERIES_MAX + 1):
         table.claim_soon(proposal(), answers.append)
     assert [type(each) for each in answers] == [NoQuorumError]
+
+
+async def test_a_use_during_the_pause_is_recorded_if_the_upgrade_fails() -> None:
+    table = DictTable()
+    pin = await table.claim(proposal())
+    paused = plane_table(table, is_paused=True)
+    paused.touch(KEY, pin, 600.0)
+    paused.use(table, table.now)
+    assert table.pins[KEY].expires_at > pin.expires_at + 500
+    assert not paused.take_touches()
