@@ -549,9 +549,11 @@ class RouteSettings(DeclaredTable):
 
     refuse: Annotated[int, one_of(*REFUSALS)] | None = action()
     """Respond with this error status, without asking a backend. Use 403 to block a path, or 503 to
-    close a site for a while. The route also catches other spellings that some backends would read
-    as the same path, such as `//admin`, `/admin/../x` or `/x%2F..%2Fadmin;a=b` for `/admin`. A path
-    in a different case is a different path.
+    close a site for a while. The route also catches [other
+    spellings](../protocol/security.md#spellings-of-a-closed-path) that some backends would read as
+    the same path, such as `//admin`, `/admin/../x` or `/x%2F..%2Fadmin;a=b` for `/admin`, and
+    `/a%3Ab` for `/a:b`. A path in a different case is a different path, and so is one with a final
+    slash after `exact`.
 
     Other statuses are not allowed, because they need more than a route can provide (401 needs a
     login challenge), or concern the connection or the message (408, 413).

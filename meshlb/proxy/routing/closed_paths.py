@@ -21,10 +21,14 @@ from meshlb.core.protocols.http.path_readings import (
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.proxy.filters.prefix import Prefix, target_without_prefix
 from meshlb.proxy.filters.rewrite import Rewrite
+from meshlb.proxy.route_parts.host_path import ASTERISK_TARGET
 from meshlb.proxy.routing.route import Route
 
 CLOSING_REASONS: Final = ("from", "certificate or fields", "unless")
 """The reasons for skipping a route that close its path, if no later route takes the request."""
+
+_ANY_PATH: Final = b"/*"
+"""The reading of `OPTIONS *`, which only routes for all paths match, such as those for `/**`."""
 
 
 def closes_by_conditions(routes: Sequence[Route]) -> bool:
@@ -68,7 +72,7 @@ def strictest_route(
     def ends_search(route: Route) -> bool:
         return route.action.refuses or not (is_decided or route.is_unconditional)
 
-    if ends_search(own_route) or not (spellings or is_ambiguous(path)):
+    if ends_search(own_route) or not (spellings or is_ambiguous(path) or path == ASTERISK_TARGET):
         return own_route
 
     selected = own_route
@@ -91,6 +95,8 @@ def strictest_route(
 
 def _readings_at(route: Route, path: bytes) -> list[bytes]:
     """Return the readings of `path`, and those of what `route` sends after stripping a prefix."""
+    if path == ASTERISK_TARGET:
+        return [_ANY_PATH]
     readings = readings_of(path)
     if (prefix := _stripped_prefix(route)) and is_ambiguous(path):
         readings += [prefix + rest for rest in readings_of(target_without_prefix(prefix, path))]
@@ -109,6 +115,8 @@ def _in_all_spellings(
 
 def _is_edited_unsafely(route: Route, path: bytes) -> bool:
     """Return whether `route` would turn `path` into one whose readings have not been judged."""
+    if path == ASTERISK_TARGET:
+        return False  # It has no path to edit.
     if route.filters.find(Rewrite) is not None:
         # `Rewrite` removes the dots, so `/api/..%2Fadmin` would name `/api/admin`.
         return has_double_dots(compared_path(path)) is not None

@@ -162,6 +162,11 @@ def _any_matches(values: Iterable[bytes], matcher: _Matcher) -> bool:
     return any(_matches(matcher, value) for value in values)
 
 
+def _method_of(request: RequestHead) -> bytes:
+    """Return the method in upper case, since Django and Werkzeug take `delete` for `DELETE`."""
+    return request.method.upper()
+
+
 def _unescaped(text: bytes) -> str:
     return unquote_plus(text.decode("latin-1"))
 
@@ -216,7 +221,7 @@ class UnlessConditions:
     def excludes(self, request: RequestHead, path: bytes, client: bytes) -> bool:
         """Return whether `request` is excluded."""
         matches = (
-            (not self.methods or request.method in self.methods)
+            (not self.methods or _method_of(request) in self.methods)
             and self.host_path.matches(request, path)
             and self.field_conditions.are_met_by(request, client)
         )
@@ -305,7 +310,7 @@ class RouteConditions:
         """
         if (
             self.methods
-            and request.method not in self.methods
+            and _method_of(request) not in self.methods
             and (self.cors is None or self.cors.granted_method(request) not in self.methods)
         ):
             return "method"

@@ -389,6 +389,9 @@ class RouteTable:
             client: the client whose certificate is checked if the route requires one; None: that
                 check is skipped.
         """
+        if self.restricts_access and b"%" in request.host:
+            # URL parsers decode `%61dmin.example`, but routes and most servers do not.
+            return self.refusal_route(400)
         path_tables = self._path_tables_of(request.host)
         has_expressions = any(
             paths.work_per_path_byte or paths.work_per_head_byte for paths in path_tables
@@ -415,9 +418,7 @@ class RouteTable:
 
         path = request.target.partition(b"?")[0]
         try:
-            if path == ASTERISK_TARGET:
-                return first(b"", is_reading=False)
-            route = first(compared_path(path), is_reading=False)
+            route = first(b"" if path == ASTERISK_TARGET else compared_path(path), is_reading=False)
             if not self.restricts_access:
                 return route
             spellings = [spelling for paths in path_tables for spelling in paths.spellings]
@@ -507,7 +508,8 @@ class RouteTable:
     def _cache_host(
         self, authority: bytes, path_tables: "tuple[PathTable, ...]"
     ) -> "tuple[PathTable, ...]":
-        self.hosts.keep(authority, path_tables)
+        if b"%" not in authority:  # The C fast path must leave such a host to `_search`.
+            self.hosts.keep(authority, path_tables)
         return path_tables
 
 

@@ -56,3 +56,33 @@ def test_a_spelling_is_refused_only_if_a_backend_may_read_it_as_a_closed_path(
 def test_a_client_that_may_use_a_path_may_use_its_other_spellings():
     target = "/public/..%2Fadmin"
     assert result_of([FOR_THE_OFFICE, PUBLIC], target, OFFICE_IP) == target
+
+
+@pytest.mark.parametrize(
+    ("closed", "is_refused"),
+    [
+        ('path = "/**"', True),
+        ('path = "/*"', True),
+        ('path_regex = "^/.*"', True),
+        ('path = "/", exact = true', False),
+        ('path = "/admin"', False),
+    ],
+)
+def test_options_for_the_whole_server_is_refused_where_all_paths_are(closed, is_refused):
+    table = routes_of(f"routes = [{{ {closed}, refuse = 403 }}, {OPEN}]")
+    route = table.select_route(ask("*", method="OPTIONS"), client=b"192.0.2.1", secure=False)
+    assert route.action.refuses is is_refused
+
+
+@pytest.mark.parametrize(
+    ("closed", "request_"),
+    [
+        ('host = "admin.example"', ask("/", "%61dmin.example")),
+        ('method = ["DELETE"]', ask("/", method="delete")),
+        ('also = [{ method = ["DELETE"] }]', ask("/", method="Delete")),
+    ],
+)
+def test_another_spelling_of_a_host_or_a_method_opens_no_route(closed, request_):
+    table = routes_of(f"routes = [{{ {closed}, refuse = 403 }}, {OPEN}]")
+    assert table.select_route(request_, client=b"192.0.2.1", secure=False).action.refuses
+    assert b"%61dmin.example" not in table.hosts
