@@ -14,7 +14,7 @@ or failed; see `outcome_flags`.
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from typing import Protocol
 from weakref import WeakValueDictionary
 
@@ -65,6 +65,10 @@ ADOPTED_RENEWAL_FRACTION = 0.25
 """How much of the usual wait for its first renewal is left to a tunnel from another process. It may
 have been almost due there.
 """
+
+RENEWALS_PER_BATCH_MAX = 100
+RENEWAL_BATCH_PAUSE_S = 0.01
+"""The pace at which pins get a longer ttl after a reload. It spreads their writes."""
 
 PARAMS_MAX = 128
 """How many `TunnelParams`, and how many credentials, are cached so that tunnels can share them."""
@@ -472,6 +476,26 @@ class Tunnels:
         """Record that a session is in use from now on, for `tunnel_renewal_interval_s(ttl_s)`."""
         lifetime_s = self.ttl_in_force_s(pool_name, rule_label, ttl_s) + advance_s(ttl_s)
         self.renew_pins(session_key, min(lifetime_s, LIFETIME_S_MAX))
+
+    async def apply_longer_ttls(self) -> None:
+        """Renew the pins of the tunnels whose ttl a reload has raised, as they may end soon."""
+
+        @cache
+        def has_longer_ttl(pool_name: PoolName, rule_label: str, ttl_s: float) -> bool:
+            return self.ttl_in_force_s(pool_name, rule_label, ttl_s) > ttl_s
+
+        def applies(params: TunnelParams) -> bool:
+            return has_longer_ttl(params.backend.pool, params.rule_label, params.ttl_s)
+
+        sessions = [(t.key, t.params) for t in self._open if t.key and applies(t.params)]
+        for plan in self.native.plans:
+            if applies(plan.params):
+                keys = filter(None, map(self.native.key_of, plan.tunnels))
+                sessions += ((key, plan.params) for key in keys)
+        for number, (key, params) in enumerate(sessions, 1):
+            self.renew_in_advance(key, params.backend.pool, params.rule_label, params.ttl_s)
+            if number % RENEWALS_PER_BATCH_MAX == 0:
+                await trio.sleep(RENEWAL_BATCH_PAUSE_S)
 
     def ttl_in_force_s(self, pool_name: PoolName, rule_label: str, ttl_s: float) -> float:
         """Return the ttl for a connection that has begun with `ttl_s`; see `PinKeeper`."""

@@ -55,6 +55,9 @@ UNSENT_BYTES_MAX: Final = 256 << 10
 arrive late and delay the claims, and it is safe to drop them: see `WorkerTable._send_or_drop`.
 """
 
+DROPPED_TOUCHES_MAX: Final = 131_072
+"""The most touches that wait to be sent again; further ones are lost."""
+
 OnDone = Callable[[Pin | NoQuorumError], None]
 
 
@@ -100,6 +103,8 @@ class WorkerTable:
         """The earliest time of the next touch, for each key that was just touched with some ttl. A
         request's touch must not suppress that of a tunnel, whose ttl may be longer.
         """
+        self._dropped_touches: dict[SessionKey, Touch] = {}
+        """The touches that the channel had no room for; of those of one key, the longest."""
         self.change_counters = change_counters
         self.is_strict = is_strict
 
@@ -207,12 +212,30 @@ class WorkerTable:
     def _send_or_drop(self, message: Message) -> None:
         """Send a message, or drop it if the channel is congested; its content is repeated later.
 
-        The client's next request brings the pin's cookie again, or touches the pin again.
+        The client's next request brings the pin's cookie again. A touch may be the last one for an
+        hour, or for good, so it waits for `resend_touches`.
         """
-        if self._unsent_bytes() > UNSENT_BYTES_MAX:
-            self._counters.messages_dropped += 1
+        if self._try_to_send(message):
             return
+        self._counters.messages_dropped += 1
+        if isinstance(message, Touch) and len(self._dropped_touches) < DROPPED_TOUCHES_MAX:
+            earlier = self._dropped_touches.get(message.key)
+            if earlier is None or earlier.ttl_s <= message.ttl_s:
+                self._dropped_touches[message.key] = message
+
+    def resend_touches(self) -> None:
+        """Send as many of the dropped touches as the channel has room for."""
+        while self._dropped_touches:
+            key, touch = self._dropped_touches.popitem()
+            if not self._try_to_send(touch):
+                self._dropped_touches[key] = touch
+                return
+
+    def _try_to_send(self, message: Message) -> bool:
+        if self._unsent_bytes() > UNSENT_BYTES_MAX:
+            return False
         try:
             self._put(message)
         except WorkerError:
-            self._counters.messages_dropped += 1
+            return False
+        return True

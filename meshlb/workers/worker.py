@@ -494,6 +494,7 @@ class Worker:
                 # Read the store's journal now, not in the next look-up.
                 self._reader.read_journal_ahead()
             self._update_counters_and_send_reports()
+            self._table.resend_touches()
 
             counts = self._counters.pack()
             now = trio.current_time()

@@ -261,3 +261,17 @@ def test_the_touch_of_a_request_does_not_suppress_the_longer_one_of_a_tunnel() -
     for ttl_s in (TTL_S, 2 * TTL_S):
         worker.table.touch(a_key(), a_pin(expires_at=NOW + 1), ttl_s)
     assert len(worker.said) == 2
+
+
+def test_dropped_touches_are_sent_later_up_to_a_limit(monkeypatch) -> None:
+    monkeypatch.setattr(table_module, "DROPPED_TOUCHES_MAX", 2)
+    worker = WorkerSide()
+    worker.waiting_bytes = table_module.UNSENT_BYTES_MAX + 1
+    for number in range(3):
+        worker.table.touch(a_key(number), a_pin(expires_at=NOW + 1), TTL_S)
+    worker.table.resend_touches()
+    assert worker.said == []
+    worker.waiting_bytes = 0
+    worker.table.resend_touches()
+    worker.table.resend_touches()
+    assert sorted(touch.key for touch in worker.said) == sorted([a_key(0), a_key(1)])

@@ -150,3 +150,14 @@ async def test_a_lasting_response_renews_the_pin_of_the_session_that_it_began(
         await client.head()
         ((key, first),) = rig.table.pins.items()
         await eventually(lambda: rig.table.pins[key].expires_at > first.expires_at)
+
+
+async def test_a_reload_gives_the_pin_of_an_open_tunnel_a_longer_ttl_at_once(tmp_path, unhurried):
+    upgrade = b"Upgrade: websocket", b"Connection: Upgrade"
+    async with scripted(tmp_path, sticky=BY_APPLICATION + '\nttl = "5h"') as rig:
+        client, backend = await rig.asked(get(b"/", b"Cookie: JSESSIONID=7", *upgrade))
+        await backend.say(head(b"HTTP/1.1 101 Switching", *upgrade))
+        await client.head()
+        ((key, first),) = rig.table.pins.items()
+        await rig.reload(('"5h"', '"7d"'))
+        await eventually(lambda: rig.table.pins[key].expires_at > first.expires_at + 86_400)
