@@ -20,7 +20,7 @@ override-refused overrides-in-use probe program publications publications-late
 publications-received publications-start publications-wanted reach-answer reach-question
 rebalance-kind-progress rebalance-kinds-report rebalance-progress rebalance-report rebalance-stop
 rebalance-survey results-report results-survey retiring room sessions subscriptions time traffic
-sessions-leaving sessions-watching backend-close-streams majority-streak
+sessions-leaving sessions-watching backend-busy backend-close-streams majority-streak
 tunnels unreached waiting wall-clock webhook zone
 """
 

@@ -67,6 +67,7 @@ from meshlb.node.acme.certificates import NodeCertificates
 from meshlb.node.addresses.delegated_names import DelegatedNames
 from meshlb.node.addresses.floating_addresses import client_ports, floating_addresses
 from meshlb.node.backend_usage import BackendUsage
+from meshlb.node.busy_backends import BusyBackends
 from meshlb.node.config.acquired_dates import DynamicCertificateDates
 from meshlb.node.config.certificate_watch import CertificateWatch
 from meshlb.node.config.reloading import Reloader, ReloadFailure
@@ -348,6 +349,7 @@ class Node:
             plane.backend_watch,
             is_in_use=self.serving.backend_counts.is_in_use,
         )
+        self._busy_backends = BusyBackends(self.mesh, lambda: plane.pools, plane.backend_watch)
         table = self.mesh.table
         table.check_move = self._peer_health.check_move
         # These hooks may delay the claim of a new pin, or change the backend that it proposes.
@@ -773,6 +775,7 @@ class Node:
             keep("fitness checks", self._sensors.run)
         if cluster is None or not cluster.witness:
             keep("checks before a session moves", self._peer_health.run)
+            keep("reports of busy backends", self._busy_backends.run)
         if self.config_pusher is not None and self.rotator is not None:
             keep("pushed configuration", self.config_pusher.participant.run)
             keep("pushed configuration", self.config_pusher.new_addresses.run)

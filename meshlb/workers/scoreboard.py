@@ -74,7 +74,7 @@ _COUNTERS_OFFSET: Final = _HEADER_BYTES + BACKENDS_MAX * _ROWS * _CELL_BYTES
 _BUFFERS_OFFSET: Final = _COUNTERS_OFFSET + 8 * CHANGE_COUNTERS
 _ACTIVITIES_OFFSET: Final = _BUFFERS_OFFSET + 8 * 2 * _ROWS
 _BOARD_BYTES: Final = _ACTIVITIES_OFFSET + ACTIVITIES_MAX * ACTIVITY_BYTES
-"""The total size, nine megabytes of address space; pages that are never written take no memory."""
+"""The total size, ten megabytes of address space; pages that are never written take no memory."""
 
 # The indices of the numbers in the header.
 _WRITE_COUNT: Final = 0

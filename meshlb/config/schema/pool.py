@@ -584,7 +584,9 @@ class PoolSettings(DeclaredTable):
     connect_timeout_s: Annotated[float, duration("10ms", "1m")] = option_for(
         HTTP + TCP, default=5.0, alias="connect_timeout"
     )
-    """How long to wait for a connection to a backend before trying another backend."""
+    """How long to wait for a connection to a backend. A client without a pin then goes to another
+    backend. A session tries the same one again while that is up: for three times as long if the
+    backend accepts no connection at all, and for twelve times as long if it accepts others."""
 
     response_timeout_s: Annotated[float, duration("10ms", "1h")] = option_for(
         HTTP, default=60.0, alias="response_timeout"

@@ -4,7 +4,7 @@ One connect cannot tell such a backend from a dead one, so health checks decide.
 connect to web1 times out. The session tries web1 again, and leaves only when
 
 - web1 is down, or may not be used for another reason;
-- web1 has accepted no connection of this node for `SILENT_TIMEOUTS_MAX` connect time-outs. This is
+- web1 is not known to have accepted a connection for `SILENT_TIMEOUTS_MAX` time-outs. This is
   for faults that the checks show late or never, such as a firewall that drops only the traffic
   port. The time counts from the start of the silence, so later sessions leave after one time-out;
 - the session has had `BUSY_TIMEOUTS_MAX` time-outs, although web1 accepts other connections; or

@@ -22,11 +22,13 @@ ACCEPTED: Final = 0
 """The count of new connections that the backend has accepted."""
 _ANSWERED_AGAIN: Final = 1
 """The count of responses on connections that were kept alive."""
-_SILENT_UNTIL_COUNT: Final = 2
-"""The backend is silent as long as its count of accepted connections is one below this."""
-_SILENT_SINCE: Final = 3
+_REPORTED: Final = 2
+"""The count of other nodes' reports that the backend is busy, and accepts their connections."""
+_SILENT_UNTIL_COUNT: Final = 3
+"""The backend is silent as long as its `accepted_count` is one below this."""
+_SILENT_SINCE: Final = 4
 
-ACTIVITY_BYTES: Final = 4 * 8
+ACTIVITY_BYTES: Final = 5 * 8
 
 SILENCE_S_MAX: Final = 600.0
 """How long a silence is remembered, if no connection ends it.
@@ -53,19 +55,24 @@ class Activity:
         self._clock = clock
 
     @property
-    def accepted_count(self) -> float:
-        """A number that changes whenever the backend accepts a connection."""
+    def own_accepted_count(self) -> float:
+        """A number that changes whenever the backend accepts a connection of this node."""
         return self.cells[ACCEPTED]
 
     @property
+    def accepted_count(self) -> float:
+        """A number that changes whenever the backend is known to have accepted a connection."""
+        return self.cells[ACCEPTED] + self.cells[_REPORTED]
+
+    @property
     def served_count(self) -> float:
-        """A number that changes whenever the backend accepts a connection, or begins a response."""
-        return self.cells[ACCEPTED] + self.cells[_ANSWERED_AGAIN]
+        """A number that changes with `accepted_count`, and whenever a response begins."""
+        return self.accepted_count + self.cells[_ANSWERED_AGAIN]
 
     @property
     def silent_s(self) -> float:
         """For how long the backend has left connects unanswered, and accepted none; else 0."""
-        if self.cells[_SILENT_UNTIL_COUNT] != self.cells[ACCEPTED] + 1:
+        if self.cells[_SILENT_UNTIL_COUNT] != self.accepted_count + 1:
             return 0.0
         silent_s = self._clock() - self.cells[_SILENT_SINCE]
         return silent_s if silent_s < SILENCE_S_MAX else 0.0
@@ -74,9 +81,13 @@ class Activity:
         """Count a new connection, whose handshakes are complete."""
         self.cells[ACCEPTED] += 1
 
+    def note_reported(self) -> None:
+        """Count another node's report; see `meshlb.node.busy_backends`."""
+        self.cells[_REPORTED] += 1
+
     def note_timeout(self, waited_s: float, accepted_count: float) -> None:
         """Record a connect that has timed out; `accepted_count` was read when it began."""
-        if accepted_count == self.cells[ACCEPTED] and not self.silent_s:
+        if accepted_count == self.accepted_count and not self.silent_s:
             self.cells[_SILENT_SINCE] = self._clock() - waited_s
             self.cells[_SILENT_UNTIL_COUNT] = accepted_count + 1
 

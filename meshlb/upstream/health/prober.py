@@ -73,7 +73,7 @@ from meshlb.upstream.health.panic import (
     kept_by_panic,
 )
 from meshlb.upstream.health.silent_probe import SilentProbe
-from meshlb.upstream.health.stalls import JITTER_FRACTION, ProbeProgress, Stall
+from meshlb.upstream.health.stalls import JITTER_FRACTION, BusyTargets, ProbeProgress, Stall
 from meshlb.upstream.health.udp_port import UdpPort
 from meshlb.upstream.pool import ChangedPools, Pool
 
@@ -227,6 +227,8 @@ class _Watch:
     """The latest brief failures, each as (time of its end, error); see `BRIEF_FAILURES_MAX`."""
     stall: Stall = field(default_factory=Stall)
     """Tracks the probes that time out."""
+    accepted_count: float = 0.0
+    """The target's `Activity.own_accepted_count` after the latest probe."""
 
     def note_probe(self, backend: Backend, reason: str, began_at: float) -> None:
         """Record when a probe began, and the brief failure that it ends, if any."""
@@ -278,6 +280,7 @@ class Prober:
         """The watched targets of each pool."""
         self.wait_for_other_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         """A function that waits until the node's other processes have applied all messages."""
+        self.busy_targets = BusyTargets()
         self._panic_cache: dict[PoolName, tuple[float, set[Backend]]] = {}
         """The cache of `_kept_by_panic`: for each pool, its expiry and the targets kept up."""
         self._unprobed: set[Backend] = set()
@@ -386,6 +389,7 @@ class Prober:
         """Stop probing `backend`. The result of a probe that is still running will be ignored."""
         watch = self._watches.pop(backend)
         self._to_cancel.append(watch)
+        self.busy_targets.discard(backend)
         self._panic_cache.pop(watch.pool.name, None)
         self._by_pool[watch.pool.name].remove(backend)
         if not self._by_pool[watch.pool.name]:
@@ -636,6 +640,7 @@ class Prober:
             reason = _apply_drain_request(backend, watch.pool, reason)
             watch.note_probe(backend, reason, began_at)
             reason = self._apply_stall_rules(backend, watch, reason, progress, began_at)
+            self._queue_if_busy(backend, watch)
             # A cooldown may have begun during the probe. A time-out is never too early to count,
             # because the deciding probe has waited for its time.
             if not (
@@ -676,6 +681,17 @@ class Prober:
             began_at, target.activity, may_be_excused=may_be_excused
         )
         return "" if is_excused else reason
+
+    def _queue_if_busy(self, target: Backend, watch: _Watch) -> None:
+        """Have other nodes told if `target` is busy, and has accepted a connection of this node.
+
+        A report of another node must not cause one, or two nodes could keep a dead backend up.
+        """
+        accepted_count = target.activity.own_accepted_count
+        since = trio.current_time() - RECENT_FAILURE_S
+        if accepted_count != watch.accepted_count and watch.stall.was_excused_after(since):
+            self.busy_targets.add(target)
+        watch.accepted_count = accepted_count
 
     async def _probe_standby(self, backend: Backend, pool: Pool) -> None:
         """Find out whether a backend that is down is a healthy standby, such as a replica."""

@@ -4,7 +4,8 @@ A probe has time for about one SYN, so it fails at a backend whose accept queue 
 that cannot connect bring probes forward, which would shorten the pause that `fall` allows. So:
 
 - A probe that gets no connection is excused, if the same address and port has served this node's
-  clients meanwhile. That lasts for `BUSY_S_MAX` without a passed probe.
+  clients meanwhile, or another node has reported it as busy. That lasts for `BUSY_S_MAX` without a
+  passed probe.
 - Time-outs take a backend down only after a stall as long as `fall` regular probes take. The stall
   counts from the first probe or client that got no answer. With the defaults, the deciding probe
   begins 6.4 s into the stall, and fails a second later.
@@ -13,10 +14,14 @@ All times are on trio's clock.
 """
 
 import math
+from itertools import islice
 from typing import Final
+
+import trio
 
 from meshlb.config.schema import PoolSettings
 from meshlb.records import dataclass
+from meshlb.upstream.backend import Backend
 from meshlb.upstream.health.activity import Activity
 from meshlb.upstream.health.outage import RESTART_S_MAX
 
@@ -111,3 +116,29 @@ class Stall:
         regular_s = (health.fall - 1) * round_s
         sessions_wait_s = max(SILENT_TIMEOUTS_MAX * settings.connect_timeout_s, RESTART_S_MAX)
         return since + min(regular_s, sessions_wait_s), since + regular_s
+
+
+class BusyTargets:
+    """The busy backends and endpoints of which other nodes have yet to be told, oldest first."""
+
+    def __init__(self) -> None:
+        self._targets: dict[Backend, None] = {}
+        self._waiting = trio.lowlevel.ParkingLot()
+
+    def add(self, target: Backend) -> None:
+        """Queue `target`, unless it is queued already."""
+        self._targets[target] = None
+        self._waiting.unpark()
+
+    def discard(self, target: Backend) -> None:
+        """Remove `target`, which is no longer probed."""
+        self._targets.pop(target, None)
+
+    async def take(self, count_max: int) -> list[Backend]:
+        """Wait until there are targets; remove and return the first `count_max` of them."""
+        while not self._targets:
+            await self._waiting.park()
+        taken = list(islice(self._targets, count_max))
+        for target in taken:
+            del self._targets[target]
+        return taken

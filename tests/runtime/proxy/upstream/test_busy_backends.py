@@ -217,3 +217,26 @@ async def test_each_new_connection_counts_as_activity(tmp_path, protocol):
             else:
                 await answered_by(rig, "s1", await rig.exchange(get()))
             assert rig.backend().activity.accepted_count > before
+
+
+@pytest.mark.parametrize("is_own_client", [True, False], ids=["own clients", "another node's"])
+async def test_a_busy_backend_stays_up_and_only_a_node_that_it_serves_reports_it(
+    tmp_path, unhurried, is_own_client
+):
+    async with scripted(tmp_path, health=DEFAULT_CHECKS) as rig:
+        backend = rig.backend()
+        prober = rig.plane.backend_watch.prober
+        note = backend.activity.note_accepted if is_own_client else backend.activity.note_reported
+        with stalled(rig):
+            for _ in range(5):
+                await trio.sleep(2.1)
+                note()
+            assert backend.healthy
+            assert prober.is_busy(backend)
+            reported = []
+            with trio.move_on_after(0.1):
+                reported = await prober.busy_targets.take(9)
+            assert reported == ([backend] if is_own_client else [])
+            with trio.fail_after(15):
+                while backend.healthy:  # noqa: ASYNC110 - nothing signals it
+                    await trio.sleep(1)
