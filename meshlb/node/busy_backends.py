@@ -12,7 +12,7 @@ Spec: protocol/spec/addresses.md, A35.
 """
 
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -25,8 +25,14 @@ from meshlb.upstream.backend_watch import BackendWatch
 from meshlb.upstream.pool import Pool
 from meshlb.wire.topics import Topic
 
-BusyReport = tuple[PoolName, BackendName, str]
-"""The pool, the name and the address of a busy backend."""
+
+class BusyReport(NamedTuple):
+    """Names a busy backend, or one address of it."""
+
+    pool: PoolName
+    backend: BackendName
+    address: str
+
 
 BUSY: Final = Topic("backend-busy", BusyReport, in_lockdown=True)
 
@@ -54,7 +60,9 @@ class BusyBackends:
         while True:
             targets = await self._backend_watch.prober.busy_targets.take(REPORTS_MAX)
             reports = [
-                (target.configured_backend.pool, target.name, describe_address(target.address))
+                BusyReport(
+                    target.configured_backend.pool, target.name, describe_address(target.address)
+                )
                 for target in targets
                 if is_shared_backend(target.configured_backend)
             ]
@@ -63,11 +71,10 @@ class BusyBackends:
             await trio.sleep(REPORT_EVERY_S)
 
     def _on_report(self, sender: NodeName, report: BusyReport) -> None:
-        pool_name, name, address = report
-        pool = self._pools().get(pool_name)
-        backend = None if pool is None else pool.backends.get(name)
+        pool = self._pools().get(report.pool)
+        backend = None if pool is None else pool.backends.get(report.backend)
         if backend is None or not is_shared_backend(backend):
             return
         for target in probe_targets([backend]):
-            if describe_address(target.address) == address:
+            if describe_address(target.address) == report.address:
                 target.activity.note_reported()
