@@ -68,6 +68,11 @@ class Absence:
         self._last_contact = None
 
     @property
+    def is_open(self) -> bool:
+        """Whether this node has come back with a table, and is not in sync yet."""
+        return self._last_contact is not None
+
+    @property
     def is_brief(self) -> bool:
         """Whether this node was in the majority within `AWAY_S_MAX` of its start."""
         return self._away_s <= AWAY_S_MAX
@@ -75,7 +80,7 @@ class Absence:
     @property
     def has_outlasted_tombstones(self) -> bool:
         """Whether this table may still hold deleted pins whose tombstones are gone."""
-        return self._last_contact is not None and self._away_s > TOMBSTONE_GRACE_S
+        return self.is_open and self._away_s > TOMBSTONE_GRACE_S
 
     def is_covered_by(self, peer: NodeName) -> bool:
         """Return whether the table of `peer` has held all that this node has on its disk."""

@@ -33,6 +33,9 @@ class StreakReport(NamedTuple):
     """Whether the sender has seen the receiver in sync during the streak, which still lasts."""
 
 
+NO_STREAK: Final = StreakReport(2**48, 2**48, has_met_receiver=False)
+"""The report of a table that has never been in the majority: it is older than any other."""
+
 STREAK: Final = Topic("majority-streak", StreakReport, in_lockdown=True)
 
 
@@ -88,10 +91,10 @@ class MajorityStreaks:
         """Return whether the streak still lasts, and this process has seen `peer` in sync in it."""
         return peer in self._met and now <= self._ended_at + PAUSE_S_MAX
 
-    def report_for(self, peer: NodeName, now: float) -> StreakReport | None:
-        """Return what to tell `peer`; None if this table has never been in the majority."""
+    def report_for(self, peer: NodeName, now: float) -> StreakReport:
+        """Return what to tell `peer`."""
         if self._began_at is None:
-            return None
+            return NO_STREAK
         return StreakReport(
             round((now - self._began_at) * MS_PER_S),
             round((now - self._ended_at) * MS_PER_S),
@@ -117,7 +120,7 @@ class MajorityStreaks:
         return self._peers.keys()
 
     def of_peer(self, peer: NodeName) -> Streak | None:
-        """Return the streak of `peer`; None if it has none, or runs a release up to 0.9.0."""
+        """Return the streak of `peer`; None if it runs a release up to 0.9.0."""
         return self._peers[peer][0] if peer in self._peers else None
 
     def was_met_by(self, peer: NodeName) -> bool:

@@ -43,7 +43,7 @@ import structlog
 from meshlb.cluster.pins.absence import Absence
 from meshlb.cluster.pins.interfaces import IncomingCopy, LocalTable
 from meshlb.core.pins.log import LogPositions, ReplicationLog
-from meshlb.core.pins.pin import MS_PER_S, Pin, StampClock, same_pin
+from meshlb.core.pins.pin import LIFETIME_S_MAX, MS_PER_S, Pin, StampClock, is_in_grace, same_pin
 from meshlb.errors import StoreError, WireError
 from meshlb.model import BootId, NodeName, SessionKey
 from meshlb.records import dataclass
@@ -344,7 +344,7 @@ class Replication:
         assert pull is not None
         copied = self._store.get(key)
         # Skip a pin that has expired, or that the cluster deleted while this node was away.
-        if pin.expires_at <= now or (copied is None and self._is_stale(pin, now)):
+        if not self._may_still_route(pin, now) or (copied is None and self._is_stale(pin, now)):
             return
         is_news = self.merge_old_record(key, pin) or (
             copied is not None
@@ -378,10 +378,23 @@ class Replication:
                 record = peer_records.get(key)
                 if record is None and self._is_stale(pin, now):
                     self.on_stale(key, pin)
-                # Peers ignore an expired pin, so it would only be sent again and again.
-                elif pin.expires_at > now and (record is None or self._adds_to(record, pin, now)):
+                elif self._may_still_route(pin, now) and (
+                    record is None or self._adds_to(record, pin, now)
+                ):
                     self._log.append(key, pin)
             after = page[-1][0]
+
+    def _may_still_route(self, pin: Pin, now: float) -> bool:
+        """Return whether `pin` is unexpired, or its grace period may matter to this pull's peer.
+
+        A claim renews a pin in its grace period only if the key's primary has it. Telling such a
+        pin begins that period again, so a node does it only once, when it brings it from its disk.
+        """
+        if pin.expires_at > now:
+            return True
+        assert self._pull is not None
+        is_only_on_this_disk = self.absence.is_open and not self._pull.covers_absence
+        return is_only_on_this_disk and is_in_grace(pin, LIFETIME_S_MAX, now)
 
     def _adds_to(self, record: PinRecord, pin: Pin, now: float) -> bool:
         """Return whether `pin` is another version than a peer's `record`, or was used since."""

@@ -54,5 +54,4 @@ class StreakGossip:
                 self._tell(member.name)
 
     def _tell(self, peer: NodeName) -> None:
-        if (report := self._streaks.report_for(peer, self._now())) is not None:
-            self._best_effort.post(STREAK, report, to=peer)
+        self._best_effort.post(STREAK, self._streaks.report_for(peer, self._now()), to=peer)

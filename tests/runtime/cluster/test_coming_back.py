@@ -11,8 +11,13 @@ from meshlb.core.pins.pin import TOMBSTONE_GRACE_S, with_lifetime
 from meshlb.core.pins.slots import SlotMap
 from meshlb.model import MemberState, NodeName, SessionKey
 from meshlb.wire.messages import Rank
-from tests.fakes.pins import a_pin
+from tests.fakes.pins import DictStore, a_pin
 from tests.runtime.cluster.kit import Node, cluster, key_of, owners, proposal, until
+
+
+def pretend_a_day_in_the_majority(node: Node) -> None:
+    now = node.mesh.clock.now()
+    node.mesh.pins.replication.absence.streaks.adopt(Streak(now - 86_400.0, now))
 
 
 async def test_a_pin_that_was_deleted_while_a_member_was_away_stays_deleted() -> None:
@@ -27,9 +32,7 @@ async def test_a_pin_that_was_deleted_while_a_member_was_away_stays_deleted() ->
         for node in nodes[:2]:  # the tombstones of the even ones are gone long ago
             for number in range(0, 20, 2):
                 node.dropped(key_of(number))
-            # The two have been in the majority for a day.
-            now = node.mesh.clock.now()
-            node.mesh.pins.replication.absence.streaks.adopt(Streak(now - 86_400.0, now))
+            pretend_a_day_in_the_majority(node)
         again = Node(
             "c",
             join=[nodes[0].address],
@@ -58,6 +61,21 @@ async def test_members_that_start_first_with_empty_disks_get_the_pins_of_a_later
         await until(lambda: late.is_synced)
         assert all(map(late.look_up, disk))
         await until(lambda: all(node.look_up(key) for node in nodes for key in disk))
+
+
+async def test_a_member_that_has_served_in_a_minority_keeps_the_pins_that_expired_elsewhere(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(DictStore, "has_served_in_minority", lambda _: True)
+    disk = {key_of(1): replace(a_pin("s1"), expires_at=time.time() + 600.0)}
+    async with cluster("a", "b") as (nodes, nursery):
+        for node in nodes:
+            pretend_a_day_in_the_majority(node)
+        last_contact = time.time() - 2 * TOMBSTONE_GRACE_S
+        late = Node("c", join=[nodes[0].address], pins=disk, last_contact=last_contact)
+        await nursery.start(late.run)
+        await until(lambda: late.is_synced)
+        assert late.look_up(key_of(1)) is not None
 
 
 async def test_a_tombstone_is_kept_for_as_long_as_a_member_is_away(nodes: list[Node]) -> None:

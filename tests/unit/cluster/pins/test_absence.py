@@ -3,7 +3,13 @@
 import pytest
 
 from meshlb.cluster.pins.absence import Absence
-from meshlb.cluster.pins.majority_streak import PAUSE_S_MAX, MajorityStreaks, Streak, StreakReport
+from meshlb.cluster.pins.majority_streak import (
+    NO_STREAK,
+    PAUSE_S_MAX,
+    MajorityStreaks,
+    Streak,
+    StreakReport,
+)
 from tests.fakes.claims import B
 from tests.fakes.pins import NOW
 
@@ -29,7 +35,8 @@ def is_covered(report: StreakReport | None, left_at: float = LEFT_AT, **options:
         ),
         pytest.param(StreakReport(9 * HOUR_MS, 9 * HOUR_MS, False), False, id="old-disk"),
         pytest.param(StreakReport(HOUR_MS, 0, True), False, id="a-majority-only-since"),
-        pytest.param(None, False, id="empty-disk-or-older-release"),
+        pytest.param(NO_STREAK, False, id="empty-disk"),
+        pytest.param(None, False, id="older-release"),
     ],
 )
 def test_only_a_table_that_was_the_majoritys_when_this_node_left_covers_its_absence(
@@ -51,7 +58,7 @@ def test_with_a_clock_that_has_gone_back_only_a_peer_that_has_seen_this_node_cov
 
 def test_a_streak_outlasts_a_brief_loss_of_the_majority_but_not_a_longer_one() -> None:
     streaks = MajorityStreaks()
-    assert streaks.report_for(B, 0.0) is None
+    assert streaks.report_for(B, 0.0) == NO_STREAK
     streaks.note_majority(0.0, [B])
     streaks.note_majority(PAUSE_S_MAX, [])
     assert streaks.report_for(B, PAUSE_S_MAX) == (60_000, 0, True)
