@@ -236,8 +236,9 @@ bench: $(STAMP)
 # Simulate whole nodes in virtual time: SEED=7 NODES=5 STEPS=200, or SEEDS=20000 for a sweep;
 # ROLL=up: mixed releases; WITNESS=1: add a witness; START=1: faults during start-up; SICK=1: a slow
 # or half-broken member; PARTIAL=1: only the link between two sites fails.
+# DAYS=1, with only SEED or SEEDS: sessions over days, against a model of the promise.
 sim: $(STAMP)
-	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200)) \
+	$(BIN)/python -m tests.sim$(if $(DAYS),.days) $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200)) \
 		$(if $(NODES),--nodes $(NODES)) $(if $(STEPS),--steps $(STEPS)) $(if $(ROLL),--roll $(ROLL)) $(if $(START),--start) $(if $(SICK),--sick) $(if $(WITNESS),--witness) $(if $(PARTIAL),--partial)
 
 # Compare imported configurations with HAProxy and nginx: PROXY=nginx SEED=7 SAMPLES=500;

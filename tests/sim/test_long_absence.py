@@ -12,7 +12,7 @@ import pytest
 from meshlb.cluster.pins import absence
 from meshlb.core.pins import pin
 from meshlb.model import NodeName, SessionKey
-from tests.sim.mesh import disk
+from meshlb.store.pins import expiry
 from tests.sim.mesh.plan import Fault, Step, draw_plan
 from tests.sim.mesh.process import Process
 from tests.sim.mesh.trial import Trial
@@ -35,7 +35,7 @@ Sides = tuple[tuple[NodeName, ...], tuple[NodeName, ...]]
 def _brief_tombstones(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (pin, absence):
         monkeypatch.setattr(module, "TOMBSTONE_GRACE_S", GRACE_S)
-    for module in (pin, disk):
+    for module in (pin, expiry):
         monkeypatch.setattr(module, "TOMBSTONE_EXTEND_BELOW_S", FADES_S)
 
 

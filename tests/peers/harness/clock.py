@@ -1,4 +1,4 @@
-"""A wall clock of its own for one process, by libfaketime; the monotonic clock stays the machine's.
+"""A wall clock of its own for one process, by libfaketime.
 
 The library reads the offset from a file, so that the clock can jump while the process runs.
 """
@@ -17,8 +17,12 @@ _NAME = "libfaketime.so.1"
 class FakeClock:
     """The clock of the children that use it."""
 
-    def __init__(self, file: Path, *, ahead_s: float = 0.0) -> None:
-        """Skip the test where libfaketime is missing."""
+    def __init__(self, file: Path, *, ahead_s: float = 0.0, lets_time_pass: bool = False) -> None:
+        """Skip the test where libfaketime is missing.
+
+        With `lets_time_pass`, the monotonic clock jumps too; otherwise it stays the machine's.
+        """
+        self._lets_time_pass = lets_time_pass
         self._file = file
         self._library = _library()
         self.set(ahead_s)
@@ -29,7 +33,7 @@ class FakeClock:
             LD_PRELOAD=str(self._library),
             FAKETIME_TIMESTAMP_FILE=str(self._file),
             FAKETIME_CACHE_DURATION="1",
-            FAKETIME_DONT_FAKE_MONOTONIC="1",
+            FAKETIME_DONT_FAKE_MONOTONIC="0" if self._lets_time_pass else "1",
             # With it, threads that wait for Python's lock do not wait, and use up a core.
             FAKETIME_FORCE_MONOTONIC_FIX="0",
             NO_FAKE_STAT="1",

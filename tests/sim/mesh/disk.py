@@ -6,10 +6,11 @@ Owns what survives: what was committed outlives the process, what was only put d
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from meshlb.core.pins.pin import GRACE_S_MAX, TOMBSTONE_EXTEND_BELOW_S, Pin
+from meshlb.core.pins.pin import Pin
 from meshlb.model import SessionKey
+from meshlb.store.pins.expiry import find_expired
 from meshlb.store.pins.packing import pack
-from meshlb.wire.messages import BackendOverride, KeyringState, Rank
+from meshlb.wire.messages import BackendOverride, KeyringState
 from tests.fakes.pins import DictStore
 from tests.sim.values import disk as votes
 
@@ -110,15 +111,17 @@ class Store(DictStore):
     def sweep(self, now: float) -> None:
         """Forget what has been dead for long enough, but for tombstones that are needed still."""
         self.commit()
-        for key, pin in () if self._is_degraded else list(self._disk.items()):
-            if pin.is_live(now) and pin.rank is Rank.PROVISIONAL:
-                self._process.pins.add_provisional(key)
-            is_fading = pin.is_tombstone and pin.expires_at <= now + TOMBSTONE_EXTEND_BELOW_S
-            if is_fading and self._process.fading(key, pin):
-                continue
-            if pin.expires_at <= now - (0.0 if pin.is_tombstone else GRACE_S_MAX):
-                del self._disk[key], self[key]
-                self.buckets.replace(key, pin, None)
+        if self._is_degraded or self.has_replaced:
+            return
+        stored = [(key, pack(pin, self.names)) for key, pin in self._disk.items()]
+        result = find_expired(
+            stored, prolongs=lambda key: self._process.fading(key, self[key]), now=now
+        )
+        for key in result.provisional:
+            self._process.pins.add_provisional(key)
+        for key in result.removed:
+            self.buckets.replace(key, self.pop(key), None)
+            del self._disk[key]
 
     # The last contact with the majority --------------------------------------------------
 

@@ -18,6 +18,7 @@ from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
 from meshlb.cluster.mesh import UPKEEP_S
 from meshlb.cluster.pins.interfaces import LocalTable
 from meshlb.cluster.pins.last_contact import ContactRecorder
+from meshlb.cluster.pins.majority_streak import PAUSE_S_MAX
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.cluster.pins.stick_table import MemberTable
 from meshlb.cluster.secrets import ClusterKeys
@@ -239,6 +240,18 @@ class Process:
     def table_now(self) -> float:
         """Table time of this process: see `meshlb.cluster.pins.stick_table`."""
         return self.now() + self._table_ahead_s
+
+    def skip(self, seconds: float) -> None:
+        """Let table time pass in which nothing happens, without running the timers of that time."""
+        if self.membership.ownership.quorate and self.membership.me.synced:
+            # `StreakGossip.upkeep` would have noted the majority all the time.
+            note_majority = self.pins.replication.absence.streaks.note_majority
+            now = self.table_now()
+            for passed_s in (*range(0, int(seconds), int(PAUSE_S_MAX) - 1), seconds):
+                note_majority(now + passed_s, ())
+        self._table_ahead_s += seconds
+        self._wall_at_start += seconds
+        self.pins.lane._clock_offset_s = self.pins.repair._ahead_s = self._table_ahead_s
 
     def world_time(self, table_time: float) -> float:
         """When this process's table clock reads `table_time`, as things are."""

@@ -1,0 +1,87 @@
+"""Over days, a key that is used within its ttl keeps its backend, and a broken core is noticed."""
+
+import pytest
+
+from meshlb.model import NodeName, StickyBy
+from tests.sim.days.applications import APPLICATIONS
+from tests.sim.days.mutations import MUTATIONS
+from tests.sim.days.plan import DAY_S, HOUR_S, Change, Client, Disk, Plan, Visit, draw_plan
+from tests.sim.days.trial import run_plan
+
+SEEDS = 12
+SEEDS_PER_TEST = 4
+"""Few: `make sim DAYS=1` goes on with as many as there is time for."""
+
+FIRST, SECOND = HOSTS = NodeName("n0"), NodeName("n1")
+
+
+def scene(
+    *pauses_s: float, changes: tuple[Change, ...] = (), kind: str = "header", tunnel_s: float = 0.0
+) -> Plan:
+    """Return a history of two nodes, and of clients with a ttl of a day that make these pauses."""
+    visits = tuple(Visit(0, tunnel_s, pause_s) for pause_s in (*pauses_s, 0.0))
+    # Several keys, so that each node is the primary of some.
+    clients = tuple(Client(number, kind, DAY_S, 10.0, visits, False) for number in range(4))
+    return Plan(0, HOSTS, (Change(0.0, "snapshot", FIRST), *changes), clients)
+
+
+def outage(at: float, until: float, disk: Disk) -> tuple[Change, ...]:
+    """Return the changes by which both nodes stop, and the first starts first, with `disk`."""
+    stops = (Change(at, "stop", host) for host in HOSTS)
+    return *stops, Change(until, "start", FIRST, disk), Change(until + 20.0, "start", SECOND)
+
+
+SCENES = {
+    "an-empty-disk-starts-first": scene(5 * HOUR_S, changes=outage(HOUR_S, 3 * HOUR_S, "empty")),
+    "a-device-is-connected-for-hours": scene(19.5 * HOUR_S, kind="mqtt", tunnel_s=5.5 * HOUR_S),
+    "an-mcp-client-pauses": scene(200.0, DAY_S - 10.0, kind="mcp"),
+    "an-old-disk-lacks-the-last-use": scene(
+        20 * HOUR_S,
+        10 * HOUR_S,
+        changes=(
+            Change(HOUR_S, "snapshot", FIRST),
+            *outage(21 * HOUR_S, 23 * HOUR_S, "old"),
+            Change(23.5 * HOUR_S, "stop", SECOND),
+        ),
+    ),
+    "the-only-copy-is-in-its-grace-period": scene(
+        200.0, DAY_S - 10.0, changes=outage(HOUR_S, DAY_S + 60.0, "empty")
+    ),
+    "the-only-copy-is-in-its-grace-period-after-a-brief-outage": scene(
+        200.0, DAY_S - 10.0, changes=outage(DAY_S + 30.0, DAY_S + 40.0, "empty")
+    ),
+}
+
+CAUGHT_BY = {
+    "asks-about-ids-with-a-short-ttl": "an-mcp-client-pauses",
+    "keeps-later-uses-to-itself": "an-old-disk-lacks-the-last-use",
+    "renews-tunnels-each-quarter-of-the-ttl": "a-device-is-connected-for-hours",
+    "trusts-any-table": "an-empty-disk-starts-first",
+}
+
+
+@pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
+def test_a_key_that_is_used_within_its_ttl_keeps_its_backend(first: int) -> None:
+    for seed in range(first, first + SEEDS_PER_TEST):
+        result = run_plan(draw_plan(seed))
+        assert not result.violation, f"replay with {result.plan.replay}: {result.violation}"
+        assert result.answers
+
+
+def test_these_seeds_try_each_kind_of_rule() -> None:
+    tried = {client.application for seed in range(SEEDS) for client in draw_plan(seed).clients}
+    assert {APPLICATIONS[name].by for name in tried} == set(StickyBy)
+
+
+@pytest.mark.parametrize("name", SCENES)
+def test_sessions_keep_their_backends_in_a_scene(name: str) -> None:
+    result = run_plan(SCENES[name])
+    assert not result.violation, f"{result.violation}\n{result.evidence()}"
+    assert result.answers >= len(result.plan.clients)
+
+
+@pytest.mark.parametrize("name", MUTATIONS)
+def test_a_broken_core_is_noticed(name: str) -> None:
+    with MUTATIONS[name].applied():
+        violation = run_plan(SCENES[CAUGHT_BY[name]]).violation
+    assert violation.startswith("a session has lost its backend"), violation or "it has survived"
