@@ -3,7 +3,9 @@
 import pytest
 
 from meshlb.model import NodeName, StickyBy
+from tests.fakes.pins import a_key, a_pin
 from tests.sim.days.applications import APPLICATIONS
+from tests.sim.days.cluster import Cluster
 from tests.sim.days.mutations import MUTATIONS
 from tests.sim.days.plan import DAY_S, HOUR_S, Change, Client, Disk, Plan, Visit, draw_plan
 from tests.sim.days.trial import run_plan
@@ -78,6 +80,35 @@ def test_sessions_keep_their_backends_in_a_scene(name: str) -> None:
     result = run_plan(SCENES[name])
     assert not result.violation, f"{result.violation}\n{result.evidence()}"
     assert result.answers >= len(result.plan.clients)
+
+
+@pytest.mark.parametrize("has_run_on", [True, False])
+def test_a_node_drops_a_deleted_pin_only_if_the_others_have_kept_their_majority(
+    has_run_on: bool,
+) -> None:
+    """The others restart one by one, or all at once. Their tombstone of the pin is long gone."""
+    away, *others = hosts = tuple(NodeName(f"n{number}") for number in range(5))
+    cluster = Cluster(Plan(0, hosts, (), ()))
+    cluster.found()
+    cluster.skip_to(HOUR_S)
+    process = cluster.proxies[away].process
+    process.store.put(a_key(), a_pin(expires_at=process.table_now() + DAY_S))
+    process.store.commit()
+    cluster.change(Change(0.0, "crash", away))
+    cluster.settle()
+
+    for group in [[host] for host in others] if has_run_on else [others]:
+        for kind in ("stop", "start"):
+            cluster.skip_to(cluster.now + 600.0)
+            for host in group:
+                cluster.change(Change(0.0, kind, host))
+            cluster.settle()
+    cluster.skip_to(5 * HOUR_S)
+    cluster.change(Change(0.0, "start", away))
+    cluster.settle()
+    for proxy in cluster.proxies.values():
+        pin = proxy.process.table.look_up(a_key(), proxy.process.table_now())
+        assert (pin is None) == has_run_on
 
 
 @pytest.mark.parametrize("name", MUTATIONS)
