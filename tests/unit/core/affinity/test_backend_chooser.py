@@ -12,9 +12,11 @@ from meshlb.core.affinity.issued_session_ids import ID_SOURCES
 from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.table import change_count_of
 from meshlb.core.pins.digest import Buckets
+from meshlb.core.pins.pin import endpoint_key
 from meshlb.core.upstream.balancing import policy_named
 from meshlb.model import BackendName, KeySource, StickyBy
 from meshlb.wire.messages import Rank
+from tests.fakes.tokens import new_token
 from tests.unit.core.affinity.chooser import (
     ADDRESS,
     APP_COOKIE,
@@ -645,3 +647,17 @@ def test_a_shared_key_that_no_backend_can_have_takes_no_turn() -> None:
         backend.is_sticky = False
     assert backend_name(pool.ask(b"X-Key: room")) is None
     assert backend_name(pool.ask()) == "s1"
+
+
+def test_a_claim_has_the_key_of_its_cookie_until_a_pin_names_its_address():
+    by_claim = KeyRule(by=StickyBy.HEADER, name="Authorization", ttl_s=1_200, jwt_claim="sub")
+    pool = FakePool(by_claim, APP_COOKIE)
+    pool.backends["s2"].has_many_endpoints = True
+    cookie_keys = ((APP_COOKIE, issue(pool, "s2", SET_SID)),)
+    fields = b"Authorization: Bearer " + new_token(sub="ann").encode(), b"Cookie: sid=7"
+    first = pool.settled(pool.ask(*fields), pin_of("s2"))
+    parallel = pool.ask(*fields)
+    assert first.other_keys == parallel.other_keys == cookie_keys
+
+    pool.table.pins[endpoint_key(first.key)] = pin_of("s2")
+    assert pool.ask(*fields).other_keys == ()
