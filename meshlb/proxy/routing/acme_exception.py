@@ -39,6 +39,14 @@ class HttpsListener(NamedTuple):
     tls: ServerTls
     routes: ListenerRoutes
 
+    def route_without_certificate(self, request: RequestHead, client: bytes) -> Route | None:
+        """Return the route that a client without a certificate gets; None if it may need one."""
+        check = self.tls.client_check_of(host_of(request.host))
+        # `bytes` drops any certificate that the client has shown to another listener.
+        route = self.routes.select_route(request, client=bytes(client), secure=True)
+        is_closed = check.client_ca and (check.client_verify == "required" or not route.pools)
+        return None if is_closed else route
+
 
 def redirects_challenge(route: Route, request: RequestHead) -> bool:
     """Return whether `request` is one that a CA sends, and `route` only moves it to HTTPS."""
@@ -81,29 +89,21 @@ class HttpsTargets:
         listeners = self._reachable_listeners()
         if at_https_port := [each for each in listeners if each.settings.bind.port == HTTPS_PORT]:
             listeners = at_https_port
-        elif own_routes and (self.source.trusted_proxies or self.source.proxy_protocol):
-            return own_routes[0]  # TLS ends at the proxy in front, so the redirect leads back here.
+        elif _is_behind_proxy(self.source):
+            # If TLS ends at the proxy in front, the redirect leads back here. But that proxy may
+            # also forward port 443 to a listener that expects a proxy.
+            proxied = [each for each in listeners if _is_behind_proxy(each.settings)]
+            if own_route := _first_open_route(own_routes, proxied, request, client):
+                return own_route
 
         # If port 443 is forwarded, only the certificates tell to which listener.
         host = host_of(request.host)
         named = [each for each in listeners if each.tls.has_certificate_for(host)]
-        closed_pools: set[str] = set()
-        for listener in listeners:
-            check = listener.tls.client_check_of(host)
-            # `bytes` drops any certificate that the client has shown to another listener.
-            route = listener.routes.select_route(request, client=bytes(client), secure=True)
-            if check.client_ca and (check.client_verify == "required" or not route.pools):
-                routes = listener.routes.routes_at(request)
-                closed_pools.update(pool.name for each in routes for pool in each.pools)
-            elif route.pools and (listener in named or not named):
+        for listener in named or listeners:
+            route = listener.route_without_certificate(request, client)
+            if route is not None and route.pools:
                 return route
-
-        open_routes = (
-            route
-            for route in own_routes
-            if closed_pools.isdisjoint(pool.name for pool in route.pools)
-        )
-        return next(open_routes, None)
+        return _first_open_route(own_routes, listeners, request, client)
 
     def _reachable_listeners(self) -> list[HttpsListener]:
         """Return the listeners that a client of `source` may reach under the same host name."""
@@ -120,3 +120,24 @@ class HttpsTargets:
             elif (":" in settings.bind.host) != (":" in source.host) or settings.proxy_protocol:
                 others.append(listener)
         return at_same_address or others
+
+
+def _is_behind_proxy(listener: ListenerSettings) -> bool:
+    return bool(listener.trusted_proxies or listener.proxy_protocol)
+
+
+def _first_open_route(
+    routes: Sequence[Route], listeners: Sequence[HttpsListener], request: RequestHead, client: bytes
+) -> Route | None:
+    """Return the first of `routes` for whose pools none of `listeners` wants a certificate."""
+    closed_pools = {
+        pool.name
+        for listener in listeners
+        if listener.route_without_certificate(request, client) is None
+        for route in listener.routes.routes_at(request)
+        for pool in route.pools
+    }
+    open_routes = (
+        route for route in routes if closed_pools.isdisjoint(pool.name for pool in route.pools)
+    )
+    return next(open_routes, None)

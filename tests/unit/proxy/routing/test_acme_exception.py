@@ -157,6 +157,17 @@ LAYOUTS = {
         "app",
     ),
     "TLS that ends in front": ([plain(BEHIND_PROXY), https("0.0.0.0:9443", "intranet")], "app"),
+    "TLS that ends in front, and another listener behind the proxy": (
+        [plain(BEHIND_PROXY), https("0.0.0.0:9443", "intranet", more="proxy_protocol = true")],
+        "app",
+    ),
+    "client_ca behind a TCP proxy, and its pool behind the redirect": (
+        [
+            plain('proxy_protocol = true\npool = "app"'),
+            https("0.0.0.0:8443", "app", REQUIRED, "proxy_protocol = true"),
+        ],
+        REDIRECTED,
+    ),
     "TLS that ends in front, and a port for agents": (
         [plain(BEHIND_PROXY), https("0.0.0.0:9443", "app", REQUIRED)],
         "app",
