@@ -210,11 +210,16 @@ LOG_DROPPED_UPGRADE: Final = PlanCallback(cache_key_template(b"@upgrade", []), l
 
 
 def route_accepts(plan_request: CallbackRequest) -> CallbackResult:
-    """Decide whether a route whose host and path match accepts the request, or is skipped."""
+    """Decide whether a route whose host and path match accepts the request, or is skipped.
+
+    The decision is None if `choose_route` has to route the request.
+    """
     route = plan_request.route
     request = plan_request.request
     client = plan_request.client
     conditions = route.conditions
+    if conditions is not None and conditions.may_misread_method(request):
+        return NOT_CACHED, None
     if (
         client.address == UNKNOWN_CLIENT
         and conditions is not None

@@ -162,11 +162,6 @@ def _any_matches(values: Iterable[bytes], matcher: _Matcher) -> bool:
     return any(_matches(matcher, value) for value in values)
 
 
-def _method_of(request: RequestHead) -> bytes:
-    """Return the method in upper case, since Django and Werkzeug take `delete` for `DELETE`."""
-    return request.method.upper()
-
-
 def _unescaped(text: bytes) -> str:
     return unquote_plus(text.decode("latin-1"))
 
@@ -221,7 +216,7 @@ class UnlessConditions:
     def excludes(self, request: RequestHead, path: bytes, client: bytes) -> bool:
         """Return whether `request` is excluded."""
         matches = (
-            (not self.methods or _method_of(request) in self.methods)
+            (not self.methods or request.method in self.methods)
             and self.host_path.matches(request, path)
             and self.field_conditions.are_met_by(request, client)
         )
@@ -298,6 +293,17 @@ class RouteConditions:
             if exclusion.host_path.host_expression is not None:
                 yield exclusion.host_path.host_expression, [request.host]
 
+    def may_misread_method(self, request: RequestHead) -> bool:
+        """Return whether these conditions name the request's method in another letter case.
+
+        Django and Werkzeug take `delete` for `DELETE`, but Go takes `get` for no `GET`. So neither
+        a match nor a mismatch is safe.
+        """
+        method = request.method.upper()
+        return method != request.method and (
+            method in self.methods or any(method in exclusion.methods for exclusion in self.unless)
+        )
+
     def failed_condition(
         self, request: RequestHead, path: bytes, client: bytes, *, secure: bool
     ) -> str:
@@ -310,7 +316,7 @@ class RouteConditions:
         """
         if (
             self.methods
-            and _method_of(request) not in self.methods
+            and request.method not in self.methods
             and (self.cors is None or self.cors.granted_method(request) not in self.methods)
         ):
             return "method"

@@ -409,8 +409,11 @@ class RouteTable:
             ):
                 if reason_to_skip is None:
                     return route
-                if budget is not None and route.conditions is not None:
-                    budget.charge_conditions(route.conditions, request, path)
+                if route.conditions is not None:
+                    if self.restricts_access and route.conditions.may_misread_method(request):
+                        return self.refusal_route(400)
+                    if budget is not None:
+                        budget.charge_conditions(route.conditions, request, path)
                 if not (reason := reason_to_skip(route, path)):
                     return route if client is None else self._check_certificate(route, client)
                 is_closed |= reason in CLOSING_REASONS

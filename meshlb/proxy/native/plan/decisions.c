@@ -69,6 +69,7 @@ typedef struct {
     PathSearch search;
     FastPath *self;
     Facts *facts;
+    int needs_python; /* The search has stopped at a route that cannot decide alone. */
 } RouteSearch;
 
 /* Returns whether the request meets the conditions of `route` other than host and path, or -1 with
@@ -83,7 +84,8 @@ meets_route_conditions(PathSearch *search, PyObject *route)
         return plan == NULL ? -1 : 1;
     PyObject *is_met =
         get_decision(route_search->self, route_search->facts, AS(Plan, plan)->conditions);
-    int result = is_met == NULL ? -1 : is_met == Py_True;
+    route_search->needs_python = is_met == Py_None;
+    int result = is_met == NULL ? -1 : is_met != Py_False;
     Py_XDECREF(is_met);
     return result;
 }
@@ -103,7 +105,7 @@ find_plan(FastPath *self, Facts *facts, Span authority)
         is_unambiguous ? look_up(decisions->hosts, authority.at, authority.size) : NULL;
     if (path_tables != NULL &&
         !(decisions->restricts_access && may_respell_access_rule(path_tables, path))) {
-        RouteSearch search = {{meets_route_conditions, NULL}, self, facts};
+        RouteSearch search = {{meets_route_conditions, NULL}, self, facts, 0};
         int found = 0;
         size_t regex_cost = 0;
         /* A call of Python during the search may empty the cache of hosts. */
@@ -115,13 +117,14 @@ find_plan(FastPath *self, Facts *facts, Span authority)
                 found = search_paths(&search.search, paths, path);
         }
         Py_DECREF(path_tables);
-        if (found)
+        if (found && !search.needs_python)
             return found < 0 ? NULL : use_route(facts, facts->route);
-        if (regex_cost <= (size_t)WORK_MAX) /* The search was complete, so no route matches. */
+        /* If the search was complete, no route matches. */
+        if (!found && regex_cost <= (size_t)WORK_MAX)
             return use_route(facts, decisions_of(facts)->not_found_route);
     }
 
-    /* The host is not cached, the path is unusual, or the search is too costly: Python routes. */
+    /* The host is not cached, the request is odd, or the search is too costly: Python routes. */
     PyObject *route = PyErr_Occurred() ? NULL : get_decision(self, facts, CHOOSE_ROUTE_OBJECT);
     PyObject *plan = route == NULL ? NULL : use_route(facts, route);
     Py_XDECREF(route);

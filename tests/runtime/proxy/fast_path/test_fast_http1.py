@@ -98,6 +98,21 @@ refuse = 410
 """
 
 
+ONLY_READING = """
+[[listener.routes]]
+unless = [{ method = ["GET"] }]
+refuse = 403
+"""
+
+
+@pytest.mark.parametrize(("listener", "method"), [(GUARDED, b"post"), (ONLY_READING, b"get")])
+async def test_a_method_of_an_access_rule_is_refused_in_lower_case(tmp_path, listener, method):
+    async with known(tmp_path, listener=listener) as session:
+        await session.exchange()
+        await session.client.say(session.asks().replace(b"GET", method))
+        assert (await session.client.message()).status == 400
+
+
 async def test_who_a_route_leaves_alone_takes_the_fast_path_and_nobody_else(tmp_path):
     async with known(tmp_path, listener=GUARDED) as session:
         await session.exchange()

@@ -80,6 +80,7 @@ def test_options_for_the_whole_server_is_refused_where_all_paths_are(closed, is_
         ('host = "admin.example"', ask("/", "%61dmin.example")),
         ('method = ["DELETE"]', ask("/", method="delete")),
         ('also = [{ method = ["DELETE"] }]', ask("/", method="Delete")),
+        ('unless = [{ method = ["GET"] }]', ask("/", method="get")),
     ],
 )
 def test_another_spelling_of_a_host_or_a_method_opens_no_route(closed, request_):
