@@ -569,6 +569,7 @@ class DataPlane:
         ):
             self.room_connections.register_open_connections()
         if any(pool.rules != old_pools.get(pool.name, pool).rules for pool in changed_pools):
+            assert self._nursery is not None
             self._nursery.start_soon(run_once, "reloads", self.tunnels.apply_longer_ttls)
         if self.accepting.is_set():
             self._watch_failover(change.changed_pool_names)
