@@ -228,6 +228,10 @@ class Forwarding:
             # `Forwarded` names no other client. Take its protocol but not its host: if the proxy
             # writes only `X-Forwarded-For`, that host comes from the client.
             from_xff.proto = from_forwarded.proto
+            if from_xff.has_untrusted_hop and not from_forwarded.has_untrusted_hop:
+                # A backend that reads `Forwarded` would take a trusted proxy for the client.
+                elements = _elements_of(from_xff.hops, from_forwarded.host, from_forwarded.proto)
+                return {**headers, _FORWARDED: elements}, from_xff
             return headers, from_xff
 
         # They name different clients. Keep only the header that this proxy is known to write.
@@ -282,6 +286,16 @@ def _other_headers(headers: dict[bytes, bytes]) -> dict[bytes, bytes]:
     return {name: headers[name] for name in headers if name not in (_X_FORWARDED_FOR, _FORWARDED)}
 
 
+def _elements_of(hops: list[bytes], host: bytes | None, proto: bytes | None) -> bytes:
+    """Return a `Forwarded` value for `hops`, with the `host` and `proto` of the first of them."""
+    elements = [b"for=" + _forwarded_node(hop) for hop in hops]
+    if host is not None:
+        elements[0] += b';host="%b"' % safe_host_parameter(host)
+    if proto is not None and proto.isalpha():
+        elements[0] += b";proto=" + proto
+    return b", ".join(elements)
+
+
 def _relayed_lines(
     proxy: bytes,
     request: RequestHead,
@@ -306,9 +320,7 @@ def _relayed_lines(
     if xff_value is None or is_unknown:
         xff_value = b", ".join(reported_client.hops)
     if forwarded_value is not None and is_unknown:
-        elements = [b"for=" + _forwarded_node(hop) for hop in reported_client.hops]
-        elements[0] += b';host="%b";proto=%b' % (safe_host_parameter(host), _proto(secure))
-        forwarded_value = b", ".join(elements)
+        forwarded_value = _elements_of(reported_client.hops, host, _proto(secure))
 
     lines = [(_X_FORWARDED_FOR, xff_value + b", " + proxy if xff_value else proxy)]
     if forwarded_value is not None:

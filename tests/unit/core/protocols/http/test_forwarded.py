@@ -454,3 +454,19 @@ def test_the_recheck_of_an_open_connection_teaches_nothing():
     writer = trusting()
     assert writer.facts(PROXY, request(LIST), is_new=False).address == STRANGER
     assert origin_at(writer, PROXY, request(LIST, "Forwarded: for=1.1.1.1")) == UNKNOWN_CLIENT
+
+
+@pytest.mark.parametrize(
+    ("said", "parameters"),
+    [
+        ("for=10.1.1.1", b""),
+        ("", b""),
+        ("for=192.168.0.1, proto=https", b";proto=https"),
+        ("for=192.168.0.1, malformed", b""),
+        ("for=10.1.1.1;host=a.test;proto=https", b';host="a.test";proto=https'),
+        ('for=10.1.1.1;host="a;for=b";proto="c;for=d"', b';host=""'),
+    ],
+)
+def test_a_forwarded_that_names_no_client_is_rewritten_for_the_backend(said, parameters):
+    lines = trusting().facts(PROXY, request(LIST, f"Forwarded: {said}")).lines
+    assert b"Forwarded: for=203.0.113.7%b, for=10.0.0.9" % parameters in lines.splitlines()
