@@ -7,8 +7,9 @@ such as `10.0.0.0/8`, and turns them into sorted ranges at the first look-up.
 import ipaddress
 import re
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import cached_property
+from itertools import pairwise
 from typing import Any, Final
 
 _OCTET: Final = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
@@ -90,3 +91,29 @@ class Networks(tuple[str, ...]):
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle only the strings for workers, without the cached ranges."""
         return Networks, (tuple(self),)
+
+
+def sample_addresses(
+    lists: Sequence[Networks],
+) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+    """Return one address for each set of `lists` in which an address can be, except the empty one.
+
+    Each is the last of its range, so it is `0.0.0.0` only if no other address would do.
+    """
+    # A set of lists is a mask with one bit for each, which flips at each bound of that list.
+    flips: dict[int, int] = {}
+    for index, networks in enumerate(lists):
+        for bound in networks._bounds:
+            flips[bound] = flips.get(bound, 0) ^ (1 << index)
+
+    mask = 0
+    last_by_mask: dict[int, int] = {}
+    for first, end in pairwise(sorted(flips)):
+        if mask := mask ^ flips[first]:
+            last_by_mask[mask] = end - 1
+    return [
+        ipaddress.IPv4Address(last)
+        if last < _IPV6_OFFSET
+        else ipaddress.IPv6Address(last - _IPV6_OFFSET)
+        for last in last_by_mask.values()
+    ]

@@ -226,8 +226,7 @@ def route_accepts(plan_request: CallbackRequest) -> CallbackResult:
         and (conditions.allowed_networks or conditions.excluded_networks)
     ):
         # The result also depends on the other routes; see `routing.unknown_client`.
-        _, selected = choose_route(plan_request)
-        return NOT_CACHED, selected.id == route.id
+        return NOT_CACHED, None
     path = compared_path(request.target.partition(b"?")[0])
     return ALWAYS_VALID, not skip_reason(route, request, path, client.address, secure=client.secure)
 

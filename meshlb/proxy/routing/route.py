@@ -109,6 +109,12 @@ class Route:
         object.__setattr__(self, "is_unconditional", is_unconditional)
         object.__setattr__(self, "plan", None)
 
+    @property
+    def destination_names(self) -> list[str]:
+        """The names of the pools, and of the folder of files, to which it may send requests."""
+        folders = () if self.files is None else (self.files.folder,)
+        return [destination.name for destination in (*self.pools, *folders)]
+
     def explain(self) -> list[str]:
         """Describe each filter and the action in one line each, for `meshlb explain`."""
         return [

@@ -61,7 +61,7 @@ from meshlb.proxy.routing.closed_paths import CLOSING_REASONS, closes_by_conditi
 from meshlb.proxy.routing.named_hosts import NamedHosts
 from meshlb.proxy.routing.regex_budget import RegexBudget, TooCostlyError, regex_work_per_byte
 from meshlb.proxy.routing.route import NOT_FOUND_ROUTE, Route
-from meshlb.proxy.routing.unknown_client import route_for_unknown_client
+from meshlb.proxy.routing.unknown_client import UnknownClientRouting
 from meshlb.upstream.pool import Pool
 
 CACHED_ROUTES_MAX: Final = 4_096
@@ -133,6 +133,7 @@ class RouteTable:
         "_pattern_hosts",
         "_route_cache",
         "_routes",
+        "_unknown_clients",
         "_wildcard_hosts",
         "certificate_checks",
         "hosts",
@@ -213,6 +214,7 @@ class RouteTable:
         """Caches the result of `find`, by Host field and target."""
         self._candidate_cache: BriefCache[tuple[bytes, bytes], list[Route]] = BriefCache()
         """Caches the result of `_candidates`, by Host field and path."""
+        self._unknown_clients = UnknownClientRouting()
         self.hosts = _HostCache(self._route_cache.forget)
         self._index(() if self._ordered_routes else routes)
 
@@ -288,9 +290,9 @@ class RouteTable:
 
         if client == UNKNOWN_CLIENT:
             search = partial(self._search, request, client=client)
-            selected = route_for_unknown_client(
+            selected = self._unknown_clients.select_route(
                 client, search, reason_to_skip, self.not_found_route
-            )
+            ) or self.refusal_route(403)
         else:
             selected = self._search(request, reason_to_skip, client=client)
         if self.https_targets is None or not redirects_challenge(selected, request):
@@ -329,7 +331,7 @@ class RouteTable:
 
         # A request that would go elsewhere now is refused if a route to its pool still exists, but
         # has conditions that exclude this client.
-        if target and not _leads_to(route, target):
+        if target and target not in route.destination_names:
             selected = route
             excluding_reasons = set(CLIENT_DEPENDENT_REASONS)
             if route is self.not_found_route:
@@ -338,7 +340,7 @@ class RouteTable:
                 excluding_reasons.add("method")
             skipped = self.skipped_routes(request, selected, client=client, secure=secure)
             if any(
-                reason in excluding_reasons and _leads_to(skipped_route, target)
+                reason in excluding_reasons and target in skipped_route.destination_names
                 for skipped_route, reason in skipped
             ):
                 return False
@@ -514,12 +516,6 @@ class RouteTable:
         if b"%" not in authority:  # The C fast path must leave such a host to `_search`.
             self.hosts.keep(authority, path_tables)
         return path_tables
-
-
-def _leads_to(route: Route, pool: str) -> bool:
-    """Return whether `route` may send requests to the pool, or folder of files, named `pool`."""
-    folders = () if route.files is None else (route.files.folder,)
-    return any(destination.name == pool for destination in (*route.pools, *folders))
 
 
 class PathKind(IntEnum):

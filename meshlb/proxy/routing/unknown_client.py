@@ -2,23 +2,27 @@
 
 Such a client is in no list of networks, so an allow-list refuses it. But it may be one of those
 that a deny-list names, and a deny-list has many forms: `from` with `refuse`, `not_from` on the only
-route to a pool, or a login for some networks. So the search for its route is repeated with
-addresses from each list on its way. If one of them is refused, so is the unknown client.
+route to a pool, or a login for some networks. So the search for its route is repeated with one
+address for each way in which the lists overlap. If one is refused, so is the unknown client.
 
 Spec: protocol/security.md, "Clients that are not known".
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from functools import partial
-from ipaddress import ip_network
 from typing import Final, Protocol
 
+from meshlb.bounded import BriefCache
+from meshlb.core.access.networks import sample_addresses
 from meshlb.core.protocols.tls.client_identity import TlsClient
 from meshlb.proxy.routing.conditions import RouteConditions
 from meshlb.proxy.routing.route import Route
 
-NETWORKS_TRIED_MAX: Final = 4
-"""How many networks of each list are tried. A list may have thousands, mostly for one purpose."""
+ADDRESSES_TRIED_MAX: Final = 100
+"""The most addresses that are tried for a request. If its lists need more, it is refused."""
+
+CACHED_SAMPLES_MAX: Final = 1_024
+"""The most sets of lists whose addresses a table caches; a full cache is emptied."""
 
 
 class ReasonToSkip(Protocol):
@@ -27,43 +31,71 @@ class ReasonToSkip(Protocol):
     def __call__(self, route: Route, path: bytes, address: bytes) -> str: ...
 
 
-def route_for_unknown_client(
-    client: bytes,
-    search: Callable[[Callable[[Route, bytes], str]], Route],
-    reason_to_skip: ReasonToSkip,
-    not_found_route: Route,
-) -> Route:
-    """Return the route of an unlisted client, unless a listed one would be refused or must log in.
+class UnknownClientRouting:
+    """Selects the routes of one table for clients that are not known."""
 
-    Args:
-        client: `UNKNOWN_CLIENT`, which may carry a certificate.
-        search: returns the first route of the request for which its argument returns no reason.
-    """
-    conditions_tried: dict[RouteConditions, None] = {}
+    __slots__ = ("_samples",)
 
-    def record_conditions(route: Route, path: bytes) -> str:
-        if route.conditions is not None:
-            conditions_tried[route.conditions] = None
-        return reason_to_skip(route, path, client)
+    def __init__(self) -> None:
+        self._samples: BriefCache[tuple[RouteConditions, ...], list[bytes]] = BriefCache()
+        """Caches the addresses to try, because a list may have thousands of networks."""
 
-    selected = search(record_conditions)
-    if selected.action.refuses:
+    def select_route(
+        self,
+        client: bytes,
+        search: Callable[[Callable[[Route, bytes], str]], Route],
+        reason_to_skip: ReasonToSkip,
+        not_found_route: Route,
+    ) -> Route | None:
+        """Return an unlisted client's route, unless a listed one would be refused or must log in.
+
+        Return None if there are too many lists to tell.
+
+        Args:
+            client: `UNKNOWN_CLIENT`, which may carry a certificate.
+            search: returns the request's first route for which its argument returns no reason.
+        """
+        with_lists: dict[RouteConditions, None] = {}
+
+        def record_lists(address: bytes, route: Route, path: bytes) -> str:
+            conditions = route.conditions
+            if conditions and (conditions.allowed_networks or conditions.excluded_networks):
+                with_lists[conditions] = None
+            return reason_to_skip(route, path, address)
+
+        selected = search(partial(record_lists, client))
+        if selected.action.refuses:
+            return selected
+
+        # A listed address may get further than an unlisted one, and meet more lists there.
+        tried: set[bytes] = set()
+        while untried := [each for each in self._samples_of(*with_lists) if each not in tried]:
+            tried.update(untried)
+            if len(tried) > ADDRESSES_TRIED_MAX:
+                return None
+            for listed in untried:
+                address = client.with_address(listed) if type(client) is TlsClient else listed
+                route = search(partial(record_lists, address))
+                if route.action.refuses or route is not_found_route:
+                    return route
+                # A login that leads elsewhere is a privilege of the listed clients.
+                if route.login and not selected.login and _share_destination(route, selected):
+                    selected = route
         return selected
-    for listed in dict.fromkeys(_listed_addresses(conditions_tried)):
-        address = client.with_address(listed) if type(client) is TlsClient else listed
-        route = search(partial(reason_to_skip, address=address))
-        if route.action.refuses or route is not_found_route:
-            return route
-        # A login that leads elsewhere is a privilege of the listed clients, not a restriction.
-        if route.login and not selected.login and route.pools and route.pools == selected.pools:
-            selected = route
-    return selected
+
+    def _samples_of(self, *with_lists: RouteConditions) -> list[bytes]:
+        samples = self._samples.get(with_lists)
+        if samples is None:
+            lists = [
+                networks
+                for conditions in with_lists
+                for networks in (conditions.allowed_networks, conditions.excluded_networks)
+            ]
+            samples = [str(address).encode() for address in sample_addresses(lists)]
+            self._samples.keep(with_lists, samples, CACHED_SAMPLES_MAX)
+        return samples
 
 
-def _listed_addresses(all_conditions: Iterable[RouteConditions]) -> Iterator[bytes]:
-    """Yield both ends of some networks of each list; another list may exempt one of the ends."""
-    for conditions in all_conditions:
-        for networks in (conditions.allowed_networks, conditions.excluded_networks):
-            for network in map(ip_network, networks[:NETWORKS_TRIED_MAX]):
-                yield str(network[0]).encode()
-                yield str(network[-1]).encode()
+def _share_destination(one: Route, other: Route) -> bool:
+    """Return whether two routes lead to one pool, or to one folder of files."""
+    return not {*one.destination_names}.isdisjoint(other.destination_names)

@@ -3,6 +3,7 @@
 import pytest
 
 from meshlb.core.protocols.http.proxy_habits import DOUBT_GROWTH, DOUBT_S_MIN
+from meshlb.proxy.routing.unknown_client import ADDRESSES_TRIED_MAX
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig, scripted
 
@@ -10,6 +11,8 @@ pytestmark = pytest.mark.usefixtures("either_way")
 
 IS_LISTED = '["127.0.0.0/8", "0.0.0.0/8"]'
 DENIED = '["198.51.100.0/24"]'
+FIVE = '["11.0.1.0/24", "11.0.3.0/24", "11.0.5.0/24", "11.0.7.0/24", "2001:db8::/32"]'
+BOTH_ENDS = '["198.51.100.0/28", "198.51.100.240/28"]'
 OPEN = "answer = { status = 200 }"
 UNKNOWN = [
     (b"X-Forwarded-For: 127.0.0.5", b"Forwarded: for=203.0.113.7"),
@@ -49,14 +52,29 @@ async def status(rig: Rig, *fields: bytes) -> int:
         ([f'from = {IS_LISTED}, pool = "app"', 'pool = "app", users_file = "users"'], 401),
         ([f'from = {IS_LISTED}, pool = "app", users_file = "users"', OPEN], 200),
         (['not_from = ["0.0.0.0/0", "::/0"], refuse = 403', OPEN], 200),
+        ([f'from = ["11.0.0.0/8"], {OPEN}', f"from = {FIVE}, refuse = 403", OPEN], 403),
+        ([f"from = {DENIED}, {OPEN}", f"from = {BOTH_ENDS}, refuse = 403", OPEN], 200),
+        ([f'not_from = ["198.51.0.0/16"], {OPEN}', f"from = {DENIED}, refuse = 403", OPEN], 403),
+        ([f"from = {DENIED}, not_from = {BOTH_ENDS}, refuse = 403", OPEN], 403),
+        ([f'from = {DENIED}, files = "site", users_file = "users"', 'files = "site"'], 401),
+        ([*(f'from = ["11.0.0.{n}"], {OPEN}' for n in range(ADDRESSES_TRIED_MAX)), OPEN], 200),
+        ([*(f'from = ["11.0.0.{n}"], {OPEN}' for n in range(ADDRESSES_TRIED_MAX + 1)), OPEN], 403),
     ],
 )
 async def test_an_unknown_client_gets_nothing_that_depends_on_its_address(
     tmp_path, routes, expected
 ):
+    (tmp_path / "site").mkdir()
     (tmp_path / "users").write_text("nobody:!\n")
     async with scripted(tmp_path, listener=listener(*routes)) as rig:
         assert [await status(rig, *fields) for fields in UNKNOWN * 2] == [expected] * 6
+
+
+async def test_the_only_route_of_a_listener_keeps_refusing_an_unknown_client(tmp_path):
+    """The C code searches the routes from the second request on."""
+    async with scripted(tmp_path, listener=listener(f"not_from = {DENIED}, {OPEN}")) as rig:
+        await rig.reload(('pool = "app"\n', ""))
+        assert [await status(rig, *fields) for fields in UNKNOWN * 2] == [404] * 6
 
 
 @pytest.mark.parametrize("target", [b"/admin", b"/admin;v=1", b"/a%2F..%2Fadmin"])
