@@ -62,6 +62,7 @@ class ClientState:
         may_have_lost_scripts: the client was taken over from a process of a release up to
             0.2.0.dev0, which has not handed over its cached Lua scripts.
         is_connected: returns whether a reply can still reach the client.
+        has_closed: returns whether the client has closed its side, though it may still read.
         disconnect: ends the client's connection at once.
         wait_until_gone: waits until the client disconnects, or the node has to disconnect it.
     """
@@ -77,6 +78,7 @@ class ClientState:
         counters: RedisCounters | None = None,
         until_gone: Callable[[], Awaitable[None]] = trio.sleep_forever,
         is_connected: Callable[[], bool] = lambda: True,
+        has_closed: Callable[[], bool] = lambda: False,
         disconnect: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the state of a new client; `send` queues bytes for it, and never waits."""
@@ -84,6 +86,7 @@ class ClientState:
         self.disconnect = disconnect
         self.wait_until_gone = until_gone
         self.is_connected = is_connected
+        self.has_closed = has_closed
         self.number = number
         self.counters = counters or RedisCounters()
         self.hub = hub

@@ -212,6 +212,7 @@ class Connection:
             counters=counters,
             until_gone=self._wait_until_gone,
             is_connected=self._liveness.is_reachable,
+            has_closed=self._liveness.has_closed,
             disconnect=self.cut,
         )
         self.address = address
@@ -399,7 +400,7 @@ class Connection:
                 # Peeking returns no bytes at the end of the stream. If the client has sent further
                 # requests, they hide that end, so poll the kernel's TCP state instead.
                 while await stream.socket.recv(1, socket.MSG_PEEK):
-                    if not self._liveness.is_reachable():
+                    if self._liveness.has_closed():
                         return
                     await trio.sleep(POLL_BLOCKED_CLIENT_S)
                 return
@@ -409,7 +410,7 @@ class Connection:
                 # `ClientLiveness` may read the close_notify first, so do not wait indefinitely.
                 with trio.move_on_after(POLL_BLOCKED_CLIENT_S):
                     if not stream.may_read_ahead:  # The buffer is full; poll the TCP state.
-                        if not self._liveness.is_reachable():
+                        if self._liveness.has_closed():
                             return
                         await trio.sleep_forever()
                     await trio.lowlevel.wait_readable(stream.channel)

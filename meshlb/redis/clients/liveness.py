@@ -164,9 +164,18 @@ class ClientLiveness:
             tcp = self._tcp_info()
         except OSError:
             return False
-        if tcp.state == _CLOSE_WAIT:  # A client that has only half-closed may still be reading.
-            return not has_given_up(tcp)
+        # A shell half-closes after its last request, and still reads. But if that request has
+        # waited through a stall, it may be the QUIT of a client that has exited.
+        if tcp.state == _CLOSE_WAIT:
+            return not has_given_up(tcp) and tcp.data_age_s < STALL_S
         return tcp.state == _ESTABLISHED
+
+    def has_closed(self) -> bool:
+        """Return whether the client has closed its side, or its connection is broken."""
+        try:
+            return self._tcp_info().state != _ESTABLISHED
+        except OSError:
+            return True
 
 
 class TlsClientLiveness(ClientLiveness):

@@ -1,14 +1,13 @@
 """Waits for keys on behalf of blocking commands, such as `BLPOP jobs 5`.
 
-The command is tried again whenever one of its keys changes. If it pops an element for a client that
-has disconnected meanwhile, the element is put back. If the node has to disconnect a blocked client,
-for example to shut down, it sends no reply: the client's Redis library reconnects, and blocks
-again.
+The command is tried again whenever one of its keys changes. As in Redis, a blocked client has left
+once it closes its side, whatever it has sent before. If it leaves while an element is being popped,
+the element is put back. If the node has to disconnect a blocked client, for example to shut down,
+it sends no reply: the client's Redis library reconnects, and blocks again.
 """
 
 import math
 from collections.abc import Awaitable, Callable, Iterable
-from functools import partial
 from typing import Final, TypeAlias
 
 import trio
@@ -84,18 +83,32 @@ async def block_until_reply(
     deadline = blocked_since + (timeout_s or math.inf)
     # This context variable keeps values visible that expire while the client is blocked.
     context_token = WAITS_SINCE_MS.set(keyspace.clock_ms() - int(client.blocked_s * 1_000))
-    try:
-        reply = await _retry_on_changes(
-            client, keyspace, keys, partial(_attempt_once, attempt), deadline
-        )
+    is_blocked = client.blocked_s > 0
+
+    def has_left() -> bool:
+        # Before it blocks, a client that has half-closed still gets an element that is there.
+        return not client.is_connected() or (is_blocked and client.has_closed())
+
+    async def attempt_unless_left(has_waited: bool) -> Reply:
+        nonlocal is_blocked
+        # Further requests, such as QUIT, hide a close from `wait_until_gone` for a while.
+        if has_left():
+            return None
+        reply = await _attempt_once(attempt, has_waited)
         has_popped = reply is not None and not isinstance(reply, ErrorReply)
-        if has_popped and undo_pop is not None and not client.is_connected():
+        if has_popped and undo_pop is not None and has_left():
             await undo_pop(reply)
+            reply = None
+        is_blocked = True
+        return reply
+
+    try:
+        reply = await _retry_on_changes(client, keyspace, keys, attempt_unless_left, deadline)
     finally:
         WAITS_SINCE_MS.reset(context_token)
 
     client.blocked_s = 0.0
-    if reply is None and (client.is_draining or not client.is_connected()):
+    if reply is None and (client.is_draining or has_left()):
         # In a hot upgrade, the next process continues the timeout from here.
         client.blocked_s = trio.current_time() - blocked_since
         raise NoReplyError

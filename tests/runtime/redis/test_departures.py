@@ -400,6 +400,7 @@ def test_all_state_of_a_client_is_either_passed_on_or_known_to_be_rebuilt() -> N
         "send",
         "wait_until_gone",
         "is_connected",
+        "has_closed",
         "disconnect",
     }
     within_a_request = {"may_block", "is_leaving", "is_draining"}

@@ -64,8 +64,11 @@ async def test_an_item_popped_for_a_disconnected_client_is_put_back(
     client = RedisClient()
     await client.ask(*add.split())
     before = await client.ask(*look.split())
-    client.client.is_connected = lambda: False
-    await client.ask(*take.split())
+    is_connected = iter([True])  # It leaves during the pop.
+    client.client.is_connected = lambda: next(is_connected, False)
+    client.client.wait_until_gone = trio.lowlevel.checkpoint
+    with pytest.raises(NoReplyError):
+        await client.ask(*take.split())
     assert await client.ask(*look.split()) == before
     assert await client.ask("EXISTS", "busy") == b":0\r\n"
 
