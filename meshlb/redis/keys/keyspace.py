@@ -608,7 +608,9 @@ def key_after(key: bytes) -> bytes:
 
 
 def _key_before(key: bytes) -> bytes:
-    """Return the last possible key before `key`."""
+    """Return the last possible key before `key`, which may itself be too long for a key."""
+    if len(key) > KEY_BYTES_MAX:  # It is from a pattern; peers would take it for a protocol error.
+        return key[:KEY_BYTES_MAX]
     if key.endswith(b"\0"):
         return key[:-1]
     return (key[:-1] + bytes([key[-1] - 1])).ljust(KEY_BYTES_MAX, b"\xff")
