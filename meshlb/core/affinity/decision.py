@@ -89,6 +89,13 @@ class Decision(Generic[B]):
         return not (self.minted or self.has_new_pin)
 
     @property
+    def cookie_rule_behind_claim(self) -> KeyRule | None:
+        """The rule of the cookie at whose backend a token's claim begins; None if it does not."""
+        if self.other_keys and self.rule is not None and self.rule.jwt_claim:
+            return self.other_keys[0][0]
+        return None
+
+    @property
     def is_shared(self) -> bool:
         """Whether many clients have the key, so that only the backend of its pin may serve it."""
         return self.rule is not None and self.rule.is_shared

@@ -68,7 +68,9 @@ class NewSessions:
     A `Decision` cannot say that, because the decision cache passes it on to the later clients.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_chosen_by_main_process: bool) -> None:
+        """Say whether the main process replaces the backends that this pool's claims propose."""
+        self._is_chosen_by_main_process = is_chosen_by_main_process
         self._pinned_at: dict[SessionKey, float] = {}
 
     def note_claim(
@@ -80,7 +82,7 @@ class NewSessions:
         if (
             proposal is not None
             and proposal.by_hash == ANY_BACKEND
-            and proposal.backend == pin.backend
+            and (proposal.backend == pin.backend or self._is_chosen_by_main_process)
             and not proposal.is_shared
             and is_just_made(pin, table_now)
         ):

@@ -229,7 +229,9 @@ class Connector:
         # A policy that counts connections has to see those that wait for a claim, too. But under
         # `max_connections`, counting a slow claim would keep out a request that has a pin.
         self._counts_claims_as_load = balances_by_connections and settings.max_connections is None
-        self._new_sessions = NewSessions()
+        self._new_sessions = NewSessions(
+            is_chosen_by_main_process=settings.balance == "least-sessions"
+        )
         self._throttle = LogThrottle(LOG_EVERY_S)
         self._tls = tls
         self._speed_up_tls = context.speed_up_tls
@@ -593,7 +595,8 @@ class Connector:
         backend = decision.backend
         assert backend is not None
         has_no_session = _has_no_session(decision)
-        may_use_any_backend = has_no_session or decision.has_new_pin or bool(dispatch.failed)
+        begins_session = decision.has_new_pin and decision.cookie_rule_behind_claim is None
+        may_use_any_backend = has_no_session or begins_session or bool(dispatch.failed)
         retry_window = None if may_use_any_backend else requirements.retry_window
         if retry_window is not None and self._new_sessions.is_first_client(
             decision, retry_window.arrived_at

@@ -9,6 +9,7 @@ from tests.runtime.proxy.fast_path.traffic import BY_PYTHON, by_python, exchange
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.sticky import sealed
 
 RULE = 'by = "header", name = "Authorization", jwt_claim = "sub"'
 BY_CLAIM = f"sticky = [{{ {RULE} }}]"
@@ -197,3 +198,19 @@ async def test_a_claim_follows_an_applications_cookie_while_its_backend_serves_s
         assert await backends_of(rig, bearing(new_token(sub="ann"), b"Cookie: id=a1b2c3")) == [
             backend
         ]
+
+
+@pytest.mark.parametrize("is_marked_down", [False, True])
+@pytest.mark.parametrize("cookie_moves", [False, True])
+async def test_a_claim_without_failover_leaves_a_failed_backend_only_if_its_cookie_does(
+    tmp_path, unhurried, is_marked_down, cookie_moves
+):
+    cookie_rule = f'by = "cookie", failover = {str(cookie_moves).lower()}'
+    rules = f"sticky = [{{ {RULE}, failover = false }}, {{ {cookie_rule} }}]"
+    request = bearing(new_token(sub="ann"), b"Cookie: " + sealed(backend="s1"))
+    async with scripted(tmp_path, "s1", "s2", pool=rules) as rig:
+        rig.record("s2")
+        rig.origins["s1"].close()
+        rig.backend("s1").set_healthy(not is_marked_down)
+        assert (await rig.response_to(request)).status == (200 if cookie_moves else 503)
+        assert {pin.backend for pin in rig.table.pins.values()} <= {"s2" if cookie_moves else "s1"}

@@ -2,14 +2,16 @@
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import trio
 
-from meshlb.model import BackendState
+from meshlb.model import BackendName, BackendState
 from meshlb.upstream.connections.connect_retries import BUSY_TIMEOUTS_MAX
 from meshlb.upstream.health.stalls import BUSY_S_MAX
+from tests.fakes.tokens import new_token
 from tests.runtime.proxy.known import known
 from tests.runtime.proxy.messages import get, head
 from tests.runtime.proxy.rig import Rig, eventually, running, scripted
@@ -93,6 +95,45 @@ async def test_a_client_without_a_pin_leaves_at_the_first_time_out(tmp_path, unh
             await answered_by(rig, "s2", await rig.exchange(get(b"/", KEYED)))
 
 
+async def test_a_new_client_does_not_wait_for_the_backend_with_the_least_sessions(
+    tmp_path, unhurried, monkeypatch
+):
+    balance = 'balance = "least-sessions"'
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER, pool=balance) as rig:
+        claim = rig.table.claim
+        other = {"s1": BackendName("s2"), "s2": BackendName("s1")}
+
+        async def choose_again(proposal):  # The main process has the counts of sessions.
+            if not proposal.moved_from:
+                proposal = replace(proposal, backend=other[proposal.backend])
+            return await claim(proposal)
+
+        monkeypatch.setattr(rig.table, "claim", choose_again)
+        with stalled(rig):
+            for key in (b"X-Key: a", b"X-Key: b"):
+                with trio.fail_after(6):
+                    await answered_by(rig, "s2", await rig.exchange(get(b"/", key)))
+        assert any(proposal.moved_from for proposal in rig.table.claims)
+
+
+@pytest.mark.parametrize(
+    ("claim_moves", "cookie_moves"), [("true", "true"), ("false", "true"), ("false", "false")]
+)
+async def test_a_new_claim_waits_for_the_backend_of_its_cookie(
+    tmp_path, unhurried, claim_moves, cookie_moves
+):
+    rules = (
+        f'sticky = [{{ by = "query", name = "t", jwt_claim = "sub", failover = {claim_moves} }},'
+        f' {{ by = "cookie", failover = {cookie_moves} }}]'
+    )
+    request = get(b"/?t=" + new_token(sub="ann").encode(), b"Cookie: " + sealed(backend="s1"))
+    async with scripted(tmp_path, "s1", "s2", pool=rules) as rig:
+        with stalled(rig):
+            client = await rig.exchange(request)
+            await client.silent(6)
+        await answered_by(rig, "s1", client)
+
+
 @pytest.mark.parametrize("phase_s", [0.0, 0.7, 1.4])
 async def test_a_session_leaves_a_silent_backend_as_soon_as_that_is_down(
     tmp_path, unhurried, phase_s
@@ -103,6 +144,14 @@ async def test_a_session_leaves_a_silent_backend_as_soon_as_that_is_down(
             await answered_by(rig, "s2", await rig.exchange(get(b"/", KEYED)))
         assert not rig.backend().healthy
         assert pinned_backends(rig) == ["s2"]
+
+
+async def test_a_longer_probe_time_out_allows_a_longer_pause(tmp_path, unhurried):
+    async with pinned(tmp_path, health='timeout = "2s"') as rig:
+        with stalled(rig):
+            client = await rig.exchange(get(b"/", KEYED))
+            await client.silent(8)
+        await answered_by(rig, "s1", client)
 
 
 async def test_maintenance_ends_the_wait(tmp_path, unhurried):
@@ -180,6 +229,15 @@ async def test_clients_do_not_excuse_probes_of_another_port(tmp_path, unhurried)
             tasks.start_soon(accept_others, rig)
             with stalled(checked), trio.fail_after(10):
                 await eventually(lambda: not rig.backend().healthy)
+
+
+async def test_clients_do_not_excuse_a_health_page_that_does_not_answer(tmp_path, unhurried):
+    async with scripted(tmp_path, health=DEFAULT_CHECKS) as rig, running_tasks() as tasks:
+        tasks.start_soon(accept_others, rig)
+        await rig.reload(("[pool.app.health]", '[pool.app.health]\npath = "/health"'))
+        assert rig.backend().healthy
+        with trio.fail_after(15):
+            await eventually(lambda: not rig.backend().healthy)
 
 
 @pytest.mark.parametrize("other_ip", ["127.0.0.2", "::1"], ids=["a replica", "a closed port"])
