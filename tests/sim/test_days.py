@@ -49,6 +49,9 @@ SCENES = {
     "the-only-copy-is-in-its-grace-period": scene(
         200.0, DAY_S - 10.0, changes=outage(HOUR_S, DAY_S + 60.0, "empty")
     ),
+    "the-only-copy-of-an-issued-id-is-in-its-grace-period": scene(
+        200.0, DAY_S - 10.0, changes=outage(HOUR_S, DAY_S + 60.0, "empty"), kind="mcp"
+    ),
     "the-only-copy-is-in-its-grace-period-after-a-brief-outage": scene(
         200.0, DAY_S - 10.0, changes=outage(DAY_S + 30.0, DAY_S + 40.0, "empty")
     ),

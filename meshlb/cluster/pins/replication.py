@@ -43,7 +43,15 @@ import structlog
 from meshlb.cluster.pins.absence import Absence
 from meshlb.cluster.pins.interfaces import IncomingCopy, LocalTable
 from meshlb.core.pins.log import LogPositions, ReplicationLog
-from meshlb.core.pins.pin import LIFETIME_S_MAX, MS_PER_S, Pin, StampClock, is_in_grace, same_pin
+from meshlb.core.pins.pin import (
+    LIFETIME_S_MAX,
+    MS_PER_S,
+    Pin,
+    StampClock,
+    is_in_grace,
+    renewed,
+    same_pin,
+)
 from meshlb.errors import StoreError, WireError
 from meshlb.model import BootId, NodeName, SessionKey
 from meshlb.records import dataclass
@@ -88,6 +96,9 @@ LIFETIME_GAIN_S_MIN: Final = 5.0
 """By how much a pin has to outlive a peer's copy of it, for the peer to have missed a use. Smaller
 differences come from delays and from the wall clock at a restart.
 """
+
+GRACE_PIN_TTL_S: Final = 5.0
+"""The lifetime with which a pin in its grace period is told, since peers ignore expired records."""
 
 UNKNOWN_PEER: Final = NodeName("")
 """The placeholder for the peer of a pull that was interrupted by a restart of this node."""
@@ -355,7 +366,7 @@ class Replication:
         # pin was deleted, and tells it otherwise.
         is_undecided = pull.peer == UNKNOWN_PEER and self.absence.has_outlasted_tombstones
         if is_news and pull.had_own_pins and not is_undecided:
-            self._log.append(key, pin)
+            self._tell(key, pin, now)
 
     def _replicate_pins_missing_from(
         self,
@@ -381,8 +392,12 @@ class Replication:
                 elif self._may_still_route(pin, now) and (
                     record is None or self._adds_to(record, pin, now)
                 ):
-                    self._log.append(key, pin)
+                    self._tell(key, pin, now)
             after = page[-1][0]
+
+    def _tell(self, key: SessionKey, pin: Pin, now: float) -> None:
+        """Log a pin that the peers may lack, so that they store it even in its grace period."""
+        self._log.append(key, pin if pin.expires_at > now else renewed(pin, GRACE_PIN_TTL_S, now))
 
     def _may_still_route(self, pin: Pin, now: float) -> bool:
         """Return whether `pin` is unexpired, or its grace period may matter to this pull's peer.
