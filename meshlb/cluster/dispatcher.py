@@ -184,7 +184,9 @@ class Dispatcher:
         """Pulls a peer's stick table until this node is in sync."""
         self._synced_peers = SyncedPeers(pins)
         """Tracks which peers may lack pins of this node, so that the tables are compared first."""
-        self._streak_gossip = StreakGossip(membership, pins, self.broadcasts, self.best_effort)
+        self._streak_gossip = StreakGossip(
+            membership, pins, self.broadcasts, self.best_effort, on_report=self._check_sync
+        )
         """Tells starting peers since when this node's stick table has been the majority's."""
         self._table_rescue = TableRescue(membership, pins, self._send)
         """Fetches the pins that a starting peer of a release up to 0.9.0 would drop."""
@@ -480,9 +482,10 @@ class Dispatcher:
             self._synced_peers.on_stream_opened(
                 link.name, link.peer.boot_id, am_synced=self.is_synced()
             )
-            self._table_rescue.on_stream_opened(
-                link.name, is_older_release=not link.dialect.has(Feature.STREAKS)
-            )
+            reports_streaks = link.dialect.has(Feature.STREAKS)
+            self._table_rescue.on_stream_opened(link.name, is_older_release=not reports_streaks)
+            if reports_streaks:
+                self._streak_gossip.expect(link.name)
         self._feed_membership(swim.StreamOpened(link.name))
         link.send(self._keys.state)
         with Contained("overrides"):

@@ -82,6 +82,10 @@ class Absence:
         """Whether this table may still hold deleted pins whose tombstones are gone."""
         return self.is_open and self._away_s > TOMBSTONE_GRACE_S
 
+    def awaits_report(self, now: float) -> bool:
+        """Return whether it is too early to choose whose table to fetch, and how to treat it."""
+        return self.is_open and self.streaks.awaits_report(now)
+
     def is_covered_by(self, peer: NodeName) -> bool:
         """Return whether the table of `peer` has held all that this node has on its disk."""
         streak = self.streaks.of_peer(peer)

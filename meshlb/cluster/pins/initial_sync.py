@@ -347,7 +347,9 @@ class TableSync:
                 replication.gaps, [member for member in others if member.name in connected]
             )
 
-        if pull_from is not None and replication.pulling_from is None:
+        # A peer's member list, which says that it is in sync, arrives before its streak.
+        awaits_streak = replication.absence.awaits_report(self._pins.now())
+        if pull_from is not None and replication.pulling_from is None and not awaits_streak:
             self._pins.pull(pull_from.name, is_synced=pull_from.synced)
 
     def _stall_hint(self, decision: SyncDecision) -> str:

@@ -23,6 +23,9 @@ from meshlb.wire.topics import Topic
 PAUSE_S_MAX: Final = 60.0
 """The longest time without the majority that does not end a streak, as when a voter restarts."""
 
+REPORT_WAIT_S_MAX: Final = 5.0
+"""How long a node that comes back waits for the report on a new stream, before it does without."""
+
 
 class StreakReport(NamedTuple):
     """The latest streak of the sender's table."""
@@ -59,6 +62,8 @@ class MajorityStreaks:
         """The members that were in sync during this streak; the dict serves as an ordered set."""
         self._peers: dict[NodeName, tuple[Streak, bool]] = {}
         """The streak of each peer, and whether the peer has seen this node in sync during it."""
+        self._awaited_until: dict[NodeName, float] = {}
+        """The peers whose first report on their stream is due, and until when to wait for it."""
 
     # This node ---------------------------------------------------------------------------
 
@@ -103,8 +108,17 @@ class MajorityStreaks:
 
     # Peers -------------------------------------------------------------------------------
 
+    def expect(self, peer: NodeName, now: float) -> None:
+        """Note that `peer` has a new stream, on which it is about to report."""
+        keep_newest(self._awaited_until, peer, now + REPORT_WAIT_S_MAX, PEERS_MAX)
+
+    def awaits_report(self, now: float) -> bool:
+        """Return whether a report that `expect` has announced is still worth waiting for."""
+        return any(now < until for until in self._awaited_until.values())
+
     def receive(self, peer: NodeName, report: StreakReport, now: float) -> None:
         """Keep the report of `peer` until its stream closes."""
+        self._awaited_until.pop(peer, None)
         if not 0 <= report.ended_ms_ago <= report.began_ms_ago:
             raise ValueError("a streak must begin before it ends, and end before now")
         streak = Streak(now - report.began_ms_ago / MS_PER_S, now - report.ended_ms_ago / MS_PER_S)
@@ -113,6 +127,7 @@ class MajorityStreaks:
     def forget(self, peer: NodeName) -> None:
         """Forget the report of `peer`, as its stream has closed."""
         self._peers.pop(peer, None)
+        self._awaited_until.pop(peer, None)
 
     @property
     def reporting_peers(self) -> Iterable[NodeName]:

@@ -6,6 +6,8 @@ one on each new stream, and one when this node's streak changes.
 Spec: protocol/spec/replication.md, A4 and A6.
 """
 
+from collections.abc import Callable
+
 from meshlb.cluster.pins.majority_streak import STREAK, StreakReport
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.cluster.transport.broadcasts import BestEffortBroadcasts, Broadcasts
@@ -22,7 +24,11 @@ class StreakGossip:
         pins: ReplicatedPins,
         broadcasts: Broadcasts,
         best_effort: BestEffortBroadcasts,
+        *,
+        on_report: Callable[[], None],
     ) -> None:
+        """Call `on_report` after each report of a peer, for which the initial sync may wait."""
+        self._on_report = on_report
         self._membership = membership
         self._replication = pins.replication
         self._streaks = pins.replication.absence.streaks
@@ -38,6 +44,10 @@ class StreakGossip:
         if is_in_majority and self._streaks.note_majority(self._now(), ownership.owners):
             self._tell_all()
 
+    def expect(self, peer: NodeName) -> None:
+        """Note that a stream has opened to `peer`, which reports its streak."""
+        self._streaks.expect(peer, self._now())
+
     def on_synced(self) -> None:
         """Continue the streaks of the tables that this node has pulled."""
         for peer in sorted(self._replication.pulled_from):
@@ -47,6 +57,7 @@ class StreakGossip:
 
     def _receive(self, peer: NodeName, report: StreakReport) -> None:
         self._streaks.receive(peer, report, self._now())
+        self._on_report()
 
     def _tell_all(self) -> None:
         for member in self._membership.members()[1:]:

@@ -1,9 +1,11 @@
 from dataclasses import replace
 
+import pytest
 from structlog.testing import capture_logs
 
 from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
 from meshlb.cluster.pins.initial_sync import DISCOVERY_S_MAX, REFUSAL_TTL_S, TableSync
+from meshlb.cluster.pins.majority_streak import REPORT_WAIT_S_MAX, StreakReport
 from meshlb.cluster.pins.replication import PULL_STALL_S
 from meshlb.core.membership.events import StreamReceived
 from meshlb.core.membership.membership import Membership
@@ -65,6 +67,27 @@ def test_a_node_is_in_sync_once_it_has_the_table_of_a_member_that_is() -> None:
     node.consider()
     assert node.syncing.reason == ""
     assert node.synced_at == [0.0]
+
+
+@pytest.mark.parametrize("ending", ["report", "time-out", "closed stream"])
+def test_a_node_that_comes_back_pulls_no_table_while_a_streak_is_due(ending: str) -> None:
+    node = Node()
+    absence = node.world.turns.replication.absence
+    absence.begin(NOW - 7_200.0, NOW)
+    absence.streaks.expect(B, NOW)
+    node.meet(synced=True)
+    node.consider()
+    assert node.pulls() == 0
+    assert not node.synced_at
+
+    if ending == "report":
+        absence.streaks.receive(B, StreakReport(86_400_000, 0, True), NOW)
+    elif ending == "time-out":
+        absence.streaks.expect(B, NOW - REPORT_WAIT_S_MAX)
+    else:
+        absence.streaks.forget(B)
+    node.consider()
+    assert node.pulls() == 1
 
 
 def test_a_table_that_is_on_its_way_is_not_asked_for_again() -> None:
