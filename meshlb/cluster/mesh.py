@@ -649,10 +649,12 @@ class ClusterMember:
         Once this node is in the majority, the addresses of its last run are no longer used as
         seeds.
         """
+        seeds = self._discovery.seeds()
         self._known_members.save_if_changed(
             self.membership.members()[1:],
             voters=self.membership.voters,
-            seeds=self._discovery.seeds().addresses,
+            seeds=seeds.addresses,
+            has_unresolved_seeds=bool(seeds.unresolved),
         )
         if self._known_members.addresses and self.membership.ownership.quorate:
             self._known_members.addresses = ()

@@ -65,12 +65,15 @@ class KnownMembers:
         *,
         voters: Collection[NodeName] = (),
         seeds: Collection[Address] = (),
+        has_unresolved_seeds: bool = False,
     ) -> None:
         """Save the live members, and earlier ones whose addresses are `seeds`, after any change.
 
         While no member is live, the last ones stay too, unless they have been forgotten.
         """
         live = {member.address: member for member in others if member.is_live}
+        if has_unresolved_seeds and not live:
+            return  # Once DNS answers, `join` may lead to any of the saved addresses.
         last_names = {address: member.name for address, member in self._members.items()}
         gone = last_names if live else forgotten_addresses(last_names, voters)
         names = {

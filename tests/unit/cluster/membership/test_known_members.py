@@ -60,6 +60,13 @@ def test_a_forgotten_member_stays_known_only_while_join_leads_to_it(tmp_path: Pa
     assert known(tmp_path).addresses == ()
 
 
+def test_a_forgotten_member_stays_known_while_dns_may_yet_lead_to_it(tmp_path: Path) -> None:
+    members = known(tmp_path)
+    members.save_if_changed([member("b")], has_unresolved_seeds=True)
+    members.save_if_changed([], voters=[NodeName("a")], has_unresolved_seeds=True)
+    assert known(tmp_path).addresses == (address_of("b"),)
+
+
 def test_a_member_without_a_vote_is_not_forgotten_if_not_all_members_vote() -> None:
     names = {address_of("b"): NodeName("b")}
     assert not forgotten_addresses(names, [])
