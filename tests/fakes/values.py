@@ -13,6 +13,7 @@ from meshlb.core.consensus.value import (
     ChangedError,
     Resolve,
     SharedValues,
+    Standing,
     T,
     Value,
     VersionedAnswer,
@@ -56,7 +57,11 @@ class ValuesInMemory(SharedValues):
         return time.time_ns() // 1_000_000
 
     may_divide = True
-    is_final = True
+    standing = Standing(epoch=0, is_final=True, has_all_voters=True, is_isolated=True)
+
+    def peek(self, key: bytes) -> list[Value]:
+        value = self._live(key)
+        return [] if value is None else [value]
 
     def delete_hidden(self, key: bytes) -> None:
         """Do nothing, because the time is never a guess here."""

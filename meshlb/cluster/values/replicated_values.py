@@ -69,6 +69,7 @@ from meshlb.core.consensus.value import (
     Ballot,
     Change,
     Resolve,
+    Standing,
     Value,
     ValueRange,
     VersionedAnswer,
@@ -574,6 +575,20 @@ class ReplicatedValues(Machine[Effect]):
             self.clock() >= self._last_without_majority_at + FINAL_AFTER_S
             and not self.frame.is_guess
         )
+
+    @property
+    def standing(self) -> Standing:
+        """Which other members share this member's view of the values at present."""
+        machine = self.consensus
+        # After a pause of this process, `is_final` is true until the next round.
+        is_final = self.is_final and not machine.is_in_minority
+        has_all_voters = is_final and machine.has_all_voters
+        return Standing(machine.epoch, is_final, has_all_voters, machine.is_isolated)
+
+    def peek(self, key: bytes) -> Sequence[Value]:
+        """Return the value in this member's own record of `key`, if any; see `SharedValues`."""
+        value = self.consensus.peek(key)
+        return () if value is None else (value,)
 
     def _refusal(self, key: bytes) -> ValuesError | None:
         """Return why a new command for `key` is refused at once, or None if it is accepted."""

@@ -117,9 +117,10 @@ class Agreement:
         cluster_change_count: grows whenever `related_peers` or `has_former_clock` may have changed.
         is_disk_behind: whether this disk may lack acknowledged changes, as last reported by
             `DiskBehind`.
+        epoch: grows whenever a stream to a voter ends, or the voters change; see `Standing`.
     """
 
-    cluster_change_count = 0
+    cluster_change_count = epoch = 0
     has_minority_changes = False
     """Whether this member may have changes of a minority that no majority has adopted yet."""
     _may_lack_keys = True
@@ -245,6 +246,21 @@ class Agreement:
         """Whether this member or its delegate is in a minority, so others may have newer values."""
         delegated = self._proposer.last_delegate_answer
         return self._proposer.is_in_minority or (delegated is not None and delegated.is_alone)
+
+    @property
+    def has_all_voters(self) -> bool:
+        """Whether all voters are connected and vote, so that none has changes of its own."""
+        others = set(self._member.quorum.names) - {self._name}
+        return not self._member.abstains and others <= self.voting_peers
+
+    @property
+    def is_isolated(self) -> bool:
+        """Whether this member has no stream to any other."""
+        return not self._electorate.peer_states
+
+    def peek(self, key: bytes) -> Value | None:
+        """Return the value in this member's own record of `key`, which may be outdated."""
+        return self._acceptor.record_of(key).value
 
     @property
     def awaited_voters(self) -> list[NodeName]:
@@ -473,6 +489,10 @@ class Agreement:
         now: float,
     ) -> None:
         """Handle news about the surroundings: streams, members, the clock, or a process pause."""
+        if isinstance(event, (PeerConnected, PeerLost)):
+            had_stream = event.peer in self._electorate.peer_states
+            if had_stream and event.peer in self._member.quorum.names:
+                self.epoch += 1
         if isinstance(event, PeerConnected):
             self._assemblers[event.peer] = MessageAssembler()
             self._has_new_voter_stream |= event.peer in self._member.quorum.names
@@ -884,6 +904,7 @@ class Agreement:
     def _on_voters_changed(self, now: float) -> None:
         self._end_idle(now)
         self.cluster_change_count += 1
+        self.epoch += 1
         # If this member has joined another cluster, its clock is unsettled from now on.
         self._clock_guesses.set_time(self._clock_guesses.frame)
         self._leases.clear()

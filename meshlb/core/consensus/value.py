@@ -9,7 +9,7 @@ majority, can also create and change keys. Such a change is not final: it is agr
 majority can be reached, and loses to an attempt that did not see it (see `upkeep`).
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
@@ -98,6 +98,22 @@ class ValueRange(NamedTuple):
     """Each key with its value, or with None if the value still has to be read from the cluster."""
     upto: bytes | None
     """The last key that the range covers; None if it covers all further keys."""
+
+
+class Standing(NamedTuple):
+    """Which other members share this member's view of the values at present."""
+
+    epoch: int
+    """A number that grows whenever this member loses a stream to a voter, or the voters change.
+
+    No absent voter has a value that this member has created in the present epoch.
+    """
+    is_final: bool
+    """Whether answers are final; if not, a majority may override them later."""
+    has_all_voters: bool
+    """Whether answers are final, and all voters are connected and vote."""
+    is_isolated: bool
+    """Whether this member has no stream to any other."""
 
 
 class RecordStore(Protocol):
@@ -249,8 +265,14 @@ class SharedValues(Protocol):
         """Whether all members' releases can read a Redis key that is split among several values."""
 
     @property
-    def is_final(self) -> bool:
-        """Whether answers are final; if not, a majority may override them later."""
+    def standing(self) -> Standing:
+        """Which other members share this member's view of the values at present."""
+
+    def peek(self, key: bytes) -> Sequence[Value]:
+        """Return the values that `key` may have according to this member's own record.
+
+        Nobody is asked, so they may be outdated or expired. There are two only during a commit.
+        """
 
     def read_locally(self, key: bytes) -> Value | None:
         """Return the value of `key` if this member is certain of it without asking any other.

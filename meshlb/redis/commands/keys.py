@@ -393,9 +393,13 @@ async def _flush_all(client: ClientState, keyspace: Keyspace, arguments: Request
         # A stream keeps its older entries in chunks, in a hidden database, and an expired stream
         # leaves them behind. The chunks are listed first, because a later chunk may belong to a
         # stream that a client has created since the keys were deleted.
+        standing = keyspace.values.standing
         chunk_pages = await _all_key_pages(database.chunk_database)
         await _delete_all(database)
         for page in chunk_pages:
+            # An absent voter may have a stream that wins after the partition, and needs its chunks.
+            if not (standing.has_all_voters and keyspace.values.standing == standing):
+                break
             await _delete_page(database.chunk_database, page)
     return OK
 

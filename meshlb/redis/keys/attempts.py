@@ -54,7 +54,7 @@ from meshlb.redis.keys.elements import (
     PartRewrite,
 )
 from meshlb.redis.keys.list_items import ItemMove, ItemParts, ListItems
-from meshlb.redis.keys.parts import Parts, new_part_name
+from meshlb.redis.keys.parts import Parts, StoredParts, new_part_name
 from meshlb.redis.keys.scores import Ranking
 from meshlb.redis.keys.stream import ChunkList, EntryStream, NewChunks
 from meshlb.redis.time_slices import TIME_SLICE_S_MAX, ExternalWait, TaskPace, run_in_time_slices
@@ -83,6 +83,15 @@ FETCH_TRIES_MAX: Final = 64
 
 After that, the client gets the error that a part is missing.
 """
+
+MISSING_PART_PAUSE_S: Final = 0.03
+"""The pause between two such tries on the same value.
+
+When a partition ends, a key may reach this node shortly before its parts do.
+"""
+
+NEW_PARTS_LIFETIME_MS: Final = 120_000
+"""How long a change may use the parts that it has stored; later, a sweep could remove them."""
 
 
 class NeedsTask(NamedTuple):
@@ -141,7 +150,8 @@ class ChangeAttempt:
         "_prepare_tries",
         "_prepared",
         "_result",
-        "_stored_part_names",
+        "_results",
+        "_stored",
         "key",
     )
 
@@ -173,8 +183,10 @@ class ChangeAttempt:
 
         A retry can still use them if other writers have changed some elements meanwhile.
         """
-        self._stored_part_names: set[bytes] = set()
-        """The names of all parts that were stored for this change, except the chunks of streams."""
+        self._stored: StoredParts | None = None
+        """All parts that were stored for this change."""
+        self._results: tuple[_ChangeResult, ...] = ()
+        """All results for consensus that refer to parts; an earlier proposal may be the winner."""
         self._prepare_tries = 0
         """How often a task has begun to prepare the change."""
 
@@ -184,6 +196,9 @@ class ChangeAttempt:
         self, current: Value | None
     ) -> tuple[Value | None, KeyOutcome | CommandError | NeedsTask]:
         """Return (new value, answer) for the key's `current` value; consensus calls this."""
+        stored = self._stored
+        if stored is not None and self._parts.clock_ms() > stored.at_ms + NEW_PARTS_LIFETIME_MS:
+            self._prepared = self._new_parts = None
         prepared = self._prepared
         if prepared is not None and prepared.current == current:
             self._result = prepared
@@ -219,6 +234,8 @@ class ChangeAttempt:
         finally:
             steps.close()
         self._result = result
+        if result.parts_before is not NO_PARTS or self._stored is not None:
+            self._results += (result,)
         return result.new_value, result.outcome
 
     def _compute_change(self, current: Value | None) -> _ChangeGenerator:
@@ -308,7 +325,23 @@ class ChangeAttempt:
     async def _finish(
         self, values: SharedValues, answer: KeyOutcome | CommandError | NeedsTask
     ) -> KeyOutcome:
-        """Prepare and submit the change until consensus has an outcome."""
+        """Prepare and submit the change until consensus has an outcome; then clean up."""
+        try:
+            if isinstance(answer, NeedsTask):
+                answer = await self._resubmit(values, answer)
+        except BaseException:
+            # The change may still take effect, so its new parts are left to a sweep.
+            self._parts.end_change(self.key, set(), self._stored)
+            raise
+        self.remove_unused_parts(answer)
+        if isinstance(answer, CommandError):
+            raise answer
+        return answer
+
+    async def _resubmit(
+        self, values: SharedValues, answer: KeyOutcome | CommandError | NeedsTask
+    ) -> KeyOutcome | CommandError:
+        """Prepare and submit the change for as long as consensus answers that it needs a task."""
         while isinstance(answer, NeedsTask):
             # If new parts are stored, `stack` holds their lock until consensus has answered.
             with ExitStack() as stack:
@@ -324,15 +357,20 @@ class ChangeAttempt:
                     # The command only reads, and consensus has already supplied the value.
                     return result.outcome
                 self._prepared = result
+                if result is not None:
+                    self._results += (result,)
+                previous = answer.current
                 answer = await values.change(self.key, self)
+            is_stuck = (
+                result is None and isinstance(answer, NeedsTask) and answer.current == previous
+            )
+            if is_stuck and self._prepare_tries > 1 and not self._parts.is_in_transaction:
+                await trio.sleep(MISSING_PART_PAUSE_S)
             # Only a transaction can lock the key. The lock holds the value twice, for which a long
             # string has no room.
             has_parts = result is None or bool(result.parts_before.names)
             if is_script(self._change) and is_slow and has_parts and isinstance(answer, NeedsTask):
                 answer = NeedsLockError()
-        self.remove_unused_parts()
-        if isinstance(answer, CommandError):
-            raise answer
         return answer
 
     def _may_write(self, is_waiting: Callable[[], bool] | None) -> bool:
@@ -343,18 +381,15 @@ class ChangeAttempt:
         """
         return self._result is self._prepared or is_waiting is None or is_waiting()
 
-    def remove_unused_parts(self) -> None:
-        """Remove the parts to which the key does not refer, after consensus has answered."""
-        result = self._result
-        if result is None:  # The change was not applied.
-            unused = self._stored_part_names
-        elif result.parts_before == result.parts_after and not self._stored_part_names:
+    def remove_unused_parts(self, answer: object) -> None:
+        """Remove the parts to which the key does not refer, after consensus has given `answer`."""
+        if not self._results and self._stored is None:
             return
-        else:
-            unused = {*result.parts_before.names, *self._stored_part_names} - {
-                *result.parts_after.names
-            }
-        self._parts.remove(self.key, unused)
+        unused = set() if self._stored is None else {*self._stored.names}
+        for result in self._results:
+            if result.outcome is answer and (unused or result.parts_before != result.parts_after):
+                unused = {*result.parts_before.names, *unused} - {*result.parts_after.names}
+        self._parts.end_change(self.key, unused, self._stored)
 
     async def _prepare(self, current: Value | None, stack: ExitStack) -> _ChangeResult | None:
         """Compute the change from the value `current`, in time slices.
@@ -433,21 +468,19 @@ class ChangeAttempt:
             )
 
         self._part_contents.update(new_parts.contents)
-        # The chunks of a stream are not noted for clean-up: several nodes may store the same
-        # chunk, and an unused one expires.
         if not isinstance(elements, EntryStream):
             # Hold on to the parts that are being replaced, because `adopt_parts` reads them.
             replaced = {*new_parts.before.names} - {*new_parts.after.names}
             self._part_contents.update(elements.part_contents(replaced))
-            self._stored_part_names.update(new_parts.contents)
-        await self._parts.store(self.key, new_parts)
+        self._stored = self._stored or self._parts.begin_storing()
+        await self._parts.store(self.key, new_parts, self._stored)
         self._new_parts = new_parts
         elements.adopt_parts(new_parts)  # type: ignore[arg-type]  # built by their own `plan_parts`
         return True
 
     def _plan_parts(self, elements: _Divisible) -> Generator[None, None, _NewParts]:
         if isinstance(elements, EntryStream):
-            return elements.plan_parts(self._now_ms // 1_000)
+            return elements.plan_parts(self._now_ms // 1_000, new_part_name)
         return elements.plan_parts(new_part_name)
 
 

@@ -269,7 +269,10 @@ def _pack_stream(stream: EntryStream) -> list[Any]:
     tail = [[*entry.id, list(entry.fields)] for entry in stream.tail]
     deleted_ids = [half for entry_id in stream.deleted_ids for half in entry_id]
     packed = [stream.uid, *stream.last_id, stream.trimmed_count, chunks, tail]
-    # Only the format version `STREAM_WITH_GAPS_VERSION` has the additional field.
+    # Releases up to 0.9.0 ignore the tags, and drop them when they change the stream.
+    tags = [chunk.tag for chunk in stream.chunks]
+    if any(tags):
+        return [*packed, deleted_ids, tags]
     return [*packed, deleted_ids] if deleted_ids else packed
 
 
@@ -277,13 +280,14 @@ def _unpack_stream(packed: Any) -> EntryStream:
     uid, ms, sequence, trimmed, chunks, tail, *optional_fields = packed
     # This is a flat list that alternates milliseconds and sequence number.
     deleted_ids = optional_fields[0] if optional_fields else ()
+    tags = optional_fields[1] if len(optional_fields) > 1 else [b""] * len(chunks)
     return EntryStream(
         _unpack_string(uid),
         EntryId(int(ms), int(sequence)),
         int(trimmed),
         [
-            Chunk(EntryId(ms, sequence), *count_and_expiry)
-            for ms, sequence, *count_and_expiry in chunks
+            Chunk(EntryId(ms, sequence), count, expires_at_s, tag)
+            for (ms, sequence, count, expires_at_s), tag in zip(chunks, tags, strict=True)
         ],
         [Entry(EntryId(ms, sequence), fields) for ms, sequence, fields in tail],
         starmap(EntryId, zip(deleted_ids[::2], deleted_ids[1::2], strict=True)),

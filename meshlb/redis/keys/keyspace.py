@@ -43,7 +43,9 @@ from meshlb.redis.keys.changes import (
 )
 from meshlb.redis.keys.document import Content, Document, DocumentError
 from meshlb.redis.keys.elements import Elements, MissingError
-from meshlb.redis.keys.parts import CHUNK_DATABASE_BIT, Parts
+from meshlb.redis.keys.part_keys import CHUNK_DATABASE_BIT
+from meshlb.redis.keys.part_keys import DATABASES as DATABASES
+from meshlb.redis.keys.parts import Parts
 from meshlb.redis.keys.stream import EntryStream
 from meshlb.redis.protocol.replies import ErrorReply, Reply
 from meshlb.redis.pubsub.hub import Hub
@@ -57,9 +59,6 @@ from meshlb.redis.transactions.transaction import WatchedKeys
 
 CONCURRENT_STEPS: Final = 128
 """The number of one command's keys that are read or changed concurrently."""
-
-DATABASES: Final = 16
-"""Redis' default number of databases."""
 
 KEYS_PER_PAGE: Final = 500
 """The number of keys that are listed in one go, before other tasks may run."""
@@ -170,7 +169,7 @@ class Keyspace:
 
     async def run(self) -> None:
         """Periodically remove the parts of large keys that are no longer used, until cancelled."""
-        await self._parts.run()
+        await self._parts.sweeper.run()
 
     def register_callbacks(self) -> None:
         """Register the callbacks by which the store reports changed and expired keys."""
@@ -237,6 +236,8 @@ class Keyspace:
         """
         assert isinstance(self.values, TransactionSnapshot)
         is_committed = await self.values.commit()
+        if is_committed:
+            await self._parts.after_commit()
         if is_committed and self.values.publications:
             pace = TaskPace()
             with trio.CancelScope(shield=True):  # The change is made, so all its messages are due.
@@ -292,7 +293,7 @@ class Keyspace:
             return None
 
         for key, attempt, outcome in zip(changes, attempts, outcomes, strict=True):
-            attempt.remove_unused_parts()
+            attempt.remove_unused_parts(outcome)
             self.publish_events(key, outcome.events)
         return [cast("list[Reply]", outcome.reply) for outcome in outcomes]
 
@@ -470,7 +471,7 @@ class Keyspace:
 
         def on_answer(answer: KeyOutcome | NeedsTask | Exception) -> None:
             if not isinstance(answer, Exception):
-                attempt.remove_unused_parts()
+                attempt.remove_unused_parts(answer)
             on_done(answer)
 
         self.values.change_soon(attempt.key, attempt, on_answer)

@@ -1,47 +1,41 @@
-"""Reads, stores, caches and removes the parts that hold the elements of large Redis keys.
+"""Reads, stores and caches the parts that hold the elements of large Redis keys.
 
 A large hash, set, list or stream is divided into parts, each of which is stored as a separate value
 (see `elements`). The parts of a stream are called chunks. The Redis key that refers to a part is
-its owner. Parts never change, so a cached one is valid for as long as its owner refers to it.
+its owner. A name never stands for two contents, so a cached part is always valid. `part_keys` says
+where parts are stored, and `sweeper` when they may be removed.
 
 The store is read and written with changes: functions from a key's value to (its new value, an
-answer). A change that returns the very object that it was given is a read. The store's `is_final`
-is False while a majority may still override its answers, as when this node is cut off from it.
+answer). A change that returns the very object that it was given is a read.
+
+Spec: protocol/spec/values.md, "Large keys".
 """
 
 import math
 import os
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import field
 from functools import partial
-from hashlib import blake2b
 from typing import Final
 
 import trio
 
 from meshlb.bounded import UNUSED_S, RecentCache
 from meshlb.cache_budget import budget
-from meshlb.core.consensus.value import VALUE_BYTES_MAX, SharedValues, Value
-from meshlb.errors import MeshlbError
+from meshlb.core.consensus.value import VALUE_BYTES_MAX, SharedValues, Standing, Value, client_check
+from meshlb.errors import ValuesError
+from meshlb.records import dataclass
 from meshlb.redis.keys.document import Document, decode, decode_part, encode, encode_part
 from meshlb.redis.keys.elements import Elements, PartContent, PartRewrite
-from meshlb.redis.keys.list_items import ItemMove, ListItems
-from meshlb.redis.keys.removal import delete, delete_soon
+from meshlb.redis.keys.list_items import ItemMove
+from meshlb.redis.keys.part_keys import keys_of, part_key, shared_key
 from meshlb.redis.keys.scores import Ranking
 from meshlb.redis.keys.stream import CHUNK_LIFETIME_S, ChunkName, Entry, EntryStream, NewChunks
+from meshlb.redis.keys.sweeper import Sweeper
 from meshlb.redis.time_slices import TaskPace, for_each_concurrently
 from meshlb.redis.transactions.snapshot import TransactionSnapshot
-
-SWEEP_INTERVAL_S: Final = 300.0
-"""The interval between sweeps, which search for parts that no key refers to.
-
-A part is removed only when two sweeps in a row find it unused, because a new part is stored before
-its key refers to it.
-"""
-
-KEYS_PER_PAGE: Final = 500
-"""The number of parts that a sweep lists in one go, before other tasks may run."""
 
 CONCURRENT_PARTS: Final = 32
 """The number of parts that are read or stored concurrently for one command."""
@@ -67,19 +61,10 @@ Beyond it the least recently used order is dropped, and computed again when it i
 SPLIT_VALUE_BYTES: Final = 128 * 1024
 """More than any key's value takes after a split: the list of its parts, and a few elements."""
 
-PART_KEY_PREFIX: Final = b"\x40"
-"""The first byte of the stored key of a part. A client's key begins with its database's number."""
-
-CHUNK_DATABASE_BIT: Final = 128
-"""The bit that turns a database's number into that of the hidden database for its chunks."""
-
 CHUNK_MARGIN_S: Final = 3600
 """How much longer a chunk is stored than the expiry that its stream has recorded for it."""
 
 _NAME_BYTES: Final = 8
-_OWNER_HASH_BYTES: Final = 8
-"""The size of the owner's hash, which follows `PART_KEY_PREFIX` in the stored key of a part."""
-
 
 CACHED_DOCUMENTS_MAX: Final = 64
 """The most keys with parts whose decoded documents are cached for read-only commands."""
@@ -148,6 +133,21 @@ class PartCache:
         return document
 
 
+@dataclass(slots=True)
+class StoredParts:
+    """The new parts of one change."""
+
+    standing: Standing
+    """The standing of this node before it stored the first one."""
+    at_ms: int = 0
+    """When the change last began to store parts."""
+    names: set[bytes] = field(default_factory=set)
+    keys: set[bytes] = field(default_factory=set)
+    """The keys under which the change may have created them."""
+    private_chunks: dict[bytes, Value] = field(default_factory=dict)
+    """The chunks, by their private keys, that a transaction stores if its commit is not final."""
+
+
 class Parts:
     """Reads and writes the parts of all keys. A node has one instance, and so has each transaction.
 
@@ -155,25 +155,20 @@ class Parts:
 
     Attributes:
         cache: the cache that all instances of a node share.
+        sweeper: removes unused parts; all instances of a node share it too.
     """
 
-    def __init__(self, values: SharedValues, cache: PartCache | None = None) -> None:
+    def __init__(
+        self, values: SharedValues, cache: PartCache | None = None, sweeper: Sweeper | None = None
+    ) -> None:
         self._values = values
+        self.clock_ms = values.clock_ms
         self.cache = PartCache() if cache is None else cache
+        self.sweeper = Sweeper(values) if sweeper is None else sweeper
         self._rewrites_in_progress: dict[bytes, trio.Event] = {}
         """Keys for which new parts are being written, each with an event that is set at the end."""
-        self._stored_in_minority: set[bytes] = set()
-        """The names of the parts that this node has stored while it was cut off from the majority.
-
-        The majority does not know these parts, so they may be removed even during the partition.
-        """
         self._snapshot = values if isinstance(values, TransactionSnapshot) else None
-        self._uncommitted_chunks: dict[bytes, PartContent] = {}
-        """The chunks that this transaction has stored, by name.
-
-        They stay out of the cache: if the transaction fails, a chunk with other entries may get the
-        same name.
-        """
+        self._stored_by_transaction: list[StoredParts] = []
 
     @property
     def may_divide(self) -> bool:
@@ -197,12 +192,10 @@ class Parts:
 
     def for_transaction(self, values: TransactionSnapshot) -> "Parts":
         """Return an instance with the same cache for the transaction whose snapshot is `values`."""
-        return Parts(values, self.cache)
+        return Parts(values, self.cache, self.sweeper)
 
     def find(self, name: bytes) -> PartContent | None:
         """Return the content of a part if it is in memory."""
-        if self._uncommitted_chunks and name in self._uncommitted_chunks:
-            return self._uncommitted_chunks[name]
         return self.cache.contents.get(name)
 
     async def fetch(self, owner: bytes, names: Collection[bytes]) -> dict[bytes, PartContent]:
@@ -211,45 +204,81 @@ class Parts:
         found = {name: content for name, content in in_memory.items() if content is not None}
 
         async def fetch_one(name: bytes) -> None:
-            if self._snapshot is None or isinstance(name, ChunkName):
-                value = await self._values.change(_part_key(owner, name), _read)
+            if isinstance(name, ChunkName):
+                content = await self._fetch_chunk(owner, name)
             else:
-                value = await self._snapshot.read_part(_part_key(owner, name))
-            if value is not None:
-                found[name] = _content_of(name, value)
-                self.cache.contents.put(name, found[name])
+                value = await self._read_part(part_key(owner, name))
+                content = None if value is None else decode_part(value)[1]
+            if content is not None:
+                found[name] = content
+                self.cache.contents.put(name, content)
 
         missing = [name for name in names if name not in found]
         await for_each_concurrently(missing, fetch_one, at_a_time=CONCURRENT_PARTS)
         return found
 
-    async def store(self, owner: bytes, new_parts: PartRewrite | ItemMove | NewChunks) -> None:
-        """Store new parts of the key `owner`, which will refer to them afterwards."""
+    async def _fetch_chunk(self, owner: bytes, name: ChunkName) -> PartContent | None:
+        """Return the entries of a chunk, from its shared key or else from its private one."""
+        value = await self._values.change(shared_key(owner, name), _read)
+        # Another node may have stored more entries than belong to this chunk.
+        entries = _chunk_entries(value)[: name.entry_count]
+        if name.tag and not name.matches(entries):
+            entries = _chunk_entries(await self._read_part(part_key(owner, name)))
+        return dict(enumerate(entries)) or None
+
+    async def _read_part(self, key: bytes) -> Value | None:
+        if self._snapshot is None:
+            return await self._values.change(key, _read)
+        return await self._snapshot.read_part(key)
+
+    async def _write_part(self, key: bytes, value: Value) -> None:
+        if self._snapshot is None:
+            await self._values.change(key, partial(_put, value))
+        else:
+            self._snapshot.add_part(key, value)
+
+    def begin_storing(self) -> StoredParts:
+        """Return the record of new parts for one change, to pass to `store` and `end_change`."""
+        return StoredParts(self._values.standing)
+
+    async def store(
+        self, owner: bytes, new_parts: PartRewrite | ItemMove | NewChunks, stored: StoredParts
+    ) -> None:
+        """Store new parts of the key `owner`, which will refer to them; note them in `stored`."""
+        stored.at_ms = self.clock_ms()
         pace = TaskPace()
 
         async def store_one(name: bytes) -> None:
             content = new_parts.contents[name]
-            if not self._values.is_final:  # This node is cut off from the majority.
-                self._stored_in_minority.add(name)
+            stored.names.add(name)
+            stored.keys.add(part_key(owner, name))
             if isinstance(name, ChunkName):
-                # A chunk is stored as a stream of its own, with all entries in the tail.
-                expires_at_ms = (
-                    self._values.clock_ms() + (CHUNK_LIFETIME_S + CHUNK_MARGIN_S) * 1_000
-                )
-                value = encode(Document(EntryStream(b"", tail=content.values()), expires_at_ms))
+                await self._store_chunk(owner, name, [*content.values()], stored)
             else:
-                value = encode_part(owner, content)
-            if self._snapshot is None or isinstance(name, ChunkName):
-                await self._values.change(_part_key(owner, name), partial(_put_part, name, value))
-            else:
-                self._snapshot.add_part(_part_key(owner, name), value)
-                await pace.yield_if_due()
-            if self._snapshot is not None and isinstance(name, ChunkName):
-                self._uncommitted_chunks[name] = content
-            else:
-                self.cache.contents.put(name, content)
+                await self._write_part(part_key(owner, name), encode_part(owner, content))
+            self.cache.contents.put(name, content)
+            await pace.yield_if_due()
 
         await for_each_concurrently(new_parts.contents, store_one, at_a_time=CONCURRENT_PARTS)
+
+    async def _store_chunk(
+        self, owner: bytes, name: ChunkName, entries: list[Entry], stored: StoredParts
+    ) -> None:
+        """Store a chunk under its shared key, and under its private one unless that is final."""
+        # A chunk is stored as a stream with all entries in the tail, and its owner as the uid.
+        expires_at_ms = self._values.clock_ms() + (CHUNK_LIFETIME_S + CHUNK_MARGIN_S) * 1_000
+        value = encode(Document(EntryStream(owner, tail=entries), expires_at_ms))
+
+        def is_final() -> bool:
+            return _has_stayed_final(stored.standing, self._values.standing)
+
+        key = shared_key(owner, name)
+        if await self._values.change(key, partial(_put_shared, entries, value, is_final)):
+            stored.keys.add(key)
+        if not is_final():
+            await self._write_part(part_key(owner, name), value)
+        elif self._snapshot is not None:
+            stored.private_chunks[part_key(owner, name)] = value
 
     async def begin_rewriting(self, owner: bytes, stack: ExitStack) -> bool:
         """Lock the key `owner` for writing new parts until `stack` is closed, and return True.
@@ -267,70 +296,44 @@ class Parts:
     def _end_rewriting(self, owner: bytes) -> None:
         self._rewrites_in_progress.pop(owner).set()
 
-    def remove(self, owner: bytes, names: Iterable[bytes]) -> None:
-        """Start to remove parts to which the key `owner` no longer refers, without waiting.
+    def end_change(self, owner: bytes, replaced: set[bytes], stored: StoredParts | None) -> None:
+        """Have the parts removed that a change of `owner` has left, without waiting.
 
-        While this node is cut off from the majority, it keeps the parts that the majority may still
-        refer to.
+        Args:
+            replaced: the names of the parts that the key does not refer to after the change.
+            stored: the new parts of the change, if any.
         """
-        if self._values.is_final:
-            self._stored_in_minority.clear()
-        else:
-            names = self._stored_in_minority.intersection(names)
-            self._stored_in_minority -= names
         if self._snapshot is None:
-            delete_soon(self._values, [_part_key(owner, name) for name in names])
+            if stored is not None:
+                self.sweeper.note_created(stored.keys, stored.standing)
+            if replaced:
+                self.sweeper.remove_soon(owner, keys_of(owner, replaced))
             return
-        for name in names:
-            if isinstance(name, ChunkName):  # Its name can be used again, so it is like any key.
-                self._snapshot.change_soon(_part_key(owner, name), delete, lambda answer: None)
-            else:
-                self._snapshot.remove_part(_part_key(owner, name))
+        if stored is not None:
+            self._stored_by_transaction.append(stored)
+        for key in keys_of(owner, replaced):
+            self._snapshot.remove_part(owner, key)
 
-    # Unused parts ------------------------------------------------------------------------
+    async def after_commit(self) -> None:
+        """Finish the work on parts, now that this instance's transaction is committed."""
+        snapshot = self._snapshot
+        assert snapshot is not None
+        values = snapshot.commits
+        for stored in self._stored_by_transaction:
+            if not _has_stayed_final(stored.standing, values.standing):
+                # A partition has begun during the commit, which cannot be taken back any more.
+                with suppress(ValuesError), client_check(None), trio.CancelScope(shield=True):
+                    for key, value in stored.private_chunks.items():
+                        await values.change(key, partial(_put, value))
+            # A command that has failed may have taken some of its parts back.
+            written = (key for key in stored.keys if values.peek(key))
+            self.sweeper.note_created(written, stored.standing)
 
-    async def run(self) -> None:
-        """Remove the parts that expired keys and failed nodes have left behind, until cancelled."""
-        earlier_orphans: set[bytes] = set()
-        while True:
-            await trio.sleep(SWEEP_INTERVAL_S)
-            # Cut off from the majority, this node cannot tell which parts are in use.
-            if not self._values.is_final:
-                earlier_orphans = set()
-                continue
-            with suppress(MeshlbError):  # The next sweep or another node removes them.
-                earlier_orphans = await self.sweep(earlier_orphans)
-
-    async def sweep(self, earlier_orphans: Collection[bytes]) -> set[bytes]:
-        """Delete the parts that no key refers to, if the last sweep has found them unused too.
-
-        `earlier_orphans` is the result of the last sweep. Return the stored keys of the parts that
-        are found unused for the first time.
-        """
-        # List the keys of all parts, grouped by their prefix, which has a hash of the owner.
-        by_owner: dict[bytes, set[bytes]] = {}
-        last_key = PART_KEY_PREFIX
-        while page := self._values.keys(last_key, KEYS_PER_PAGE):
-            for key in page:
-                if key.startswith(PART_KEY_PREFIX):
-                    by_owner.setdefault(key[:-_NAME_BYTES], set()).add(key)
-            last_key = page[-1]
-            if not last_key.startswith(PART_KEY_PREFIX):
-                break
-            await trio.lowlevel.checkpoint()
-
-        orphans: set[bytes] = set()
-        for part_keys in by_owner.values():
-            # The owner's key cannot be derived from its hash, but each part records it.
-            part = await self._values.change(min(part_keys), _read)
-            if part is not None:
-                owner, _ = decode_part(part)
-                orphans |= part_keys - await self._values.change(
-                    owner, partial(_referenced_part_keys, owner)
-                )
-
-        delete_soon(self._values, [*orphans.intersection(earlier_orphans)])
-        return orphans.difference(earlier_orphans)
+        replaced: dict[bytes, set[bytes]] = {}
+        for owner, key in snapshot.replaced_parts:
+            replaced.setdefault(owner, set()).add(key)
+        for owner, keys in replaced.items():
+            self.sweeper.remove_soon(owner, keys)
 
 
 def new_part_name() -> bytes:
@@ -338,60 +341,45 @@ def new_part_name() -> bytes:
     return os.urandom(_NAME_BYTES)
 
 
-def _part_key(owner: bytes, name: bytes) -> bytes:
-    """Return the key under which a part is stored. The parts of one owner are adjacent."""
-    if isinstance(name, ChunkName):
-        return bytes([owner[0] | CHUNK_DATABASE_BIT]) + name.key
-    return PART_KEY_PREFIX + blake2b(owner, digest_size=_OWNER_HASH_BYTES).digest() + name
+def _has_stayed_final(before: Standing, now: Standing) -> bool:
+    """Return whether the majority has agreed on all that this node has done between the two."""
+    return before.is_final and now.is_final and before.epoch == now.epoch
 
 
-def _content_of(name: bytes, value: Value) -> PartContent:
-    """Decode the stored `value` of the part or chunk `name`."""
-    if isinstance(name, ChunkName):
-        # Another node may have stored more entries than belong to this chunk.
-        return dict(enumerate(_chunk_entries(value)[: name.entry_count]))
-    return decode_part(value)[1]
-
-
-def _chunk_entries(value: Value) -> Sequence[Entry]:
+def _chunk_entries(value: Value | None) -> Sequence[Entry]:
     """Return the entries in the stored `value` of a chunk."""
-    content = decode(value).content
+    content = b"" if value is None else decode(value).content
     return content.tail if isinstance(content, EntryStream) else ()
 
 
-def _put_part(name: bytes, new: Value, current: Value | None) -> tuple[Value | None, None]:
-    """Return (the value to store for the part `name`, no answer), as a change for consensus.
+def _put_shared(
+    entries: Sequence[Entry], new: Value, is_final: Callable[[], bool], current: Value | None
+) -> tuple[Value | None, bool]:
+    """Return the value for a chunk's shared key, and whether that is new; a change for consensus.
 
-    `new` is the value that this node has built, and `current` the one that is stored already.
+    `new` is the value with `entries` that this node has built, and `current` the stored one.
     """
-    if current is None or not isinstance(name, ChunkName):
-        return new, None
+    if current is None:
+        return new, True
 
+    found = _chunk_entries(current)
+    if found[: len(entries)] != entries[: len(found)]:
+        # The majority replaces what a minority has left; a minority may not replace anything.
+        return new if is_final() else current, False
     # Several nodes may store the same chunk. The version with more entries serves all of them.
-    if len(_chunk_entries(current)) < name.entry_count:
-        return Value(new.data, max(current.expires_at_ms, new.expires_at_ms)), None
+    if len(found) < len(entries):
+        return Value(new.data, max(current.expires_at_ms, new.expires_at_ms)), False
     # If the stored chunk expires only a little earlier, its margin covers the difference.
     if new.expires_at_ms - current.expires_at_ms < CHUNK_MARGIN_S * 1_000 // 2:
-        return current, None
+        return current, False
     # A change that failed long ago has left this chunk, which would expire before its entries do.
-    return Value(current.data, new.expires_at_ms), None
+    return Value(current.data, new.expires_at_ms), False
+
+
+def _put(new: Value, current: Value | None) -> tuple[Value | None, None]:
+    return new, None
 
 
 def _read(current: Value | None) -> tuple[Value | None, Value | None]:
     """Leave a value unchanged and answer with it, as a change for consensus."""
     return current, current
-
-
-def _referenced_part_keys(owner: bytes, current: Value | None) -> tuple[Value | None, set[bytes]]:
-    """Answer with the keys of the parts to which `owner` refers, as a change for consensus.
-
-    If there are any, a copy of the owner's value is returned, so that consensus writes it again.
-    That keeps a cluster member that was suspended meanwhile from completing a change that relies on
-    other parts.
-    """
-    if current is None:
-        return None, set()
-    content = decode(current).content
-    if not isinstance(content, Elements | ListItems) or not content.parts.names:
-        return current, set()
-    return Value(*current), {_part_key(owner, name) for name in content.parts.names}

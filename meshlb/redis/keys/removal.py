@@ -15,16 +15,17 @@ DELETIONS_PER_BATCH: Final = 32
 
 
 def delete_soon(values: SharedValues, keys: Sequence[bytes]) -> None:
-    """Start to delete `keys`, without waiting. `Parts.sweep` finds those that a failure leaves.
+    """Start to delete `keys`, without waiting. `Sweeper.sweep` finds those that a failure leaves.
 
     The task has no `IS_CLIENT_WAITING`, so it continues if the client whose change has replaced
     these values leaves.
     """
     if keys:
-        trio.lowlevel.spawn_system_task(keep_running, "Redis server", _delete_all, values, keys)
+        trio.lowlevel.spawn_system_task(keep_running, "Redis server", delete_all, values, keys)
 
 
-async def _delete_all(values: SharedValues, keys: Sequence[bytes]) -> None:
+async def delete_all(values: SharedValues, keys: Sequence[bytes]) -> None:
+    """Delete `keys`, a few at a time; give up if the cluster refuses."""
     for start in range(0, len(keys), DELETIONS_PER_BATCH):
         batch = keys[start : start + DELETIONS_PER_BATCH]
         errors = await await_callbacks([partial(values.change_soon, key, delete) for key in batch])

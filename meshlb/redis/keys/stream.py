@@ -4,13 +4,19 @@ Each XADD rewrites the key's value, so that value has to stay small. It holds on
 entries, the tail. Once these are many or large, they move to a chunk: a separate stored value that
 is never changed. Chunks are to a stream what parts are to other large keys (see `elements`). A
 chunk expires after `CHUNK_LIFETIME_S`, even if a key still refers to it.
+
+The two sides of a partition may put different entries at the same position of a stream. So the
+reference to a chunk has a tag, by which a reader recognizes the right entries (see `part_keys`).
 """
 
 from bisect import bisect_left
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from itertools import accumulate
 from operator import itemgetter
 from typing import Final, NamedTuple, Self
+from zlib import crc32
+
+import msgpack
 
 from meshlb.redis.keys.elements import FindPart, MissingError, PartContent, contents_of
 
@@ -32,6 +38,9 @@ ID_HALF_MAX: Final = 2**64 - 1
 
 _ID_HALF_BYTES: Final = 8
 _COUNT_BYTES: Final = 4
+_CHECKSUM_BYTES: Final = 4
+_TAG_BYTES: Final = 8
+_NO_TAG: Final = bytes(_TAG_BYTES)
 
 
 class EntryId(NamedTuple):
@@ -74,6 +83,8 @@ class Chunk(NamedTuple):
     entries: int
     expires_at_s: int
     """The time at which the chunk expires, in seconds since 1970."""
+    tag: bytes = b""
+    """A checksum of the entries, and random bytes; empty if 0.9.0 or before has written the key."""
 
     def has_expired(self, now_s: int) -> bool:
         """Return whether the value that holds the entries may no longer exist."""
@@ -86,27 +97,41 @@ class Chunk(NamedTuple):
 
 
 class ChunkName(bytes):
-    """The name of a chunk: its stream's uid, the id of its first entry, and its number of entries.
-
-    Several nodes may store a chunk with the same first entry at the same moment, with more entries
-    or fewer. These versions share one stored key, which is the name without the number of entries.
-    """
+    """The name of a chunk: its position, its number of entries, and its tag."""
 
     @classmethod
     def of(cls, uid: bytes, chunk: Chunk) -> Self:
         """Return the name of a chunk of the stream `uid`."""
-        first_id = b"".join(half.to_bytes(_ID_HALF_BYTES) for half in chunk.first)
-        return cls(uid + first_id + chunk.entries.to_bytes(_COUNT_BYTES))
+        count = chunk.entries.to_bytes(_COUNT_BYTES)
+        return cls(position_of(uid, chunk.first) + count + (chunk.tag or _NO_TAG))
 
     @property
-    def key(self) -> bytes:
-        """The key of the chunk in the hidden database of chunks."""
-        return bytes(self[:-_COUNT_BYTES])
+    def position(self) -> bytes:
+        """The uid of the stream, and the id of the chunk's first entry."""
+        return self[: -_COUNT_BYTES - _TAG_BYTES]
 
     @property
     def entry_count(self) -> int:
         """The number of entries that belong to this chunk; the stored value may have more."""
-        return int.from_bytes(self[-_COUNT_BYTES:])
+        return int.from_bytes(self[-_COUNT_BYTES - _TAG_BYTES : -_TAG_BYTES])
+
+    @property
+    def tag(self) -> bytes:
+        """The chunk's tag; see `Chunk`."""
+        return b"" if self.endswith(_NO_TAG) else self[-_TAG_BYTES:]
+
+    def matches(self, entries: Sequence[Entry]) -> bool:
+        """Return whether `entries` are those of this chunk, as far as its tag tells."""
+        return not self.tag or self.tag.startswith(_checksum_of(entries))
+
+
+def position_of(uid: bytes, entry_id: EntryId) -> bytes:
+    """Return the position of an entry of the stream `uid`; positions sort like the ids."""
+    return uid + entry_id.ms.to_bytes(_ID_HALF_BYTES) + entry_id.number.to_bytes(_ID_HALF_BYTES)
+
+
+def _checksum_of(entries: Sequence[Entry]) -> bytes:
+    return crc32(msgpack.packb(entries)).to_bytes(_CHECKSUM_BYTES)
 
 
 class ChunkList(NamedTuple):
@@ -347,11 +372,13 @@ class EntryStream:
         size_bytes = sum(entry.size_bytes for entry in entries)
         return len(entries) >= TAIL_ENTRIES_MAX or size_bytes > TAIL_BYTES_MAX
 
-    def plan_parts(self, now_s: int) -> Generator[None, None, NewChunks]:
+    def plan_parts(
+        self, now_s: int, new_name: Callable[[], bytes]
+    ) -> Generator[None, None, NewChunks]:
         """Build new chunks for the tail, which expire `CHUNK_LIFETIME_S` after `now_s`.
 
         Nothing is stored or changed yet. The generator yields after each chunk, so that it can be
-        paused.
+        paused. `new_name` returns random bytes for a chunk's tag.
         """
         movable = self._movable_entries
         new_chunks: list[Chunk] = []
@@ -365,7 +392,8 @@ class EntryStream:
             )
             count = max(1, sum(1 for size in running_sizes if size <= 2 * TAIL_BYTES_MAX))
             entries = movable[start : start + count]
-            new_chunks.append(Chunk(entries[0].id, count, now_s + CHUNK_LIFETIME_S))
+            tag = (_checksum_of(entries) + new_name())[:_TAG_BYTES]
+            new_chunks.append(Chunk(entries[0].id, count, now_s + CHUNK_LIFETIME_S, tag))
             contents[ChunkName.of(self.uid, new_chunks[-1])] = dict(enumerate(entries))
             start += count
             yield

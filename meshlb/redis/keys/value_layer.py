@@ -1,9 +1,9 @@
 """A base class for wrappers of `SharedValues`, the cluster's replicated key-value store."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
-from meshlb.core.consensus.value import SharedValues
+from meshlb.core.consensus.value import SharedValues, Standing, Value
 
 Wrapped = TypeVar("Wrapped", bound=SharedValues)
 
@@ -59,6 +59,10 @@ class ValueLayer(SharedValues, Generic[Wrapped]):
         self._values.delete_hidden(key)
 
     @property
-    def is_final(self) -> bool:
-        """Whether answers are final; if not, the cluster's majority may override them later."""
-        return self._values.is_final
+    def standing(self) -> Standing:
+        """Which other members share this node's view of the values at present."""
+        return self._values.standing
+
+    def peek(self, key: bytes) -> Sequence[Value]:
+        """Return the values that `key` may have according to this node's own record."""
+        return self._values.peek(key)

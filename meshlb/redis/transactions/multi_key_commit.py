@@ -204,6 +204,14 @@ class Commits(ValueLayer[SharedValues]):
         value = self._values.read_locally(key)
         return None if value is None or value.data.startswith(_INTENT_PREFIX) else value
 
+    def peek(self, key: bytes) -> Sequence[Value]:
+        """Return the value in this node's record of `key`, or both values of a write intent."""
+        stored = self._values.peek(key)
+        if not (stored and stored[0].data.startswith(_INTENT_PREFIX)):
+            return stored
+        intent = _unpack_intent(stored[0])
+        return [value for value in (intent.before, intent.after) if value is not None]
+
     def change_soon(
         self,
         key: bytes,

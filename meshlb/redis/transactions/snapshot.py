@@ -30,7 +30,6 @@ from meshlb.core.consensus.value import (
 )
 from meshlb.errors import MeshlbError, RedisLimit, StoreFullError, ValuesError
 from meshlb.net.containment import keep_running
-from meshlb.redis.keys.removal import delete_soon
 from meshlb.redis.keys.value_layer import ValueLayer
 from meshlb.redis.protocol.replies import Reply, reply_size_bytes
 from meshlb.redis.pubsub.payloads import Publication
@@ -162,6 +161,8 @@ class TransactionSnapshot(ValueLayer[Commits]):
         read_set: the values that were read, with their versions, by key. The version of a key that
             the transaction has locked is None.
         write_set: the new values of the keys that were changed; None for a deleted key.
+        new_parts: the parts that the commit stores, by their stored keys.
+        replaced_parts: pairs of a key and the stored key of a part that it no longer refers to.
         publications: the messages that subscribers get once the changes are committed.
     """
 
@@ -175,18 +176,23 @@ class TransactionSnapshot(ValueLayer[Commits]):
         """
         self._deleted: list[bytes] = []
         """The keys named in a DEL, for `delete_hidden` after the commit."""
-        self._new_parts: dict[bytes, Value] = {}
-        self._replaced_parts: list[bytes] = []
+        self.new_parts: dict[bytes, Value] = {}
+        self.replaced_parts: list[tuple[bytes, bytes]] = []
         self._reads_of_script: int | None = None
         """The size of `read_set` at the last call of `outlive_client`."""
         self._script_output_bytes = 0
         self._uncommitted_bytes = 0
-        """The size of the values in `write_set` and `_new_parts`."""
+        """The size of the values in `write_set` and `new_parts`."""
         self._has_refused_write = False
         self._renewal: _LockRenewal | None = None
         self.read_set: dict[bytes, VersionedAnswer[Value | None]] = {}
         self.write_set: dict[bytes, Value | None] = {}
         self.publications: list[Publication] = []
+
+    @property
+    def commits(self) -> Commits:
+        """The values outside this transaction."""
+        return self._values
 
     async def commit(self) -> bool:
         """Commit all changes atomically; return False after a conflict, or if locks were lost."""
@@ -209,14 +215,11 @@ class TransactionSnapshot(ValueLayer[Commits]):
 
         with client_check(None if outlives_client else IS_CLIENT_WAITING.get()):
             is_committed = await self._values.commit(
-                self._commit_id, self.read_set, self.write_set, self._new_parts
+                self._commit_id, self.read_set, self.write_set, self.new_parts
             )
         if is_committed:
             for key in self._deleted:
                 self._values.delete_hidden(key)
-            # The majority may override a commit of a minority, and then needs the old parts.
-            if self.is_final:
-                delete_soon(self._values, self._replaced_parts)
         return is_committed
 
     def outlive_client(self) -> None:
@@ -256,8 +259,8 @@ class TransactionSnapshot(ValueLayer[Commits]):
 
     async def read_part(self, key: bytes) -> Value | None:
         """Return the part that is stored under `key`, or None if another writer has removed it."""
-        if key in self._new_parts:
-            return self._new_parts[key]
+        if key in self.new_parts:
+            return self.new_parts[key]
         if key in self.read_set:
             return self.read_set[key].answer
         fetched = await self._values.fetch(key)
@@ -268,15 +271,15 @@ class TransactionSnapshot(ValueLayer[Commits]):
 
     def add_part(self, key: bytes, value: Value) -> None:
         """Have the commit store a new part under `key`."""
-        self._count_write(value, replaces=self._new_parts.get(key))
-        self._new_parts[key] = value
+        self._count_write(value, replaces=self.new_parts.get(key))
+        self.new_parts[key] = value
 
-    def remove_part(self, key: bytes) -> None:
-        """Have the part under `key` deleted after the commit, or never stored if it is new."""
-        new_part = self._new_parts.pop(key, None)
+    def remove_part(self, owner: bytes, key: bytes) -> None:
+        """Have a part of `owner` deleted after the commit, or never stored if it is new."""
+        new_part = self.new_parts.pop(key, None)
         self._uncommitted_bytes -= _size_of(new_part)
         if new_part is None:
-            self._replaced_parts.append(key)
+            self.replaced_parts.append((owner, key))
 
     def delete_hidden(self, key: bytes) -> None:
         """Have the commit delete `key` even if it only seems expired.
@@ -290,9 +293,9 @@ class TransactionSnapshot(ValueLayer[Commits]):
         """Roll back all changes and publications that are made within the block if it fails."""
         saved_writes = self.write_set.copy()
         saved_deferred = [*self._deferred_changes]
-        saved_parts = self._new_parts.copy()
+        saved_parts = self.new_parts.copy()
         saved_bytes = self._uncommitted_bytes
-        replaced_count = len(self._replaced_parts)
+        replaced_count = len(self.replaced_parts)
         publication_count = len(self.publications)
         deleted_count = len(self._deleted)
         try:
@@ -300,9 +303,9 @@ class TransactionSnapshot(ValueLayer[Commits]):
         except BaseException:
             self.write_set = saved_writes
             self._deferred_changes = saved_deferred
-            self._new_parts = saved_parts
+            self.new_parts = saved_parts
             self._uncommitted_bytes = saved_bytes
-            del self._replaced_parts[replaced_count:]
+            del self.replaced_parts[replaced_count:]
             del self.publications[publication_count:]
             del self._deleted[deleted_count:]
             raise

@@ -18,7 +18,7 @@ import pytest
 
 from meshlb.model import Address
 from meshlb.redis.keys.document import decode, type_name
-from meshlb.redis.keys.parts import Parts
+from meshlb.redis.keys.sweeper import Sweeper
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesWithClock
 from tests.runtime.redis.kit import Client, connected, request, serving
@@ -90,8 +90,9 @@ class Comparison:
         """Let minutes or hours pass, in which the nodes remove unused parts."""
         self._values.now_s += STEP_S * self._draw.choice((1, 1, 2, 6, 30, 140))
         now_s = self._drawer.now_s = self._values.now_s
-        parts = Parts(self._values)
-        await parts.sweep(await parts.sweep(()))
+        sweeper = Sweeper(self._values)
+        await sweeper.sweep()
+        await sweeper.sweep()
         for key in KEYS:
             if 0 < int((await self._redis.ask("EXPIRETIME", key))[1:]) <= now_s:
                 await self._redis.ask("DEL", key)

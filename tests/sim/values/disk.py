@@ -1,5 +1,6 @@
 """What a simulated member keeps: flushed records and state survive a kill, others do not."""
 
+import sys
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
@@ -8,6 +9,7 @@ import msgpack
 from meshlb.core.consensus.ballots import ZERO
 from meshlb.core.consensus.value import Ballot, Record
 from meshlb.errors import StoreError
+from meshlb.wire.values import is_past
 
 
 class Group(NamedTuple):
@@ -156,6 +158,15 @@ class Commits:
     @property
     def is_durable(self) -> bool:
         return self._is_flushed()
+
+    def live_keys(
+        self, after: bytes | None, limit: int, upto: bytes | None = None, *, now_ms: int
+    ) -> list[bytes]:
+        return [
+            key
+            for key, (_, _, value, _) in self._disk.scan(after, sys.maxsize)
+            if value and not is_past(value.expires_at_ms, now_ms) and (upto is None or key <= upto)
+        ][:limit]
 
     def begin_commit(self) -> Callable[[], StoreError | None] | None:
         group = self._disk.gathered()

@@ -8,10 +8,12 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.core.consensus.value import Ballot, Change, T, Value
+from meshlb.core.consensus.value import Ballot, Change, Standing, T, Value
 from meshlb.redis.keys import attempts, elements, list_items, parts
 from meshlb.redis.keys.document import decode, encode
 from meshlb.redis.keys.elements import INLINE_BYTES_MAX, PART_LIST_ENTRY_BYTES, PARTS_MAX
+from meshlb.redis.keys.part_keys import PART_KEY_PREFIX
+from meshlb.redis.keys.sweeper import Sweeper
 from meshlb.redis.time_slices import run_in_time_slices
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
@@ -29,7 +31,7 @@ def small_parts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def parts_in(values: ValuesInMemory) -> int:
-    return sum(key.startswith(parts.PART_KEY_PREFIX) for key in values.stored)
+    return sum(key.startswith(PART_KEY_PREFIX) for key in values.stored)
 
 
 def number_in(reply: bytes) -> int:
@@ -99,8 +101,9 @@ async def test_concurrent_changes_to_a_divided_key_lose_nothing() -> None:
     found = await nodes[0].texts("SMEMBERS", "s")
     assert sorted(map(int, found)) == [member for member, count in there.items() if count]
     assert set(there.values()) == {0, 1}
-    all_parts = parts.Parts(values)  # Who was late may have left some for the sweep.
-    await all_parts.sweep(await all_parts.sweep(()))
+    sweeper = Sweeper(values)  # Who was late may have left some for the sweep.
+    await sweeper.sweep()
+    await sweeper.sweep()
     await trio.testing.wait_all_tasks_blocked()
     (held,) = [value for key, value in values.stored.items() if key == b"\0s"]
     assert parts_in(values) == len(decode(held).content.parts.names)  # type: ignore[union-attr]  # it is large
@@ -122,17 +125,16 @@ async def test_one_more_element_costs_the_same_however_many_there_are() -> None:
 
 async def test_unreferenced_parts_are_removed_on_the_second_sweep() -> None:
     values = ValuesInMemory()
-    client, all_parts = RedisClient(values), parts.Parts(values)
+    client, sweeper = RedisClient(values), Sweeper(values)
     for key in ("kept", "expired"):
         await client.ask("SADD", key, *range(5_000))
     there = parts_in(values)
     del values.stored[b"\0expired"]
     values._keys.remove(b"\0expired")
-    unused = await all_parts.sweep(())
-    assert parts_in(values) == there > len(unused) > 0
-    assert await all_parts.sweep(unused) == set()
-    await trio.testing.wait_all_tasks_blocked()
-    assert parts_in(values) == there - len(unused)
+    await sweeper.sweep()
+    assert parts_in(values) == there
+    await sweeper.sweep()
+    assert parts_in(values) == there // 2
     assert len(await client.texts("SMEMBERS", "kept")) == 5_000
 
 
@@ -140,8 +142,8 @@ async def test_a_minority_removes_no_part_to_which_the_majority_may_refer() -> N
     values = ValuesInMemory()
     client = RedisClient(values)
     await client.ask("SADD", "s", *range(5_000))
-    before = {key for key in values.stored if key.startswith(parts.PART_KEY_PREFIX)}
-    values.is_final = False
+    before = {key for key in values.stored if key.startswith(PART_KEY_PREFIX)}
+    values.standing = Standing(epoch=1, is_final=False, has_all_voters=False, is_isolated=True)
     for start in range(5_000, 25_000, 5_000):
         await client.ask("SADD", "s", *range(start, start + 5_000))
     await client.ask("DEL", "s")
@@ -272,9 +274,7 @@ async def test_a_script_with_several_keys_fetches_few_parts_for_two_items_of_a_l
     script = "redis.call('lindex', KEYS[1], 200) return #redis.call('lindex', KEYS[1], 600)"
     assert await RedisClient(values).ask("EVAL", script, 2, "l", "other") == b":1000\r\n"
     assert (
-        0
-        < len({key for key in fetched if key.startswith(parts.PART_KEY_PREFIX)})
-        < parts_in(values) / 4
+        0 < len({key for key in fetched if key.startswith(PART_KEY_PREFIX)}) < parts_in(values) / 4
     )
 
 

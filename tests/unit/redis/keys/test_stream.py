@@ -25,7 +25,7 @@ def stream_of(*ids: int) -> EntryStream:
 
 def chunking(stream: EntryStream, now_s: int = 100) -> NewChunks:
     """New chunks, as one that stores them gets them."""
-    steps = stream.plan_parts(now_s)
+    steps = stream.plan_parts(now_s, lambda: b"random")
     while True:
         try:
             next(steps)

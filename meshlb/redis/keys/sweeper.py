@@ -1,0 +1,196 @@
+"""Removes the parts of large keys, once no value that refers to them can come back.
+
+The members agree on a key and on each of its parts separately. After a partition, the key gets the
+value of either side, but a part that one side has deleted is gone for both. So it is not enough
+that this node's value does not refer to a part. One of these has to hold as well:
+
+- The key did refer to the part, and the majority has agreed on a later value. That one wins against
+  whatever a minority has made from the earlier ones.
+- This node has created the part, and has lost no voter since. So no absent node knows of the part.
+- All voters are present, and have had time to hand over their changes.
+
+Nothing here writes a key of a client: that would undo the changes which a minority has made to it.
+
+Spec: protocol/spec/values.md, "Large keys".
+"""
+
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from meshlb.core.consensus.value import SharedValues, Standing, Value
+from meshlb.errors import MeshlbError, ValuesError
+from meshlb.net.containment import keep_running
+from meshlb.redis.keys.document import DocumentError
+from meshlb.redis.keys.part_keys import KEY_RANGES, needed_keys, owner_of, owner_prefix
+from meshlb.redis.keys.removal import delete_all
+from meshlb.redis.time_slices import TaskPace
+
+SWEEP_INTERVAL_S: Final = 300.0
+"""The interval between sweeps, which search for parts that no key refers to.
+
+Another node's part is removed only when two sweeps in a row find it unused, because a new part is
+stored before its key refers to it.
+"""
+
+MINORITY_SWEEP_INTERVAL_S: Final = 15.0
+"""The interval between sweeps while a minority of several nodes replaces parts.
+
+These nodes change a key without asking each other, so a peer's value that still refers to a part
+may be on its way. Within this time it arrives, or the peer is lost.
+"""
+
+KEYS_PER_PAGE: Final = 500
+"""The number of parts that a sweep lists in one go, before other tasks may run."""
+
+
+class Sweeper:
+    """Removes the unused parts of all keys. A node has one instance."""
+
+    def __init__(self, values: SharedValues) -> None:
+        self._values = values
+        self._own_keys: set[bytes] = set()
+        """The stored keys of the parts that this node has created in the epoch `_own_epoch`."""
+        self._own_epoch = 0
+        self._needed: set[bytes] = set()
+        """The stored keys of the parts that a sweep has found in use, while they exist."""
+        self._unused: set[bytes] = set()
+        """The stored keys of the parts that the last sweep has found unused, and has left."""
+        self._swept_in: Standing | None = None
+        """The standing of this node during the last sweep."""
+        self._minority_has_work = trio.Event()
+
+    def note_created(self, keys: Iterable[bytes], before: Standing) -> None:
+        """Note the parts that a change has created, now that it has ended, in whichever way.
+
+        `before` is the standing of this node before it stored the first one.
+        """
+        standing = self._values.standing
+        if standing.epoch == before.epoch and not standing.has_all_voters:
+            self._own_keys_in(standing).update(keys)
+            if not (standing.is_final or standing.is_isolated):
+                self._minority_has_work.set()
+
+    def _own_keys_in(self, standing: Standing) -> set[bytes]:
+        """Return the keys of the parts that this node has created, and no absent voter can have."""
+        if standing.epoch != self._own_epoch:
+            self._own_epoch = standing.epoch
+            self._own_keys = set()
+        return self._own_keys
+
+    # Parts that a change has left --------------------------------------------------------
+
+    def remove_soon(self, owner: bytes, keys: set[bytes]) -> None:
+        """Start to remove parts that a change of `owner` has replaced, or has stored in vain.
+
+        The task continues if the client leaves. A sweep finds the parts that have to stay for now.
+        """
+        standing = self._values.standing
+        if standing.is_isolated and not standing.is_final:
+            keys = keys & self._own_keys_in(standing)
+        elif not standing.is_final:
+            self._minority_has_work.set()
+            return
+        if keys:
+            trio.lowlevel.spawn_system_task(
+                keep_running, "Redis server", self._remove, owner, keys, standing
+            )
+
+    async def _remove(self, owner: bytes, keys: set[bytes], standing: Standing) -> None:
+        """Delete those of `keys` that `owner` does not need, unless the standing has changed."""
+        with suppress(MeshlbError):  # The next sweep or another node removes them.
+            # The change that has left them may have been made in a minority, or be a transaction
+            # whose write intent could still be undone. This read settles both.
+            unused = await self._find_unused(owner, keys)
+            if self._values.standing == standing:
+                self._own_keys -= unused
+                await delete_all(self._values, sorted(unused))
+
+    async def _find_unused(self, owner: bytes, keys: set[bytes]) -> set[bytes]:
+        """Read the key `owner`, and return those of `keys` that it does not need."""
+        value = await self._values.change(owner, _read)
+        # This node may still have a value that only seems expired, while the clock is a guess.
+        return keys - needed_keys(owner, value, keys) - self._needed_locally(owner, keys)
+
+    def _needed_locally(self, owner: bytes, keys: set[bytes]) -> set[bytes]:
+        """Return those of `keys` that `owner` needs according to this node's own record."""
+        return {key for it in self._values.peek(owner) for key in needed_keys(owner, it, keys)}
+
+    # Sweeps ------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Remove the parts that expired keys and failed nodes have left behind, until cancelled."""
+        while True:
+            with trio.move_on_after(SWEEP_INTERVAL_S):
+                await self._minority_has_work.wait()
+                await trio.sleep(MINORITY_SWEEP_INTERVAL_S)
+            self._minority_has_work = trio.Event()
+            with suppress(MeshlbError):  # The next sweep or another node removes them.
+                await self.sweep()
+
+    async def sweep(self) -> None:
+        """Delete the parts that may be removed, if the last sweep has found them unused too."""
+        standing = self._values.standing
+        earlier_unused = self._unused if standing == self._swept_in else set()
+        self._swept_in = standing
+        self._unused = set()
+
+        groups: list[set[bytes]] = []
+        with suppress(ValuesError):  # A node without a vote has no keys to list.
+            groups = await self._list_parts()
+        stored = {key for group in groups for key in group}
+        self._needed &= stored
+        self._own_keys = {key for key in self._own_keys if key in stored or self._values.peek(key)}
+        pace = TaskPace()
+        for keys in groups:
+            with suppress(DocumentError):  # A damaged value must not keep the others' parts.
+                await self._sweep_owner(keys, earlier_unused, standing)
+            await pace.yield_if_due()
+        if self._unused and not standing.is_final:
+            self._minority_has_work.set()
+
+    async def _list_parts(self) -> list[set[bytes]]:
+        """Return the stored keys of all parts at this node, grouped by their owners."""
+        groups: dict[bytes, set[bytes]] = {}
+        for after, end in KEY_RANGES:
+            while page := [it for it in self._values.keys(after, KEYS_PER_PAGE, end) if it < end]:
+                for key in page:
+                    groups.setdefault(owner_prefix(key), set()).add(key)
+                after = page[-1]
+                await trio.lowlevel.checkpoint()
+        return [*groups.values()]
+
+    async def _sweep_owner(
+        self, keys: set[bytes], earlier_unused: Collection[bytes], standing: Standing
+    ) -> None:
+        """Sweep the parts under `keys`, which belong to one owner."""
+        # The owner cannot be derived from a part's key, but each part records it.
+        last_key = max(keys)
+        parts = self._values.peek(last_key)
+        owner = owner_of(last_key, parts[0]) if parts else b""
+        if not owner:  # The part is gone, or is a chunk of an older release, which expires.
+            return
+
+        if standing.has_all_voters:
+            unused = await self._find_unused(owner, keys)
+            self._needed |= keys - unused
+        else:
+            # Even a read may have to write, to complete what a partition has interrupted. So ask
+            # the others only if there is something to remove.
+            needed = self._needed_locally(owner, keys)
+            self._needed |= needed
+            unused = (keys - needed) & self._own_keys_in(standing)
+            if standing.is_final:
+                unused |= (keys - needed) & self._needed
+
+        due = unused.intersection(earlier_unused)
+        self._unused |= unused - due
+        if due:
+            await self._remove(owner, due, standing)
+
+
+def _read(current: Value | None) -> tuple[Value | None, Value | None]:
+    """Leave a value unchanged and answer with it, as a change for consensus."""
+    return current, current

@@ -1,0 +1,75 @@
+"""Large keys keep the guarantees of small ones: a sample of seeds, and stories of past bugs."""
+
+import pytest
+
+from meshlb.cluster.values.replicated_values import ReplicatedValues
+from meshlb.redis.keys import sweeper
+from meshlb.redis.keys.stream import ChunkName
+from tests.sim.keys.plan import Heal, Plan, Split, Wait, Write, draw_plan
+from tests.sim.keys.trial import run_plan
+
+
+def filling(key: str) -> Plan:
+    writes = (Write(0, key, action, 12, "watched") for action in ("add", "add", "delete"))
+    return Plan(1, 2, (Split((0,)), *writes))
+
+
+def second_partition(key: str) -> Plan:
+    made = (Split((0,)), Write(0, key, count=12), Write(0, key), Heal(), Split((0,)))
+    return Plan(1, 2, (*made, Write(0, key, "delete"), Write(1, key)))
+
+
+def both_sides_add(key: str) -> Plan:
+    minority = (Split((0,)), Write(0, key, count=4), Write(0, key))
+    majority = (Write(1, key), Heal(), Write(1, key, count=4), Write(1, key))
+    return Plan(1, 3, (Write(0, key, count=3), *minority, *majority))
+
+
+def two_minorities_add(key: str) -> Plan:
+    writes = (Write(node, key, count=4) for node in (0, 0, 1, 1, 0))
+    return Plan(1, 2, (Write(0, key, count=3), Split((0,)), *writes))
+
+
+def long_partition(key: str) -> Plan:
+    return Plan(1, 3, (Write(0, key, count=12), Write(0, key), Split((0,)), Write(0, key), Wait(3)))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_random_partitions_break_no_guarantee(seed: int) -> None:
+    result = run_plan(draw_plan(seed))
+    assert result.violation is None, result.plan.replay
+
+
+@pytest.mark.parametrize(
+    "story", [filling, second_partition, both_sides_add, two_minorities_add, long_partition]
+)
+@pytest.mark.parametrize("key", ["hash", "list", "stream"])
+def test_a_partition_that_once_broke_large_keys_is_harmless(story, key: str) -> None:
+    assert run_plan(story(key)).violation is None
+
+
+def test_the_simulation_finds_parts_that_are_never_removed(monkeypatch) -> None:
+    monkeypatch.setattr(sweeper.Sweeper, "note_created", lambda *_: None)
+    assert "fills up" in str(run_plan(filling("hash")).violation)
+
+
+def test_the_simulation_finds_a_minority_that_removes_shared_parts(monkeypatch) -> None:
+    standing = ReplicatedValues.standing.fget
+    same_epoch = property(lambda values: standing(values)._replace(epoch=1))
+    monkeypatch.setattr(ReplicatedValues, "standing", same_epoch)
+    monkeypatch.setattr(sweeper.Sweeper, "sweep", sweeper.Sweeper._list_parts)
+    assert "unreadable" in str(run_plan(second_partition("hash")).violation)
+
+
+def test_the_simulation_finds_a_name_that_stands_for_two_chunks(monkeypatch) -> None:
+    monkeypatch.setattr(ChunkName, "matches", lambda name, entries: True)
+    assert "wrong entries" in str(run_plan(two_minorities_add("stream")).violation)
+
+
+def test_the_simulation_finds_a_sweep_that_writes(monkeypatch) -> None:
+    async def rewrite_keys(self: sweeper.Sweeper) -> None:
+        if self._values.standing.is_final:
+            await self._values.change(b"\0hash", lambda value: (value._replace(), None))
+
+    monkeypatch.setattr(sweeper.Sweeper, "sweep", rewrite_keys)
+    assert "is lost" in str(run_plan(long_partition("hash")).violation)
