@@ -59,6 +59,9 @@ class ValuesInMemory(SharedValues):
     may_divide = True
     standing = Standing(epoch=0, is_final=True, has_all_voters=True, is_isolated=True)
 
+    async def is_same_in_minority(self, key: bytes) -> bool:
+        return True
+
     def peek(self, key: bytes) -> list[Value]:
         value = self._live(key)
         return [] if value is None else [value]

@@ -27,6 +27,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import field
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import structlog
@@ -320,7 +321,7 @@ class ReplicatedValues(Machine[Effect]):
         self._pending_commands: dict[int, _Command] = {}
         """The commands that have not been answered yet, by token."""
         self._pending_listings: dict[int, Callable[[bytes | ListedKeys | None], None]] = {}
-        """The callbacks of the `sync_keys` calls that are under way, by token."""
+        """The callbacks of the calls of `sync_keys` and `is_same_in_minority`, by token."""
         self._last_token = 0
         """The latest token, which is the number that ties a request to its answer."""
         self._is_running = False
@@ -461,6 +462,21 @@ class ReplicatedValues(Machine[Effect]):
             self._listed_keys = trio.lowlevel.current_task(), answers[0]
             return answers[0].upto
         return answers[0]
+
+    async def is_same_in_minority(self, key: bytes) -> bool:
+        """Return whether all connected voters will build on this member's record of `key`."""
+        self._last_token += 1
+        token = self._last_token
+        if not (self._is_running and self.consensus.begin_minority_check(token, key)):
+            return False
+        self.receive(self._wall_clock_event())  # Any event causes a round, which sends the check.
+        try:
+            with trio.move_on_after(CHANGE_TIMEOUT_S):
+                return bool(await answer_of(partial(self._pending_listings.__setitem__, token)))
+            return False
+        finally:
+            del self._pending_listings[token]
+            self.consensus.cancel_minority_check(token)
 
     def keys(self, after: bytes | None, limit: int, upto: bytes | None = None) -> list[bytes]:
         """Return at most `limit` live keys above `after`, in order, as this member knows them.

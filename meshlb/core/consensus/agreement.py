@@ -7,6 +7,7 @@ The other parts are:
 
 * `electorate` changes the list of voters, and `restores` detects disks restored from snapshots.
 * `copying` catches up with other voters, and `Listing` does so for keys that a client lists.
+* `minority_check` finds out whether the members of a minority have the same record of a key.
 * `leases` allow local reads, and `Delegate` makes changes for members that abstain.
 * `upkeep` expires values and removes tombstones.
 * `guesses` corrects expiry times that were stored while the cluster's clock was unknown.
@@ -59,6 +60,7 @@ from meshlb.core.consensus.events import (
 )
 from meshlb.core.consensus.guesses import ClockGuesses
 from meshlb.core.consensus.leases import ReadLeases
+from meshlb.core.consensus.minority_check import FIRST_CHECK_REQUEST, MinorityChecks
 from meshlb.core.consensus.proposer import AbstentionMode, Proposer, WallClockEstimate
 from meshlb.core.consensus.restores import RestoreCheck
 from meshlb.core.consensus.state import LocalMember
@@ -175,6 +177,7 @@ class Agreement:
         self._electorate = Electorate(member, self._acceptor, self._restore_check)
         self._copying = Copying(member, self._acceptor)
         self._listing = Listing(member, self._acceptor)
+        self._minority_checks = MinorityChecks(member, self._acceptor)
         self._upkeep = Upkeep(
             member,
             records,
@@ -406,6 +409,28 @@ class Agreement:
     def delete_hidden(self, key: bytes, now: float) -> None:
         """Delete a value that seems expired by a guessed clock; call this between steps."""
         self._clock_guesses.delete_hidden(key, self._clock.wall_ms(now))
+
+    def begin_minority_check(self, token: int, key: bytes) -> bool:
+        """Ask whether the connected voters have this member's record; call this between steps.
+
+        `ChangeDone` has the answer. Return False if this member cannot ask at present.
+        """
+        member = self._member
+        if member.abstains or self._clock_guesses.is_clock_unsettled:
+            return False
+        # A voter that takes no records makes no changes either, until it has caught up.
+        peers = [
+            name
+            for name in member.quorum.names
+            if name in self._electorate.peer_states and member.abstainers.get(name, True)
+        ]
+        member.state.has_shared_guess |= bool(peers and self._clock_guesses.undo_note_count)
+        self._minority_checks.begin(token, ValueKey(key), peers)
+        return True
+
+    def cancel_minority_check(self, token: int) -> None:
+        """Drop the check of `token` if it is still under way."""
+        self._minority_checks.cancel(token)
 
     def set_tombstone_quota(self, size_bytes: int) -> None:
         """Set the disk space for tombstones that are kept for absent voters."""
@@ -817,7 +842,10 @@ class Agreement:
 
     def _on_records(self, sender: NodeName, message: Records, now: float) -> None:
         """Handle records that `Listing` or `Copying` has requested, or that came unrequested."""
-        if message.request > FIRST_LISTING_REQUEST:
+        self._minority_checks.on_records(sender, message)
+        if message.request > FIRST_CHECK_REQUEST:
+            pass  # A newer record has come, or will come, unrequested as well.
+        elif message.request > FIRST_LISTING_REQUEST:
             self._listing.receive(sender, message)
         elif message.request:
             must_read_first = self._proposer.abstention_mode.must_read_first

@@ -274,6 +274,12 @@ class SharedValues(Protocol):
         Nobody is asked, so they may be outdated or expired. There are two only during a commit.
         """
 
+    async def is_same_in_minority(self, key: bytes) -> bool:
+        """Return whether all connected voters will build on the record that `peek` shows now.
+
+        False means that one of them has just changed the key, or does not answer.
+        """
+
     def read_locally(self, key: bytes) -> Value | None:
         """Return the value of `key` if this member is certain of it without asking any other.
 

@@ -7,6 +7,7 @@ that this node's value does not refer to a part. One of these has to hold as wel
 - The key did refer to the part, and the majority has agreed on a later value. That one wins against
   whatever a minority has made from the earlier ones.
 - This node has created the part, and has lost no voter since. So no absent node knows of the part.
+  In a minority, the peers must also confirm that they have this node's value of the key.
 - All voters are present, and have had time to hand over their changes.
 
 Nothing here writes a key of a client: that would undo the changes which a minority has made to it.
@@ -35,11 +36,10 @@ Another node's part is removed only when two sweeps in a row find it unused, bec
 stored before its key refers to it.
 """
 
-MINORITY_SWEEP_INTERVAL_S: Final = 15.0
-"""The interval between sweeps while a minority of several nodes replaces parts.
+MINORITY_SWEEP_INTERVAL_S: Final = 5.0
+"""The interval between sweeps while a minority of several nodes creates parts.
 
-These nodes change a key without asking each other, so a peer's value that still refers to a part
-may be on its way. Within this time it arrives, or the peer is lost.
+There only a part's creator may remove it, and it takes a sweep to find those that peers replace.
 """
 
 KEYS_PER_PAGE: Final = 500
@@ -88,11 +88,8 @@ class Sweeper:
         The task continues if the client leaves. A sweep finds the parts that have to stay for now.
         """
         standing = self._values.standing
-        if standing.is_isolated and not standing.is_final:
+        if not standing.is_final:
             keys = keys & self._own_keys_in(standing)
-        elif not standing.is_final:
-            self._minority_has_work.set()
-            return
         if keys:
             trio.lowlevel.spawn_system_task(
                 keep_running, "Redis server", self._remove, owner, keys, standing
@@ -104,7 +101,10 @@ class Sweeper:
             # The change that has left them may have been made in a minority, or be a transaction
             # whose write intent could still be undone. This read settles both.
             unused = await self._find_unused(owner, keys)
-            if self._values.standing == standing:
+            has_rivals = not (standing.is_final or standing.is_isolated)
+            if unused and has_rivals and not await self._values.is_same_in_minority(owner):
+                self._minority_has_work.set()
+            elif self._values.standing == standing:
                 self._own_keys -= unused
                 await delete_all(self._values, sorted(unused))
 
@@ -170,7 +170,7 @@ class Sweeper:
         last_key = max(keys)
         parts = self._values.peek(last_key)
         owner = owner_of(last_key, parts[0]) if parts else b""
-        if not owner:  # The part is gone, or is a chunk of an older release, which expires.
+        if not owner:  # The part is gone, or is a chunk from 0.9.0 or before, which expires.
             return
 
         if standing.has_all_voters:

@@ -77,7 +77,7 @@ class Plan:
 def draw_plan(seed: int) -> Plan:
     """Draw two or three partitions. In every second plan, faults also hit writes and heals."""
     rng = Random(seed)
-    node_count = rng.choice((2, 2, 2, 3, 3, 3, 3, 5))
+    node_count = rng.choice((2, 2, 2, 3, 3, 3, 5, 5))
     keys = rng.sample(KINDS, 2)
     is_rough = seed % 2 == 1
 

@@ -34,6 +34,12 @@ def long_partition(key: str) -> Plan:
     return Plan(1, 3, (Write(0, key, count=12), Write(0, key), Split((0,)), Write(0, key), Wait(3)))
 
 
+def rivals_in_a_minority(key: str, seed: int = 1) -> Plan:
+    rivals = Write(0, key, "remove", 12, rival=1)
+    writes = (Write(0, key, count=12), Write(0, key, count=12), rivals, Write(0, key))
+    return Plan(seed, 5, (Split((0, 1)), *writes))
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_random_partitions_break_no_guarantee(seed: int) -> None:
     result = run_plan(draw_plan(seed))
@@ -41,7 +47,15 @@ def test_random_partitions_break_no_guarantee(seed: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "story", [filling, second_partition, both_sides_add, two_minorities_add, long_partition]
+    "story",
+    [
+        filling,
+        second_partition,
+        both_sides_add,
+        two_minorities_add,
+        long_partition,
+        rivals_in_a_minority,
+    ],
 )
 @pytest.mark.parametrize("key", ["hash", "list", "stream"])
 def test_a_partition_that_once_broke_large_keys_is_harmless(story, key: str) -> None:
@@ -59,6 +73,16 @@ def test_the_simulation_finds_a_minority_that_removes_shared_parts(monkeypatch) 
     monkeypatch.setattr(ReplicatedValues, "standing", same_epoch)
     monkeypatch.setattr(sweeper.Sweeper, "sweep", sweeper.Sweeper._list_parts)
     assert "unreadable" in str(run_plan(second_partition("hash")).violation)
+
+
+def test_the_simulation_finds_a_minority_that_does_not_ask_its_peers(monkeypatch) -> None:
+    async def is_same(values: ReplicatedValues, key: bytes) -> bool:
+        return True
+
+    plans = [rivals_in_a_minority("list", seed) for seed in range(3)]
+    assert [run_plan(plan).violation for plan in plans] == [None] * 3
+    monkeypatch.setattr(ReplicatedValues, "is_same_in_minority", is_same)
+    assert any("unreadable" in str(run_plan(plan).violation) for plan in plans)
 
 
 def test_the_simulation_finds_a_name_that_stands_for_two_chunks(monkeypatch) -> None:

@@ -59,14 +59,14 @@ async def test_while_a_voter_is_absent_a_sweep_removes_only_what_that_cannot_nee
     assert parts_in(values) == never_seen
 
 
-async def test_a_minority_of_two_removes_its_replaced_parts_a_little_later(autojump_clock) -> None:
+async def test_a_minority_soon_removes_the_parts_that_a_peer_has_replaced(autojump_clock) -> None:
     values = ValuesInMemory()
     values.standing = MINORITY_OF_TWO
     client = RedisClient(values)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(client.keyspace.run)
         await client.ask("SADD", "s", *range(5_000))
-        await client.ask("DEL", "s")
+        await RedisClient(values).ask("DEL", "s")
         await trio.sleep(1.5 * sweeper.MINORITY_SWEEP_INTERVAL_S)
         assert parts_in(values)
         await trio.sleep(sweeper.MINORITY_SWEEP_INTERVAL_S)
