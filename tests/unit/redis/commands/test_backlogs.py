@@ -11,7 +11,7 @@ from meshlb.core.consensus.value import IS_CLIENT_WAITING, Ballot, Change, Resol
 from meshlb.errors import StoreFullError, ValuesError
 from meshlb.redis.commands import scripting
 from meshlb.redis.keys import attempts
-from meshlb.redis.keys.parts import PART_KEY_PREFIX
+from meshlb.redis.keys.part_keys import PART_KEY_PREFIX
 from meshlb.redis.scripts import runner
 from meshlb.redis.scripts.limits import CALLS_MAX
 from meshlb.redis.transactions.multi_key_commit import Commits
