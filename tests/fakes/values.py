@@ -59,7 +59,7 @@ class ValuesInMemory(SharedValues):
     may_divide = True
     standing = Standing(epoch=0, is_final=True, has_all_voters=True, is_isolated=True)
 
-    async def is_same_in_minority(self, key: bytes) -> bool:
+    async def is_shared_by_peers(self, key: bytes) -> bool:
         return True
 
     def peek(self, key: bytes) -> list[Value]:

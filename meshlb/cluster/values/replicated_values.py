@@ -321,7 +321,7 @@ class ReplicatedValues(Machine[Effect]):
         self._pending_commands: dict[int, _Command] = {}
         """The commands that have not been answered yet, by token."""
         self._pending_listings: dict[int, Callable[[bytes | ListedKeys | None], None]] = {}
-        """The callbacks of the calls of `sync_keys` and `is_same_in_minority`, by token."""
+        """The callbacks of the calls of `sync_keys` and `is_shared_by_peers`, by token."""
         self._last_token = 0
         """The latest token, which is the number that ties a request to its answer."""
         self._is_running = False
@@ -463,11 +463,11 @@ class ReplicatedValues(Machine[Effect]):
             return answers[0].upto
         return answers[0]
 
-    async def is_same_in_minority(self, key: bytes) -> bool:
+    async def is_shared_by_peers(self, key: bytes) -> bool:
         """Return whether all connected voters will build on this member's record of `key`."""
         self._last_token += 1
         token = self._last_token
-        if not (self._is_running and self.consensus.begin_minority_check(token, key)):
+        if not (self._is_running and self.consensus.begin_record_check(token, key)):
             return False
         self.receive(self._wall_clock_event())  # Any event causes a round, which sends the check.
         try:
@@ -476,7 +476,7 @@ class ReplicatedValues(Machine[Effect]):
             return False
         finally:
             del self._pending_listings[token]
-            self.consensus.cancel_minority_check(token)
+            self.consensus.cancel_record_check(token)
 
     def keys(self, after: bytes | None, limit: int, upto: bytes | None = None) -> list[bytes]:
         """Return at most `limit` live keys above `after`, in order, as this member knows them.

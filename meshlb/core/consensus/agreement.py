@@ -7,7 +7,7 @@ The other parts are:
 
 * `electorate` changes the list of voters, and `restores` detects disks restored from snapshots.
 * `copying` catches up with other voters, and `Listing` does so for keys that a client lists.
-* `minority_check` finds out whether the members of a minority have the same record of a key.
+* `record_check` finds out whether the connected voters have the same record of a key.
 * `leases` allow local reads, and `Delegate` makes changes for members that abstain.
 * `upkeep` expires values and removes tombstones.
 * `guesses` corrects expiry times that were stored while the cluster's clock was unknown.
@@ -60,8 +60,8 @@ from meshlb.core.consensus.events import (
 )
 from meshlb.core.consensus.guesses import ClockGuesses
 from meshlb.core.consensus.leases import ReadLeases
-from meshlb.core.consensus.minority_check import FIRST_CHECK_REQUEST, MinorityChecks
 from meshlb.core.consensus.proposer import AbstentionMode, Proposer, WallClockEstimate
+from meshlb.core.consensus.record_check import FIRST_CHECK_REQUEST, RecordChecks
 from meshlb.core.consensus.restores import RestoreCheck
 from meshlb.core.consensus.state import LocalMember
 from meshlb.core.consensus.upkeep import RUN_EVERY_S, Upkeep
@@ -177,7 +177,7 @@ class Agreement:
         self._electorate = Electorate(member, self._acceptor, self._restore_check)
         self._copying = Copying(member, self._acceptor)
         self._listing = Listing(member, self._acceptor)
-        self._minority_checks = MinorityChecks(member, self._acceptor)
+        self._record_checks = RecordChecks(member, self._acceptor)
         self._upkeep = Upkeep(
             member,
             records,
@@ -410,7 +410,7 @@ class Agreement:
         """Delete a value that seems expired by a guessed clock; call this between steps."""
         self._clock_guesses.delete_hidden(key, self._clock.wall_ms(now))
 
-    def begin_minority_check(self, token: int, key: bytes) -> bool:
+    def begin_record_check(self, token: int, key: bytes) -> bool:
         """Ask whether the connected voters have this member's record; call this between steps.
 
         `ChangeDone` has the answer. Return False if this member cannot ask at present.
@@ -425,12 +425,12 @@ class Agreement:
             if name in self._electorate.peer_states and member.abstainers.get(name, True)
         ]
         member.state.has_shared_guess |= bool(peers and self._clock_guesses.undo_note_count)
-        self._minority_checks.begin(token, ValueKey(key), peers)
+        self._record_checks.begin(token, ValueKey(key), peers)
         return True
 
-    def cancel_minority_check(self, token: int) -> None:
+    def cancel_record_check(self, token: int) -> None:
         """Drop the check of `token` if it is still under way."""
-        self._minority_checks.cancel(token)
+        self._record_checks.cancel(token)
 
     def set_tombstone_quota(self, size_bytes: int) -> None:
         """Set the disk space for tombstones that are kept for absent voters."""
@@ -842,9 +842,9 @@ class Agreement:
 
     def _on_records(self, sender: NodeName, message: Records, now: float) -> None:
         """Handle records that `Listing` or `Copying` has requested, or that came unrequested."""
-        self._minority_checks.on_records(sender, message)
+        self._record_checks.on_records(sender, message)
         if message.request > FIRST_CHECK_REQUEST:
-            pass  # A newer record has come, or will come, unrequested as well.
+            pass  # A newer record reaches this member in the usual ways as well.
         elif message.request > FIRST_LISTING_REQUEST:
             self._listing.receive(sender, message)
         elif message.request:

@@ -274,7 +274,7 @@ class SharedValues(Protocol):
         Nobody is asked, so they may be outdated or expired. There are two only during a commit.
         """
 
-    async def is_same_in_minority(self, key: bytes) -> bool:
+    async def is_shared_by_peers(self, key: bytes) -> bool:
         """Return whether all connected voters will build on the record that `peek` shows now.
 
         False means that one of them has just changed the key, or does not answer.

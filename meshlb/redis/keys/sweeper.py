@@ -7,10 +7,10 @@ that this node's value does not refer to a part. One of these has to hold as wel
 - The key did refer to the part, and the majority has agreed on a later value. That one wins against
   whatever a minority has made from the earlier ones.
 - This node has created the part, and has lost no voter since. So no absent node knows of the part.
-  In a minority, the peers must also confirm that they have this node's value of the key.
 - All voters are present, and have had time to hand over their changes.
 
-Nothing here writes a key of a client: that would undo the changes which a minority has made to it.
+A sweep must not write a client's key: that would undo the changes which a minority has made to it.
+So while a voter is absent, it uses this node's own record, and has the peers confirm that one.
 
 Spec: protocol/spec/values.md, "Large keys".
 """
@@ -96,17 +96,30 @@ class Sweeper:
             )
 
     async def _remove(self, owner: bytes, keys: set[bytes], standing: Standing) -> None:
-        """Delete those of `keys` that `owner` does not need, unless the standing has changed."""
+        """Delete those of `keys` that `owner` does not need after a change of this node."""
         with suppress(MeshlbError):  # The next sweep or another node removes them.
-            # The change that has left them may have been made in a minority, or be a transaction
-            # whose write intent could still be undone. This read settles both.
+            # The change may have been made in a minority, or be a transaction whose write intent
+            # could still be undone. This read settles both.
             unused = await self._find_unused(owner, keys)
-            has_rivals = not (standing.is_final or standing.is_isolated)
-            if unused and has_rivals and not await self._values.is_same_in_minority(owner):
-                self._minority_has_work.set()
-            elif self._values.standing == standing:
-                self._own_keys -= unused
-                await delete_all(self._values, sorted(unused))
+            if standing.is_final or standing.is_isolated:
+                await self._delete(unused, standing)
+            else:
+                await self._delete_if_peers_agree(owner, unused, standing)
+
+    async def _delete_if_peers_agree(
+        self, owner: bytes, keys: set[bytes], standing: Standing
+    ) -> None:
+        """Delete parts that this node's record of `owner` does not need, if the peers share it."""
+        if keys and await self._values.is_shared_by_peers(owner):
+            await self._delete(keys, standing)
+        elif keys and not standing.is_final:
+            self._minority_has_work.set()
+
+    async def _delete(self, keys: set[bytes], standing: Standing) -> None:
+        """Delete parts that were found unused in this `standing`, unless it has changed."""
+        if self._values.standing == standing:
+            self._own_keys -= keys
+            await delete_all(self._values, sorted(keys))
 
     async def _find_unused(self, owner: bytes, keys: set[bytes]) -> set[bytes]:
         """Read the key `owner`, and return those of `keys` that it does not need."""
@@ -177,8 +190,7 @@ class Sweeper:
             unused = await self._find_unused(owner, keys)
             self._needed |= keys - unused
         else:
-            # Even a read may have to write, to complete what a partition has interrupted. So ask
-            # the others only if there is something to remove.
+            # Even a read may have to write the key, as when an earlier attempt has left a promise.
             needed = self._needed_locally(owner, keys)
             self._needed |= needed
             unused = (keys - needed) & self._own_keys_in(standing)
@@ -187,8 +199,10 @@ class Sweeper:
 
         due = unused.intersection(earlier_unused)
         self._unused |= unused - due
-        if due:
-            await self._remove(owner, due, standing)
+        if standing.has_all_voters:
+            await self._delete(due, standing)
+        else:
+            await self._delete_if_peers_agree(owner, due, standing)
 
 
 def _read(current: Value | None) -> tuple[Value | None, Value | None]:

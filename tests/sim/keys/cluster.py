@@ -31,8 +31,12 @@ SMALL_PARTS = {
 def repeatable(seed: int) -> Iterator[None]:
     """Make parts small, and let neither chance nor the machine's speed affect a run."""
 
-    async def wait_for_script(wait: runner._Readable) -> None:
-        wait.block()  # Virtual time must not pass meanwhile.
+    receive = runner._Process.receive
+
+    def wait_for_script(process: runner._Process) -> object:
+        while (message := receive(process)) is runner._NO_MESSAGE:
+            process.readable.block()  # Virtual time must not pass meanwhile.
+        return message
 
     with ExitStack() as stack:
         for module, constants in SMALL_PARTS.items():
@@ -41,7 +45,7 @@ def repeatable(seed: int) -> Iterator[None]:
         stack.enter_context(patch.object(os, "urandom", rng.randbytes))
         stack.enter_context(patch.object(random, "uniform", rng.uniform))
         stack.enter_context(patch.multiple(time, thread_time=lambda: 1.0, perf_counter=lambda: 1.0))
-        stack.enter_context(patch.object(runner._Readable, "wait", wait_for_script))
+        stack.enter_context(patch.object(runner._Process, "receive", wait_for_script))
         stack.enter_context(
             patch.multiple(trio._core._run, _ALLOW_DETERMINISTIC_SCHEDULING=True, _r=rng)
         )

@@ -3,10 +3,13 @@
 import pytest
 
 from meshlb.cluster.values.replicated_values import ReplicatedValues
+from meshlb.core.consensus.ballots import next_ballot
 from meshlb.redis.keys import sweeper
+from meshlb.redis.keys.document import encode_part
+from meshlb.redis.keys.part_keys import part_key
 from meshlb.redis.keys.stream import ChunkName
 from tests.sim.keys.plan import Heal, Plan, Split, Wait, Write, draw_plan
-from tests.sim.keys.trial import run_plan
+from tests.sim.keys.trial import Trial, run_plan
 
 
 def filling(key: str) -> Plan:
@@ -62,6 +65,25 @@ def test_a_partition_that_once_broke_large_keys_is_harmless(story, key: str) -> 
     assert run_plan(story(key)).violation is None
 
 
+def test_a_sweep_does_not_write_a_key_for_which_an_attempt_has_left_a_promise(monkeypatch) -> None:
+    wait = Trial._wait
+
+    async def leave_a_promise(trial: Trial, sweeps: int) -> None:
+        if len(trial.model.sides) > 1:
+            records = trial.cluster.nodes[1].disk.records
+            record = records[b"\0hash"]
+            records[b"\0hash"] = record._replace(promised=next_ballot(record.promised))
+            trial.cluster.client(1).keyspace._parts.sweeper._needed.add(orphan)
+            for host in trial.cluster.nodes[1:]:
+                host.disk.records[orphan] = record._replace(value=encode_part(b"\0hash", {}))
+        await wait(trial, sweeps)
+        assert not trial.cluster.nodes[1].values.peek(orphan)
+
+    orphan = part_key(b"\0hash", b"replaced")
+    monkeypatch.setattr(Trial, "_wait", leave_a_promise)
+    assert run_plan(long_partition("hash")).violation is None
+
+
 def test_the_simulation_finds_parts_that_are_never_removed(monkeypatch) -> None:
     monkeypatch.setattr(sweeper.Sweeper, "note_created", lambda *_: None)
     assert "fills up" in str(run_plan(filling("hash")).violation)
@@ -81,7 +103,7 @@ def test_the_simulation_finds_a_minority_that_does_not_ask_its_peers(monkeypatch
 
     plans = [rivals_in_a_minority("list", seed) for seed in range(3)]
     assert [run_plan(plan).violation for plan in plans] == [None] * 3
-    monkeypatch.setattr(ReplicatedValues, "is_same_in_minority", is_same)
+    monkeypatch.setattr(ReplicatedValues, "is_shared_by_peers", is_same)
     assert any("unreadable" in str(run_plan(plan).violation) for plan in plans)
 
 

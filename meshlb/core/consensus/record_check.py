@@ -1,8 +1,9 @@
-"""Finds out whether the members of a minority have the same record of a key.
+"""Makes sure that the connected voters have the same record of a key, without changing the key.
 
-They change their records without asking each other, and the latest change wins. So after this
-member has replaced a value, a peer may still be building on the old one. Whoever wants to delete
-what only the old value needs, such as a part of a large Redis key, has to rule that out.
+Whoever wants to delete what only an old value needs, such as a part of a large Redis key, has to
+know that no peer is still building on that value. A read does not always serve. In a minority it
+asks nobody. In the majority it may have to write the value again, which would undo the changes of
+an absent voter.
 
 This member sends its record to each peer, and then asks for a newer one. Streams keep their order,
 so if no record of the key arrives before the last answer, all later changes build on this record.
@@ -14,6 +15,7 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from meshlb.core.consensus.acceptor import Acceptor
+from meshlb.core.consensus.ballots import ZERO
 from meshlb.core.consensus.events import ChangeDone
 from meshlb.core.consensus.state import LocalMember
 from meshlb.core.consensus.value import KEY_BYTES_MAX
@@ -21,7 +23,7 @@ from meshlb.model import NodeName
 from meshlb.wire.values import KeyBallot, KeyRecord, Records, RecordsPull, ValueKey
 
 FIRST_CHECK_REQUEST: Final = 1 << 48
-"""The first request number of `MinorityChecks`; `Listing` uses the numbers below it."""
+"""The first request number of `RecordChecks`; `Listing` uses the numbers below it."""
 
 
 class _Check(NamedTuple):
@@ -29,7 +31,7 @@ class _Check(NamedTuple):
     awaited_peers: set[NodeName]
 
 
-class MinorityChecks:
+class RecordChecks:
     """The checks that are under way. Each ends with a `ChangeDone` whose answer is a bool."""
 
     def __init__(self, member: LocalMember, acceptor: Acceptor) -> None:
@@ -50,7 +52,7 @@ class MinorityChecks:
             (KeyBallot(key, accepted),),
         )
         for peer in peers:
-            if accepted.stamp:
+            if accepted != ZERO:
                 self._member.send(peer, own_record)
             self._member.send(peer, pull)
         self._checks[token] = _Check(key, {*peers})
