@@ -649,13 +649,15 @@ class ClusterMember:
         Once this node is in the majority, the addresses of its last run are no longer used as
         seeds.
         """
-        seeds = self._discovery.seeds()
-        self._known_members.save_if_changed(
-            self.membership.members()[1:],
-            voters=self.membership.voters,
-            seeds=seeds.addresses,
-            has_unresolved_seeds=bool(seeds.unresolved),
-        )
+        others = self.membership.members()[1:]
+        if not self._known_members.is_up_to_date(others):
+            seeds = self._discovery.seeds()
+            self._known_members.save_if_changed(
+                others,
+                voters=self.membership.voters,
+                seeds=seeds.addresses,
+                has_unresolved_seeds=bool(seeds.unresolved),
+            )
         if self._known_members.addresses and self.membership.ownership.quorate:
             self._known_members.addresses = ()
             self._discovery.set_join(self._join)

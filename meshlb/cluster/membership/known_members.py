@@ -59,6 +59,10 @@ class KnownMembers:
         self._saved: dict[Address, NodeName] | None = self.names
         """The names in the file; None if the last attempt to save it has failed."""
 
+    def is_up_to_date(self, others: Iterable[Member]) -> bool:
+        """Return whether the file has just the live members, so that nothing else needs a look."""
+        return self._saved == {member.address: member.name for member in others if member.is_live}
+
     def save_if_changed(
         self,
         others: Iterable[Member],
