@@ -3,8 +3,9 @@
 Suppose this node was off for a day, and has a pin that the peer lacks. Either the pin was deleted,
 and its tombstone is gone by now; or the peer has never had it, because the peer was off for even
 longer or has lost its disk. Only the peer's streak (see `majority_streak`) tells the two apart. If
-the peer's table was the majority's when this node went away, it *covers* the absence: it once held
-all that this node holds. In any other case this node keeps its pins, and tells them to the others.
+the peer's table has been the majority's ever since this node went away, it *covers* the absence: it
+once held all that this node holds. In any other case this node keeps its pins, and tells them to
+the others.
 
 All times are table time, the clock by which pins expire.
 
@@ -24,9 +25,6 @@ AWAY_S_MAX: Final = 60.0
 pulls a whole table, because a comparison does not show how long pins live. After a short absence,
 the next use of each pin corrects its lifetime.
 """
-
-CONTACT_LAG_S_MAX: Final = 300.0
-"""How long a node may have run on after the last contact that it has saved, with a margin."""
 
 
 class Absence:
@@ -94,8 +92,9 @@ class Absence:
             return False
         if self._away_s == math.inf:  # The last contact cannot be compared with the streak.
             return self.streaks.was_met_by(peer)
-        gone_by = min(self._last_contact + CONTACT_LAG_S_MAX, self._started_at - AWAY_S_MAX)
-        return streak.began_at <= self._last_contact and gone_by <= streak.ended_at
+        # A machine that was paused has not counted that time, so its streak seems to have ended
+        # only just now, when it found the others gone. Hence a streak that has ended shows nothing.
+        return self.streaks.still_lasts_at(peer) and streak.began_at <= self._last_contact
 
     def is_outdated(self, peer: NodeName) -> bool:
         """Return whether `peer` has come back with a table that is older than this node's."""

@@ -23,6 +23,9 @@ from meshlb.wire.topics import Topic
 PAUSE_S_MAX: Final = 60.0
 """The longest time without the majority that does not end a streak, as when a voter restarts."""
 
+LASTING_MS_AGO_MAX: Final = 1_000
+"""How long ago a streak that still lasts may have been extended, when its member reports it."""
+
 REPORT_WAIT_S_MAX: Final = 5.0
 """How long a node that comes back waits for the report on a new stream, before it does without."""
 
@@ -60,8 +63,8 @@ class MajorityStreaks:
         self._ended_at = 0.0
         self._met: dict[NodeName, None] = {}
         """The members that were in sync during this streak; the dict serves as an ordered set."""
-        self._peers: dict[NodeName, tuple[Streak, bool]] = {}
-        """The streak of each peer, and whether the peer has seen this node in sync during it."""
+        self._peers: dict[NodeName, tuple[Streak, StreakReport]] = {}
+        """The streak of each peer, and the report that has told of it."""
         self._awaited_until: dict[NodeName, float] = {}
         """The peers whose first report on their stream is due, and until when to wait for it."""
 
@@ -122,7 +125,7 @@ class MajorityStreaks:
         if not 0 <= report.ended_ms_ago <= report.began_ms_ago:
             raise ValueError("a streak must begin before it ends, and end before now")
         streak = Streak(now - report.began_ms_ago / MS_PER_S, now - report.ended_ms_ago / MS_PER_S)
-        keep_newest(self._peers, peer, (streak, report.has_met_receiver), PEERS_MAX)
+        keep_newest(self._peers, peer, (streak, report), PEERS_MAX)
 
     def forget(self, peer: NodeName) -> None:
         """Forget the report of `peer`, as its stream has closed."""
@@ -140,4 +143,8 @@ class MajorityStreaks:
 
     def was_met_by(self, peer: NodeName) -> bool:
         """Return whether `peer` has seen this node in sync during its streak."""
-        return peer in self._peers and self._peers[peer][1]
+        return peer in self._peers and self._peers[peer][1].has_met_receiver
+
+    def still_lasts_at(self, peer: NodeName) -> bool:
+        """Return whether `peer` was still in the majority when it reported its streak."""
+        return peer in self._peers and self._peers[peer][1].ended_ms_ago <= LASTING_MS_AGO_MAX

@@ -29,7 +29,8 @@ def is_covered(report: StreakReport | None, left_at: float = LEFT_AT, **options:
     ("report", "covers"),
     [
         pytest.param(StreakReport(3 * HOUR_MS, 0, False), True, id="has-run-on"),
-        pytest.param(StreakReport(3 * HOUR_MS, HOUR_MS, False), True, id="lost-the-majority-later"),
+        pytest.param(StreakReport(3 * HOUR_MS, HOUR_MS, False), False, id="lost-the-majority"),
+        pytest.param(StreakReport(3 * HOUR_MS, 8_000, True), False, id="resumed-after-a-pause"),
         pytest.param(
             StreakReport(3 * HOUR_MS, 2 * HOUR_MS, False), False, id="cut-off-at-the-time"
         ),
