@@ -397,7 +397,7 @@ class Limits:
 
     Attributes:
         identities: the identities of the routes' limits in the present configuration; see
-            `proxy.filters.limit_identities`.
+            `proxy.route_parts.limit_identities`.
         sharing: the processes with which this one shares the limits.
     """
 

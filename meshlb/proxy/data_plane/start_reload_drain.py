@@ -66,11 +66,11 @@ from meshlb.proxy.data_plane.route_building import RouteBuilder
 from meshlb.proxy.data_plane.stats import PlaneStats
 from meshlb.proxy.exchange.event_stream_draining import end_streams
 from meshlb.proxy.fast_path.loading import enable_fast_path, enable_fast_path_for_tls
-from meshlb.proxy.filters.limit_identities import limit_identities
 from meshlb.proxy.listeners.listener import DRAIN_GRACE_S, StreamListener
 from meshlb.proxy.listeners.listener_set import Listener, ListenerSet
 from meshlb.proxy.listeners.sockets_in_reload import find_sockets, is_bound
 from meshlb.proxy.logs.access_log import AccessLogs, check_log_files
+from meshlb.proxy.route_parts.limit_identities import limit_identities
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.tunnel.backend_closing import BackendClosing, IsLeaving

@@ -27,10 +27,10 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.model import PoolName, StickyBy
 from meshlb.net.connection_rate import key_of_address
 from meshlb.proxy.filters.filter import AdmissionResult, Filter, FilteredRequest
-from meshlb.proxy.filters.limit_identities import identity_of, params_of
 from meshlb.proxy.plans.facts import Fact, Piece, fact_of_rule
 from meshlb.proxy.plans.steps import Do, Step
 from meshlb.proxy.route_parts.host_path import route_name_of
+from meshlb.proxy.route_parts.limit_identities import identity_of, params_of
 from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.proxy.route_parts.plan_draft import (
     ALWAYS_VALID,

@@ -10,7 +10,7 @@ from meshlb.config.changes import differences
 from meshlb.config.schema import PoolSettings
 from meshlb.core.load.rate_limits import Limits
 from meshlb.model import PoolName
-from meshlb.proxy.filters.limit_identities import limit_identities
+from meshlb.proxy.route_parts.limit_identities import limit_identities
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from tests.steps import steps_of
 

@@ -7,13 +7,13 @@ import pytest
 from meshlb.config import parse
 from meshlb.core.load.rate_limits import KEY_BYTES_MAX, Limits
 from meshlb.net.connection_rate import key_of_address
-from meshlb.proxy.filters.limit_identities import limit_identities
 from meshlb.proxy.filters.rate_limit import (
     RETRY_AFTER_S_MAX,
     RateLimit,
     retry_after_valid_s,
     too_many_requests,
 )
+from meshlb.proxy.route_parts.limit_identities import limit_identities
 
 ROUTES = """
 [[listener]]
