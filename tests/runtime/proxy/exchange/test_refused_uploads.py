@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.messages import head, post
+from tests.runtime.proxy.messages import get, head, post
 from tests.runtime.proxy.rig import Rig, scripted
 
 FILM = bytes(12 << 20)
@@ -48,7 +48,13 @@ async def test_a_client_that_sends_everything_before_it_reads_gets_its_response(
         play(rig, path)
         client = await rig.exchange(post(FILM, path=path.encode()))
         answer = await client.message()
-        assert (answer.status, answer["connection"]) == (status, b"close")
+        assert answer.status == status
+        # `files` discards the upload while a thread makes the response. If that thread is late, the
+        # whole request has been read, and the connection has to go on.
+        if path == "/files" and "connection" not in answer:
+            assert (await client.response_to(get(b"/closed"))).status == 403
+        else:
+            assert answer["connection"] == b"close"
         await client.close()
         await rig.settled()
 
