@@ -97,6 +97,7 @@ SCENES = {
             Fault(3.05, "crash", 2.0, OTHER, is_power_lost=True, is_disk_lost=True),
         ),
         (Step(3.0, "request", OTHER, KEY),),
+        seed=2,  # With most seeds, other messages shift the point at which the primary dies.
     ),
     # A key is unpinned at a node that the backup hears at once and the primary a little later.
     # Meanwhile the primary moves the key, whose backend is down, and only the backup can tell it.
