@@ -19,7 +19,7 @@ from meshlb.core.protocols.http.path_readings import (
     readings_of,
 )
 from meshlb.core.protocols.http.paths import compared_path
-from meshlb.proxy.filters.prefix import Prefix, target_without_prefix
+from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.filters.rewrite import Rewrite
 from meshlb.proxy.route_parts.host_path import ASTERISK_TARGET
 from meshlb.proxy.routing.route import Route
@@ -94,12 +94,12 @@ def strictest_route(
 
 
 def _readings_at(route: Route, path: bytes) -> list[bytes]:
-    """Return the readings of `path`, and those of what `route` sends after stripping a prefix."""
+    """Return the readings of `path`, and those of what `route` sends after removing a prefix."""
     if path == ASTERISK_TARGET:
         return [_ANY_PATH]
     readings = readings_of(path)
-    if (prefix := _stripped_prefix(route)) and is_ambiguous(path):
-        readings += [prefix + rest for rest in readings_of(target_without_prefix(prefix, path))]
+    if is_ambiguous(path) and (prefix := _stripped_prefix(route) or _rewritten_prefix(route, path)):
+        readings += [prefix + rest for rest in readings_of(_sent_path(route, path))]
     return list(dict.fromkeys(readings))
 
 
@@ -119,12 +119,30 @@ def _is_edited_unsafely(route: Route, path: bytes) -> bool:
         return False  # It has no path to edit.
     if route.filters.find(Rewrite) is not None:
         # `Rewrite` removes the dots, so `/api/..%2Fadmin` would name `/api/admin`.
-        return has_double_dots(compared_path(path)) is not None
+        if has_double_dots(compared_path(path)):
+            return True
+        # A backend may take a first segment for a host, and the rest for a path that is not known.
+        return not _rewritten_prefix(route, path) and any(
+            reading.startswith(b"//") for reading in readings_of(_sent_path(route, path))
+        )
     if prefix := _stripped_prefix(route):
         # A route that was selected for another reading may not find its prefix in the path.
         lacks_prefix = not compared_path(path).startswith(prefix)
-        return lacks_prefix or may_leave_root(target_without_prefix(prefix, path))
+        return lacks_prefix or may_leave_root(_sent_path(route, path))
     return False
+
+
+def _sent_path(route: Route, path: bytes) -> bytes:
+    return route.filters.backend_target(path).partition(b"?")[0]
+
+
+def _rewritten_prefix(route: Route, path: bytes) -> bytes:
+    """Return the prefix that a `rewrite` such as `/{1}` removes; empty if it does anything else."""
+    if route.filters.find(Rewrite) is None:
+        return b""
+    normalised = compared_path(path)
+    sent_path = _sent_path(route, path)
+    return normalised.removesuffix(sent_path) if normalised.endswith(sent_path) else b""
 
 
 def _stripped_prefix(route: Route) -> bytes:

@@ -9,8 +9,6 @@ from tempfile import TemporaryDirectory
 from tests.peers.harness.child import Child
 from tests.peers.spellings.trial import Trial
 
-LEAKS_SHOWN = 40
-
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
@@ -26,7 +24,6 @@ def main() -> None:
             for child in Child.started:
                 child.kill()
 
-    print(*sorted(result.leaks, key=len)[:LEAKS_SHOWN], sep="\n")
     share = given.spellings // len(result.without_node)
     print(f"Closed pages that {share:,} spellings reach without a node:", dict(result.without_node))
     print(

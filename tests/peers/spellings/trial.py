@@ -24,6 +24,8 @@ LISTENERS = {restriction.listener for restriction in RESTRICTIONS.values()}
 NODES = {"compiled": "1", "plain": "0"}
 """The value of `MESHLB_NATIVE` for each node."""
 
+LEAKS_SHOWN = 40
+
 
 class Response(NamedTuple):
     status: int
@@ -141,6 +143,8 @@ class Trial:
                 if response.body == CLOSED.encode():
                     result.leaks.append(f"{node} node, {restriction}, {server}: {path}")
                     result.leaking_spellings.add(path)
+                    if shows_progress and len(result.leaks) <= LEAKS_SHOWN:
+                        print(result.leaks[-1], flush=True)
                 # The node refuses this path at the other hosts too, as their routes are the same.
                 if response.status in (401, 403) and server not in ("apache", "express", "files"):
                     break

@@ -41,6 +41,9 @@ def result_of(routes: list[str], target: str, client: str = "192.0.2.1") -> int 
         ([CLOSED_IN_APP, STRIPS], "/app/a%2F..%2Fb", "/a%2F..%2Fb"),
         ([STRIPS], "/appadmin//../app/x", "/x"),
         ([CLOSED_IN_APP, REWRITES], "/app/..%2Fadmin", 403),
+        ([CLOSED_IN_APP, REWRITES], "/app/\\host/admin", 403),
+        ([CLOSED_IN_APP, REWRITES], "/app/%2Fhome%2Fann", "/%2Fhome%2Fann"),
+        ([CLOSED_IN_APP, REWRITES.replace("{1}", "{1}/x")], "/app/\\host/admin", 403),
         ([REWRITES], "/app/a%2F..%5C..%3B/b", "/a%2F%5C%3B/b"),
         # Strangers have no route to `/admin`.
         ([FOR_THE_OFFICE, PUBLIC], "/public/..%2Fadmin", 404),
