@@ -83,7 +83,7 @@ class Sweeper:
     # Parts that a change has left --------------------------------------------------------
 
     def remove_soon(self, owner: bytes, keys: set[bytes]) -> None:
-        """Start to remove parts that a change of `owner` has replaced, or has stored in vain.
+        """Start to remove parts that a change of `owner` has replaced, or stored but never used.
 
         The task continues if the client leaves. A sweep finds the parts that have to stay for now.
         """
