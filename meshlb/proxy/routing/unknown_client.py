@@ -2,8 +2,9 @@
 
 Such a client is in no list of networks, so an allow-list refuses it. But it may be one of those
 that a deny-list names, and a deny-list has many forms: `from` with `refuse`, `not_from` on the only
-route to a pool, or a login for some networks. So the search for its route is repeated with one
-address for each way in which the lists overlap. If one is refused, so is the unknown client.
+route to a pool, a redirect to a notice, or a login for some networks. So the search for its route
+is repeated with one address for each way in which the lists overlap. If one of them is kept from
+the application, the unknown client is refused.
 
 Spec: protocol/security.md, "Clients that are not known".
 """
@@ -49,7 +50,8 @@ class UnknownClientRouting:
     ) -> Route | None:
         """Return an unlisted client's route, unless a listed one would be refused or must log in.
 
-        Return None if there are too many lists to tell.
+        Return None if a listed one would get a redirect or a fixed answer in place of the
+        application, or if there are too many lists to tell.
 
         Args:
             client: `UNKNOWN_CLIENT`, which may carry a certificate.
@@ -78,6 +80,9 @@ class UnknownClientRouting:
                 route = search(partial(record_lists, address))
                 if route.action.refuses or route is not_found_route:
                     return route
+                # That answer may be meant only for the listed clients, so it is not passed on.
+                if selected.destination_names and not route.destination_names:
+                    return None
                 # A login that leads elsewhere is a privilege of the listed clients.
                 if route.login and not selected.login and _share_destination(route, selected):
                     selected = route
