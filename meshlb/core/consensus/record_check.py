@@ -1,9 +1,9 @@
 """Makes sure that the connected voters have the same record of a key, without changing the key.
 
-Whoever wants to delete what only an old value needs, such as a part of a large Redis key, has to
-know that no peer is still building on that value. A read does not always serve. In a minority it
-asks nobody. In the majority it may have to write the value again, which would undo the changes of
-an absent voter.
+Before a member deletes what only an old value needs, such as a part of a large Redis key, it has to
+know that no peer is still building on that value. An ordinary read cannot show that: a read in a
+minority asks no peer, and a read in the majority may write the value again, which would undo the
+changes of an absent voter.
 
 This member sends its record to each peer, and then asks for a newer one. Streams keep their order,
 so if no record of the key arrives before the last answer, all later changes build on this record.

@@ -100,6 +100,11 @@ class ValueRange(NamedTuple):
     """The last key that the range covers; None if it covers all further keys."""
 
 
+def read_unchanged(current: Value | None) -> tuple[Value | None, Value | None]:
+    """Leave a value as it is and answer with it; this is the change that only reads."""
+    return current, current
+
+
 class Standing(NamedTuple):
     """Which other members share this member's view of the values at present."""
 

@@ -34,7 +34,7 @@ from meshlb.wire.messages import Rank
 QUERIES_MAX: Final = 65_536
 """The most queries that wait in a paused table; a further claim is refused, and gets 503.
 
-As many touches are collected; further ones are lost.
+This is also the most keys whose touches are collected; further touches are lost.
 """
 
 _UNCACHEABLE: Final = memoryview(array("Q", [0]))

@@ -24,7 +24,14 @@ import trio
 
 from meshlb.bounded import UNUSED_S, RecentCache
 from meshlb.cache_budget import budget
-from meshlb.core.consensus.value import VALUE_BYTES_MAX, SharedValues, Standing, Value, client_check
+from meshlb.core.consensus.value import (
+    VALUE_BYTES_MAX,
+    SharedValues,
+    Standing,
+    Value,
+    client_check,
+    read_unchanged,
+)
 from meshlb.errors import ValuesError
 from meshlb.records import dataclass
 from meshlb.redis.keys.document import Document, decode, decode_part, encode, encode_part
@@ -219,7 +226,7 @@ class Parts:
 
     async def _fetch_chunk(self, owner: bytes, name: ChunkName) -> PartContent | None:
         """Return the entries of a chunk, from its shared key or else from its private one."""
-        value = await self._values.change(shared_key(owner, name), _read)
+        value = await self._values.change(shared_key(owner, name), read_unchanged)
         # Another node may have stored more entries than belong to this chunk.
         entries = _chunk_entries(value)[: name.entry_count]
         if name.tag and not name.matches(entries):
@@ -228,7 +235,7 @@ class Parts:
 
     async def _read_part(self, key: bytes) -> Value | None:
         if self._snapshot is None:
-            return await self._values.change(key, _read)
+            return await self._values.change(key, read_unchanged)
         return await self._snapshot.read_part(key)
 
     async def _write_part(self, key: bytes, value: Value) -> None:
@@ -378,8 +385,3 @@ def _put_shared(
 
 def _put(new: Value, current: Value | None) -> tuple[Value | None, None]:
     return new, None
-
-
-def _read(current: Value | None) -> tuple[Value | None, Value | None]:
-    """Leave a value unchanged and answer with it, as a change for consensus."""
-    return current, current

@@ -21,7 +21,7 @@ from typing import Final
 
 import trio
 
-from meshlb.core.consensus.value import SharedValues, Standing, Value
+from meshlb.core.consensus.value import SharedValues, Standing, read_unchanged
 from meshlb.errors import MeshlbError, ValuesError
 from meshlb.net.containment import keep_running
 from meshlb.redis.keys.document import DocumentError
@@ -123,7 +123,7 @@ class Sweeper:
 
     async def _find_unused(self, owner: bytes, keys: set[bytes]) -> set[bytes]:
         """Read the key `owner`, and return those of `keys` that it does not need."""
-        value = await self._values.change(owner, _read)
+        value = await self._values.change(owner, read_unchanged)
         # This node may still have a value that only seems expired, while the clock is a guess.
         return keys - needed_keys(owner, value, keys) - self._needed_locally(owner, keys)
 
@@ -203,8 +203,3 @@ class Sweeper:
             await self._delete(due, standing)
         else:
             await self._delete_if_peers_agree(owner, due, standing)
-
-
-def _read(current: Value | None) -> tuple[Value | None, Value | None]:
-    """Leave a value unchanged and answer with it, as a change for consensus."""
-    return current, current
