@@ -7,11 +7,15 @@ module `split`.
 Spec: protocol/spec/pins.md, "Version pins".
 """
 
+import base64
+import string
+from functools import lru_cache
 from typing import Final
 
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal
 from meshlb.model import BackendName, PoolName, SessionKey
+from meshlb.wire.limits import NAME_BYTES_MAX
 
 NEW_SESSION_TTL_S: Final = 60.0
 """How long the version pin of a new session lasts. By then the session's own pin has reached all
@@ -22,15 +26,51 @@ _PREFIX: Final = "@pool:"
 pins leave out all whose backend begins with `@`.
 """
 
+_PACKED_PREFIX: Final = "@="
+"""The start of a version pin's `backend` if the pool's name is too long to follow `_PREFIX`."""
+
+_DIGITS: Final = "\0-." + string.digits + string.ascii_uppercase + "_" + string.ascii_lowercase
+"""The characters of pool names, as the digits of a number. No name has the first one."""
+
+_PACKED_BYTES: Final = 48
+"""The size of that number for the longest name. In base 85, it takes 60 characters."""
+
+PACKED_NAMES_MAX: Final = 256
+"""How many packed names are cached, so that a request need not convert one."""
+
 
 def version_name(pool: PoolName) -> BackendName:
     """Return the `backend` of a version pin that leads to `pool`."""
-    return BackendName(_PREFIX + pool)
+    name = BackendName(_PREFIX + pool)
+    return name if len(name) <= NAME_BYTES_MAX else _pack(pool)
 
 
 def pool_named_by(backend: BackendName) -> PoolName:
     """Return the pool to which a pin with this `backend` leads; empty if it is no version pin."""
-    return PoolName(backend[len(_PREFIX) :] if backend.startswith(_PREFIX) else "")
+    if not backend.startswith((_PREFIX, _PACKED_PREFIX)):
+        return PoolName("")
+    return PoolName(backend[len(_PREFIX) :]) if backend.startswith(_PREFIX) else _unpack(backend)
+
+
+@lru_cache(PACKED_NAMES_MAX)
+def _pack(pool: PoolName) -> BackendName:
+    number = 0
+    for character in pool:
+        number = number * len(_DIGITS) + _DIGITS.index(character)
+    return BackendName(_PACKED_PREFIX + base64.b85encode(number.to_bytes(_PACKED_BYTES)).decode())
+
+
+@lru_cache(PACKED_NAMES_MAX)
+def _unpack(backend: BackendName) -> PoolName:
+    try:
+        number = int.from_bytes(base64.b85decode(backend[len(_PACKED_PREFIX) :]))
+    except ValueError:  # A restored backup or a faulty member may have any name.
+        return PoolName("")
+    name = ""
+    while number:
+        number, digit = divmod(number, len(_DIGITS))
+        name = _DIGITS[digit] + name
+    return PoolName(name)
 
 
 def first_version_pin(
