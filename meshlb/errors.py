@@ -8,6 +8,7 @@ MeshlbError
 ├── KeyCommandError      the operator's command for the secrets          (has a code)
 ├── AdminError           the operator's request to the admin API         (has a code)
 ├── NoQuorumError        the cluster: this node is in a minority, and must not decide alone
+├── UnsendableError      this node: a message exceeds a limit of the protocol, and was not sent
 ├── HandOverError        the other process of an upgrade: gone, late, or not a meshlb process
 │   └── UpgradeError         the new process does not take over
 ├── ListenError          an address that cannot be bound
@@ -251,6 +252,10 @@ class LongResponseHeadError(UpstreamError):
     """The head of a response exceeds the size limit."""
 
 
+class UnsendableError(MeshlbError):
+    """A message was not sent, because it exceeds a limit and its receiver would refuse it."""
+
+
 class PeerError(MeshlbError):
     """A peer is at fault; the connection or datagram is dropped and no state changes."""
 
@@ -282,6 +287,7 @@ class RedisLimit(enum.StrEnum):
     WATCHED_KEYS = "watched_keys"
     CONFLICTS = "conflicts"
     WAITING_COMMANDS = "waiting_commands"
+    UNSENT_VALUES = "unsent_values"
     ACTIVE_KEYS = "active_keys"
     WAITING_PER_KEY = "waiting_per_key"
     PATTERN = "pattern"

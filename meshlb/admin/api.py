@@ -44,7 +44,7 @@ from meshlb.admin.routes import (
     splits,
     upgrades,
 )
-from meshlb.errors import AdminError
+from meshlb.errors import AdminError, UnsendableError
 from meshlb.logs.bugs import report_bug
 from meshlb.model import BackendState
 
@@ -137,13 +137,16 @@ async def _respond(
 
 async def _run_route(route: AdminRoute, call: Call) -> Response:
     """Call the route's handler, with the audit entry and the confirmation that it declares."""
-    if route.confirm is None:  # A GET, which changes nothing.
-        result = await route.handler(call)
-    # `skip_because` is the reason why this route's change needs no confirmation.
-    elif route.confirm.skip_because:
-        result = await _run_and_audit(route, call)
-    else:
-        result = await _run_and_confirm(route, call, route.confirm)
+    try:
+        if route.confirm is None:  # A GET, which changes nothing.
+            result = await route.handler(call)
+        # `skip_because` is the reason why this route's change needs no confirmation.
+        elif route.confirm.skip_because:
+            result = await _run_and_audit(route, call)
+        else:
+            result = await _run_and_confirm(route, call, route.confirm)
+    except UnsendableError as error:
+        raise AdminError(413, "too_large", str(error)) from None
     return (
         result if isinstance(result, Response) else await _json_response(result, status=call.status)
     )

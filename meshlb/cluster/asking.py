@@ -230,7 +230,13 @@ class Inquiry(Generic[Q, A]):
         """Ask all nodes, including this one, and wait up to `timeout_s` for their answers.
 
         A node is not asked if it is suspect or dead, lacks the feature, or is in `ignored`.
+
+        Raises:
+            UnsendableError: the query is too large, and no node was asked.
         """
+        query_id = new_query_id()
+        message = query_id, self._query_codec.pack(query)
+        self._query_topic.pack_checked(message)
         mesh = self._mesh
         too_old = tuple(self._mesh.members_lacking(self._feature))
 
@@ -244,13 +250,11 @@ class Inquiry(Generic[Q, A]):
             return alive.difference(answers, too_old)
 
         async def send_repeatedly() -> None:
-            message = query_id, self._query_codec.pack(query)
             while self._lockdown_answer() is None:
                 for name in unanswered().difference(ignored):
                     mesh.best_effort.post(self._query_topic, message, to=name)
                 await trio.sleep(REPEAT_S)
 
-        query_id = new_query_id()
         with self._survey.collecting(query_id) as answers, own_time.move_on_after(timeout_s):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(send_repeatedly)

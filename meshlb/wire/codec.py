@@ -10,6 +10,7 @@ dataclass. A nested record is an array of its fields without an id. Enums are se
 
 `decode` ignores additional fields and messages with an unknown type id, so that a later version can
 add some. For any other deviation it raises `WireError`, and it never raises anything else.
+`encode_message` raises `UnsendableError` for a message that `decode` would refuse.
 
 Spec: protocol/spec/messages.md.
 """
@@ -19,7 +20,7 @@ from typing import Any, Final
 
 import msgpack
 
-from meshlb.errors import WireError
+from meshlb.errors import UnsendableError, WireError
 from meshlb.wire.limits import (
     ARRAY_ITEMS_MAX,
     BIN_BYTES_MAX,
@@ -59,15 +60,33 @@ def encode_message(message: Message) -> bytes:
     """Encode one message, so that `join` can put it into the batches for any number of peers.
 
     Raises:
-        WireError: the message is larger than a frame, which is a bug in the caller.
+        UnsendableError: a receiver would refuse the message, and with it the whole batch.
     """
     write = _writers[type(message)] or _generate_writer(type(message))
-    packed = _pack(write(message))
-    if len(packed) > MESSAGE_BYTES_MAX:
-        raise WireError(
-            f"a {type(message).__name__} of {len(packed)} bytes does not fit into a frame"
-        )
+    try:
+        packed = _pack(write(message))
+    except (OverflowError, UnicodeEncodeError) as error:
+        raise _no_wire_form(message) from error
+    if len(packed) > BIN_BYTES_MAX:  # Few messages are long enough to exceed the remaining limits.
+        _check_size(message, packed)
     return packed
+
+
+def _no_wire_form(message: Message) -> UnsendableError:
+    return UnsendableError(
+        f"a {type(message).__name__} has a number above 64 bits, or text that is not Unicode"
+    )
+
+
+def _check_size(message: Message, packed: bytes) -> None:
+    """Raise `UnsendableError` if the message, or a byte string in it, is too long for a frame."""
+    kind = type(message).__name__
+    if len(packed) > MESSAGE_BYTES_MAX:
+        raise UnsendableError(f"a {kind} of {len(packed)} bytes does not fit into a frame")
+    try:
+        _unpack(packed)
+    except WireError as error:
+        raise UnsendableError(f"a {kind} has more than {BIN_BYTES_MAX} bytes in a field") from error
 
 
 def join(encoded: Sequence[bytes]) -> bytes:
@@ -109,9 +128,16 @@ def decode(
 
 
 def encode_large(message: Message) -> bytes:
-    """Encode one message of any size, outside a batch; the caller splits it over frames."""
+    """Encode one message of any size, outside a batch; the caller splits it over frames.
+
+    Raises:
+        UnsendableError: a field is out of range.
+    """
     message_class: Any = type(message)
-    return _pack(_generate_writer(message_class)(message))
+    try:
+        return _pack(_generate_writer(message_class)(message))
+    except (OverflowError, UnicodeEncodeError) as error:
+        raise _no_wire_form(message) from error
 
 
 def decode_large(encoded: bytes, *, bin_bytes_max: int) -> Message:

@@ -8,7 +8,7 @@ Spec: protocol/spec/values.md, "Parts and common answers".
 
 from typing import Final
 
-from meshlb.errors import WireError
+from meshlb.errors import UnsendableError, WireError
 from meshlb.wire.codec import decode_large, encode_large
 from meshlb.wire.limits import VALUE_PART_BYTES_MAX
 from meshlb.wire.values import (
@@ -43,10 +43,18 @@ def is_large(message: ValuesMessage) -> bool:
 
 
 def split_if_large(message: ValuesMessage) -> tuple[ValuesMessage, ...]:
-    """Return `message` itself if it fits into a frame, otherwise its parts in order."""
+    """Return `message` itself if it fits into a frame, otherwise its parts in order.
+
+    A message whose parts the receiver would drop stays whole too, and so fails when it is sent.
+    """
     if not is_large(message):
         return (message,)
-    encoded = encode_large(message)
+    try:
+        encoded = encode_large(message)
+    except UnsendableError:
+        return (message,)
+    if len(encoded) > JOINED_BYTES_MAX:
+        return (message,)
     offsets = range(0, len(encoded), VALUE_PART_BYTES_MAX)
     return tuple(
         ValuesPart(encoded[offset : offset + VALUE_PART_BYTES_MAX], offset == offsets[-1])

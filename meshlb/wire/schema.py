@@ -10,6 +10,9 @@ writer, which turns the object into a tuple for msgpack. Named tuples need no wr
             raise WireError("a field of a Ack is invalid")
         return Ack(value0)
 
+A writer checks the same ranges as the reader, and raises `UnsendableError`, so that a message which
+its receiver would refuse fails at its sender. It leaves the types of the fields to mypy.
+
 The functions are generated once, as `dataclass` generates a constructor. A loop over the fields
 would take three times as long, and a node does nothing more often than this.
 
@@ -31,7 +34,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
-from meshlb.errors import WireError
+from meshlb.errors import UnsendableError, WireError
 from meshlb.model import (
     CLUSTER_SECRET_BYTES,
     HASH_KEY_BYTES,
@@ -88,10 +91,13 @@ ValueReader = Callable[[Any], Any]
 """A function that converts what msgpack has parsed into a value, or raises `WireError`."""
 
 ValueWriter = Callable[[Any], tuple[Any, ...]]
-"""A function that converts a value into the tuple that msgpack packs."""
+"""A function that converts a value into the tuple that msgpack packs.
+
+It raises `UnsendableError` if a field is out of range.
+"""
 
 NAME_CACHE_SIZE_MAX = 4_096
-"""The number of node names for which the result of `is_node_name` is cached."""
+"""The number of results that `is_node_name` and `is_ip_address` each cache."""
 
 _ARRAY_LENGTH_MAX: dict[object, int] = {
     MemberUpdate: MEMBERS_PER_MESSAGE_MAX,
@@ -118,6 +124,16 @@ _match_node_name = re.compile(rf"[A-Za-z0-9._-]{{1,{NAME_BYTES_MAX}}}").fullmatc
 def is_node_name(text: str) -> bool:
     """Return whether a node may have this name."""
     return _match_node_name(text) is not None
+
+
+@lru_cache(NAME_CACHE_SIZE_MAX)
+def is_ip_address(host: str) -> bool:
+    """Return whether a message may have this text as the host of an address."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return len(host.encode()) <= ADDRESS_HOST_BYTES_MAX
 
 
 # These are templates of checks, in which `{0}` stands for the variable. They need no upper bounds:
@@ -163,7 +179,10 @@ _SCALAR_CHECKS: dict[Any, str] = {
     str: _TEXT_CHECK,
     float: "type({0}) in (float, int)",
 }
-"""The check template for each type of field whose parsed value `{0}` needs no conversion."""
+"""The check template for each type of field whose parsed value `{0}` needs no conversion.
+
+Each begins with the check of the type. Writers use the rest, after the first `and`.
+"""
 
 
 def register_bytes_type(new_type: Any, size_bytes: int) -> None:
@@ -182,7 +201,12 @@ class CodecGenerator:
     def __init__(self, *, items_max: int = VALUES_PER_FIELD_MAX) -> None:
         """Create a generator; `items_max` limits the arrays of item types without a limit."""
         self._items_max = items_max
-        self._namespace: dict[str, Any] = {"WireError": WireError}
+        self._namespace: dict[str, Any] = {
+            "WireError": WireError,
+            "UnsendableError": UnsendableError,
+            "is_node_name": is_node_name,
+            "is_ip_address": is_ip_address,
+        }
         """The globals of the generated code: the compiled functions, and what they refer to."""
         self._enum_table_sources: dict[str, str] = {}
         """The source of the dicts that map values to the members of enums, by name."""
@@ -277,8 +301,6 @@ def {name}(values):
             return optional_check, f"None if {none_check} else {conversion}"
 
         if hint in _SCALAR_CHECKS:
-            if "is_node_name" in _SCALAR_CHECKS[hint]:  # The generated check calls this function.
-                self._namespace["is_node_name"] = is_node_name
             return _SCALAR_CHECKS[hint].format(variable), variable
 
         if isinstance(hint, type) and issubclass(hint, enum.Enum):
@@ -375,11 +397,55 @@ def {name}(values):
         name = f"write_{cls.__name__}" + "".join(f"_as_{number}" for number in prefix)
         if name not in self._function_sources:
             items = "".join(f"{number}, " for number in prefix) + self._fields_source(cls, "value")
+            hints = typing.get_type_hints(cls)
+            guards = "".join(
+                f"""
+    if not ({check}):
+        raise UnsendableError("`{field}` of a {cls.__name__} exceeds the protocol's limits")"""
+                for field in _fields_of(cls)
+                if (check := self._range_check(hints[field], f"value.{field}"))
+            )
             self._function_sources[name] = f"""
-def {name}(value):
+def {name}(value):{guards}
     return ({items})
 """
         return name
+
+    def _range_check(self, hint: Any, value: str) -> str:
+        """Return the source that checks whether a receiver accepts the expression `value`.
+
+        It is empty if every value of the type `hint` is accepted.
+        """
+        inner_hint, is_optional = _unwrap_optional(hint)
+        if is_optional:
+            check = self._range_check(inner_hint, value)
+            return f"({value} is None or {check})" if check else ""
+
+        if hint in _SCALAR_CHECKS:
+            type_check, _, range_check = _SCALAR_CHECKS[hint].format(value).partition(" and ")
+            checks = [range_check]
+            # The receiver's msgpack limits all strings. For node names, the pattern does that too.
+            if type_check.endswith("is str") and hint is not NodeName:
+                checks.append(f"len({value}.encode()) <= {NAME_BYTES_MAX}")
+        elif hint is Address:
+            checks = [f"is_ip_address({value}.host)", f"0 <= {value}.port <= {_PORT_MAX}"]
+        elif dataclasses.is_dataclass(hint) or hasattr(hint, "_fields"):
+            hints = typing.get_type_hints(hint)
+            checks = [
+                self._range_check(hints[field], f"{value}.{field}")
+                for field in _fields_of(typing.cast("type[Any]", hint))
+            ]
+        elif typing.get_origin(hint) is tuple:
+            item_hint = typing.get_args(hint)[0]
+            checks = [f"len({value}) <= {_ARRAY_LENGTH_MAX.get(item_hint, self._items_max)}"]
+            # An item that is a dataclass is checked by its own writer.
+            if not dataclasses.is_dataclass(item_hint) and (
+                item_check := self._range_check(item_hint, "item")
+            ):
+                checks.append(f"(not {value} or all([{item_check} for item in {value}]))")
+        else:  # An enum.
+            checks = []
+        return " and ".join(filter(None, checks))
 
     def _fields_source(self, cls: type[Any], value: str) -> str:
         """Return the source that lists the fields of the expression `value`, each with a comma."""
@@ -470,12 +536,8 @@ def read_address(value: Any) -> Address:
     if type(value) is not tuple or len(value) < 2:
         raise WireError("expected an address")
     host, port = value[0], value[1]
-    if type(host) is not str or len(host) > ADDRESS_HOST_BYTES_MAX:
+    if type(host) is not str or not is_ip_address(host):
         raise WireError("expected an IP address as text")
     if type(port) is not int or not 0 <= port <= _PORT_MAX:
         raise WireError("expected a port")
-    try:
-        ipaddress.ip_address(host)
-    except ValueError as error:
-        raise WireError("expected an IP address as text") from error
     return Address(host, port)

@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 
 import msgpack
 
-from meshlb.errors import WireError
+from meshlb.errors import UnsendableError, WireError
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.messages import Payload, TopicName
 from meshlb.wire.schema import CodecGenerator
@@ -110,3 +110,13 @@ class Topic(PayloadCodec[T]):
         super().__init__(payload_type)
         self.name = TopicName(name)
         self.is_allowed_in_lockdown = in_lockdown
+
+    def pack_checked(self, value: T) -> Payload:
+        """Return the payload for a value, or raise `UnsendableError` if it is too large."""
+        payload = self.pack(value)
+        if len(payload) > PAYLOAD_BYTES_MAX:
+            raise UnsendableError(
+                f"a message to other nodes may have at most {PAYLOAD_BYTES_MAX:,} bytes, and this"
+                f" one (`{self.name}`) has {len(payload):,}"
+            )
+        return payload

@@ -26,6 +26,7 @@ from meshlb.model import WEIGHT_MAX, BackendName, BackendState, NodeName, PoolNa
 from meshlb.records import dataclass
 from meshlb.store.disk_queue import DiskQueue
 from meshlb.store.files import NO_CLUSTER, ClusterFile
+from meshlb.wire.codec import encode_message
 from meshlb.wire.limits import MESSAGES_PER_FRAME_MAX
 from meshlb.wire.messages import BackendOverride, Override, Payload, SettingOverride
 from meshlb.wire.seal import ClusterLabel
@@ -294,6 +295,9 @@ class Overrides:
 
     def _add_own(self, overrides: Sequence[Override]) -> None:
         """Store overrides of this node's operator, either all of them or none."""
+        # An override that cannot be encoded would keep all others from being saved.
+        for override in overrides:
+            encode_message(override)
         previous_entries = dict(self._entries)
         inserted = self._insert(overrides, is_in_use=True)
         to_evict = self._targets_to_evict(inserted.keys() - previous_entries.keys())

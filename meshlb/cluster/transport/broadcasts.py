@@ -30,14 +30,13 @@ import structlog
 import trio
 
 from meshlb.cluster.transport.link import Link
+from meshlb.cluster.transport.unsendable import encode_or_report
 from meshlb.errors import WireError
 from meshlb.logs.bugs import report_bug
 from meshlb.model import BootId, NodeName
 from meshlb.net import own_time
 from meshlb.net.containment import call_each
 from meshlb.records import dataclass
-from meshlb.wire.codec import encode_message
-from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, BroadcastAck, Message, TopicName
 from meshlb.wire.topics import Topic
 
@@ -221,13 +220,11 @@ class Broadcasts:
                 returns whether to stop waiting for them.
             extra_s: called after the wait with the members that are still silent; returns how much
                 longer to wait for them.
-        """
-        payload = topic.pack(content)
-        if len(payload) > PAYLOAD_BYTES_MAX:
-            raise ValueError(
-                f"a payload may have at most {PAYLOAD_BYTES_MAX} bytes, found {len(payload)}"
-            )
 
+        Raises:
+            UnsendableError: the message is too large, and nobody has got it.
+        """
+        payload = topic.pack_checked(content)
         async with self._in_flight_limit:
             self._last_number += 1
             message = Broadcast(self._last_number, topic.name, payload)
@@ -386,7 +383,9 @@ class BestEffortBroadcasts:
         """Send a message to those of `to` whose link has space now, and return the others."""
         if not to or self._is_refused(topic):
             return tuple(to)
-        encoded = encode_message(Broadcast(BEST_EFFORT_NUMBER, topic.name, topic.pack(item)))
+        encoded = encode_or_report(Broadcast(BEST_EFFORT_NUMBER, topic.name, topic.pack(item)))
+        if encoded is None:
+            return ()  # Another offer would fail too.
         defer = self._batched.get(topic.name)
         sent_to = []
         for link in self._links():
@@ -414,10 +413,11 @@ class BestEffortBroadcasts:
         """
         if self._is_refused(topic):
             return
-        encoded = [
-            encode_message(Broadcast(BEST_EFFORT_NUMBER, topic.name, topic.pack(item)))
-            for item in items
-        ]
+        encoded = []
+        for item in items:
+            message = Broadcast(BEST_EFFORT_NUMBER, topic.name, topic.pack(item))
+            if encoded_item := encode_or_report(message):
+                encoded.append(encoded_item)
         defer = self._batched.get(topic.name)
         for link in self._links():
             if to is not None and to != link.name:

@@ -31,6 +31,7 @@ import structlog
 import trio
 
 from meshlb.bounded import keep_newest
+from meshlb.cluster.transport.unsendable import encode_or_report
 from meshlb.core.membership.majority import FIRST_LEASE_SEQ
 from meshlb.counters import MeshCounters
 from meshlb.errors import ListenError, WireError
@@ -38,7 +39,7 @@ from meshlb.logs.bugs import report_bug
 from meshlb.model import Address, BootId, NodeName
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import bind_tcp, bind_udp
-from meshlb.wire.codec import decode, encode, encode_message, join
+from meshlb.wire.codec import decode, encode, join
 from meshlb.wire.limits import DATAGRAM_BYTES_MAX, DATAGRAM_PLAIN_BYTES_MAX, REPLAY_SENDERS_MAX
 from meshlb.wire.messages import DATAGRAM_MESSAGES, Ack, Challenge, ChallengeAnswer, Message, Ping
 from meshlb.wire.seal import DatagramError, DatagramOpener, DatagramSealer, Keyring, OpenedDatagram
@@ -113,7 +114,7 @@ class DatagramPort:
         """Send `messages`, in as many datagrams as they need."""
         batch: list[bytes] = []
         free_bytes = DATAGRAM_PLAIN_BYTES_MAX - _ARRAY_HEADER_BYTES_MAX
-        for encoded in map(encode_message, messages):
+        for encoded in filter(None, map(encode_or_report, messages)):
             if batch and len(encoded) > free_bytes:
                 self._send_batch(to, batch)
                 batch = []

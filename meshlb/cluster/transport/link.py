@@ -18,6 +18,7 @@ from typing import Final, Literal
 
 import trio
 
+from meshlb.cluster.transport.unsendable import encode_or_report
 from meshlb.core.clock.ticks import TICK_S, next_tick
 from meshlb.errors import SealError, WireError
 from meshlb.model import Address, NodeName
@@ -26,16 +27,16 @@ from meshlb.net.deadlines import GRACE_S, LATE_S
 from meshlb.net.reactor import READ, WRITE, Reactor
 from meshlb.net.sockets.tcp import write_some
 from meshlb.net.tls.between_nodes import MemberStream, MutualTls, TlsStream
-from meshlb.wire.codec import decode, encode_message, join
+from meshlb.wire.codec import decode, join
 from meshlb.wire.handshake import Identity, SecureStream
 from meshlb.wire.limits import FRAME_PLAIN_BYTES_MAX, MESSAGES_PER_FRAME_MAX
 from meshlb.wire.messages import STREAM_MESSAGES, Message
 
-OUTBOX_BYTES_MAX: Final = 16 * 1024 * 1024
+OUTBOX_BYTES_MAX: Final = 256 * 1024 * 1024
 """The limit for bytes queued for a peer. Beyond it the link closes, and the peer reconnects.
 
-It allows for twice the contents of a full replication log, and for a transfer of the stick table in
-addition.
+It allows for the values that Redis clients may write at once (`UNSENT_BYTES_MAX`), and for their
+repetition while the peer is busy. A peer that reads nothing reaches `SEND_TIMEOUT_S` instead.
 """
 
 OUTBOX_LOW_WATER_BYTES: Final = 512 * 1024
@@ -148,8 +149,10 @@ class Link:
         """Queue those of `messages` that the peer understands, until `flush`."""
         try:
             for message in messages:
-                if type(message) in self._supported_types:
-                    self.enqueue(encode_message(message))
+                if type(message) in self._supported_types and (
+                    encoded := encode_or_report(message)
+                ):
+                    self.enqueue(encoded)
         except Exception:  # A stream must not go on without one of its messages.
             abort_after_bug(self)
 

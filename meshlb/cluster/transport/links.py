@@ -41,6 +41,7 @@ from meshlb.cluster.transport.link_handshake import (
     Handshaker,
     StreamAndOutcome,
 )
+from meshlb.cluster.transport.unsendable import encode_or_report
 from meshlb.core.membership.members import MEMBERS_LIVE_MAX
 from meshlb.counters import MeshCounters
 from meshlb.errors import WireError
@@ -54,7 +55,6 @@ from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import NO_SUCH_ADDRESS, can_bind
 from meshlb.net.tls.between_nodes import MemberStream, MutualTls
 from meshlb.records import dataclass
-from meshlb.wire.codec import encode_message
 from meshlb.wire.handshake import (
     EPHEMERAL_KEY_BYTES,
     Identity,
@@ -554,16 +554,27 @@ class LinkStreams:
             return
         if (cached := self._encoded.get(id(message))) is None:
             try:
-                cached = self._encoded[id(message)] = encode_message(message), message
+                encoded = encode_or_report(message)
             except Exception:
                 abort_after_bug(link)
                 return
+            if encoded is None:
+                return
+            cached = self._encoded[id(message)] = encoded, message
         self._buffered.setdefault(link, []).append(cached[0])
 
     def accepts_more(self, peer: NodeName) -> bool:
         """Return whether the link to `peer` has space for bulk messages, which can wait."""
         link = None if self.links is None else self.links.to(peer)
         return link is not None and link.has_outbox_space
+
+    def unsent_bytes(self) -> int | None:
+        """Return how much waits in the fullest outbox but one; None if there is no link.
+
+        The fullest is left out unless it is the only one, so that one slow peer limits nothing.
+        """
+        links = () if self.links is None else self.links.all()
+        return min(sorted(link.outbox_bytes for link in links)[-2:], default=None)
 
     def peers(self) -> Collection[NodeName]:
         """Return all members to which there is a link."""

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from meshlb.cluster.values.replicated_values import CHANGES_WAITING_MAX
+from meshlb.cluster.values.write_budget import UNSENT_BYTES_MAX
 from meshlb.core.consensus.proposer import ATTEMPTS_MAX as ACTIVE_KEYS_MAX
 from meshlb.core.consensus.proposer import WAITING_PER_KEY_MAX
 from meshlb.core.consensus.value import VALUE_BYTES_MAX
@@ -90,6 +91,11 @@ _ROWS: Final = {
         "it is refused, because other clients keep changing its keys",
     ),
     RedisLimit.WAITING_COMMANDS: ("waiting Redis commands", CHANGES_WAITING_MAX, _RETRY),
+    RedisLimit.UNSENT_VALUES: (
+        "bytes of Redis values that wait to be sent to other nodes",
+        UNSENT_BYTES_MAX,
+        "further large writes are refused, and may be repeated",
+    ),
     RedisLimit.ACTIVE_KEYS: ("Redis keys in use at a time", ACTIVE_KEYS_MAX, _RETRY),
     RedisLimit.WAITING_PER_KEY: (
         "Redis commands that wait for one key",

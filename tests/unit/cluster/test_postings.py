@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import cast
 
+import pytest
+
 from meshlb.cluster.transport.broadcasts import BACKLOG_BYTES_MAX, BestEffortBroadcasts
 from meshlb.cluster.transport.link import OUTBOX_LOW_WATER_BYTES, Link
 from meshlb.model import NodeName
@@ -150,3 +152,13 @@ def test_a_batch_leaves_room_in_a_stream_that_is_read_and_is_limited_in_one_that
         assert c.has_outbox_space
     assert postings.missed
     assert sum(map(len, b.queued)) < OUTBOX_LOW_WATER_BYTES + 2 * PAYLOAD_BYTES_MAX
+
+
+@pytest.mark.plants_bug
+def test_a_posting_that_is_too_large_is_dropped_alone_and_not_offered_again() -> None:
+    b = SlowLink(B)
+    postings = PostingMember(b).postings
+    too_large = Payload(bytes(PAYLOAD_BYTES_MAX + 1))
+    postings.post(NEWS, Payload(b"1"), too_large, Payload(b"2"))
+    assert not postings.offer(NEWS, too_large, [B])
+    assert b.heard() == [b"1", b"2"]

@@ -1,5 +1,7 @@
 """What a turn says, on its way to the links."""
 
+import pytest
+
 from meshlb.cluster.transport.links import LinkStreams
 from meshlb.model import NodeName
 from meshlb.wire.codec import encode_message
@@ -14,6 +16,7 @@ class Link:
     def __init__(self) -> None:
         self.queued: list[bytes] = []
         self.left: list[bytes] = []
+        self.outbox_bytes = 0
 
     def supports(self, kind: type) -> bool:
         return kind is ViewMarker
@@ -35,6 +38,9 @@ class Links:
 
     def to(self, name: NodeName) -> Link | None:
         return self.by_name.get(name)
+
+    def all(self) -> list[Link]:
+        return list(self.by_name.values())
 
 
 def streams(links: Links) -> LinkStreams:
@@ -80,3 +86,23 @@ def test_messages_for_unknown_peers_or_unsupported_by_the_peer_are_dropped() -> 
     said.send(B, PullRequest(1))
     said.flush()
     assert not said.accepts_more(NodeName("stranger"))
+
+
+@pytest.mark.plants_bug
+def test_a_message_beyond_the_limits_is_dropped_and_the_others_are_sent() -> None:
+    links = Links()
+    said = streams(links)
+    said.send(B, ViewMarker(2**64))
+    said.send(B, ViewMarker(1))
+    said.flush()
+    assert links.by_name[B].left == [encode_message(ViewMarker(1))]
+
+
+def test_one_slow_peer_does_not_count_as_a_backlog_unless_it_is_the_only_one() -> None:
+    links = Links()
+    links.by_name[B].outbox_bytes = 900
+    links.by_name[C].outbox_bytes = 5
+    assert streams(links).unsent_bytes() == 5
+    del links.by_name[C]
+    assert streams(links).unsent_bytes() == 900
+    assert LinkStreams().unsent_bytes() is None

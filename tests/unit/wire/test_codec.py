@@ -1,7 +1,7 @@
 import msgpack
 import pytest
 
-from meshlb.errors import WireError
+from meshlb.errors import UnsendableError, WireError
 from meshlb.model import Address, BackendName, BootId, KeySource, NodeName, PoolName, SessionKey
 from meshlb.wire.codec import decode, decode_large, encode
 from meshlb.wire.limits import (
@@ -28,6 +28,7 @@ from meshlb.wire.messages import (
     Rank,
     Verdict,
 )
+from meshlb.wire.values import PackedBallot, RecordsPull
 
 NAME = "n" * 63
 LONGEST_PIN = PinRecord(
@@ -96,8 +97,8 @@ def test_a_ping_and_several_member_updates_fit_a_datagram() -> None:
 
 
 def test_a_message_larger_than_a_frame_is_not_sent() -> None:
-    with pytest.raises(WireError, match="does not fit into a frame"):
-        encode([Delta(BootId(1), 0, 1, (LONGEST_PIN,) * 2_000)])
+    with pytest.raises(UnsendableError, match="does not fit into a frame"):
+        encode([RecordsPull(1, 1, None, None, (), (PackedBallot(bytes(500)),) * 600)])
 
 
 def test_too_many_items_are_refused() -> None:

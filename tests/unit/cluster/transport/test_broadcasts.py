@@ -11,6 +11,7 @@ from structlog.testing import capture_logs
 from meshlb.cluster.backends.override_gossip import OverrideGossip
 from meshlb.cluster.backends.overrides import Overrides
 from meshlb.cluster.transport.broadcasts import HANDLED_MAX, IN_FLIGHT_MAX, Broadcasts, Receipt
+from meshlb.errors import UnsendableError
 from meshlb.model import BackendState, BootId, NodeName
 from meshlb.store.files import NO_CLUSTER, overrides_file
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
@@ -157,7 +158,7 @@ async def test_only_so_many_are_under_way_and_the_others_wait_their_turn(
 
 
 async def test_a_payload_that_is_too_long_is_refused() -> None:
-    with pytest.raises(ValueError, match="at most 16384 bytes"):
+    with pytest.raises(UnsendableError, match="at most 16,384 bytes"):
         await Broadcaster().broadcasts.broadcast(NEWS, Payload(bytes(PAYLOAD_BYTES_MAX + 1)))
 
 

@@ -11,6 +11,7 @@ import trio
 import trio.testing
 
 from meshlb.cluster.transport.link import KEEPALIVE_S, OUTBOX_BYTES_MAX, RECEIVE_TIMEOUT_S, Link
+from meshlb.logs.bugs import bugs
 from meshlb.model import Address, BootId, KeyId, NodeName
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import write_some
@@ -19,9 +20,9 @@ from meshlb.net.tls.between_nodes import MemberStream, MutualTls, TlsStream
 from meshlb.wire.codec import decode, encode, encode_message
 from meshlb.wire.handshake import Identity, SecureStream
 from meshlb.wire.limits import MESSAGES_PER_FRAME_MAX
-from meshlb.wire.messages import Ack, Message, Nack, Ping
+from meshlb.wire.messages import Ack, Delta, Message, Nack, Ping
 from meshlb.wire.seal import FrameOpener, FrameSealer
-from meshlb.wire.values import Lease
+from meshlb.wire.values import Lease, LeaseEnd, ValueKey
 from meshlb.wire.versions import ALL_FEATURES, VERSION_MAX, Dialect
 from tests.fakes.certificates import Authority
 from tests.tasks import running_tasks
@@ -394,3 +395,20 @@ async def test_a_batch_overtakes_nothing_and_is_cut_into_frames_if_too_large(kin
                 for plain in rig.opener.receive(bytes(await rig.stream.receive_some(READ_BYTES))):
                     got += plain[len(plain) % len(CHUNK) :]  # without the header of the array
         assert got == b"".join(sent)
+
+
+@pytest.mark.plants_bug
+async def test_a_message_beyond_the_limits_is_left_out_and_the_link_stays() -> None:
+    async with linked(None) as rig:
+        rig.link.send(Ack(1), LeaseEnd(ValueKey(bytes(500))), Ack(2))
+        rig.link.flush()
+        assert await rig.frame() == (Ack(1), Ack(2))
+        assert rig.link.is_open
+    assert [bug.error for bug in bugs.all()] == ["UnsendableError"]
+
+
+@pytest.mark.plants_bug
+async def test_a_link_does_not_go_on_without_a_message_of_pins() -> None:
+    async with linked(None) as rig:
+        rig.link.send(Delta(BootId(1), -1, 0, ()))
+        assert rig.link.close_reason == "broken"
