@@ -417,6 +417,13 @@ class ReactorStream:
     def unpark(self) -> None:
         """Undo `park`, as this process keeps the connection."""
 
+    def cut_and_linger(self) -> None:
+        """Like `cut`, but stay open for a while if the peer has a last response to receive.
+
+        Bytes that arrive at a closed socket cause a reset, which can destroy that response.
+        """
+        self.cut()
+
     def cut(self) -> None:
         """Close now, because the node is stopping; anything that is in progress fails."""
         self.abort()

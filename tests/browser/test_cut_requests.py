@@ -4,12 +4,9 @@ The listener stays open after the cut, as the next holder of the address would b
 """
 
 import subprocess
-import threading
-from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -18,56 +15,17 @@ import trio
 from meshlb.proxy.data_plane.address_draining import cut_addresses
 from tests.browser.chromium import Browser
 from tests.fakes.certificates import Authority, Files
+from tests.fakes.slow_shop import Shop, open_shop
 from tests.peers.harness.backends import require
 from tests.runtime.proxy.rig import Rig, eventually, running
 from tests.runtime.proxy.tls import pair
 
 
-class Shop(ThreadingHTTPServer):
-    """A backend that counts requests, and leaves the first for each `/slow…` unanswered."""
-
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), ShopHandler)
-        self.seen = Counter[str]()
-        self.is_over = threading.Event()
-
-
-class ShopHandler(BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-    server: Shop
-
-    def do_GET(self) -> None:
-        self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        self.server.seen[self.path] += 1
-        if self.path.startswith("/slow") and self.server.seen[self.path] == 1:
-            self.server.is_over.wait()
-            return
-        body = b"retry: 10\ndata: back\n\n"
-        self.send_response_only(200)
-        self.send_header(
-            "Content-Type", "text/event-stream" if "feed" in self.path else "text/html"
-        )
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def do_POST(self) -> None:
-        self.do_GET()
-
-    def do_PATCH(self) -> None:
-        self.do_GET()
-
-
 @asynccontextmanager
 async def shop_behind(folder: Path, listener: str = "") -> AsyncIterator[tuple[Rig, Shop]]:
-    with Shop() as shop:
-        threading.Thread(target=shop.serve_forever, args=(0.05,), daemon=True).start()
-        try:
-            async with running(folder, {"s1": shop.server_port}, listener=listener) as rig:
-                yield rig, shop
-        finally:
-            shop.is_over.set()
-            shop.shutdown()
+    with open_shop() as shop:
+        async with running(folder, {"s1": shop.server_port}, listener=listener) as rig:
+            yield rig, shop
 
 
 async def cut_during(rig: Rig, shop: Shop, path: str, ask: Callable[[], object]) -> object:
@@ -110,10 +68,10 @@ async def test_curl_with_retry_sends_a_cut_post_once(tmp_path, certificate, prot
     scheme, listener = listener_for(protocol, certificate)
     async with shop_behind(tmp_path, listener) as (rig, shop):
         url = f"{scheme}://127.0.0.1:{rig.address.port}/slow"
-        ask = partial(curl, tmp_path, ["--retry", "3", "--data", "pay", *fields, url])
+        ask = partial(curl, tmp_path, ["--fail", "--retry", "3", "--data", "pay", *fields, url])
         (said,) = await cut_during(rig, shop, "/slow", ask)
         assert shop.seen["/slow"] == 1
-        assert said in ("000 1", "100 1")
+        assert said == "520 1"
 
 
 @pytest.mark.parametrize("protocol", ["http", "https", "h2"])
@@ -129,7 +87,7 @@ async def test_libcurl_sends_it_once_on_a_reused_connection(
         )
         said = await cut_during(rig, shop, "/slow", ask)
         assert shop.seen["/slow"] == 1
-        assert said == ["200 1", "000 0" if protocol == "h2" else "502 0"]
+        assert said == ["200 1", "520 0"]
 
 
 FETCH = """fetch("%s", { method: "%s", body: "pay" }).then(it => it.status, () => "failed")"""
@@ -148,7 +106,7 @@ async def test_chromium_sends_a_cut_post_once_and_opens_its_event_stream_again(
     tmp_path, certificate, protocol
 ):
     scheme, listener = listener_for(protocol, certificate)
-    in_thread, failure = trio.to_thread.run_sync, "failed" if protocol == "h2" else 502
+    in_thread = trio.to_thread.run_sync
     with Browser(tmp_path, believed=[certificate]) as browser:
         async with shop_behind(tmp_path, listener) as (rig, shop):
             with browser.open(f"{scheme}://localhost:{rig.address.port}/") as page:
@@ -159,13 +117,13 @@ async def test_chromium_sends_a_cut_post_once_and_opens_its_event_stream_again(
                     await in_thread(page.evaluate, FETCH % ("/cart", "POST"))
                     path = f"/slow-{method}"
                     ask = partial(page.evaluate, FETCH % (path, method))
-                    assert await cut_during(rig, shop, path, ask) == failure
+                    assert await cut_during(rig, shop, path, ask) == 520
                     assert shop.seen[path] == 1, "on a connection that was open before"
 
                 await in_thread(page.evaluate, PRECONNECT)
                 await eventually(lambda: bool(rig.downstreams))
                 ask = partial(page.evaluate, FETCH % ("/slow-first", "POST"))
-                assert await cut_during(rig, shop, "/slow-first", ask) == failure
+                assert await cut_during(rig, shop, "/slow-first", ask) == 520
                 assert shop.seen["/slow-first"] == 1, "on a connection that was opened in advance"
 
                 ask = partial(page.evaluate, LISTEN)

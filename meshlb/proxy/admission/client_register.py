@@ -34,8 +34,23 @@ from meshlb.upstream.backend import Backend
 _AbortableT = TypeVar("_AbortableT", bound=Abortable)
 _Item = TypeVar("_Item")
 
+CUT_LINGER_S: Final = 0.2
+"""How long the clients of cut requests may take to read their responses, if the process or their
+address is about to leave. It is short because new clients wait for that address meanwhile."""
+
+CUT_LINGER_POLL_S: Final = 0.01
+"""How often to check whether those clients have disconnected."""
+
 FILTER_BATCH_MAX: Final = 128
 """How many clients are examined before other tasks may run: a few milliseconds at most."""
+
+
+async def wait_until_closed(connections: Iterable[ReactorStream], *, timeout_s: float) -> None:
+    """Wait until these lingering connections have closed, or for `timeout_s`."""
+    with trio.move_on_after(timeout_s):
+        for connection in connections:
+            while not connection.closed:  # noqa: ASYNC110 - a connection has no event for it
+                await trio.sleep(CUT_LINGER_POLL_S)
 
 
 async def filter_in_batches(
@@ -481,13 +496,23 @@ class ClientRegister:
             await listener.wait_empty()
         await self.tunnels.wait_empty()
 
-    async def cut_in_batches(self) -> None:
-        """Like `cut`, but in batches, so that the node still answers peers and the admin API."""
-        clients: list[Client | Tunnel] = [
-            client for listener in self._clients_by_listener() for client in listener
-        ]
-        clients += self.tunnels
-        await self.for_each_in_batches(clients, lambda client: client.cut())
+    async def cut_in_batches(self, *, linger_s: float) -> None:
+        """Cut all clients in batches, so that the node still answers peers and the admin API.
+
+        Then wait up to `linger_s` for the connections that linger. `cut` closes those that remain.
+        """
+        connections: list[ReactorStream] = []
+        others: list[Client | Tunnel] = []
+        for listener in self._clients_by_listener():
+            for client in listener:
+                if isinstance(client, ReactorStream):
+                    connections.append(client)
+                else:
+                    others.append(client)
+        others += self.tunnels
+        await self.for_each_in_batches(connections, lambda client: client.cut_and_linger())
+        await self.for_each_in_batches(others, lambda client: client.cut())
+        await wait_until_closed(connections, timeout_s=linger_s)
 
     def cut(self) -> None:
         """End every connection, flow and tunnel."""

@@ -23,7 +23,11 @@ import trio
 
 from meshlb.net.containment import run_once
 from meshlb.net.stream import ADDRESS_MOVE_IDLE_S, ReactorStream
-from meshlb.proxy.admission.client_register import filter_in_batches
+from meshlb.proxy.admission.client_register import (
+    CUT_LINGER_S,
+    filter_in_batches,
+    wait_until_closed,
+)
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.listeners.listener import StreamListener
 from meshlb.tunnel.tunnel import Tunnel
@@ -130,6 +134,7 @@ async def cut_addresses(
     """End all connections to these IP addresses, and their connections to backends.
 
     A reset discards unsent bytes, so clients get up to `delivery_timeout_s` to take those first.
+    A client whose request is answered by the cut then gets `CUT_LINGER_S` to read that response.
     """
     clients = plane.clients
     with trio.move_on_after(delivery_timeout_s):
@@ -147,9 +152,14 @@ async def cut_addresses(
     # Tunnels come first, or one in an HTTP/2 stream would pass on an orderly close. With
     # `cut_client_first`, the backend still gets all that has arrived from the client.
     await clients.for_each_in_batches(await clients.tunnels_at(local_ips), Tunnel.cut_client_first)
-    await clients.for_each_in_batches(await clients.connections_at(local_ips), _cut_connection)
+    connections = await clients.connections_at(local_ips)
+    await clients.for_each_in_batches(connections, _cut_connection)
     # Some connections may have become tunnels meanwhile.
     await clients.for_each_in_batches(await clients.tunnels_at(local_ips), Tunnel.cut_client_first)
+
+    await wait_until_closed(connections, timeout_s=CUT_LINGER_S)
+    lingering = await filter_in_batches(connections, lambda each: not each.closed)
+    await clients.for_each_in_batches(lingering, lambda each: each.cut())
 
 
 def _cut_connection(client: ReactorStream) -> None:
@@ -157,7 +167,7 @@ def _cut_connection(client: ReactorStream) -> None:
         # A FIN would queue behind the undelivered bytes until the address has left.
         if client.undelivered_bytes:
             client.reset_on_close()
-        client.cut()
+        client.cut_and_linger()
 
 
 async def count_flows(plane: DataPlane) -> Counter[str]:

@@ -47,7 +47,7 @@ from meshlb.model import Address, BackendName, PoolName, StreamAction
 from meshlb.net.containment import Contained, call_until_done, keep_running, run_once
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
-from meshlb.proxy.admission.client_register import ClientRegister, ListenerClients
+from meshlb.proxy.admission.client_register import CUT_LINGER_S, ClientRegister, ListenerClients
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferLimits, check_directory
 from meshlb.proxy.context.pins_during_upgrade import PinsDuringUpgrade
 from meshlb.proxy.data_plane.access_review import AccessReview
@@ -87,6 +87,12 @@ from meshlb.upstream.session_meter import SampleQueue
 
 LAST_REQUEST_FRACTION_MAX = 0.3
 """The largest fraction of a drain's time-out in which idle clients may send one more request."""
+
+CUT_LINGER_FRACTION_MAX = 0.05
+"""The largest fraction by which lingering connections extend a drain's time-out.
+
+A worker is killed if it takes a tenth longer than that time-out.
+"""
 
 THREAD_SWITCH_INTERVAL_S = 0.0005
 """Python's thread switch interval: how long a thread may keep the event loop waiting for the GIL.
@@ -810,7 +816,8 @@ class DataPlane:
                 tunnels=len(self.tunnels),
             )
             self._stop_accepting()
-            await self.clients.cut_in_batches()
+            linger_s = min(CUT_LINGER_S, timeout_s * CUT_LINGER_FRACTION_MAX)
+            await self.clients.cut_in_batches(linger_s=linger_s)
         self._disconnect_all()
 
     def _stop_accepting(self) -> None:

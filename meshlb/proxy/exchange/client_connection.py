@@ -133,8 +133,8 @@ class ClientConnection(Protocol):
     def abort(self) -> None:
         """Reset the connection, so that the client sees a broken transfer and not its end."""
 
-    def cut(self) -> None:
-        """End the request immediately, in the way that least invites an unsafe retry."""
+    def cut_and_linger(self) -> None:
+        """End the request immediately. If it gets a response, let the client receive that."""
 
     def close(self) -> None:
         """Close the connection immediately."""

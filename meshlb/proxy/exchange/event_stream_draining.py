@@ -59,6 +59,6 @@ def _end_if_leaving(
     if not ((stream_backend is backend or is_replaced) and is_leaving(key, exchange)):
         return
     if cuts:
-        exchange.connection.cut()
+        exchange.connection.cut_and_linger()
     else:
         upstream.end_event_stream()

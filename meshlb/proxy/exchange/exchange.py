@@ -72,7 +72,7 @@ from meshlb.core.affinity.issued_session_ids import may_ask_for_id, may_carry_id
 from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead
-from meshlb.core.protocols.http.response import ResponseHead
+from meshlb.core.protocols.http.response import CUT_STATUS, ResponseHead
 from meshlb.core.protocols.http.searchable_codings import accepting_searchable_codings
 from meshlb.core.protocols.http.websocket import agreed_protocols
 from meshlb.errors import Cause, DownstreamError, LockedOutError, UpstreamError
@@ -1020,6 +1020,11 @@ class Exchange(ResponseReceiver):
 
     # In any phase: the request ends early
 
+    @property
+    def _is_unsafe_to_repeat(self) -> bool:
+        """Whether the request is not idempotent, and a backend may have carried it out."""
+        return self.state.may_have_been_processed and self.method not in REPEATABLE_METHODS
+
     def refuse(self, status: int, *, failed: Backend | None = None, location: bytes = b"") -> None:
         """Answer in place of a backend, usually with an error, and end the connection.
 
@@ -1029,8 +1034,7 @@ class Exchange(ResponseReceiver):
             failed: the backend at fault.
             location: the URL to which the client is redirected.
         """
-        is_idempotent = self.method in REPEATABLE_METHODS
-        if status == 503 and self.state.may_have_been_processed and not is_idempotent:
+        if status == 503 and self._is_unsafe_to_repeat:
             status = 502  # A 503 tells the client that it can safely send the request again.
         retry_after_s = RETRY_AFTER_S if status == 503 else None
         own_response = LocalResponse(
@@ -1061,16 +1065,34 @@ class Exchange(ResponseReceiver):
                 self.state.enter(IDLE)
             self.refuse(status, location=location)
 
-    def abandon_request(self) -> None:
-        """Drop the backend of a request that has no response yet, because the node ends it.
+    def cut_unanswered(self, *, resets_unseen: bool) -> None:
+        """Cut a request that has no response yet, in the way that least invites an unsafe retry.
 
-        The caller then answers or resets the client, and finishes the request.
+        If a backend may have seen the request, it is logged and counted with 502. Its client gets
+        `CUT_STATUS`, or a reset if the request is idempotent. Any other request gets 503.
+
+        Args:
+            resets_unseen: send a reset in place of that 503.
         """
+        state = self.state
         self.drop_upstream()
-        self.state.outcome = Reason.NODE_STOPPED
-        if self.state.may_have_been_processed:
-            self.state.note_early_end(Cause.ABORTED)
-            self.state.message = "the node cut the request, which a backend may have carried out"
+        state.outcome = Reason.NODE_STOPPED
+        is_seen = state.may_have_been_processed
+        if is_seen:
+            state.note_early_end(Cause.ABORTED)
+            state.message = "the node cut the request, which a backend may have carried out"
+
+        if self._is_unsafe_to_repeat:
+            own_response = LocalResponse(502, keep_alive=False, sent_status=CUT_STATUS)
+            send_own_response(self.context, self.connection, state, own_response)
+        elif is_seen or resets_unseen:
+            # A browser reopens its event stream after a reset, but not after an error status.
+            reporting.finish_without_body(state, 502 if is_seen else 503)
+            self.connection.abort()
+        else:
+            self.refuse(503)
+        # The connection may linger, but a task that waits for a backend must not send the request.
+        self.close()
 
     def is_response_in_progress(self) -> bool:
         """Return whether a backend's response has begun and is not complete."""
@@ -1125,7 +1147,7 @@ class Exchange(ResponseReceiver):
         self.connection.abort()
 
     def close(self) -> None:
-        """Release everything that the exchange holds, because the client's connection has ended."""
+        """Release everything that the exchange holds, because it will serve no more requests."""
         self.closed = True
         self.state.dispatch = None  # It refers to the state, which would be a reference cycle.
         try:

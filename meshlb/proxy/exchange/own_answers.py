@@ -34,7 +34,9 @@ def send_own_response(
     rendered = render(close=False) if context.recorder.needs_own_response_size else b""
     reporting.finish_without_body(state, status, failed=failed, rendered=rendered)
     connection.write_own_response(
-        status, render, keep_alive=own_response.keep_alive and state.phase is IDLE
+        own_response.sent_status or status,
+        render,
+        keep_alive=own_response.keep_alive and state.phase is IDLE,
     )
 
 

@@ -48,7 +48,7 @@ from typing import Final
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.protocols.http.fields import find_head_end
 from meshlb.core.protocols.http.framing import CHUNKED, CLOSE, NONE, BodyError, ChunkedReader
-from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead, without_expectation
+from meshlb.core.protocols.http.request import RequestHead, without_expectation
 from meshlb.core.protocols.http.response import CHUNKED_LINE, CONTINUE, ResponseHead
 from meshlb.core.protocols.http.soap import CONTINUE_RESPONSE
 from meshlb.core.protocols.http2.translation import PREFACE_HEAD
@@ -920,11 +920,11 @@ class Http1Connection(ReactorStream, ClientConnection):
             if has_request and (
                 access_policy is self._context.gate.access_policy or not may_become_tunnel
             ):
-                Farewell(self._reactor, self.cut)  # This calls `cut` after a grace period.
+                Farewell(self._reactor, self.cut_and_linger)  # It is called after a grace period.
             else:
                 self.close()
         elif has_request:
-            access_policy.review_request(credentials, self.exchange.state, self.cut)
+            access_policy.review_request(credentials, self.exchange.state, self.cut_and_linger)
             # A stream of a shared session is also ended if its route now leads to another pool.
             if self.exchange.is_in_room:
                 end_if_rerouted(self.exchange, access_policy.pools_for(credentials))
@@ -989,45 +989,25 @@ class Http1Connection(ReactorStream, ClientConnection):
         ):
             self.close()
 
-    def cut(self) -> None:
-        """End at once, as when the node stops. An unfinished response must not look complete."""
+    def cut_and_linger(self) -> None:
+        """End at once, but linger if that answers a request.
+
+        An unfinished response must not look complete, so it ends with a reset.
+        """
         self._leave_fast_path()
         if self.closed:
             return
         if self.backlog or (self._has_exchange and self.exchange.is_response_in_progress()):
             self.abort()
         elif self.phase is EXCHANGE:
-            self._end_without_response()
-        self.close()
-
-    def _end_without_response(self) -> None:
-        """End a request that has no response yet, in the way that least invites an unsafe retry.
-
-        If no backend can have processed it, the client gets 503. Otherwise it gets a reset, or 502
-        if it would repeat the request after a reset.
-        """
-        exchange = self.exchange
-        exchange.abandon_request()
-        if not exchange.state.may_have_been_processed:
-            exchange.refuse(503)
-        elif self._would_repeat_unsafely():
-            exchange.refuse(502)
+            self.exchange.cut_unanswered(resets_unseen=False)
         else:
-            # A reset is better here: after a 502 or 503, `curl --retry` sends even a POST again,
-            # and a browser does not reopen its event stream. The 502 is only logged and counted.
-            reporting.finish_without_body(exchange.state, 502)
-            self.abort()
+            self.close()
 
-    def _would_repeat_unsafely(self) -> bool:
-        """Return whether a reset would make the client repeat a request that is not idempotent.
-
-        Chromium and libcurl take a reset on a reused connection for an idle time-out. Chromium does
-        so on a connection that it has opened in advance, too; browsers send `Origin` with a POST.
-        """
-        request = self.exchange.state.request
-        if request is None or request.method in REPEATABLE_METHODS:
-            return False
-        return not self._is_unused or request.field(b"origin") is not None
+    def cut(self) -> None:
+        """End at once, as when the node stops."""
+        self.cut_and_linger()
+        self.close()
 
     def close(self) -> None:
         """Close the connection immediately."""

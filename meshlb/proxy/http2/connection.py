@@ -543,7 +543,7 @@ class Http2Connection(ReactorStream):
         self.write_soon()
         for stream in self.streams:
             stream.reset_if_tunnel()
-        Farewell(self._reactor, self.cut)  # This calls `cut` after a grace period.
+        Farewell(self._reactor, self.cut_and_linger)  # It is called after a grace period.
 
     def credentials(self, state: RequestState | None = None) -> ClientCredentials:
         """Return what the client has presented, with the request in `state`, for access rules."""
@@ -613,13 +613,26 @@ class Http2Connection(ReactorStream):
             self.shutdown_writing()
         self.check_by(self._reactor.now + TICK_S)
 
-    def cut(self) -> None:
-        """End immediately because the node stops. An unfinished response must not look complete."""
-        for stream in self.streams:
-            stream.cut()
+    def cut_and_linger(self) -> None:
+        """End all requests at once, and close; but linger if that has answered any of them.
+
+        An unfinished response must not look complete, so its stream is reset.
+        """
+        streams = self.streams
+        for stream in streams:
+            stream.cut_and_linger()
+        has_answered = not all(stream.closed for stream in streams)
         if not (self.closed or self._is_lingering):
             self.session.send_goaway()
+            if has_answered:
+                self._write()  # This lingers once the client has ended its uploads.
+                return
             self.send(self.session.data_to_send())
+        self.close()
+
+    def cut(self) -> None:
+        """End at once, as when the node stops."""
+        self.cut_and_linger()
         self.close()
 
     def close(self) -> None:

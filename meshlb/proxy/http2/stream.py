@@ -526,8 +526,13 @@ class Http2Stream(RequestStream, ClientConnection):
         elif self._pipe is not None and self._pipe.backlog:
             self._pipe = None  # It closes itself once the tunnel has taken the rest.
             self.close()
-        elif self._pipe is not None or self.exchange.state.phase in DECIDING_PHASES:
-            # A WebSocket's stream is not reused, nor one whose request is still being routed.
+        elif (
+            self._pipe is not None
+            or self.exchange.closed
+            or self.exchange.state.phase in DECIDING_PHASES
+        ):
+            # A WebSocket's stream is not reused, nor one whose request was cut or is still being
+            # routed.
             self.close()
         else:
             self._connection.recycle(self)
@@ -607,7 +612,7 @@ class Http2Stream(RequestStream, ClientConnection):
         state = self.exchange.state
         if self._pipe is None:  # Tunnels are checked separately.
             credentials = self._connection.credentials(state)
-            access_policy.review_request(credentials, state, self.cut)
+            access_policy.review_request(credentials, state, self.cut_and_linger)
             if self.exchange.is_in_room:
                 # Its session is shared with other clients, and may now belong to another pool.
                 end_if_rerouted(self.exchange, access_policy.pools_for(credentials))
@@ -642,21 +647,20 @@ class Http2Stream(RequestStream, ClientConnection):
         self._write_backlog()
         self._reset(ErrorCode.INTERNAL_ERROR)
 
-    def cut(self) -> None:
-        """Reset the stream, because the node stops, drains its backend, or has revoked its access.
+    def cut_and_linger(self) -> None:
+        """End the request, because the node stops, drains its backend, or has revoked its access.
 
-        A request that has no response yet is counted and logged as failed.
+        The stream is reset, unless the exchange answers the request.
         """
         exchange = self.exchange
         # After one of this node's own responses, the request's phase may not say that it is over.
         is_counted = self.closed or self._is_response_queued or exchange.state.is_over
-        if not (is_counted or exchange.is_response_in_progress()):
-            exchange.abandon_request()
-            # The status is 502 if a backend may have processed the request.
-            reporting.finish_without_body(
-                exchange.state, 502 if exchange.state.may_have_been_processed else 503
-            )
-        self.abort()
+        if self._is_response_written and self._pipe is None:
+            self._reset(ErrorCode.NO_ERROR)  # This keeps the response valid (RFC 9113 8.1).
+        elif is_counted or exchange.is_response_in_progress():
+            self.abort()
+        else:
+            exchange.cut_unanswered(resets_unseen=True)
 
     def _reset(self, code: ErrorCode) -> None:
         connection = self._connection

@@ -16,6 +16,8 @@ class LocalResponse:
         keep_alive: further requests may follow on the client's connection.
         limit: the kind of limit that refuses the request, as metrics name it; empty: none does.
         reason: the explanation of that refusal for the log.
+        sent_status: the status that the client gets, if it is not `status`. Logs, metrics and
+            error pages still use `status`.
     """
 
     status: int
@@ -25,3 +27,4 @@ class LocalResponse:
     keep_alive: bool = True
     limit: str = ""
     reason: str = ""
+    sent_status: int | None = None

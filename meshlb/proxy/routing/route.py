@@ -209,7 +209,7 @@ class Route:
 
         return partial(
             build_response,
-            response.status,
+            response.sent_status or response.status,
             at=time.time(),
             retry_after_s=response.retry_after_s,
             location=response.location,

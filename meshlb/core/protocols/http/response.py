@@ -474,6 +474,15 @@ def _unchanged(lines: bytes) -> bytes:
     return lines
 
 
+CUT_STATUS: Final = 520
+"""The status for a request that the proxy has cut, and that its client must not send again.
+
+Java's HttpURLConnection and OkHttp repeat even a POST after a reset, as Chromium and libcurl do on
+a reused connection. `curl --retry` repeats it after a 500, 502, 503 or 504. None of them retries
+520, which is not registered, but is known from Cloudflare as "unknown error".
+"""
+
+
 def build_response(
     status: int,
     *,
@@ -488,7 +497,7 @@ def build_response(
     """Return a complete response, head and body, that the proxy sends on its own behalf.
 
     Args:
-        status: a registered HTTP status: 200 for OPTIONS, otherwise 300 or higher.
+        status: `CUT_STATUS`, or a registered status: 200 for OPTIONS, otherwise 300 or higher.
         at: the time in Unix seconds, for Date (RFC 9110 6.6.1).
         close: whether the connection is closed afterwards.
         retry_after_s: the value of Retry-After, if any.
@@ -497,7 +506,7 @@ def build_response(
         page: the media type and the content of the body; by default, the status as plain text.
         edit: changes the field lines, each with its CRLF, before the framing is added.
     """
-    reason = http.HTTPStatus(status).phrase.encode()
+    reason = b"Unknown Error" if status == CUT_STATUS else http.HTTPStatus(status).phrase.encode()
     media_type, body = page or (b"text/plain", b"%d %b\n" % (status, reason))
     has_body = status != http.HTTPStatus.NO_CONTENT
     lines = [

@@ -24,7 +24,7 @@ async def test_a_tunnel_is_found_by_its_listener(tmp_path):
         assert (clients, [*register.tunnels]) == ([], [as_python_tunnel(found)])
         assert register.of_listener("another") == ([], [])
         assert (len(own), own.total) == (0, 1)
-        await register.cut_in_batches()
+        await register.cut_in_batches(linger_s=0)
         assert own.total == 0
 
 
@@ -33,5 +33,5 @@ async def test_a_flow_is_cut_with_the_others_but_does_not_delay_the_move_of_an_a
         await rig.exchange(rig.client(), "s1")
         assert not await rig.plane.clients.drain_at(["127.0.0.1"])
         assert rig.flows == 1
-        await rig.plane.clients.cut_in_batches()
+        await rig.plane.clients.cut_in_batches(linger_s=0)
         assert rig.flows == 0

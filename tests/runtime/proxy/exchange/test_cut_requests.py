@@ -1,5 +1,6 @@
 """A request that a backend may have seen gets no answer that invites its client to repeat it."""
 
+import math
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -7,21 +8,24 @@ import trio
 
 from meshlb.core.protocols.http2.frames import ErrorCode
 from meshlb.proxy.admission import access_policy
+from meshlb.proxy.data_plane import address_draining, start_reload_drain
 from meshlb.proxy.data_plane.address_draining import cut_addresses
 from tests.runtime.proxy.buffers.bodies import BOTH, LARGE
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import known
 from tests.runtime.proxy.listeners.forward_proxy import ALLOW, Names, forwarding, port_of
 from tests.runtime.proxy.messages import get, head, post
-from tests.runtime.proxy.rig import LOGGED, Rig, eventually, log_lines, scripted
+from tests.runtime.proxy.rig import LOGGED, PATIENCE_S, Rig, eventually, log_lines, scripted
 from tests.runtime.proxy.sticky import BY_HEADER, KEYED
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.upgrade.successor import move, successor_of
 from tests.runtime.proxy.wire import Wire
 
 pytestmark = pytest.mark.usefixtures("either_way")
 
 Cut = Callable[[Rig], Awaitable[None]]
+
+ROUTED = 'http2 = true\nroutes = [{ path = "/", pool = "app" }]'
+BEHIND_PROXY = 'proxy_protocol = true\ntrusted_proxies = ["127.0.0.1"]'
 
 
 async def move_address(rig: Rig) -> None:
@@ -44,18 +48,22 @@ async def expect_reset(client: Wire) -> None:
     assert await client.broken() == b""
 
 
-async def expect_502(client: Wire) -> None:
+async def expect_520(client: Wire) -> None:
     response = await client.message()
-    assert (response.status, response.all("retry-after")) == (502, [])
+    assert (response.status, response.all("retry-after")) == (520, [])
+    assert response["connection"] == b"close"
 
 
 @pytest.mark.parametrize("cut", [move_address, stop])
-@pytest.mark.parametrize("asked", [get(), post(b"pay")], ids=["GET", "POST"])
-async def test_a_first_request_ends_without_a_response_and_is_counted(tmp_path, asked, cut: Cut):
+@pytest.mark.parametrize(
+    ("asked", "expect"), [(get(), expect_reset), (post(b"pay"), expect_520)], ids=["GET", "POST"]
+)
+async def test_a_first_request_is_logged_and_counted_with_502(tmp_path, asked, expect, cut: Cut):
     async with scripted(tmp_path, listener=LOGGED) as rig:
         client, backend = await rig.asked(asked)
         await cut(rig)
-        await expect_reset(client)
+        assert not rig.downstreams
+        await expect(client)
         await backend.gone()
         assert cut_count(rig) == 1
     (line,) = log_lines(tmp_path)
@@ -69,14 +77,13 @@ async def test_on_a_reused_connection_only_an_idempotent_request_is_reset(tmp_pa
         asked = request_with(method, b"Cookie: " + session.cookie)
         await session.client.ask(session.backend, asked)
         await cut(session.rig)
-        await (expect_reset if method in (b"GET", b"PUT") else expect_502)(session.client)
+        await (expect_reset if method in (b"GET", b"PUT") else expect_520)(session.client)
         assert cut_count(session.rig) == 1
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-@pytest.mark.parametrize("is_reused", [False, True])
-async def test_a_connection_that_python_has_never_seen_is_known_as_new_or_reused(
-    tmp_path, site: TlsSite, has_tls, is_reused
+async def test_a_post_gets_520_on_a_connection_that_python_has_never_seen(
+    tmp_path, site: TlsSite, has_tls
 ):
     async with scripted(tmp_path, listener=site.listener * has_tls) as rig:
         first = await (site.client(rig) if has_tls else rig.client())
@@ -84,53 +91,79 @@ async def test_a_connection_that_python_has_never_seen_is_known_as_new_or_reused
         backend = await rig.accept_request()
         await backend.answer(first)
         client = await (site.client(rig) if has_tls else rig.client())
-        if is_reused:
-            await client.ask(backend, get())
-            await backend.answer(client)
         await client.ask(backend, post(b"pay"))
         await move_address(rig)
-        await (expect_502 if is_reused else expect_reset)(client)
+        await expect_520(client)
 
 
-async def test_a_response_of_the_node_itself_makes_a_connection_reused(tmp_path):
-    routes = 'routes = [{ path = "/ping", answer = { status = 200, text = "pong" } }]'
-    async with scripted(tmp_path, listener=routes) as rig:
-        await rig.response_to(get(b"/ping"))
-        client = await rig.client()
-        await client.response_to(get(b"/ping"))
-        await client.say(post(b"pay"))
-        await rig.accept_request()
-        await move_address(rig)
-        await expect_502(client)
-
-
-async def test_an_interim_response_does_not_make_a_connection_reused(rig: Rig):
+async def test_a_post_gets_520_after_an_interim_response(rig: Rig):
     client, backend = await rig.head_forwarded(post(b"pay", b"Expect: 100-continue")[:-3])
     await backend.pass_to(client, head(b"HTTP/1.1 100 Continue"))
     await client.pass_to(backend, b"pay")
     await move_address(rig)
-    await expect_reset(client)
+    await expect_520(client)
 
 
-async def test_a_post_of_a_browser_gets_502_even_on_a_new_connection(rig: Rig):
-    client, _ = await rig.asked(post(b"pay", b"Origin: http://shop.example"))
-    await move_address(rig)
-    await expect_502(client)
+async def stop_after_a_moment(rig: Rig) -> None:
+    await rig.plane.drain(timeout_s=0.1)
 
 
-@pytest.mark.parametrize("is_reused", [False, True])
-async def test_a_connection_stays_new_or_reused_in_an_upgrade(rig: Rig, is_reused):
-    client = (await rig.answered())[0] if is_reused else await rig.client()
-    await eventually(lambda: [each.may_move for each in rig.downstreams] == [True])
-    async with successor_of(rig) as successor:
-        assert move(rig, successor) == 1
-        await client.say(post(b"pay"))
-        await rig.accept_request()
-        await move_address(successor)
-        await (expect_502 if is_reused else expect_reset)(client)
+async def revoke_access(rig: Rig) -> None:
+    await rig.reload(('"/", pool = "app"', '"/", refuse = 403'))
 
 
-async def test_the_502_has_the_error_page_of_its_own_status(tmp_path):
+@pytest.fixture
+def patient(monkeypatch) -> None:
+    """Let connections linger for as long as a test needs, and end revoked requests at once."""
+    for module in (address_draining, start_reload_drain):
+        monkeypatch.setattr(module, "CUT_LINGER_S", PATIENCE_S)
+    monkeypatch.setattr(start_reload_drain, "CUT_LINGER_FRACTION_MAX", math.inf)
+    monkeypatch.setattr(access_policy, "GRACE_S", 0.0)
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("cut", [move_address, stop_after_a_moment, revoke_access])
+async def test_a_client_that_is_still_uploading_gets_520_and_no_reset(tmp_path, cut: Cut):
+    async with scripted(tmp_path, listener=ROUTED) as rig, trio.open_nursery() as nursery:
+        client, backend = await rig.head_forwarded(post(LARGE)[: -len(LARGE)])
+        nursery.start_soon(cut, rig)
+        await backend.gone()
+        await client.say(LARGE)
+        await expect_520(client)
+        await client.ended()
+        await client.close()
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("cut", [move_address, stop_after_a_moment, revoke_access])
+async def test_an_http2_client_that_is_still_uploading_gets_520_and_no_reset(tmp_path, cut: Cut):
+    async with scripted(tmp_path, listener=ROUTED) as rig, trio.open_nursery() as nursery:
+        client = await Http2Client.at(rig)
+        stream = await client.ask("POST", ends=False)
+        await (await rig.accept()).head()
+        nursery.start_soon(cut, rig)
+        answer = await client.answer(stream)
+        await client.send(stream, bytes(200_000), ends=True)
+        assert (answer.status, answer.ended, answer.reset) == (520, True, None)
+        await client.stream.aclose()
+
+
+async def test_an_http2_upload_that_does_not_end_keeps_its_520_and_does_not_hold_up_a_move(
+    tmp_path,
+):
+    async with scripted(tmp_path, listener=ROUTED) as rig:
+        client = await Http2Client.at(rig)
+        stream = await client.ask("POST", ends=False)
+        await (await rig.accept()).head()
+        await move_address(rig)
+        assert not rig.downstreams
+        answer = client.answers[stream]
+        await client.until(lambda: client.goodbye is not None and answer.ended)
+        assert answer.status == 520
+        assert answer.reset in (None, ErrorCode.NO_ERROR)
+
+
+async def test_the_520_has_the_error_page_for_502(tmp_path):
     (tmp_path / "unknown.html").write_text("check your order")
     (tmp_path / "busy.html").write_text("try again")
     pages = 'error_pages = { 502 = "unknown.html", 503 = "busy.html" }'
@@ -138,7 +171,22 @@ async def test_the_502_has_the_error_page_of_its_own_status(tmp_path):
         client, backend = await rig.answered()
         await client.ask(backend, post(b"pay", b"Accept: text/html"))
         await move_address(rig)
-        assert (await client.message()).body == b"check your order"
+        response = await client.message()
+        assert (response.status, response.body) == (520, b"check your order")
+
+
+@pytest.mark.usefixtures("patient")
+async def test_a_request_that_got_503_reaches_no_backend_while_its_connection_lingers(tmp_path):
+    async with scripted(tmp_path, sticky=BY_HEADER) as rig, trio.open_nursery() as nursery:
+        await rig.origins["s1"].skip_probes()
+        rig.table.answers = trio.Event()
+        client = await rig.exchange(post(b"pay", KEYED))
+        await eventually(lambda: bool(rig.table.claims))
+        nursery.start_soon(move_address, rig)
+        assert (await client.message()).status == 503
+        rig.table.answers.set()
+        await rig.origins["s1"].nobody()
+        await client.close()
 
 
 async def test_a_request_that_no_backend_has_seen_gets_503_also_after_one_that_was_seen(tmp_path):
@@ -189,7 +237,8 @@ async def test_a_post_gets_502_if_no_backend_is_left_for_its_second_attempt(tmp_
         client, backend = await rig.head_forwarded(post(LARGE, KEYED))
         backend.reset()
         rig.origins["s1"].close()
-        await expect_502(client)
+        response = await client.message()
+        assert (response.status, response.all("retry-after")) == (502, [])
 
 
 @pytest.mark.parametrize("is_reused", [False, True])
@@ -205,35 +254,57 @@ async def test_a_forward_proxy_follows_the_same_rule(tmp_path, is_reused):
             await client.say(asked)
             await rig.accept_request("there")
         await stop(rig)
-        await (expect_502 if is_reused else expect_reset)(client)
+        await expect_520(client)
         assert cut_count(rig) == 1
 
 
-async def test_revoked_access_cuts_and_counts_requests_in_the_same_way(tmp_path, monkeypatch):
-    monkeypatch.setattr(access_policy, "GRACE_S", 0.0)
-    routes = 'http2 = true\nroutes = [{ path = "/", pool = "app" }]'
-    async with scripted(tmp_path, listener=routes) as rig:
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize(
+    "change",
+    [('"/", pool = "app"', '"/", refuse = 403'), ("http2 = true", f"http2 = true\n{BEHIND_PROXY}")],
+    ids=["request", "connection"],
+)
+async def test_revoked_access_cuts_and_counts_requests_in_the_same_way(tmp_path, change):
+    async with scripted(tmp_path, listener=ROUTED) as rig:
         client, _ = await rig.asked(post(b"pay"))
         http2_client = await Http2Client.at(rig)
         stream = await http2_client.ask("POST")
         await rig.accept_request()
-        await rig.reload(('"/", pool = "app"', '"/", refuse = 403'))
-        await expect_reset(client)
-        assert (await http2_client.answer(stream)).reset == ErrorCode.INTERNAL_ERROR
+        await rig.reload(change)
+        await expect_520(client)
+        assert (await http2_client.answer(stream)).status == 520
         assert cut_count(rig) == 2
 
 
-async def test_an_http2_stream_is_reset_and_counted(tmp_path):
-    async with scripted(tmp_path, listener=f"http2 = true\n{LOGGED}") as rig:
+@pytest.mark.usefixtures("patient")
+async def test_an_http2_connection_serves_further_requests_after_one_was_cut(tmp_path):
+    routes = ROUTED.replace("[{", '[{ path = "/open", pool = "app" }, {')
+    async with scripted(tmp_path, listener=routes) as rig:
         client = await Http2Client.at(rig)
         stream = await client.ask("POST")
         await rig.accept_request()
-        await move_address(rig)
-        answer = await client.answer(stream)
-        assert (answer.fields, answer.reset) == ([], ErrorCode.INTERNAL_ERROR)
-        assert cut_count(rig) == 1
-    (line,) = log_lines(tmp_path)
-    assert (line["status"], line["error"]) == (502, "aborted")
+        await revoke_access(rig)
+        assert (await client.answer(stream)).status == 520
+        stream = await client.ask("GET", "/open")
+        await (await rig.accept_request()).say(head(b"HTTP/1.1 204 No Content"))
+        assert (await client.answer(stream)).status == 204
+
+
+@pytest.mark.parametrize("cut", [move_address, stop])
+async def test_with_http2_a_post_gets_520_and_a_get_is_reset(tmp_path, cut: Cut):
+    async with scripted(tmp_path, listener=f"http2 = true\n{LOGGED}") as rig:
+        client = await Http2Client.at(rig)
+        streams = []
+        for method in ("POST", "GET"):
+            streams.append(await client.ask(method))
+            await rig.accept_request()
+        await cut(rig)
+        posted, got = [await client.answer(stream) for stream in streams]
+        assert (posted.status, posted.ended, posted.reset) == (520, True, None)
+        assert (got.fields, got.reset) == ([], ErrorCode.INTERNAL_ERROR)
+        assert cut_count(rig) == 2
+    logged = [(line["status"], line["error"]) for line in log_lines(tmp_path)]
+    assert logged == [(502, "aborted")] * 2
 
 
 async def test_an_http2_upload_that_the_node_has_answered_is_not_counted_again(tmp_path):
