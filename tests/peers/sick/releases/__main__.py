@@ -22,7 +22,7 @@ import pytest
 from tests.descriptors import allow_descriptors
 from tests.peers.harness.child import REPOSITORY
 from tests.peers.harness.history import RELEASES
-from tests.peers.sick.releases import trial
+from tests.peers.sick.releases import java_client, trial
 from tests.peers.sick.releases.site import Program
 from tests.peers.sick.releases.table import HARMLESS, ROWS, EventRow
 from tests.peers.sick.releases.verdicts import (
@@ -130,6 +130,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # Nodes and faults end with this process.
     sys.stdout.reconfigure(line_buffering=True)
     allow_descriptors()
+    java_client.compile_program()
     comparison = Comparison(versions, folder)
     gc.freeze()  # A full collection holds up the users of all sites.
 

@@ -16,6 +16,7 @@ from itertools import count
 from typing import Any
 
 from tests.peers.harness.mesh import Node
+from tests.peers.sick.releases.java_client import JavaClient
 from tests.peers.sick.releases.shop import DATABASE_LISTENER_PORT, ORDER_S, ORDERS_PATH, Shop
 from tests.peers.sick.releases.subscribers import Subscribers
 from tests.peers.sick.releases.verdicts import Figures
@@ -42,6 +43,7 @@ POOLED_S = 10.0
 RETRIED_STATUSES = ("408", "429", "500", "502", "503", "504")
 """`curl --retry` repeats a request after these, but not after a reset."""
 RETRY_PAUSE_S = 1.0
+JAVA_ORDERS_PATH = f"{ORDERS_PATH}java-"
 
 Work = Coroutine[Any, Any, object]
 
@@ -75,12 +77,17 @@ class Users:
         self._idle_redis: list[Streams] = []
         self._subscribers = Subscribers(self._nodes, self._count)
         self._tasks: list[asyncio.Task[object]] = []
+        self._java: JavaClient | None = None
+        self._java_orders: dict[str, float] = {}
+        """The time of each order that Java has sent, by its path."""
         self._is_over = False
 
     async def begin(
         self, *, held: int, pause_s: float, has_orders: bool, has_database: bool
     ) -> None:
         """Open `held` connections at the floating address, and send visitors every `pause_s`."""
+        if has_orders:
+            self._java = await JavaClient.start(timeout_s=ORDER_S + TIMEOUT_S)
         for number in range(KNOWN_SESSIONS):
             await self._come_back(number)
         self._subscribers.begin()
@@ -96,6 +103,7 @@ class Users:
             self.spawn(self.repeat(self._fill_pool, pause_s / 2))
         if has_orders:
             self.spawn(self.repeat(self._order, pause_s))
+            self.spawn(self.repeat(self._order_with_java, pause_s))
         self.spawn(self.repeat(self._check_readiness, 1, at_night=True))
 
     async def finish(self) -> Figures:
@@ -104,6 +112,9 @@ class Users:
         await self._crowd.finish()
         await asyncio.gather(*self._tasks)
         await self._subscribers.finish()
+        if self._java is not None:
+            await self._java.finish()
+            self._count_repeated_java_orders()
         for _, writer in self._idle_redis:
             writer.close()
         counts = Counter(figure for _, figure, _ in self.harms)
@@ -209,6 +220,20 @@ class Users:
                 await _post(path)
             if self._shop.carried_out[path] > 1:
                 self._count("twice", f"{path} was repeated after a {status}")
+
+    async def _order_with_java(self, number: int) -> None:
+        """Send a slow POST with Java. Its failures do not count, as Java hides some by retrying."""
+        assert self._java is not None
+        path = f"{JAVA_ORDERS_PATH}{number}"
+        self._java_orders[path] = time.time()
+        self._java.post(f"http://{FLOATING}:{WEB_PORT}{path}")
+
+    def _count_repeated_java_orders(self) -> None:
+        counts = {path: self._shop.carried_out[path] for path in self._java_orders}
+        assert any(counts.values()), "no order of Java has reached the backend"
+        for path, sent_at in self._java_orders.items():
+            if counts[path] > 1:
+                self.harms.append((sent_at, "twice", f"{path} was repeated by Java"))
 
     async def _query(self, _: int) -> None:
         """Connect to the database for one query, as a script does, and measure the wait."""

@@ -29,7 +29,7 @@ class Figures(NamedTuple):
     waited: float = 0.0
     """The longest wait of a new client, in seconds."""
     twice: int = 0
-    """Requests that were carried out twice, because their client was invited to retry."""
+    """Requests that were carried out twice, because their client has retried them."""
     missed: int = 0
     """Published messages that a connected subscriber did not get, or got twice."""
     ended: int = 0
