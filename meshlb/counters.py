@@ -494,6 +494,8 @@ class PubsubCounters:
     """Messages that were dropped before a member got them, counted once for each member."""
     cut_off: int = 0
     """Clients disconnected because they did not read the messages of their subscriptions."""
+    abandoned: int = 0
+    """Late requests that would have published, and were dropped because their client had left."""
 
 
 @dataclass(slots=True)

@@ -211,7 +211,8 @@ counter meshlb_dns_questions{outcome}: Queries to the node's name server, by out
 gauge meshlb_pubsub_clients: Connected Redis clients.
 gauge meshlb_pubsub_subscriptions: Channels and patterns that Redis clients are subscribed to.
 counter meshlb_pubsub_messages{kind}: Pub/sub messages: `published` on this node, `received` from
-  other nodes, `delivered` to clients, or `missed` by members that were too slow or absent.
+  other nodes, `delivered` to clients, `missed` by members that were too slow or absent, or
+  `abandoned` by a client that left before its late request ran.
 counter meshlb_pubsub_cut_off: Redis clients disconnected because they did not read their messages.
 counter meshlb_pins{outcome}: Decisions on session keys, by outcome. `conflict` stays 0 unless there
   is a double fault. `provisional` grows while neither the primary nor the backup of a key responds.
@@ -656,6 +657,7 @@ def _address_dns_and_pubsub_metrics(
             "received": redis.counters.received,
             "delivered": redis.counters.delivered,
             "missed": redis.counters.missed + sources.mesh.best_effort.missed,
+            "abandoned": redis.counters.abandoned,
         },
         "meshlb_pubsub_cut_off": redis.counters.cut_off,
     }

@@ -63,6 +63,7 @@ class ClientState:
             0.2.0.dev0, which has not handed over its cached Lua scripts.
         is_connected: returns whether a reply can still reach the client.
         has_closed: returns whether the client has closed its side, though it may still read.
+        has_abandoned: returns whether the client has left, and its request is too late to publish.
         disconnect: ends the client's connection at once.
         wait_until_gone: waits until the client disconnects, or the node has to disconnect it.
     """
@@ -79,6 +80,7 @@ class ClientState:
         until_gone: Callable[[], Awaitable[None]] = trio.sleep_forever,
         is_connected: Callable[[], bool] = lambda: True,
         has_closed: Callable[[], bool] = lambda: False,
+        has_abandoned: Callable[[], bool] = lambda: False,
         disconnect: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the state of a new client; `send` queues bytes for it, and never waits."""
@@ -87,6 +89,7 @@ class ClientState:
         self.wait_until_gone = until_gone
         self.is_connected = is_connected
         self.has_closed = has_closed
+        self.has_abandoned = has_abandoned
         self.number = number
         self.counters = counters or RedisCounters()
         self.hub = hub

@@ -56,6 +56,7 @@ from meshlb.redis.clients.pipeline import PendingReply, Pipeline, Work
 from meshlb.redis.clients.tally import ConnectionTally
 from meshlb.redis.commands.blocking import NoReplyError
 from meshlb.redis.commands.dispatch import execute_and_encode, look_up_call, single_step_plan
+from meshlb.redis.commands.pubsub import drop_abandoned
 from meshlb.redis.commands.running import Call, may_run_without_task, run_without_task
 from meshlb.redis.commands.scripting import calls_unknown_script
 from meshlb.redis.keys.attempts import NeedsTask
@@ -213,6 +214,7 @@ class Connection:
             until_gone=self._wait_until_gone,
             is_connected=self._liveness.is_reachable,
             has_closed=self._liveness.has_closed,
+            has_abandoned=self._has_abandoned,
             disconnect=self.cut,
         )
         self.address = address
@@ -250,6 +252,7 @@ class Connection:
         """Set up the socket and the check whether the client still waits, with or without TLS."""
         stream = self._stream
         self.tls: RedisTlsStream | None = None
+        self._is_tls_read_scheduled = False
         self._sock: trio.socket.SocketType | socket.socket
         if isinstance(stream, trio.SocketStream):
             self._sock = stream.socket
@@ -264,7 +267,9 @@ class Connection:
                 lambda: stream.earliest_arrival_at,
             )
         self._descriptor = self._sock.fileno()
-        self._is_tls_read_scheduled = False
+
+    def _has_abandoned(self) -> bool:
+        return self._liveness.has_abandoned(is_pipelined=not self._reader.is_between_requests)
 
     def _init_request_state(self) -> None:
         """Set up what the reactor and the task share to read requests and answer them in order."""
@@ -593,9 +598,12 @@ class Connection:
         """
         is_busy = self._pipeline or self._outbox.size_bytes or self.drain.progress is not None
         request = None if is_busy else self._peek_request()
+        is_last = self._reader.is_between_requests
+        if not is_last:  # A PUBLISH may follow, from a shell that has already closed.
+            self._liveness.check_for_close()
         if isinstance(request, Call) and not self._may_run_call(request):
             return  # It is a deferred PUBLISH, which `_advance_after_batch` runs.
-        if not isinstance(request, CommandPlan) or not self._reader.is_between_requests:
+        if not isinstance(request, CommandPlan) or not is_last:
             self._start_all_requests()
             return
 
@@ -800,7 +808,10 @@ class Connection:
 
     def _run_call(self, call: Call) -> bytes | Work:
         """Run a command on no key; return its encoded reply, or `Work` that produces it."""
-        reply = run_without_task(self.client, call)
+        if call.command.is_publish and self._has_abandoned():
+            reply: Reply | Awaitable[Reply] = drop_abandoned(self.client)
+        else:
+            reply = run_without_task(self.client, call)
         dialect = self.client.dialect
         # Checking for `Awaitable` is slow, so skip it for an int, such as the reply to PUBLISH.
         if type(reply) is not int:

@@ -9,6 +9,9 @@ is still there.
 While this process is stalled, the kernel notices clients that close their side, but not clients
 whose machine fails. So when the process resumes, the kernel sends a keepalive probe to every
 client. A client that answers is still waiting, and is served however late.
+
+A late PUBLISH would likewise overtake the client's newer messages. But nobody may be left to repeat
+a message that is dropped, so the rule for messages is narrower: see `ClientLiveness.has_abandoned`.
 """
 
 import math
@@ -31,6 +34,15 @@ GAVE_UP_S: Final = 0.25
 
 A client that disconnects earlier may be a shell that sends requests from a file, and may or may not
 read the replies.
+"""
+
+LATE_S: Final = 2.0
+"""A message that has waited no longer than this is published even if its client has given up."""
+
+RECHECK_S: Final = 0.1
+"""How long a look at a connection stays valid for messages, which are too many to look for each.
+
+It has to be well below `GAVE_UP_S`, so that a close is noted before replies make it seem late.
 """
 
 STALL_CHECK_EVERY_S: Final = 0.5
@@ -115,6 +127,17 @@ class ClientLiveness:
         It is None until then. The first result is kept, because a client that still reads
         acknowledges every further reply, which would make its FIN seem later than it was.
         """
+        self._has_closed_at_once: bool | None = None
+        """Whether the client has closed right behind its last request; None until it closes.
+
+        Unlike `_has_given_up`, this is noted before a probe, whose answer hides the FIN's time.
+        """
+        self._created_at = _since_boot()
+        self._publishes_since = math.inf
+        """When the client first sent a request that may publish."""
+        self._close_checked_at = -math.inf
+        self._not_abandoned_at = -math.inf
+        """When `has_abandoned` last asked the kernel, and found no reason to drop a message."""
         stall_detector.add(self)
 
     def _tcp_info(self) -> TcpInfo:
@@ -139,8 +162,61 @@ class ClientLiveness:
             self._has_given_up = has_given_up(tcp)
         return not self._has_given_up and not is_abandoned
 
+    def has_abandoned(self, *, is_pipelined: bool) -> bool:
+        """Return whether the client has left, and its request is too late to publish a message.
+
+        A shell that closes right behind its requests has not abandoned them, however late they are.
+
+        Args:
+            is_pipelined: whether the client has sent further requests behind this one.
+        """
+        now = _since_boot()
+        if now < self._not_abandoned_at + RECHECK_S:
+            return False
+        self._publishes_since = min(self._publishes_since, now)
+        try:
+            tcp = self._tcp_info()
+        except OSError:  # The socket was closed in the meantime.
+            return False
+        self._note_close(tcp)
+
+        if self._stall_detector.request_age_s(tcp) <= LATE_S:
+            is_abandoned = False
+        elif tcp.state == _ESTABLISHED:
+            is_abandoned = not self.is_waiting()  # Its machine may have failed.
+        else:
+            # An application that publishes all the time also closes right behind a request, when
+            # an earlier one times out. But unlike a shell, it has been publishing for long.
+            is_steady = is_pipelined and now - tcp.data_age_s > self._publishes_since + LATE_S
+            if is_steady and self._stall_detector.has_resumed_within(tcp.data_age_s):
+                self._has_closed_at_once = False
+            is_abandoned = not self._has_closed_at_once
+        if not is_abandoned:
+            self._not_abandoned_at = now
+        return is_abandoned
+
+    def check_for_close(self) -> None:
+        """Note whether the client has closed, before a reply or a probe hides when it did."""
+        now = _since_boot()
+        if self._has_closed_at_once is None and now >= self._close_checked_at + RECHECK_S:
+            self._close_checked_at = now
+            with suppress(OSError):  # The socket was closed in the meantime.
+                if self.has_closed():
+                    self._note_close(self._tcp_info())
+
+    def _note_close(self, tcp: TcpInfo) -> None:
+        if tcp.state == _ESTABLISHED or self._has_closed_at_once is not None:
+            return
+        # After a long silence, the last packet may be the answer to a regular keepalive probe. A
+        # client that has sent its requests without waiting to be accepted then counts as a shell.
+        is_time_hidden = tcp.data_age_s - tcp.packet_age_s >= KEEPALIVE_S - KERNEL_CLOCK_ERROR_S
+        has_sent_before_accept = _since_boot() - tcp.data_age_s < self._created_at
+        is_shell = is_time_hidden and has_sent_before_accept
+        self._has_closed_at_once = is_shell or not has_given_up(tcp)
+
     def probe(self) -> None:
         """Have the kernel probe the client's machine now; `read_tcp_info` shows the answer."""
+        self.check_for_close()
         self._set_keepalive_idle(PROBE_NOW_S)
 
     def end_probe(self) -> None:
@@ -199,13 +275,13 @@ class TlsClientLiveness(ClientLiveness):
             earliest_request_at: returns the earliest time at which the last request can have
                 arrived.
         """
-        super().__init__(sock, stall_detector)
         self._has_ended = has_ended
         self._earliest_request_at = earliest_request_at
         self._last_data_window = -math.inf, -math.inf
         """The earliest and the latest time at which the most recent data can have arrived."""
         self._known_request_at = -math.inf
         """The arrival time of data that cannot have been a close_notify, as more data followed."""
+        super().__init__(sock, stall_detector)  # This may already call `_tcp_info`.
 
     def _tcp_info(self) -> TcpInfo:
         """Return the connection's state as the kernel would report it without TLS."""
@@ -265,11 +341,11 @@ class StallDetector:
         """Register a client, to be probed after each stall for as long as `client` exists.
 
         The client may have connected during a stall, so it is probed now if the others are being
-        probed.
+        probed. A client that has been heard since needs no probe, which could hide when it closes.
         """
         self._clients.add(client)
         self.check_for_stall()
-        if self._is_probing:
+        if self._is_probing and self.has_resumed_within(client.silent_s() + KERNEL_CLOCK_ERROR_S):
             client.probe()
 
     async def run(self) -> None:
@@ -313,6 +389,17 @@ class StallDetector:
             return False
         time.sleep(PROBE_POLL_S)
         return True
+
+    def request_age_s(self, tcp: TcpInfo) -> float:
+        """Return how long ago a client last sent data, including a suspension of the machine."""
+        self.check_for_stall()
+        if self.has_resumed_within(tcp.data_age_s):
+            return tcp.data_age_s + self._suspended_s
+        return tcp.data_age_s
+
+    def has_resumed_within(self, seconds: float) -> bool:
+        """Return whether a stall has ended at most `seconds` before the last `check_for_stall`."""
+        return self._checked_at - self._resumed_at <= seconds
 
     def is_request_abandoned(self, tcp: TcpInfo) -> bool:
         """Return whether a client seems gone since the last stall, and its request is too old.

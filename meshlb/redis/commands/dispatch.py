@@ -92,6 +92,8 @@ async def execute_and_encode(client: ClientState, call: Call | ErrorReply) -> by
         reply: Reply = call
     elif client.transaction.is_open and call.command.is_queued:
         reply = _queue_for_exec(client, call)
+    elif _is_abandoned_script(client, call):
+        reply = pubsub.drop_abandoned(client)
     else:
         reply = await run(client, call)
     client.count_refusal(reply)
@@ -109,11 +111,21 @@ def single_step_plan(client: ClientState, call: Call | ErrorReply) -> CommandPla
     """
     if isinstance(call, ErrorReply) or call.command.plan is None or client.transaction.is_open:
         return None
+    if call.command.script_text is not None and _is_abandoned_script(client, call):
+        return None  # `execute_and_encode` drops it.
     try:
         plan = call.command.plan(call.arguments)
     except CommandError:
         return None  # `execute_and_encode` will meet the same error, and reply with it.
     return plan if len(plan.steps) == 1 else None
+
+
+def _is_abandoned_script(client: ClientState, call: Call) -> bool:
+    """Return whether `call` is a script that must not begin, since its messages would be outdated.
+
+    Consensus only stops a script that writes. A script that has begun publishes all its messages.
+    """
+    return call.command.script_text is not None and client.has_abandoned() and call.may_publish()
 
 
 def _queue_for_exec(client: ClientState, call: Call) -> Reply:

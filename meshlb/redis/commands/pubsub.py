@@ -38,6 +38,9 @@ _SUBSCRIPTIONS_FULL: Final = ErrorReply(
 _NAME_TOO_LONG: Final = ErrorReply(
     f"ERR a channel or pattern may have at most {NAME_BYTES_MAX} bytes", limit=RedisLimit.CHANNEL
 )
+_ABANDONED: Final = ErrorReply(
+    "TRYAGAIN the request is late, and its client seems to have left; nothing was done"
+)
 
 COMMANDS: Final = CommandTable()
 
@@ -94,6 +97,15 @@ def parse_publication(kind: SubscriptionKind, arguments: Request) -> Publication
             f"ERR a message may have at most {MESSAGE_BYTES_MAX} bytes", limit=RedisLimit.MESSAGE
         )
     return make_publication(kind, channel, message)
+
+
+def drop_abandoned(client: ClientState) -> ErrorReply:
+    """Count a request that is not run, as its messages could overtake newer ones; return its reply.
+
+    Its client has given up waiting, and may have gone on to publish at another node.
+    """
+    client.hub.counters.abandoned += 1
+    return _ABANDONED
 
 
 def _publish_handler(kind: SubscriptionKind) -> KeylessHandler:

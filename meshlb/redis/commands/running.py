@@ -39,6 +39,12 @@ class Call(NamedTuple):
     command: Command
     arguments: Request
 
+    def may_publish(self) -> bool:
+        """Return whether this is PUBLISH or SPUBLISH, or a script that names one of them."""
+        if self.command.script_text is None:
+            return self.command.is_publish
+        return b"publish" in self.command.script_text(self.arguments[0]).lower()
+
 
 def may_run_without_task(client: ClientState, call: Call) -> bool:
     """Return whether `run_without_task` can start `call`, outside the connection's task.

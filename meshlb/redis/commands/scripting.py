@@ -28,7 +28,7 @@ from meshlb.errors import RedisLimit, StoreFullError
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands import clients, keys, sorting
 from meshlb.redis.commands.pubsub import parse_publication
-from meshlb.redis.commands.table import MANY, CommandTable, Planner
+from meshlb.redis.commands.table import MANY, Command, CommandTable, Planner
 from meshlb.redis.commands.types import (
     combining,
     hashes,
@@ -529,9 +529,20 @@ def _plan_redis_call(request: Request, *, is_read_only: bool) -> CommandPlan:
     return planner(request[1:])
 
 
-for _name in ("EVAL", "EVAL_RO", "EVALSHA", "EVALSHA_RO"):
-    COMMANDS.plan(_name, 2, MANY)(
-        _eval_planner(is_evalsha="SHA" in _name, is_read_only=_name.endswith("_RO"))
+def _cached_text(sha: bytes) -> bytes:
+    return SCRIPTS.get(sha).text if sha in SCRIPTS else b""
+
+
+for _name, _script_text in (
+    ("EVAL", bytes),
+    ("EVALSHA", _cached_text),
+    ("EVAL_RO", None),
+    ("EVALSHA_RO", None),
+):
+    COMMANDS[_name] = Command(
+        range(2, MANY + 1),
+        plan=_eval_planner(is_evalsha="SHA" in _name, is_read_only=_name.endswith("_RO")),
+        script_text=_script_text,
     )
 
 

@@ -64,6 +64,11 @@ class Command:
     These let requests that other clients have already sent run first, because one may be a
     SUBSCRIBE. In a transaction they run after all other commands.
     """
+    script_text: Callable[[bytes], bytes] | None = None
+    """The function that returns the text of the script which the first argument stands for.
+
+    It is None unless the command runs a script that may write and publish.
+    """
 
     @property
     def needs_keys(self) -> bool:

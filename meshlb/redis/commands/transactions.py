@@ -9,6 +9,7 @@ from typing import Final
 
 from meshlb.errors import RedisLimit
 from meshlb.redis.clients.client import ClientState
+from meshlb.redis.commands.pubsub import drop_abandoned
 from meshlb.redis.commands.running import run_together
 from meshlb.redis.commands.table import MANY, CommandTable
 from meshlb.redis.keys.changes import CommandError
@@ -36,6 +37,9 @@ async def _exec(client: ClientState, keyspace: Keyspace, arguments: Request) -> 
     client.transaction = Transaction()  # EXEC ends the transaction and all watches, also on errors.
     if transaction.is_faulty:  # A command was refused instead of being queued.
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+    # This is decided before anything is written, so writes that take effect have their messages.
+    if client.has_abandoned() and any(call.may_publish() for call in transaction.calls):
+        return drop_abandoned(client)
     try:
         replies = await run_together(client, transaction.calls, transaction.watched)
     except StaleError:  # A watched key has changed, which Redis reports with a null array.
