@@ -34,7 +34,9 @@ def hub_on(mesh: Mesh, reactor: Reactor) -> Hub:
     links.watch(opened=hub.on_postings_missed, closed=hub.on_link_closed)
     links.watch_links(
         opened=lambda link: hub.on_link_opened(
-            link.name, has_replay=link.dialect.has(Feature.REPLAY)
+            link.name,
+            has_replay=link.dialect.has(Feature.REPLAY),
+            has_lost_channels=link.dialect.has(Feature.LOST_CHANNELS),
         ),
         has_space=hub.on_link_space,
     )
@@ -45,7 +47,7 @@ async def run_upkeep(hub: Hub, mesh: Mesh) -> None:
     """Do the hub's periodic work until cancelled."""
 
     def upkeep() -> float:
-        hub.upkeep(is_in_majority=mesh.is_quorate)
+        hub.upkeep(is_in_majority=mesh.is_quorate, member_count=mesh.member_count)
         return UPKEEP_EVERY_S
 
     await alarms.repeat(upkeep)

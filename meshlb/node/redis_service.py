@@ -5,7 +5,7 @@ the messages that they publish.
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from socket import socket
 from typing import TYPE_CHECKING, Any, Final
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from meshlb.redis.clients.connection import Connection
     from meshlb.redis.clients.server import RedisServer
     from meshlb.redis.keys.keyspace import Keyspace
+    from meshlb.redis.pubsub.replay_log import LogLimit
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
 ABILITIES: Final = ("redis", "subscribers", "redis_state", "messages")
@@ -49,7 +50,6 @@ class RedisService:
     """
 
     _server: "RedisServer | None" = None
-    _missed_before = 0
     address: Address | None = None
     floating_addresses: Collection[str] = ()
 
@@ -137,7 +137,6 @@ class RedisService:
             shared_state.restore(self._server.counters, state)
             # Releases up to 0.6.1 do not count remote clients separately, so take all clients.
             self._gate.remote_clients = state.get("remote_clients", self.accepted)
-            self._missed_before = state.get("messages", {}).get("missed", 0)
             for name, count in state.get("messages", {}).items():
                 # Another release may have other counters.
                 if hasattr(self.counters, name):
@@ -277,9 +276,9 @@ class RedisService:
         return 0 if self._server is None else self._server.counters.logins_refused
 
     @property
-    def missed_messages(self) -> int:
-        """The number of published messages that members have missed since this service began."""
-        return self.counters.missed - self._missed_before
+    def message_limits_reached(self) -> "Mapping[LogLimit, int]":
+        """How often each limit has made members miss messages, since this service began."""
+        return {} if self._server is None else self._hub.limits_reached
 
     @property
     def subscriptions(self) -> int:

@@ -90,6 +90,8 @@ class Feature(enum.IntFlag):
     """This member can keep a drained backend's event streams open, and cut its requests."""
     REPLAY = 4398046511104
     """This member sends pub/sub messages only on request, and then also those that were missed."""
+    LOST_CHANNELS = 17592186044416
+    """This member is told the channels of pub/sub messages that it has lost."""
     STREAKS = 35184372088832
     """This member drops pins after an absence only if a peer's streak shows that it saw them go."""
 
@@ -134,6 +136,7 @@ ALL_FEATURES: Final = (
     | Feature.ADDRESS_USE
     | Feature.DRAIN_STREAMS
     | Feature.REPLAY
+    | Feature.LOST_CHANNELS
     | Feature.STREAKS
 )
 NO_FEATURES: Final = Feature(0)

@@ -129,7 +129,8 @@ class Cluster:
         for node, peer in (one, other), (other, one):
             node.outgoing[peer.name] = deque()
             node.hub.on_postings_missed(peer.name)
-            node.hub.on_link_opened(peer.name, has_replay=one.has_replay and other.has_replay)
+            has_replay = one.has_replay and other.has_replay
+            node.hub.on_link_opened(peer.name, has_replay=has_replay, has_lost_channels=has_replay)
 
     def close_links(self, node: Node) -> None:
         for peer in self.nodes:
@@ -156,7 +157,8 @@ class Cluster:
         node.hub.on_link_space()
         if self.time >= node.upkeep_at:
             node.upkeep_at = self.time + UPKEEP_EVERY_S
-            node.hub.upkeep(is_in_majority=2 * (len(node.outgoing) + 1) > len(self.nodes))
+            is_in_majority = 2 * (len(node.outgoing) + 1) > len(self.nodes)
+            node.hub.upkeep(is_in_majority=is_in_majority, member_count=len(self.nodes))
         node.hub.jobs.finish_all()
         if self.rng.random() < self.messages_per_step:
             size = 3 * payloads.PART_BYTES if self.rng.random() < 0.02 else 0

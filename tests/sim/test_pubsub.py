@@ -1,11 +1,19 @@
 """Invariant 19: a short gap costs a connected subscriber no message, and a long one is told."""
 
+import msgpack
 import pytest
 
 from meshlb.redis.pubsub import payloads
 from meshlb.redis.pubsub.hub import Hub
-from meshlb.redis.pubsub.replay_log import ENTRY_OVERHEAD_BYTES, KEEP_S_MAX, LOG_BYTES_MAX
+from meshlb.redis.pubsub.replay_log import (
+    ENTRY_OVERHEAD_BYTES,
+    KEEP_S_MAX,
+    LOG_BYTES_MAX,
+    SPARE_BYTES_MAX,
+    LogLimit,
+)
 from meshlb.redis.pubsub.sender import ABSENT_S_MAX, KEEP_S_MIN, LATE_WINDOW
+from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX, SubscribedName, SubscriptionKind
 from tests.sim.pubsub import EVENTS, NEWS, STEP_S, Cluster, Node, run_short_gaps
 
 MEGABYTE = 1 << 20
@@ -84,6 +92,119 @@ def test_a_subscriber_that_came_after_the_lost_messages_stays_connected() -> Non
     cluster.settle()
     assert are_connected(cluster) == [False, True, True, True]
     assert cluster.missed(late) == []
+
+
+def channel(text: bytes) -> SubscribedName:
+    return SubscribedName(SubscriptionKind.CHANNEL, text)
+
+
+def pattern(text: bytes) -> SubscribedName:
+    return SubscribedName(SubscriptionKind.PATTERN, text)
+
+
+def sharded(text: bytes) -> SubscribedName:
+    return SubscribedName(SubscriptionKind.SHARD, text)
+
+
+def disconnected_by(
+    lost: list[SubscribedName], names: list[SubscribedName], *, with_upgrade: bool = False
+) -> list[SubscribedName]:
+    """Return the `names` whose subscribers are disconnected after a stall that costs `lost`."""
+    cluster = subscribed()
+    absent, publisher, _ = cluster.nodes
+    subscribers = [cluster.subscribe(absent, name) for name in names]
+    for name in names:  # These have arrived, and so concern nobody.
+        cluster.publish(publisher, name if name.kind is not SubscriptionKind.PATTERN else NEWS)
+    cluster.settle()
+    absent.is_stalled = True
+    cluster.begin_cut(absent)
+    for name in lost:
+        cluster.publish(publisher, name)
+    cluster.run(KEEP_S_MAX + 5)
+    if with_upgrade:
+        cluster.upgrade(publisher)
+    absent.is_stalled = False
+    cluster.heal(absent)
+    cluster.settle()
+    assert publisher.hub.limits_reached == {LogLimit.AGE: 1}
+    return [each.channel for each in subscribers if not each.is_connected]
+
+
+@pytest.mark.parametrize("with_upgrade", [False, True])
+def test_a_loss_disconnects_only_the_subscribers_that_it_may_concern(with_upgrade: bool) -> None:
+    longest = channel(b"x" * NAME_BYTES_MAX)
+    lost = [channel(b"room:1"), channel(b""), sharded(b"orders"), EVENTS, longest]
+    patterns = [pattern(text) for text in (b"*", b"room:?", b"*:1", b"__keyevent@*", b"x*x")]
+    others = [NEWS, channel(b"room:"), channel(b"room:12"), sharded(b"room:1"), channel(b"orders")]
+    others += [pattern(text) for text in (b"room:*2", b"ord*", b"__keyspace@*", b"room:1?")]
+    names = lost + patterns + others
+    assert disconnected_by(lost, names, with_upgrade=with_upgrade) == lost + patterns
+
+
+@pytest.mark.parametrize("width", [1, 300])
+def test_many_lost_channels_fit_one_report_that_covers_them_all(width: int) -> None:
+    lost = [channel((b"user:%d" % number).ljust(width, b"x")) for number in range(5_000)]
+    concerned = [*lost[::250], pattern(b"user:4999*"), pattern(b"*4321*")]
+    others = [NEWS, channel(b"user"), pattern(b"room:*")]
+    assert disconnected_by(lost, concerned + others) == concerned
+
+
+def test_a_subscriber_is_judged_by_the_last_loss_on_its_own_channel() -> None:
+    cluster = subscribed()
+    absent, publisher, _ = cluster.nodes
+    cluster.settle()
+    cluster.begin_cut(absent)
+    cluster.publish(publisher, NEWS)
+    cluster.run(2)
+    cluster.subscribe(absent, NEWS)
+    cluster.run(2)
+    cluster.publish(publisher, channel(b"others"))
+    cluster.run(KEEP_S_MAX + 5)
+    cluster.heal(absent)
+    cluster.settle()
+    assert are_connected(cluster) == [False, True, True, True]
+
+    cluster.run(KEEP_S_MIN)
+    assert not publisher.hub._sender._log.dropped_channels.pack()["latest"], "nobody needs them"
+
+
+def test_a_report_without_channels_stands_for_all_of_them() -> None:
+    """Release 0.9.0 sends such reports."""
+    cluster = subscribed()
+    node = cluster.nodes[0]
+    for name in pattern(b"a*b"), sharded(b"orders"):
+        cluster.subscribe(node, name)
+    node.hub.upkeep(is_in_majority=False)
+    start = payloads.REPLAY_STARTS.unpack(msgpack.packb([[1, 1, 1], 0, 1, 0]))
+    node.hub.on_replay_start("b", start)
+    node.hub.jobs.finish_all()
+    assert not any(subscriber.is_connected for subscriber in node.subscribers)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("age_s", [2, KEEP_S_MAX + 2])
+def test_a_healthy_node_keeps_little_of_a_flood(size: int, age_s: float) -> None:
+    cluster = Cluster(1, size)
+    cluster.delay_s, cluster.link_capacity, cluster.messages_per_step = 0.0, 100_000, 0
+    cluster.run(age_s)
+    for _ in range(100):
+        for _ in range(10):
+            cluster.publish(cluster.nodes[0], size=10_000)
+        cluster.run(STEP_S)
+        assert kept_bytes(cluster.nodes[0]) < 2 * SPARE_BYTES_MAX
+
+
+def test_a_restarted_node_keeps_a_flood_for_a_member_that_it_has_not_met() -> None:
+    cluster = subscribed()
+    absent, restarted, _ = cluster.nodes
+    cluster.settle()
+    cluster.begin_cut(absent)
+    cluster.restart(restarted)
+    for _ in range(10):
+        cluster.publish(restarted, size=MEGABYTE)
+        cluster.run(1)
+    cluster.heal(absent)
+    cluster.check()
 
 
 def test_a_node_that_was_upgraded_during_a_peers_long_absence_keeps_its_subscribers() -> None:
@@ -189,6 +310,7 @@ def test_a_peer_whose_link_is_too_slow_loses_whole_messages_and_they_are_counted
     missed = [cluster.missed(subscriber) for subscriber in cluster.subscribers]
     assert [len(each) for each in missed] == [0, 8, 8]
     assert cluster.nodes[0].hub.counters.missed == 16
+    assert cluster.nodes[0].hub.limits_reached == {LogLimit.SIZE: 2}
     assert are_connected(cluster) == [True] * 3
 
 

@@ -381,15 +381,23 @@ def limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:
 
 def _missed_messages_usage(parts: LimitedParts) -> Iterator[LimitUsage]:
     """Yield the usage of the limits on published messages that a member has not received."""
-    if missed := parts.ports.redis.missed_messages:
-        from meshlb.redis.pubsub.replay_log import LOG_BYTES_MAX
+    reached = parts.ports.redis.message_limits_reached
+    if not reached:
+        return
+    from meshlb.redis.pubsub.replay_log import KEEP_S_MAX, LOG_BYTES_MAX, SPARE_BYTES_MAX, LogLimit
 
-        beyond = (
-            "they are dropped, as are those older than a minute, so the member's subscribers miss"
-            " them; the log names the member"
-        )
-        limit = "bytes of published messages that wait for a member"
-        yield LimitUsage(limit, "", LOG_BYTES_MAX, False, missed, beyond)
+    limits = {
+        LogLimit.AGE: ("seconds that published messages wait for a member", int(KEEP_S_MAX)),
+        LogLimit.SIZE: ("bytes of published messages that wait for a member", LOG_BYTES_MAX),
+        LogLimit.SPARE: ("bytes of published messages for unexpected members", SPARE_BYTES_MAX),
+    }
+    beyond = (
+        "the oldest are dropped, so their subscribers at that member miss them; the log names the"
+        " member"
+    )
+    for limit, times in reached.items():
+        name, most = limits[limit]
+        yield LimitUsage(name, "", most, False, times, beyond)
 
 
 def _dns_limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:

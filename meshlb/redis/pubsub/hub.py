@@ -33,6 +33,7 @@ from meshlb.records import dataclass
 from meshlb.redis.protocol import resp
 from meshlb.redis.protocol.resp import ReplyDialect
 from meshlb.redis.pubsub.event_demand import EVENT_PREFIX, EventDemand
+from meshlb.redis.pubsub.lost_channels import MissedChannels
 from meshlb.redis.pubsub.payloads import (
     LATE_PER_ACKNOWLEDGEMENT,
     SUBSCRIPTIONS,
@@ -46,6 +47,7 @@ from meshlb.redis.pubsub.payloads import (
 )
 from meshlb.redis.pubsub.peer_links import PeerLinks
 from meshlb.redis.pubsub.receiver import Loss, PublicationReceiver
+from meshlb.redis.pubsub.replay_log import LogLimit
 from meshlb.redis.pubsub.sender import LOSS_LOG_EVERY_S, THIS_NODE, PublicationSender
 from meshlb.redis.pubsub.subscriptions import (
     RemoteSubscribers,
@@ -189,17 +191,27 @@ class Hub:
         """Return how many subscriptions this node's clients have."""
         return self.subscriptions.total
 
+    @property
+    def limits_reached(self) -> Mapping[LogLimit, int]:
+        """How often each limit of the replay log has cost subscribers messages, in this process."""
+        return self._sender.limits_reached
+
     # Called for other members ------------------------------------------------------------
 
-    def on_link_opened(self, peer: NodeName, *, has_replay: bool) -> None:
+    def on_link_opened(
+        self, peer: NodeName, *, has_replay: bool, has_lost_channels: bool = False
+    ) -> None:
         """Continue the exchange of messages with `peer`, which has just connected.
 
         Call `on_postings_missed` first.
 
         Args:
             has_replay: whether the peer's release sends and asks for missed messages.
+            has_lost_channels: whether it also understands the channels of lost messages.
         """
-        self._sender.on_link_opened(peer, has_replay=has_replay)
+        self._sender.on_link_opened(
+            peer, has_replay=has_replay, has_lost_channels=has_lost_channels
+        )
         self._receiver.on_link_opened(peer, has_replay=has_replay)
         self._keep_events_for(peer)  # The link may have replaced an open one.
         self.jobs.submit(self._request(peer))
@@ -239,7 +251,7 @@ class Hub:
 
     def on_late_publication(self, peer: NodeName, late: LatePart) -> None:
         """Do as `on_publication`, but leave out subscriptions that are younger than the message."""
-        publication = self._receiver.on_part(peer, late.part)
+        publication = self._receiver.on_part(peer, late.part, is_late=True)
         if publication is not None:
             self.counters.received += 1
             published_by = self._receiver.published_by(peer, late.published_at_ms)
@@ -266,8 +278,12 @@ class Hub:
         """Receive the subscriber counts of another node."""
         self.jobs.submit(self._apply_counts(peer, report.by_name(), is_snapshot=report.is_snapshot))
 
-    def upkeep(self, *, is_in_majority: bool) -> None:
-        """Acknowledge messages, and drop those that need not be kept; see `UPKEEP_EVERY_S`."""
+    def upkeep(self, *, is_in_majority: bool, member_count: int = 1) -> None:
+        """Acknowledge messages, and drop those that need not be kept; see `UPKEEP_EVERY_S`.
+
+        Args:
+            member_count: the size of the cluster, including this node and missing members.
+        """
         self._notice_stall()
         if not is_in_majority or self._receiver.is_paused:
             self._receiver.note_away(since=self._upkeep_at)
@@ -278,6 +294,7 @@ class Hub:
             if self._receiver.is_request_overdue(peer):
                 self.jobs.submit(self._request(peer))
         self.on_link_space()  # A link that drains within one flush does not report its space.
+        self._sender.note_peer_count(member_count - 1 if is_in_majority else None)
         for peer in self._sender.expire():
             self.jobs.submit(self._event_demand.forget(peer))
 
@@ -330,13 +347,14 @@ class Hub:
     def _resume(self) -> Job:
         self._receiver.is_paused = False
         self._receiver.note_away(since=self._upkeep_at)
-        publications, lost = self._sender.take_for_own_subscribers()
+        publications, lost, lost_channels = self._sender.take_for_own_subscribers()
         for peer in self._receiver.linked_peers:
             yield from self._send_snapshot(peer)
             self._receiver.request(peer)
         if lost:
-            self.counters.missed += lost
-            yield from self._report_loss(THIS_NODE, Loss(lost, math.inf, was_away=True))
+            # Every subscription counts as older than these messages.
+            channels = MissedChannels(lost_channels, log_began_by=math.inf, lost_at_ms=0)
+            yield from self._report_loss(THIS_NODE, Loss(lost, channels, was_away=True))
         for publication in publications:
             yield from self._deliver(publication)
             yield
@@ -370,11 +388,18 @@ class Hub:
         yield from self._event_demand.add(peer, self._remote.names_of(peer))
 
     def _report_loss(self, peer: NodeName, loss: Loss) -> Job:
-        """Log a loss; if it is due to this node, disconnect the subscribers, so that they know."""
+        """Log a loss; if it is due to this node, disconnect the subscribers that it affects."""
         affected: set[Subscriber] = set()
-        for client in self.subscriptions.clients_subscribed_by(loss.published_by):
-            if client is not None:
-                affected.add(client)
+        for name in self.subscriptions.names():
+            published_by = -math.inf
+            for loss_time in loss.channels.loss_times(name):
+                published_by = max(published_by, loss_time)
+                yield
+            if published_by > -math.inf:
+                for client in self.subscriptions.clients_subscribed_by(name, published_by):
+                    if client is not None:
+                        affected.add(client)
+                    yield
             yield
         # A healthy node keeps its subscribers, or any peer's fault would disconnect them all.
         disconnected = affected if loss.was_away else ()

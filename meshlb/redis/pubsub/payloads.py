@@ -52,6 +52,9 @@ PUBLICATIONS: Final = Topic("publications", PublicationPart, in_lockdown=True)
 _PUBLICATION_CODEC: Final = PayloadCodec(tuple[SubscriptionKind, bytes, bytes])
 """Encodes a publication before it is split: the channel's kind, its name, and the message."""
 
+_MSGPACK_BIN_8: Final = 0xC4
+"""The type byte of a byte string of up to 255 bytes."""
+
 _new_tuple: Final = tuple.__new__
 """Builds a named tuple in a third of the time that its constructor takes."""
 
@@ -74,6 +77,14 @@ def decode_publication(encoded: bytes) -> Publication:
         ValueError: the bytes are malformed.
     """
     return make_publication(*_PUBLICATION_CODEC.unpack(encoded))
+
+
+def channel_of(encoded: bytes) -> tuple[int, bytes]:
+    """Return the kind and the name of an own publication's channel, without copying its message."""
+    # The array's header and the kind take a byte each. The name's length takes one byte or two.
+    if encoded[2] == _MSGPACK_BIN_8:
+        return encoded[1], encoded[4 : 4 + encoded[3]]
+    return encoded[1], encoded[5 : 5 + int.from_bytes(encoded[3:5])]
 
 
 def part_of(encoded: bytes, number: int, index: int) -> PublicationPart:
@@ -148,6 +159,27 @@ class ReplayRequest(NamedTuple):
     """How long the node has kept positions. If this one is useless, it wants nothing older."""
 
 
+class LostChannel(NamedTuple):
+    """A channel on which the receiver has lost publications."""
+
+    kind: SubscriptionKind
+    text: bytes
+    lost_at_ms: int
+    """When the last of them was published, since the sender's log began."""
+
+
+class LostChannels(NamedTuple):
+    """The channels of all lost publications; see `lost_channels`."""
+
+    prefix_bytes: int
+    """The length to which the names are cut."""
+    channels: tuple[LostChannel, ...]
+
+
+UNKNOWN_CHANNELS: Final = LostChannels(0, ())
+"""The report of a sender that does not know the channels, such as a release up to 0.9.0."""
+
+
 class ReplayStart(NamedTuple):
     """Says that the publications after `position` follow."""
 
@@ -158,6 +190,7 @@ class ReplayStart(NamedTuple):
     """How many publications before `position` the receiver will never get."""
     lost_at_ms: int
     """When the last of these was published, since the log began."""
+    lost_channels: LostChannels = UNKNOWN_CHANNELS
 
 
 class LatePart(NamedTuple):

@@ -8,7 +8,7 @@ machines cannot be compared, so the peer says how old its log is. The log began 
 before the message arrived. This gives the latest time, on this machine's clock, at which each of
 the log's publications can have been made.
 
-Spec: protocol/spec/broadcast.md, B144 to B148.
+Spec: protocol/spec/broadcast.md, B144 to B149.
 """
 
 import math
@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 from meshlb.bounded import keep_newest
 from meshlb.model import NodeName
 from meshlb.records import dataclass
+from meshlb.redis.pubsub.lost_channels import MissedChannels
 from meshlb.redis.pubsub.payloads import (
     ACKNOWLEDGEMENTS,
     NO_POSITION,
@@ -31,7 +32,7 @@ from meshlb.redis.pubsub.payloads import (
     ReplayStart,
 )
 from meshlb.redis.pubsub.peer_links import PeerLinks
-from meshlb.redis.pubsub.replay_log import KEEP_S_MAX
+from meshlb.redis.pubsub.replay_log import ENTRY_OVERHEAD_BYTES, KEEP_S_MAX
 
 SOURCES_MAX: Final = 1_024
 """The most peers whose position is remembered; beyond it, the one that connected longest ago goes.
@@ -43,10 +44,13 @@ CLOCK_DRIFT_S: Final = 0.06
 """How far two clocks may drift apart while a publication is kept: a thousandth of a minute."""
 
 ACKNOWLEDGE_EVERY_S: Final = 4.0
-"""How often publications are acknowledged; their sender keeps them for five seconds anyway.
+"""How often publications are acknowledged at least.
 
 At low rates, an acknowledgement each second would add noticeably to their CPU time.
 """
+
+ACKNOWLEDGE_EVERY_BYTES: Final = 512 * 1024
+"""After how much of a peer's log its publications are acknowledged, so that it can drop them."""
 
 REQUEST_AGAIN_S: Final = 30.0
 """How often an unanswered request is repeated, so that a bug cannot silence a link for good.
@@ -73,8 +77,7 @@ class Loss(NamedTuple):
     """Publications of a peer that were dropped before they reached this node."""
 
     messages: int
-    published_by: float
-    """The latest time at which the last of them can have been published."""
+    channels: MissedChannels
     was_away: bool
     """Whether this node was in a minority, stalled or being upgraded, rather than the peer."""
 
@@ -118,6 +121,8 @@ class _Link:
     source: _Source | None
     """None for a peer of a release up to 0.8.1."""
     requested_at: float = -math.inf
+    received_bytes: int = 0
+    """How much has arrived since `ACKNOWLEDGE_EVERY_BYTES` was last reached."""
     joiner: PublicationJoiner = field(default_factory=PublicationJoiner)
 
 
@@ -232,11 +237,20 @@ class PublicationReceiver:
             return None
 
         # If this link has lasted for days, the clocks may have drifted since it opened.
-        lost_by = max(began_by, source.log_began_by) + start.lost_at_ms / 1000 + CLOCK_DRIFT_S
-        return Loss(start.lost, lost_by, was_away=now <= source.own_fault_until)
+        channels = MissedChannels(
+            start.lost_channels,
+            log_began_by=max(began_by, source.log_began_by) + CLOCK_DRIFT_S,
+            lost_at_ms=start.lost_at_ms,
+        )
+        return Loss(start.lost, channels, was_away=now <= source.own_fault_until)
 
-    def on_part(self, peer: NodeName, part: PublicationPart) -> Publication | None:
+    def on_part(
+        self, peer: NodeName, part: PublicationPart, *, is_late: bool = False
+    ) -> Publication | None:
         """Return the publication that `part` completes, if it is to be delivered.
+
+        Args:
+            is_late: whether it is part of a replay, which the caller acknowledges at its own pace.
 
         Raises:
             ValueError: the part is malformed.
@@ -249,8 +263,12 @@ class PublicationReceiver:
         if self.is_paused:
             return None
         publication = link.joiner.join(part)
+        link.received_bytes += len(part.data) + ENTRY_OVERHEAD_BYTES
         if publication is not None:
             link.source.number = part.number
+            if link.received_bytes >= ACKNOWLEDGE_EVERY_BYTES and not is_late:
+                link.received_bytes = 0
+                self.acknowledge(peer)
         return publication
 
     def published_by(self, peer: NodeName, published_at_ms: int) -> float:

@@ -12,10 +12,11 @@ A full link puts it behind again, so a slow peer needs no queue of its own.
 A peer of a release up to 0.8.1 has none of these states. It gets what is published while it has a
 link, and nothing is kept for it.
 
-Spec: protocol/spec/broadcast.md, B143 to B147.
+Spec: protocol/spec/broadcast.md, B143 to B147, and B149.
 """
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -30,7 +31,9 @@ from meshlb.redis.pubsub.payloads import (
     LATE_PUBLICATIONS,
     PUBLICATIONS,
     REPLAY_STARTS,
+    UNKNOWN_CHANNELS,
     LatePart,
+    LostChannels,
     Position,
     Publication,
     ReplayRequest,
@@ -40,10 +43,10 @@ from meshlb.redis.pubsub.payloads import (
     part_of,
 )
 from meshlb.redis.pubsub.peer_links import PeerLinks
-from meshlb.redis.pubsub.replay_log import KEEP_S_MAX, ReplayLog
+from meshlb.redis.pubsub.replay_log import KEEP_S_MAX, SPARE_BYTES_MAX, LogLimit, ReplayLog
 
 KEEP_S_MIN: Final = 5.0
-"""How long a publication is kept although all known peers have it.
+"""How long a publication is kept although all known peers have it, within `SPARE_BYTES_MAX`.
 
 A peer that has just started may serve subscribers a moment before it has a link to this node.
 """
@@ -120,7 +123,15 @@ class PublicationSender:
         self._current: set[NodeName] = set()
         self._without_replay: set[NodeName] = set()
         """The linked peers of releases up to 0.8.1."""
+        self._with_lost_channels: set[NodeName] = set()
+        """The linked peers that are told the channels of their losses: releases after 0.9.0."""
+        self._linked_at: dict[NodeName, float] = {}
+        """When the link to each linked peer has opened."""
+        self._has_met_all = False
+        """Whether no member is missing that `UNKNOWN_PEERS` could stand for."""
         self._loss_throttle = LogThrottle(LOSS_LOG_EVERY_S)
+        self.limits_reached: Counter[LogLimit] = Counter()
+        """How many losses each limit has caused, as reported by this process."""
 
     def send(self, publication: Publication) -> None:
         """Send a publication to all peers, now or when they can take it; never waits."""
@@ -140,18 +151,25 @@ class PublicationSender:
             self._current.remove(peer)
             self._behind[peer] = _Replay(number)
             self._catch_up(peer)
+        if not self._current:  # No acknowledgement may come that would shrink the log.
+            self._shrink()
 
     # Peers -------------------------------------------------------------------------------
 
-    def on_link_opened(self, peer: NodeName, *, has_replay: bool) -> None:
+    def on_link_opened(self, peer: NodeName, *, has_replay: bool, has_lost_channels: bool) -> None:
         """Wait for the request of `peer`, unless its release makes none."""
         self.on_link_closed(peer)  # The new link may have replaced an open one.
+        self._linked_at[peer] = self._now()
+        if has_lost_channels:
+            self._with_lost_channels.add(peer)
         # If the peer was downgraded, it stays absent as well: the downgrade may yet fail.
         if not has_replay:
             self._without_replay.add(peer)
 
     def on_link_closed(self, peer: NodeName) -> None:
         """Keep from now on all that `peer` has not acknowledged."""
+        self._linked_at.pop(peer, None)
+        self._with_lost_channels.discard(peer)
         self._without_replay.discard(peer)
         self._current.discard(peer)
         self._behind.pop(peer, None)
@@ -191,6 +209,7 @@ class PublicationSender:
             self._acknowledged[peer] = min(max(number, self._acknowledged[peer]), self._log.last)
         if peer in self._behind:
             self._catch_up(peer)
+        self._shrink()
 
     def catch_up(self) -> None:
         """Send more to the peers that are behind, as their links may have space again."""
@@ -220,17 +239,22 @@ class PublicationSender:
     def _send_start(self, peer: NodeName, replay: _Replay) -> bool:
         """Tell `peer` where the publications continue; return False if its link is full."""
         now = self._now()
+        received = replay.number - 1 - replay.lost
+        lost_channels = UNKNOWN_CHANNELS
+        if replay.lost and peer in self._with_lost_channels:
+            lost_channels = self._log.dropped_channels.after(received)
         start = ReplayStart(
             Position(self._log_id, self._run_id, replay.number - 1),
             log_age_ms=math.floor((now - self._began_at) * 1000),
             lost=replay.lost,
             lost_at_ms=math.ceil(self._log.dropped_at_s * 1000),
+            lost_channels=lost_channels,
         )
         if self._links.offer(REPLAY_STARTS, start, (peer,)):
             return False
         if replay.lost:
             self._acknowledged[peer] = replay.number - 1
-            self._counters.missed += replay.lost
+            self._count_loss(received, replay.lost)
             if count := self._loss_throttle.due(now, times=replay.lost):
                 log.warning(
                     "a member was absent or slow for too long; its subscribers miss messages",
@@ -240,6 +264,11 @@ class PublicationSender:
         replay.lost = 0
         replay.is_start_due = False
         return True
+
+    def _count_loss(self, received: int, lost: int) -> None:
+        """Count the `lost` publications after the number `received`, and the limits behind that."""
+        self._counters.missed += lost
+        self.limits_reached.update(self._log.limits_reached_after(received))
 
     def _send_next_part(self, peer: NodeName, replay: _Replay) -> bool:
         """Send one part of a publication; return False if the link to `peer` is full."""
@@ -262,6 +291,17 @@ class PublicationSender:
             replay.begun = None
         return True
 
+    def note_peer_count(self, peer_count: int | None) -> None:
+        """Note how many other members the cluster has; None if this node cannot be sure of that."""
+        if UNKNOWN_PEERS not in self._acknowledged:
+            return
+        # A peer that has asked for nothing after a few seconds has no Redis port.
+        linked_by = self._now() - KEEP_S_MIN
+        met = {peer for peer, linked_at in self._linked_at.items() if linked_at < linked_by}
+        met |= self._without_replay
+        met |= self._acknowledged.keys() - {UNKNOWN_PEERS, THIS_NODE}
+        self._has_met_all = peer_count is not None and len(met) >= peer_count
+
     def expire(self) -> list[NodeName]:
         """Drop acknowledged and old publications; return the peers that were given up."""
         now = self._now()
@@ -273,8 +313,19 @@ class PublicationSender:
         if now_s > KEEP_S_MAX:  # Any peer that is still unknown has been away for longer.
             self._forget(UNKNOWN_PEERS)
         unneeded = min(self._acknowledged_by_all, self._log.last_before(now_s - KEEP_S_MIN))
-        self._log.drop_through(max(unneeded, self._log.last_before(now_s - KEEP_S_MAX)))
+        self._log.release_through(unneeded, LogLimit.AGE)
+        self._log.lose_through(self._log.last_before(now_s - KEEP_S_MAX), LogLimit.AGE)
+        self._shrink()
         return dead
+
+    def _shrink(self) -> None:
+        """Keep no more than `SPARE_BYTES_MAX` for peers of which this node knows nothing."""
+        if self._log.size_bytes <= SPARE_BYTES_MAX:
+            return
+        acknowledged = self._acknowledged.copy()
+        if self._has_met_all:
+            acknowledged.pop(UNKNOWN_PEERS, None)
+        self._log.shrink(min(acknowledged.values(), default=self._log.last))
 
     @property
     def _acknowledged_by_all(self) -> int:
@@ -291,17 +342,23 @@ class PublicationSender:
         self._acknowledged.setdefault(THIS_NODE, self._log.last)
         self.absent_since.setdefault(THIS_NODE, self._now())
 
-    def take_for_own_subscribers(self) -> tuple[Iterator[Publication], int]:
-        """End `keep_for_own_subscribers`; return the kept publications, and how many were lost."""
+    def take_for_own_subscribers(self) -> tuple[Iterator[Publication], int, LostChannels]:
+        """End `keep_for_own_subscribers`.
+
+        Returns:
+            The kept publications, how many were lost, and the channels of the lost ones.
+        """
         first = self._acknowledged.get(THIS_NODE, self._log.last) + 1
         self._forget(THIS_NODE)
         numbers = range(max(first, self._log.first), self._log.last + 1)
         kept = [self._log.get(number)[0] for number in numbers]
-        return map(decode_publication, kept), numbers.start - first
+        if lost := numbers.start - first:
+            self._count_loss(first - 1, lost)
+        return map(decode_publication, kept), lost, self._log.dropped_channels.after(first - 1)
 
     def pack(self) -> dict[str, Any]:
         """Return the state for the node's next process, for which all peers are absent."""
-        self._log.drop_through(self._acknowledged_by_all)
+        self._log.release_through(self._acknowledged_by_all, LogLimit.AGE)
         now = self._now()
         return {
             "log_id": self._log_id,

@@ -144,14 +144,14 @@ class Subscriptions(Generic[Client]):
         """Set the time of an existing subscription that was made in the node's previous process."""
         self._clients[name][client] = subscribed_at
 
-    def clients_subscribed_by(self, time: float) -> Iterator[Client | None]:
-        """Yield, for each subscription, its client if it was made by `time`, and else None.
+    def clients_subscribed_by(self, name: SubscribedName, time: float) -> Iterator[Client | None]:
+        """Yield, for each subscription to `name`, its client if it was made by `time`, else None.
 
         Clients may subscribe and unsubscribe during the iteration.
         """
-        for clients in tuple(self._clients.values()):
-            for client, subscribed_at in tuple(clients.items()):
-                yield client if subscribed_at <= time and client in clients else None
+        clients = self._clients.get(name, {})
+        for client, subscribed_at in tuple(clients.items()):
+            yield client if subscribed_at <= time and client in clients else None
 
     def names(self) -> list[SubscribedName]:
         """Return all channels and patterns that have a subscriber."""

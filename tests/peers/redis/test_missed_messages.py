@@ -248,6 +248,7 @@ def test_past_the_limit_only_the_node_that_was_cut_off_disconnects_its_subscribe
 ) -> None:
     here, other, absent = mesh.nodes
     subscribers = [Subscriber(node, "news") for node in mesh.nodes]
+    affected = [Subscriber(node, "others") for node in (other, absent)]
     idle = client(absent)
     counted(mesh, "news", 3)
     network.cut([absent.place], [here.place, other.place])
@@ -259,13 +260,15 @@ def test_past_the_limit_only_the_node_that_was_cut_off_disconnects_its_subscribe
                 redis.publish("others", "x" * MEGABYTE)
     network.heal()
 
-    wait_until(lambda: not subscribers[2].is_alive(), "its subscriber is disconnected")
+    wait_until(lambda: not affected[1].is_alive(), "its subscriber is disconnected")
     wait_until(lambda: "have missed messages" in other.output(), "a healthy node logs the loss")
     assert here.metric("meshlb_pubsub_messages_total", kind="missed") == 9
     assert "its subscribers miss messages" in here.output()
-    wait_until(lambda: "published messages" in str(here.status()), "the status has the limit")
+    wait_until(lambda: "bytes of published" in str(here.status()), "the status has the limit")
+    assert "seconds that published" not in str(here.status())
+    assert affected[0].is_alive()
     assert idle.publish("news", f"{absent.name}:after") >= 0
-    for subscriber in subscribers[:2]:
+    for subscriber in subscribers:
         has_all(subscriber, absent, "news", [f"{absent.name}:after"])
 
 
