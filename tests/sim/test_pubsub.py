@@ -3,6 +3,7 @@
 import msgpack
 import pytest
 
+from meshlb.cluster.transport.broadcasts import BACKLOG_BYTES_MAX
 from meshlb.redis.pubsub import payloads
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.replay_log import (
@@ -416,6 +417,22 @@ def test_a_backlog_is_sent_only_as_fast_as_the_peer_delivers_it() -> None:
         cluster.run(STEP_S)
         assert len(publisher.outgoing[absent.name]) <= LATE_WINDOW + 3
     assert cluster.missed(cluster.subscribers[0]) == [], "it waits for the upkeep"
+
+
+def test_more_subscriptions_than_a_link_can_queue_reach_a_peer_that_returns() -> None:
+    cluster = subscribed()
+    node, peer, _ = cluster.nodes
+    cluster.begin_cut(node)
+    count = 2 * BACKLOG_BYTES_MAX // NAME_BYTES_MAX
+    names = [channel((b"%d" % number).ljust(NAME_BYTES_MAX)) for number in range(count)]
+    node.hub.subscribe(node.subscribers[0], names)
+    cluster.heal(node)
+    for _ in range(40):
+        node.hub.jobs.finish_all()
+        assert sum(len(payload) for *_, payload in node.outgoing[peer.name]) < BACKLOG_BYTES_MAX
+        cluster.run(STEP_S)
+    assert all(peer.hub.subscriber_count(name) == 1 for name in names)
+    cluster.check()
 
 
 def test_a_replay_goes_on_while_the_link_is_full_in_the_other_direction() -> None:

@@ -54,6 +54,7 @@ from meshlb.redis.pubsub.subscriptions import (
     SubscribedName,
     SubscriptionKind,
     Subscriptions,
+    subscription_bytes,
 )
 from meshlb.redis.time_slices import Job, JobQueue, TaskPace, in_batches
 
@@ -62,6 +63,13 @@ UPKEEP_EVERY_S: Final = 1.0
 
 STALL_S: Final = 3.0
 """The time without `Hub.upkeep` from which this process counts as having been stalled."""
+
+SNAPSHOT_BURST_BYTES: Final = 4 * 1024 * 1024
+"""How much of a snapshot of the counts is sent at once; the rest waits for space in the link.
+
+All subscriptions may take four times what can be queued for a peer. A snapshot that overflowed that
+queue would begin again, and on a slow link never end.
+"""
 
 MESSAGE_HEADS: Final = {
     SubscriptionKind.CHANNEL: b"3\r\n" + resp.bulk(b"message"),
@@ -121,6 +129,8 @@ class Hub:
         self.counters = PubsubCounters()
         self.subscriptions: Subscriptions[Subscriber] = Subscriptions()
         self._remote = RemoteSubscribers()
+        self._unsent_names: dict[NodeName, list[SubscribedName]] = {}
+        """The rest of each snapshot that waits for space in the link to a peer."""
         self._event_demand = EventDemand()
         run_id = secrets.randbits(63) + 1  # 0 is the id in `NO_POSITION`.
         self._sender = PublicationSender(links, self.counters, run_id=run_id, now=now)
@@ -221,7 +231,7 @@ class Hub:
         self._sender.on_link_closed(peer)
         self._receiver.on_link_closed(peer)
         self._keep_events_for(peer)
-        self.jobs.submit(self._remote.forget(peer))
+        self.jobs.submit(self._forget_counts(peer))
 
     def _keep_events_for(self, peer: NodeName) -> None:
         """Go on sending the keyspace events to which `peer` subscribes, if it is absent now."""
@@ -230,6 +240,8 @@ class Hub:
 
     def on_link_space(self) -> None:
         """Send what has waited for space in a link."""
+        for peer in tuple(self._unsent_names):
+            self.jobs.submit(self._continue_snapshot(peer))
         self._sender.catch_up()
 
     def on_postings_missed(self, peer: NodeName) -> None:
@@ -350,7 +362,7 @@ class Hub:
         publications, lost, lost_channels = self._sender.take_for_own_subscribers()
         for peer in self._receiver.linked_peers:
             yield from self._send_snapshot(peer)
-            self._receiver.request(peer)
+            yield from self._request(peer)
         if lost:
             # Every subscription counts as older than these messages.
             channels = MissedChannels(lost_channels, log_began_by=math.inf, lost_at_ms=0)
@@ -376,8 +388,13 @@ class Hub:
 
     def _request(self, peer: NodeName) -> Job:
         """Ask `peer` for its messages; as a job, this follows the snapshot of the counts."""
-        self._receiver.request(peer)
+        if peer not in self._unsent_names:
+            self._receiver.request(peer)
         yield
+
+    def _forget_counts(self, peer: NodeName) -> Job:
+        self._unsent_names.pop(peer, None)
+        yield from self._remote.forget(peer)
 
     def _acknowledge(self, peer: NodeName, number: int) -> Job:
         """Acknowledge late messages; as a job, this keeps pace with their delivery."""
@@ -416,10 +433,31 @@ class Hub:
 
     def _send_snapshot(self, peer: NodeName) -> Job:
         """Send all subscriber counts to `peer`; they replace all that it has from this node."""
-        names = self.subscriptions.names()
-        is_snapshot = True
+        self._unsent_names.pop(peer, None)
+        yield from self._send_counts(peer, self.subscriptions.names(), is_snapshot=True)
+
+    def _continue_snapshot(self, peer: NodeName) -> Job:
+        if peer in self._unsent_names and self._has_space(peer):
+            yield from self._send_counts(peer, self._unsent_names.pop(peer), is_snapshot=False)
+            yield from self._request(peer)
+
+    def _has_space(self, peer: NodeName) -> bool:
+        """Return whether the link to `peer` takes more, by offering it counts that say nothing."""
+        return not self._links.offer(SUBSCRIPTIONS, SubscriberCounts(False, ()), (peer,))
+
+    def _send_counts(
+        self, peer: NodeName, names: list[SubscribedName], *, is_snapshot: bool
+    ) -> Job:
+        """Send the counts of `names`; leave the rest in `_unsent_names` if the link is full."""
+        sent_count = 0
+        sent_bytes = 0
         # Without any names, an empty snapshot is sent, which clears the peer's counts.
         for batch in in_batches(names) if names else [names]:
+            if sent_bytes > SNAPSHOT_BURST_BYTES and not self._has_space(peer):
+                self._unsent_names[peer] = names[sent_count:]
+                return
+            sent_count += len(batch)
+            sent_bytes += sum(map(subscription_bytes, batch))
             # Counts that change between the batches are also broadcast separately.
             counts = {name: self.subscriptions.count(name) for name in batch}
             self._links.post(
