@@ -133,7 +133,7 @@ class ClientLiveness:
         Unlike `_has_given_up`, this is noted before a probe, whose answer hides the FIN's time.
         """
         self._created_at = _since_boot()
-        self._publishes_since = math.inf
+        self._publishes_since: float | None = None
         """When the client first sent a request that may publish."""
         self._close_checked_at = -math.inf
         self._not_abandoned_at = -math.inf
@@ -173,8 +173,16 @@ class ClientLiveness:
         now = _since_boot()
         if now < self._not_abandoned_at + RECHECK_S:
             return False
-        self._publishes_since = min(self._publishes_since, now)
+        if self._publishes_since is None:
+            self._publishes_since = now
         try:
+            # The usual request is fresh, and its client connected. That takes less work to tell.
+            raw_info = self._sock.getsockopt(IPPROTO_TCP, TCP_INFO, _TCP_INFO.size)
+            state, data_age_ms, _ = _TCP_INFO.unpack(raw_info)
+            is_fresh = state == _ESTABLISHED and data_age_ms <= LATE_S * 1_000
+            if is_fresh and self._stall_detector.is_long_after_stall(now):
+                self._not_abandoned_at = now
+                return False
             tcp = self._tcp_info()
         except OSError:  # The socket was closed in the meantime.
             return False
@@ -396,6 +404,10 @@ class StallDetector:
         if self.has_resumed_within(tcp.data_age_s):
             return tcp.data_age_s + self._suspended_s
         return tcp.data_age_s
+
+    def is_long_after_stall(self, now: float) -> bool:
+        """Return whether the last `LATE_S` were free of stalls, also of one not yet noticed."""
+        return self._resumed_at + LATE_S < now <= self._checked_at + STALL_S
 
     def has_resumed_within(self, seconds: float) -> bool:
         """Return whether a stall has ended at most `seconds` before the last `check_for_stall`."""

@@ -263,7 +263,7 @@ class Hub:
 
     def on_late_publication(self, peer: NodeName, late: LatePart) -> None:
         """Do as `on_publication`, but leave out subscriptions that are younger than the message."""
-        publication = self._receiver.on_part(peer, late.part, is_late=True)
+        publication = self._receiver.on_late_part(peer, late.part)
         if publication is not None:
             self.counters.received += 1
             published_by = self._receiver.published_by(peer, late.published_at_ms)

@@ -244,13 +244,14 @@ class PublicationReceiver:
         )
         return Loss(start.lost, channels, was_away=now <= source.own_fault_until)
 
-    def on_part(
-        self, peer: NodeName, part: PublicationPart, *, is_late: bool = False
-    ) -> Publication | None:
-        """Return the publication that `part` completes, if it is to be delivered.
+    def on_late_part(self, peer: NodeName, part: PublicationPart) -> Publication | None:
+        """Do as `on_part` in a replay, which the caller acknowledges at the pace of delivery."""
+        if (link := self._links.get(peer)) is not None:
+            link.received_bytes = 0
+        return self.on_part(peer, part)
 
-        Args:
-            is_late: whether it is part of a replay, which the caller acknowledges at its own pace.
+    def on_part(self, peer: NodeName, part: PublicationPart) -> Publication | None:
+        """Return the publication that `part` completes, if it is to be delivered.
 
         Raises:
             ValueError: the part is malformed.
@@ -266,7 +267,7 @@ class PublicationReceiver:
         link.received_bytes += len(part.data) + ENTRY_OVERHEAD_BYTES
         if publication is not None:
             link.source.number = part.number
-            if link.received_bytes >= ACKNOWLEDGE_EVERY_BYTES and not is_late:
+            if link.received_bytes >= ACKNOWLEDGE_EVERY_BYTES:
                 link.received_bytes = 0
                 self.acknowledge(peer)
         return publication
