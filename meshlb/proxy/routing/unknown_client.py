@@ -51,7 +51,7 @@ class UnknownClientRouting:
         """Return an unlisted client's route, unless a listed one would be refused or must log in.
 
         Return None if a listed one would get a redirect or a fixed answer in place of the
-        application, or if there are too many lists to tell.
+        application, would need another login for it, or if there are too many lists to tell.
 
         Args:
             client: `UNKNOWN_CLIENT`, which may carry a certificate.
@@ -84,8 +84,11 @@ class UnknownClientRouting:
                 if selected.destination_names and not route.destination_names:
                     return None
                 # A login that leads elsewhere is a privilege of the listed clients.
-                if route.login and not selected.login and _share_destination(route, selected):
-                    selected = route
+                if route.login and _share_destination(route, selected):
+                    if selected.login is None:
+                        selected = route
+                    elif selected.login.key != route.login.key:
+                        return None  # A request passes only one login.
         return selected
 
     def _samples_of(self, *with_lists: RouteConditions) -> list[bytes]:

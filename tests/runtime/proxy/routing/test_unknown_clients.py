@@ -15,6 +15,8 @@ FIVE = '["11.0.1.0/24", "11.0.3.0/24", "11.0.5.0/24", "11.0.7.0/24", "2001:db8::
 BOTH_ENDS = '["198.51.100.0/28", "198.51.100.240/28"]'
 OPEN = "answer = { status = 200 }"
 AWAY = 'redirect = "https://blocked.example/"'
+USERS = 'pool = "app", users_file = "users"'
+STAFF = 'pool = "app", users_file = "staff"'
 UNKNOWN = [
     (b"X-Forwarded-For: 127.0.0.5", b"Forwarded: for=203.0.113.7"),
     (b"X-Forwarded-For: unknown",),
@@ -64,6 +66,9 @@ async def status(rig: Rig, *fields: bytes) -> int:
         ([f'not_from = {DENIED}, pool = "app"', OPEN], 403),
         ([f"from = {DENIED}, {AWAY}", 'pool = "app", users_file = "users"'], 403),
         ([f'from = {DENIED}, path = "/other", {AWAY}', 'pool = "app", users_file = "users"'], 401),
+        ([f"from = {DENIED}, {STAFF}", USERS], 403),
+        ([f"from = {DENIED}, {STAFF}", f"from = {FIVE}, {USERS}", 'pool = "app"'], 403),
+        ([f"from = {DENIED}, {USERS}", f"from = {FIVE}, {USERS}", 'pool = "app"'], 401),
         ([f'from = {DENIED}, files = "site", users_file = "users"', 'files = "site"'], 401),
         ([*(f'from = ["11.0.0.{n}"], {OPEN}' for n in range(ADDRESSES_TRIED_MAX)), OPEN], 200),
         ([*(f'from = ["11.0.0.{n}"], {OPEN}' for n in range(ADDRESSES_TRIED_MAX + 1)), OPEN], 403),
@@ -75,6 +80,7 @@ async def test_an_unknown_client_gets_nothing_that_depends_on_its_address(
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "index.html").write_text("page")
     (tmp_path / "users").write_text("nobody:!\n")
+    (tmp_path / "staff").write_text("ann:!\n")
     async with scripted(tmp_path, listener=listener(*routes)) as rig:
         assert [await status(rig, *fields) for fields in UNKNOWN * 2] == [expected] * 6
 
