@@ -417,6 +417,10 @@ class ReactorStream:
     def unpark(self) -> None:
         """Undo `park`, as this process keeps the connection."""
 
+    def may_owe_response(self) -> bool:
+        """Return whether the peer might repeat an unsafe request, unless a cut answers it."""
+        return False
+
     def cut_and_linger(self) -> None:
         """Like `cut`, but stay open for a while if the peer has a last response to receive.
 

@@ -510,7 +510,17 @@ class ClientRegister:
                 else:
                     others.append(client)
         others += self.tunnels
-        await self.for_each_in_batches(connections, lambda client: client.cut_and_linger())
+        # A worker is killed if this takes too long, so those that most need a response come first.
+        later: list[ReactorStream] = []
+
+        def cut_if_urgent(client: ReactorStream) -> None:
+            if client.may_owe_response():
+                client.cut_and_linger()
+            else:
+                later.append(client)
+
+        await self.for_each_in_batches(connections, cut_if_urgent)
+        await self.for_each_in_batches(later, lambda client: client.cut_and_linger())
         await self.for_each_in_batches(others, lambda client: client.cut())
         await wait_until_closed(connections, timeout_s=linger_s)
 

@@ -88,6 +88,9 @@ from meshlb.upstream.session_meter import SampleQueue
 LAST_REQUEST_FRACTION_MAX = 0.3
 """The largest fraction of a drain's time-out in which idle clients may send one more request."""
 
+CUT_S_PER_CONNECTION = 0.000_25
+"""The time that a drain reserves for cutting a connection: twice the CPU that this takes."""
+
 CUT_LINGER_FRACTION_MAX = 0.05
 """The largest fraction by which lingering connections extend a drain's time-out.
 
@@ -805,6 +808,7 @@ class DataPlane:
         with trio.move_on_after(timeout_s) as scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run_once, "draining", close_websockets, self.tunnels, timeout_s)
+                nursery.start_soon(self._reserve_time_for_cuts, scope, timeout_s)
                 await self.clients.wait_empty()
                 nursery.cancel_scope.cancel()
         if scope.cancelled_caught:
@@ -819,6 +823,16 @@ class DataPlane:
             linger_s = min(CUT_LINGER_S, timeout_s * CUT_LINGER_FRACTION_MAX)
             await self.clients.cut_in_batches(linger_s=linger_s)
         self._disconnect_all()
+
+    async def _reserve_time_for_cuts(self, drain: trio.CancelScope, timeout_s: float) -> None:
+        """In the second half of a drain, end it as early as cutting its connections requires.
+
+        Thousands of them take seconds, and a worker that is late is killed. Its remaining clients
+        would get no response, after which some send a POST again.
+        """
+        await trio.sleep(timeout_s / 2)
+        listeners = (each for each in self.listeners if isinstance(each, StreamListener))
+        drain.deadline -= CUT_S_PER_CONNECTION * sum(len(each.clients) for each in listeners)
 
     def _stop_accepting(self) -> None:
         for listener in self.listeners:

@@ -989,6 +989,11 @@ class Http1Connection(ReactorStream, ClientConnection):
         ):
             self.close()
 
+    def may_owe_response(self) -> bool:
+        """Return whether a request is in progress that must not be carried out twice."""
+        self._leave_fast_path()
+        return self._has_exchange and self.phase is EXCHANGE and self.exchange.is_unsafe_to_repeat
+
     def cut_and_linger(self) -> None:
         """End at once, but linger if that answers a request.
 

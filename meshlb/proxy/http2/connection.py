@@ -613,6 +613,10 @@ class Http2Connection(ReactorStream):
             self.shutdown_writing()
         self.check_by(self._reactor.now + TICK_S)
 
+    def may_owe_response(self) -> bool:
+        """Return True, as any stream may have a request that must not be carried out twice."""
+        return True
+
     def cut_and_linger(self) -> None:
         """End all requests at once, and close; but linger if that has answered any of them.
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from meshlb.core.protocols.http2.frames import ErrorCode
-from meshlb.proxy.admission import access_policy
+from meshlb.proxy.admission import access_policy, client_register
 from meshlb.proxy.data_plane import address_draining, start_reload_drain
 from meshlb.proxy.data_plane.address_draining import cut_addresses
 from tests.runtime.proxy.buffers.bodies import BOTH, LARGE
@@ -320,3 +320,28 @@ async def test_an_http2_upload_that_the_node_has_answered_is_not_counted_again(t
         await move_address(rig)
         assert cut_count(rig) == 0
     assert [line["status"] for line in log_lines(tmp_path)] == [status]
+
+
+async def test_a_stop_reserves_the_time_that_its_cuts_take(tmp_path, monkeypatch):
+    """A worker that still cut thousands of requests at the time-out was killed."""
+    monkeypatch.setattr(start_reload_drain, "CUT_S_PER_CONNECTION", 10.0)
+    async with scripted(tmp_path) as rig:
+        client, backend = await rig.head_forwarded(post(b"order"))
+        drain = trio.CancelScope(deadline=trio.current_time() + 3_600)
+        await rig.plane._reserve_time_for_cuts(drain, 0)
+        assert drain.deadline < trio.current_time() + 3_590
+        await client.close()
+        await backend.close()
+
+
+async def test_a_stop_cuts_the_requests_first_that_must_not_be_repeated(tmp_path, monkeypatch):
+    monkeypatch.setattr(client_register, "HANG_UPS_PER_BATCH_MAX", 4)
+    async with scripted(tmp_path) as rig:
+        pairs = [await rig.head_forwarded(request) for request in [get(), post(b"order")] * 2]
+        with trio.CancelScope() as killed:  # This ends the cuts after their first batch.
+            killed.cancel()
+            await rig.plane.clients.cut_in_batches(linger_s=0)
+        for client, _ in pairs[1::2]:
+            await expect_520(client)
+        for client, backend in pairs[::2]:
+            await backend.answer(client, b"still served")
