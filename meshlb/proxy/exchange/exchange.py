@@ -1021,7 +1021,7 @@ class Exchange(ResponseReceiver):
     # In any phase: the request ends early
 
     @property
-    def is_unsafe_to_repeat(self) -> bool:
+    def _is_unsafe_to_repeat(self) -> bool:
         """Whether the request is not idempotent, and a backend may have carried it out."""
         return self.state.may_have_been_processed and self.method not in REPEATABLE_METHODS
 
@@ -1034,7 +1034,7 @@ class Exchange(ResponseReceiver):
             failed: the backend at fault.
             location: the URL to which the client is redirected.
         """
-        if status == 503 and self.is_unsafe_to_repeat:
+        if status == 503 and self._is_unsafe_to_repeat:
             status = 502  # A 503 tells the client that it can safely send the request again.
         retry_after_s = RETRY_AFTER_S if status == 503 else None
         own_response = LocalResponse(
@@ -1082,7 +1082,7 @@ class Exchange(ResponseReceiver):
             state.note_early_end(Cause.ABORTED)
             state.message = "the node cut the request, which a backend may have carried out"
 
-        if self.is_unsafe_to_repeat:
+        if self._is_unsafe_to_repeat:
             own_response = LocalResponse(502, keep_alive=False, sent_status=CUT_STATUS)
             send_own_response(self.context, self.connection, state, own_response)
         elif is_seen or resets_unseen:

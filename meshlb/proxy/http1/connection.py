@@ -48,7 +48,7 @@ from typing import Final
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.protocols.http.fields import find_head_end
 from meshlb.core.protocols.http.framing import CHUNKED, CLOSE, NONE, BodyError, ChunkedReader
-from meshlb.core.protocols.http.request import RequestHead, without_expectation
+from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead, without_expectation
 from meshlb.core.protocols.http.response import CHUNKED_LINE, CONTINUE, ResponseHead
 from meshlb.core.protocols.http.soap import CONTINUE_RESPONSE
 from meshlb.core.protocols.http2.translation import PREFACE_HEAD
@@ -992,7 +992,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     def may_owe_response(self) -> bool:
         """Return whether a request is in progress that must not be carried out twice."""
         self._leave_fast_path()
-        return self._has_exchange and self.phase is EXCHANGE and self.exchange.is_unsafe_to_repeat
+        return self.phase is EXCHANGE and self.exchange.method not in REPEATABLE_METHODS
 
     def cut_and_linger(self) -> None:
         """End at once, but linger if that answers a request.
