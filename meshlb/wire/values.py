@@ -242,6 +242,8 @@ class VotersState:
     """The part of that progress which survives a power cut. The receiver remembers it."""
     remembered: tuple[Progress, ...] = ()
     """The `flushed` progress that the sender remembers for each store that the receiver has had."""
+    peers: tuple[NodeName, ...] = ()
+    """The voters to which the sender has a stream. Releases up to 0.9.0 name none."""
 
 
 @dataclass(frozen=True, slots=True)

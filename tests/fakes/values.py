@@ -57,10 +57,12 @@ class ValuesInMemory(SharedValues):
         return time.time_ns() // 1_000_000
 
     may_divide = True
-    standing = Standing(epoch=0, is_final=True, has_all_voters=True, is_isolated=True)
+    standing = Standing(
+        epoch=0, is_final=True, has_all_voters=True, is_isolated=True, has_all_records=True
+    )
 
-    async def is_shared_by_peers(self, key: bytes) -> bool:
-        return True
+    async def peek_with_peers(self, key: bytes) -> list[Value]:
+        return self.peek(key)
 
     def peek(self, key: bytes) -> list[Value]:
         value = self._live(key)

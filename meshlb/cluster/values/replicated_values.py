@@ -323,8 +323,8 @@ class ReplicatedValues(Machine[Effect]):
         """When the flush that is under way began; None if there is none."""
         self._pending_commands: dict[int, _Command] = {}
         """The commands that have not been answered yet, by token."""
-        self._pending_listings: dict[int, Callable[[bytes | ListedKeys | None], None]] = {}
-        """The callbacks of the calls of `sync_keys` and `is_shared_by_peers`, by token."""
+        self._pending_listings: dict[int, Callable[[Any], None]] = {}
+        """The callbacks of the calls of `sync_keys` and `peek_with_peers`, by token."""
         self._last_token = 0
         """The latest token, which is the number that ties a request to its answer."""
         self._is_running = False
@@ -468,17 +468,17 @@ class ReplicatedValues(Machine[Effect]):
             return answers[0].upto
         return answers[0]
 
-    async def is_shared_by_peers(self, key: bytes) -> bool:
-        """Return whether all connected voters will build on this member's record of `key`."""
+    async def peek_with_peers(self, key: bytes) -> Sequence[Value] | None:
+        """Return the values of `key` on which a connected voter may build; see `SharedValues`."""
         self._last_token += 1
         token = self._last_token
         if not (self._is_running and self.consensus.begin_record_check(token, key)):
-            return False
+            return None
         self.receive(self._wall_clock_event())  # Any event causes a round, which sends the check.
         try:
             with trio.move_on_after(CHANGE_TIMEOUT_S):
-                return bool(await answer_of(partial(self._pending_listings.__setitem__, token)))
-            return False
+                return await answer_of(partial(self._pending_listings.__setitem__, token))
+            return None
         finally:
             del self._pending_listings[token]
             self.consensus.cancel_record_check(token)
@@ -604,7 +604,15 @@ class ReplicatedValues(Machine[Effect]):
         # After a pause of this process, `is_final` is true until the next round.
         is_final = self.is_final and not machine.is_in_minority
         has_all_voters = is_final and machine.has_all_voters
-        return Standing(machine.epoch, is_final, has_all_voters, machine.is_isolated)
+        return Standing(
+            machine.epoch,
+            is_final,
+            has_all_voters,
+            machine.is_isolated,
+            has_relay=machine.has_relay,
+            has_all_records=has_all_voters and machine.has_compared_with_all,
+            final_since=self._last_without_majority_at if is_final else None,
+        )
 
     def peek(self, key: bytes) -> Sequence[Value]:
         """Return the value in this member's own record of `key`, if any; see `SharedValues`."""

@@ -7,7 +7,7 @@ The other parts are:
 
 * `electorate` changes the list of voters, and `restores` detects disks restored from snapshots.
 * `copying` catches up with other voters, and `Listing` does so for keys that a client lists.
-* `record_check` finds out whether the connected voters have the same record of a key.
+* `record_check` finds out on which values of a key the connected voters may build.
 * `leases` allow local reads, and `Delegate` makes changes for members that abstain.
 * `upkeep` expires values and removes tombstones.
 * `guesses` corrects expiry times that were stored while the cluster's clock was unknown.
@@ -119,10 +119,13 @@ class Agreement:
         cluster_change_count: grows whenever `related_peers` or `has_former_clock` may have changed.
         is_disk_behind: whether this disk may lack acknowledged changes, as last reported by
             `DiskBehind`.
-        epoch: grows whenever a stream to a voter ends, or the voters change; see `Standing`.
+        epoch: grows whenever a stream to a voter ends, the voters change, or `has_relay` does; see
+            `Standing`.
+        has_relay: whether a connected voter has a stream to a voter to which this member has none.
     """
 
     cluster_change_count = epoch = 0
+    has_relay = False
     has_minority_changes = False
     """Whether this member may have changes of a minority that no majority has adopted yet."""
     _may_lack_keys = True
@@ -252,9 +255,14 @@ class Agreement:
 
     @property
     def has_all_voters(self) -> bool:
-        """Whether all voters are connected and vote, so that none has changes of its own."""
+        """Whether all voters are connected and vote."""
         others = set(self._member.quorum.names) - {self._name}
         return not self._member.abstains and others <= self.voting_peers
+
+    @property
+    def has_compared_with_all(self) -> bool:
+        """Whether this member has compared its records with each voter, on its present stream."""
+        return self._copying.has_compared(set(self._member.quorum.names) - {self._name})
 
     @property
     def is_isolated(self) -> bool:
@@ -411,7 +419,7 @@ class Agreement:
         self._clock_guesses.delete_hidden(key, self._clock.wall_ms(now))
 
     def begin_record_check(self, token: int, key: bytes) -> bool:
-        """Ask whether the connected voters have this member's record; call this between steps.
+        """Ask the connected voters for newer records of `key`; call this between steps.
 
         `ChangeDone` has the answer. Return False if this member cannot ask at present.
         """
@@ -844,7 +852,7 @@ class Agreement:
         """Handle records that `Listing` or `Copying` has requested, or that came unrequested."""
         self._record_checks.on_records(sender, message)
         if message.request > FIRST_CHECK_REQUEST:
-            pass  # A newer record reaches this member in the usual ways as well.
+            pass  # A check only looks at newer records: this member may lack what they refer to.
         elif message.request > FIRST_LISTING_REQUEST:
             self._listing.receive(sender, message)
         elif message.request:
@@ -944,6 +952,10 @@ class Agreement:
 
     def _update_reachability(self, now: float) -> None:
         """Tell the proposer which voters it can reach, and how to work without a majority."""
+        if self.has_relay != self._electorate.has_relay:
+            self.has_relay = not self.has_relay
+            self.epoch += 1
+
         reachable = self._electorate.connected_voters()
         # If the same voters are reachable, keep the order that the proposer has measured.
         if set(reachable) != set(self._proposer.reachable_voters):

@@ -344,7 +344,15 @@ class Electorate:
             # But if most voters were renamed or restored, these records may be needed after all.
             successor=state.store if has_all_old_records else 0,
             is_restored=state.is_restored,
+            peers=tuple(name for name in self._member.quorum.names if name in self.peer_states),
         )
+
+    @property
+    def has_relay(self) -> bool:
+        """Whether a connected voter can pass records to a voter that this member does not reach."""
+        reached = {self._name, *self.peer_states}
+        states = (self.peer_states.get(name) for name in self._member.quorum.names)
+        return any(state is not None and not reached.issuperset(state.peers) for state in states)
 
     def send_state(self, peer: NodeName) -> None:
         """Send this member's state to `peer`."""
@@ -370,12 +378,21 @@ class Electorate:
         """Open the new stream with `peer` by sending this member's state."""
         self.peer_states[peer] = None
         self.send_state(peer)
+        self._announce_stream_change(peer)
         self.report_proven()
 
     def on_peer_lost(self, peer: NodeName) -> None:
         self.peer_states.pop(peer, None)
         self._peers_awaiting_state.discard(peer)
+        self._announce_stream_change(peer)
         self.report_proven()
+
+    def _announce_stream_change(self, peer: NodeName) -> None:
+        """Send the new `VotersState.peers` to the other peers, if `peer` is a voter."""
+        if peer in self._member.quorum.names:
+            for other in self.peer_states:
+                if other != peer:
+                    self.send_state(other)
 
     def on_peer_state(self, peer: NodeName, peer_state: VotersState) -> bool:
         """Handle the state of `peer`; return whether this member adopted another list from it."""

@@ -1,4 +1,4 @@
-"""Makes sure that the connected voters have the same record of a key, without changing the key.
+"""Finds out on which values of a key the connected voters may build, without changing the key.
 
 Before a member deletes what only an old value needs, such as a part of a large Redis key, it has to
 know that no peer is still building on that value. An ordinary read cannot show that: a read in a
@@ -6,9 +6,10 @@ minority asks no peer, and a read in the majority may write the value again, whi
 changes of an absent voter.
 
 This member sends its record to each peer, and then asks for a newer one. Streams keep their order,
-so if no record of the key arrives before the last answer, all later changes build on this record.
+so all later changes build on this record, or on one that arrives before the last answer. A peer may
+keep a newer record throughout a partition, as when this member has missed the last write before it.
 
-Spec: protocol/spec/values.md, E69.
+Spec: protocol/spec/values.md, E68.
 """
 
 from collections.abc import Collection
@@ -18,7 +19,7 @@ from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import ZERO
 from meshlb.core.consensus.events import ChangeDone
 from meshlb.core.consensus.state import LocalMember
-from meshlb.core.consensus.value import KEY_BYTES_MAX
+from meshlb.core.consensus.value import KEY_BYTES_MAX, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import KeyBallot, KeyRecord, Records, RecordsPull, ValueKey
 
@@ -29,10 +30,12 @@ FIRST_CHECK_REQUEST: Final = 1 << 48
 class _Check(NamedTuple):
     key: bytes
     awaited_peers: set[NodeName]
+    values: list[Value]
+    """The value of this member's record, and those of the records that have arrived since."""
 
 
 class RecordChecks:
-    """The checks that are under way. Each ends with a `ChangeDone` whose answer is a bool."""
+    """The checks that are under way. Each ends with a `ChangeDone` whose answer is its `values`."""
 
     def __init__(self, member: LocalMember, acceptor: Acceptor) -> None:
         self._member = member
@@ -41,7 +44,7 @@ class RecordChecks:
         """The checks by their tokens."""
 
     def begin(self, token: int, key: ValueKey, peers: Collection[NodeName]) -> None:
-        """Check that `peers` have this member's record of `key`, and have made no newer one."""
+        """Send this member's record of `key` to `peers`, and ask them for newer ones."""
         _, accepted, value, earlier = self._acceptor.record_of(key)
         own_record = Records(0, None, (KeyRecord(key, accepted, value, earlier),))
         pull = RecordsPull(
@@ -55,9 +58,9 @@ class RecordChecks:
             if accepted != ZERO:
                 self._member.send(peer, own_record)
             self._member.send(peer, pull)
-        self._checks[token] = _Check(key, {*peers})
+        self._checks[token] = _Check(key, {*peers}, [] if value is None else [value])
         if not peers:
-            self._end(token, is_same=True)
+            self._end(token)
 
     def cancel(self, token: int) -> None:
         """Drop the check of `token`, because nobody is waiting for it any longer."""
@@ -65,17 +68,15 @@ class RecordChecks:
 
     def on_records(self, sender: NodeName, message: Records) -> None:
         """Note records from a peer, whether they answer a check or not."""
-        for token, (key, awaited_peers) in [*self._checks.items()]:
-            if any(record.key == key for record in message.records):
-                self._end(token, is_same=False)
-            elif message.request == FIRST_CHECK_REQUEST + token:
+        for token, (key, awaited_peers, values) in [*self._checks.items()]:
+            values.extend(it.value for it in message.records if it.key == key and it.value)
+            if message.request == FIRST_CHECK_REQUEST + token:
                 awaited_peers.discard(sender)
                 if not awaited_peers:
-                    self._end(token, is_same=True)
+                    self._end(token)
 
-    def _end(self, token: int, *, is_same: bool) -> None:
-        del self._checks[token]
-        self._member.effects.append(ChangeDone(token, is_same))
+    def _end(self, token: int) -> None:
+        self._member.effects.append(ChangeDone(token, self._checks.pop(token).values))
 
 
 def _key_before(key: bytes) -> ValueKey | None:

@@ -109,9 +109,10 @@ class Standing(NamedTuple):
     """Which other members share this member's view of the values at present."""
 
     epoch: int
-    """A number that grows whenever this member loses a stream to a voter, or the voters change.
+    """A number that grows whenever this member loses a stream to a voter, the voters change, or
+    `has_relay` does.
 
-    No absent voter has a value that this member has created in the present epoch.
+    Without a relay, no absent voter has a value that this member has created in the present epoch.
     """
     is_final: bool
     """Whether answers are final; if not, a majority may override them later."""
@@ -119,6 +120,12 @@ class Standing(NamedTuple):
     """Whether answers are final, and all voters are connected and vote."""
     is_isolated: bool
     """Whether this member has no stream to any other."""
+    has_relay: bool = False
+    """Whether a connected voter has a stream to an absent one, which may so get any record."""
+    has_all_records: bool = False
+    """Whether `has_all_voters` holds, and each has handed over the changes that it made alone."""
+    final_since: float | None = None
+    """Since when this member has been in the majority without a break, if answers are final."""
 
 
 class RecordStore(Protocol):
@@ -279,10 +286,10 @@ class SharedValues(Protocol):
         Nobody is asked, so they may be outdated or expired. There are two only during a commit.
         """
 
-    async def is_shared_by_peers(self, key: bytes) -> bool:
-        """Return whether all connected voters will build on the record that `peek` shows now.
+    async def peek_with_peers(self, key: bytes) -> Sequence[Value] | None:
+        """Return the values of `key` on which this member or a connected voter may still build.
 
-        False means that one of them has just changed the key, or does not answer.
+        Like `peek`, this never changes the key. None means that a voter does not answer.
         """
 
     def read_locally(self, key: bytes) -> Value | None:

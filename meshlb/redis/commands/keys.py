@@ -397,8 +397,9 @@ async def _flush_all(client: ClientState, keyspace: Keyspace, arguments: Request
         chunk_pages = await _all_key_pages(database.chunk_database)
         await _delete_all(database)
         for page in chunk_pages:
-            # An absent voter may have a stream that wins after the partition, and needs its chunks.
-            if not (standing.has_all_voters and keyspace.values.standing == standing):
+            # A voter that is absent, or has just returned, may have a stream that was not deleted
+            # here, and that needs its chunks.
+            if not (standing.has_all_records and keyspace.values.standing == standing):
                 break
             await _delete_page(database.chunk_database, page)
     return OK

@@ -6,11 +6,12 @@ that this node's value does not refer to a part. One of these has to hold as wel
 
 - The key did refer to the part, and the majority has agreed on a later value. That one wins against
   whatever a minority has made from the earlier ones.
-- This node has created the part, and has lost no voter since. So no absent node knows of the part.
-- All voters are present, and have had time to hand over their changes.
+- This node has created the part, and has lost no voter since, nor has a peer reached one that this
+  node does not. So no absent node knows of the part.
+- All voters are present, none of them refers to the part, and it is too old to be about to be used.
 
 A sweep must not write a client's key: that would undo the changes which a minority has made to it.
-So while a voter is absent, it uses this node's own record, and has the peers confirm that one.
+So while a voter is absent, it uses only the records of this node and of its peers.
 
 Spec: protocol/spec/values.md, "Large keys".
 """
@@ -21,7 +22,7 @@ from typing import Final
 
 import trio
 
-from meshlb.core.consensus.value import SharedValues, Standing, read_unchanged
+from meshlb.core.consensus.value import SharedValues, Standing, Value, read_unchanged
 from meshlb.errors import MeshlbError, ValuesError
 from meshlb.net.containment import keep_running
 from meshlb.redis.keys.document import DocumentError
@@ -58,8 +59,8 @@ class Sweeper:
         """The stored keys of the parts that a sweep has found in use, while they exist."""
         self._unused: set[bytes] = set()
         """The stored keys of the parts that the last sweep has found unused, and has left."""
-        self._swept_in: Standing | None = None
-        """The standing of this node during the last sweep."""
+        self._final_since: float | None = None
+        """`Standing.final_since` during the last sweep."""
         self._minority_has_work = trio.Event()
 
     def note_created(self, keys: Iterable[bytes], before: Standing) -> None:
@@ -68,7 +69,7 @@ class Sweeper:
         `before` is the standing of this node before it stored the first one.
         """
         standing = self._values.standing
-        if standing.epoch == before.epoch and not standing.has_all_voters:
+        if standing.epoch == before.epoch and not (standing.has_all_voters or standing.has_relay):
             self._own_keys_in(standing).update(keys)
             if not (standing.is_final or standing.is_isolated):
                 self._minority_has_work.set()
@@ -109,16 +110,20 @@ class Sweeper:
     async def _delete_if_peers_agree(
         self, owner: bytes, keys: set[bytes], standing: Standing
     ) -> None:
-        """Delete parts that this node's record of `owner` does not need, if the peers share it."""
-        if keys and await self._values.is_shared_by_peers(owner):
-            await self._delete(keys, standing)
-        elif keys and not standing.is_final:
+        """Delete those of `keys` that neither this node's record of `owner` needs, nor a peer's."""
+        if not keys or self._values.standing != standing:
+            return
+        values = await self._values.peek_with_peers(owner)
+        kept = keys if values is None else _needed_by_any(owner, values, keys)
+        if kept and not standing.is_final:
             self._minority_has_work.set()
+        await self._delete(keys - kept, standing)
 
     async def _delete(self, keys: set[bytes], standing: Standing) -> None:
         """Delete parts that were found unused in this `standing`, unless it has changed."""
         if self._values.standing == standing:
             self._own_keys -= keys
+            self._unused -= keys
             await delete_all(self._values, sorted(keys))
 
     async def _find_unused(self, owner: bytes, keys: set[bytes]) -> set[bytes]:
@@ -129,26 +134,37 @@ class Sweeper:
 
     def _needed_locally(self, owner: bytes, keys: set[bytes]) -> set[bytes]:
         """Return those of `keys` that `owner` needs according to this node's own record."""
-        return {key for it in self._values.peek(owner) for key in needed_keys(owner, it, keys)}
+        return _needed_by_any(owner, self._values.peek(owner), keys)
 
     # Sweeps ------------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Remove the parts that expired keys and failed nodes have left behind, until cancelled."""
         while True:
-            with trio.move_on_after(SWEEP_INTERVAL_S):
-                await self._minority_has_work.wait()
-                await trio.sleep(MINORITY_SWEEP_INTERVAL_S)
-            self._minority_has_work = trio.Event()
+            await self._wait_until_due()
             with suppress(MeshlbError):  # The next sweep or another node removes them.
                 await self.sweep()
+
+    async def _wait_until_due(self) -> None:
+        """Wait for `SWEEP_INTERVAL_S`, on which the majority relies; a minority may wait less."""
+        with trio.move_on_after(SWEEP_INTERVAL_S):
+            while True:
+                await self._minority_has_work.wait()
+                await trio.sleep(MINORITY_SWEEP_INTERVAL_S)
+                self._minority_has_work = trio.Event()
+                if not self._values.standing.is_final:
+                    return
 
     async def sweep(self) -> None:
         """Delete the parts that may be removed, if the last sweep has found them unused too."""
         standing = self._values.standing
-        earlier_unused = self._unused if standing == self._swept_in else set()
-        self._swept_in = standing
+        earlier_unused = self._unused
         self._unused = set()
+        has_rejoined = standing.is_final and standing.final_since != self._final_since
+        if has_rejoined and not standing.has_all_voters:
+            # This node's records may be a minority's, which can still lose to an absent voter's.
+            earlier_unused = set()
+        self._final_since = standing.final_since
 
         groups: list[set[bytes]] = []
         with suppress(ValuesError):  # A node without a vote has no keys to list.
@@ -161,7 +177,7 @@ class Sweeper:
             with suppress(DocumentError):  # A damaged value must not keep the others' parts.
                 await self._sweep_owner(keys, earlier_unused, standing)
             await pace.yield_if_due()
-        if self._unused and not standing.is_final:
+        if not (standing.is_final or self._unused.isdisjoint(self._own_keys_in(standing))):
             self._minority_has_work.set()
 
     async def _list_parts(self) -> list[set[bytes]]:
@@ -188,18 +204,20 @@ class Sweeper:
 
         if standing.has_all_voters:
             unused = await self._find_unused(owner, keys)
-            self._needed |= keys - unused
+            removable = unused
         else:
             # Even a read may have to write the key, as when an earlier attempt has left a promise.
-            needed = self._needed_locally(owner, keys)
-            self._needed |= needed
-            unused = (keys - needed) & self._own_keys_in(standing)
+            unused = keys - self._needed_locally(owner, keys)
+            removable = unused & self._own_keys_in(standing)
             if standing.is_final:
-                unused |= (keys - needed) & self._needed
+                removable |= unused & self._needed
 
-        due = unused.intersection(earlier_unused)
-        self._unused |= unused - due
-        if standing.has_all_voters:
-            await self._delete(due, standing)
-        else:
-            await self._delete_if_peers_agree(owner, due, standing)
+        self._needed |= keys - unused
+        self._unused |= unused
+        # Even with all voters, one may have just returned, and not yet handed over its changes.
+        await self._delete_if_peers_agree(owner, removable.intersection(earlier_unused), standing)
+
+
+def _needed_by_any(owner: bytes, values: Iterable[Value], keys: set[bytes]) -> set[bytes]:
+    """Return those of `keys` that `owner` needs with any of these `values`."""
+    return {key for value in values for key in needed_keys(owner, value, keys)}

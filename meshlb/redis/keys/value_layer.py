@@ -63,9 +63,9 @@ class ValueLayer(SharedValues, Generic[Wrapped]):
         """Which other members share this node's view of the values at present."""
         return self._values.standing
 
-    async def is_shared_by_peers(self, key: bytes) -> bool:
-        """Return whether all connected voters will build on the record that `peek` shows now."""
-        return await self._values.is_shared_by_peers(key)
+    async def peek_with_peers(self, key: bytes) -> Sequence[Value] | None:
+        """Return the values of `key` on which this node or a connected voter may still build."""
+        return await self._values.peek_with_peers(key)
 
     def peek(self, key: bytes) -> Sequence[Value]:
         """Return the values that `key` may have according to this node's own record."""

@@ -206,11 +206,12 @@ class Commits(ValueLayer[SharedValues]):
 
     def peek(self, key: bytes) -> Sequence[Value]:
         """Return the value in this node's record of `key`, or both values of a write intent."""
-        stored = self._values.peek(key)
-        if not (stored and stored[0].data.startswith(_INTENT_PREFIX)):
-            return stored
-        intent = _unpack_intent(stored[0])
-        return [value for value in (intent.before, intent.after) if value is not None]
+        return _possible_values(self._values.peek(key))
+
+    async def peek_with_peers(self, key: bytes) -> Sequence[Value] | None:
+        """Return the values on which a connected voter may build, with both of a write intent."""
+        stored = await self._values.peek_with_peers(key)
+        return None if stored is None else _possible_values(stored)
 
     def change_soon(
         self,
@@ -658,6 +659,18 @@ def _pack_intent(intent: _WriteIntent) -> Value:
             limit=RedisLimit.ATOMIC_VALUE,
         )
     return Value(data)
+
+
+def _possible_values(stored: Sequence[Value]) -> list[Value]:
+    """Return `stored`, with each write intent replaced by its old and its new value."""
+    values: list[Value] = []
+    for value in stored:
+        if value.data.startswith(_INTENT_PREFIX):
+            intent = _unpack_intent(value)
+            values.extend(it for it in (intent.before, intent.after) if it is not None)
+        else:
+            values.append(value)
+    return values
 
 
 def _unpack_intent(value: Value) -> _WriteIntent:

@@ -115,12 +115,14 @@ class Cluster(Hosts, trio.abc.Clock):
     def partition(self, sides: Iterable[frozenset[int]]) -> None:
         """Cut the links between the sides; their streams break a little later."""
         side_of = {self.nodes[node]: side for side in sides for node in side}
-        one: Host
-        for one, other in combinations(self.nodes, 2):
-            if side_of[one] != side_of[other]:
-                pair = frozenset((one.name, other.name))
-                self.cut.add(pair)
-                self.after(self.rng.uniform(0.05, 0.3), self._break_if_cut, pair)
+        pairs = combinations(self.nodes, 2)
+        self.cut_links((one, other) for one, other in pairs if side_of[one] != side_of[other])
+
+    def cut_links(self, links: Iterable[tuple[Host, Host]]) -> None:
+        for one, other in links:
+            pair = frozenset((one.name, other.name))
+            self.cut.add(pair)
+            self.after(self.rng.uniform(0.05, 0.3), self._break_if_cut, pair)
         self.update_members()
 
     def heal(self) -> None:

@@ -101,6 +101,12 @@ class Model:
         self.sides = {self._everybody: {key: SideKey() for key in KINDS}}
         self.doubtful: dict[str, set[State]] = {}
         """The keys for which a fault has left the winner open, with all their states since."""
+        self.has_cut_links = False
+        """Whether single links were cut since the last heal, so that any node may miss a write."""
+
+    @property
+    def is_whole(self) -> bool:
+        return len(self.sides) == 1 and not self.has_cut_links
 
     def side_of(self, node: int) -> frozenset[int]:
         return next(side for side in self.sides if node in side)
@@ -119,6 +125,7 @@ class Model:
         pairs = [(state, effect(state)) for effect in effects for state in before]
         held.states = {new for _, new in pairs}
         changes = {old != new for old, new in pairs}
+        is_certain = is_certain and not self.has_cut_links
         if not is_certain:
             held.states |= before
         if key in self.doubtful or not is_certain or len(changes) > 1:
@@ -154,3 +161,4 @@ class Model:
                 states.union(*(it.states for it in (held if states else winners)))
             )
         self.sides = {self._everybody: merged}
+        self.has_cut_links = False

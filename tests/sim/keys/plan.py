@@ -41,6 +41,15 @@ class Split:
 
 
 @dataclass(frozen=True)
+class Cut:
+    """A node loses its links to these peers only; the next step follows `settle_s` later."""
+
+    node: int
+    peers: tuple[int, ...]
+    settle_s: float = 2.6
+
+
+@dataclass(frozen=True)
 class Heal:
     """All nodes meet again: for good, or only for so long."""
 
@@ -57,9 +66,11 @@ class Wait:
     """Time passes: this many intervals between sweeps, of five minutes each."""
 
     sweeps: int
+    restarting: int | None = None
+    """A node that restarts in each interval."""
 
 
-Step = Write | Read | Split | Heal | Restart | Wait
+Step = Write | Read | Split | Cut | Heal | Restart | Wait
 
 
 @dataclass(frozen=True)
@@ -75,7 +86,10 @@ class Plan:
 
 
 def draw_plan(seed: int) -> Plan:
-    """Draw two or three partitions. In every second plan, faults also hit writes and heals."""
+    """Draw two or three partitions. In every second plan, faults also hit writes and heals.
+
+    Some plans end with a partition that begins link by link, and some with a node that flaps.
+    """
     rng = Random(seed)
     node_count = rng.choice((2, 2, 2, 3, 3, 3, 5, 5))
     keys = rng.sample(KINDS, 2)
@@ -119,4 +133,28 @@ def draw_plan(seed: int) -> Plan:
                 steps += [Heal(rng.uniform(0.002, 0.03)), Wait(3)]
         steps.append(Heal())
         steps += [write() for _ in range(rng.randint(0, 2))]
+    if node_count > 2 and rng.random() < 0.6:
+        steps += _draw_gradual_split(rng, node_count, rng.choice(keys))
+    if rng.random() < 0.2:
+        key = rng.choice(keys)
+        steps += [Write(node(), key, count=12), Write(node(), key, "expire"), Wait(3, node())]
     return Plan(seed, node_count, tuple(steps))
+
+
+def _draw_gradual_split(rng: Random, node_count: int, key: str) -> list[Step]:
+    """Draw a partition in which one node of the minority keeps its links longer than the other."""
+    first, second, *others = rng.sample(range(node_count), node_count)
+
+    def write(*nodes: int) -> Write:
+        (action,) = rng.choices(("add", "remove", "delete"), (4, 1, 2))
+        return Write(rng.choice(nodes), key, action, rng.choice((4, 12, 12)), rng.choice(FORMS))
+
+    steps: list[Step] = [Cut(first, tuple(others), rng.choice((0.01, 2.6, 2.6)))]
+    steps += [write(first, first, *others[:2]) for _ in range(rng.randint(1, 2))]
+    if rng.random() < 0.7:  # The second node has time to pass the changes on.
+        steps.append(Wait(1))
+    steps.append(Split((first, second)))
+    steps += [write(first, first, first, second) for _ in range(rng.randint(1, 3))]
+    if rng.random() < 0.7:
+        steps.append(Wait(3))
+    return [*steps, Write(rng.choice(others), key), Heal()]

@@ -1,14 +1,19 @@
 """Large keys keep the guarantees of small ones: a sample of seeds, and stories of past bugs."""
 
+from collections.abc import Sequence
+
 import pytest
+import trio
 
 from meshlb.cluster.values.replicated_values import ReplicatedValues
 from meshlb.core.consensus.ballots import next_ballot
+from meshlb.core.consensus.electorate import Electorate
+from meshlb.core.consensus.value import Value
 from meshlb.redis.keys import sweeper
 from meshlb.redis.keys.document import encode_part
 from meshlb.redis.keys.part_keys import part_key
 from meshlb.redis.keys.stream import ChunkName
-from tests.sim.keys.plan import Heal, Plan, Split, Wait, Write, draw_plan
+from tests.sim.keys.plan import Cut, Heal, Plan, Split, Wait, Write, draw_plan
 from tests.sim.keys.trial import Trial, run_plan
 
 
@@ -43,6 +48,22 @@ def rivals_in_a_minority(key: str, seed: int = 1) -> Plan:
     return Plan(seed, 5, (Split((0, 1)), *writes))
 
 
+def missed_last_write(key: str) -> Plan:
+    missed = (Write(2, key, count=12), Cut(0, (2, 3, 4), 0.01), Write(2, key), Split((0, 1)))
+    rewrites = (Write(0, key, action, 12) for action in ("add", "add", "delete"))
+    return Plan(1, 5, (*missed, *rewrites, Wait(3)))
+
+
+def relayed_parts(key: str) -> Plan:
+    relayed = (Cut(0, (2, 3, 4)), Write(0, key, count=12), Write(0, key, count=12), Wait(1))
+    return Plan(1, 5, (*relayed, Split((0, 1)), Write(0, key, "delete"), Wait(3), Write(2, key)))
+
+
+def flapping_voter(key: str) -> Plan:
+    expired = (Write(0, key, count=12), Write(0, key), Write(0, key, "expire"))
+    return Plan(1, 3, (*expired, Wait(3, restarting=2)))
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_random_partitions_break_no_guarantee(seed: int) -> None:
     result = run_plan(draw_plan(seed))
@@ -58,6 +79,9 @@ def test_random_partitions_break_no_guarantee(seed: int) -> None:
         two_minorities_add,
         long_partition,
         rivals_in_a_minority,
+        missed_last_write,
+        relayed_parts,
+        flapping_voter,
     ],
 )
 @pytest.mark.parametrize("key", ["hash", "list", "stream"])
@@ -68,7 +92,7 @@ def test_a_partition_that_once_broke_large_keys_is_harmless(story, key: str) -> 
 def test_a_sweep_does_not_write_a_key_for_which_an_attempt_has_left_a_promise(monkeypatch) -> None:
     wait = Trial._wait
 
-    async def leave_a_promise(trial: Trial, sweeps: int) -> None:
+    async def leave_a_promise(trial: Trial, step: Wait) -> None:
         if len(trial.model.sides) > 1:
             records = trial.cluster.nodes[1].disk.records
             record = records[b"\0hash"]
@@ -76,12 +100,60 @@ def test_a_sweep_does_not_write_a_key_for_which_an_attempt_has_left_a_promise(mo
             trial.cluster.client(1).keyspace._parts.sweeper._needed.add(orphan)
             for host in trial.cluster.nodes[1:]:
                 host.disk.records[orphan] = record._replace(value=encode_part(b"\0hash", {}))
-        await wait(trial, sweeps)
+        await wait(trial, step)
         assert not trial.cluster.nodes[1].values.peek(orphan)
 
     orphan = part_key(b"\0hash", b"replaced")
     monkeypatch.setattr(Trial, "_wait", leave_a_promise)
     assert run_plan(long_partition("hash")).violation is None
+
+
+def test_flushall_keeps_the_chunks_of_a_stream_that_a_returning_voter_has_yet_to_hand_over(
+    monkeypatch,
+) -> None:
+    async def flush_during_the_heal(trial: Trial, step: Wait) -> None:
+        monkeypatch.undo()
+        cluster = trial.cluster
+        for _ in range(30):
+            await cluster.client(0).ask("XADD", "s", "*", "a", 1)
+        # The chunks arrive before their stream, as when different voters answer the listings first.
+        cluster.loses = lambda source, _, message: source == "n0" and "b'\\x00s'" in repr(message)
+        cluster.heal()
+        trial.model.heal()
+        await trio.sleep(0.5)
+        assert await cluster.client(1).ask("FLUSHALL") == b"+OK\r\n"
+        cluster.loses = lambda *_: False
+        await trio.sleep(5.0)
+        reply = await cluster.stranger(2).ask("XRANGE", "s", "-", "+")
+        assert reply.startswith((b"*0\r\n", b"*30\r\n")), reply[:80]
+        await cluster.client(1).ask("FLUSHALL")
+
+    monkeypatch.setattr(Trial, "_wait", flush_during_the_heal)
+    assert run_plan(Plan(1, 3, (Split((0,)), Wait(0)))).violation is None
+
+
+def test_a_sweep_keeps_the_parts_of_a_key_that_a_returning_voter_has_yet_to_hand_over(
+    monkeypatch,
+) -> None:
+    async def sweep_during_the_heal(trial: Trial, step: Wait) -> None:
+        monkeypatch.undo()
+        cluster = trial.cluster
+        for key in trial._stored_parts(0):  # Only the parts have arrived before the partition.
+            for host in cluster.nodes[1:]:
+                host.disk.records[key] = cluster.nodes[0].disk.records[key]
+        majority_sweeper = cluster.client(1).keyspace._parts.sweeper
+        await majority_sweeper.sweep()
+        cluster.distances_s["n0"] = 0.1
+        cluster.heal()
+        trial.model.heal()
+        await trio.sleep(0.01)
+        assert cluster.nodes[1].values.standing.has_all_voters
+        await majority_sweeper.sweep()
+        await trio.sleep(3.0)
+
+    monkeypatch.setattr(Trial, "_wait", sweep_during_the_heal)
+    steps = (Split((0,)), Write(0, "hash", count=12), Write(0, "hash"), Wait(0))
+    assert run_plan(Plan(1, 3, steps)).violation is None
 
 
 def test_the_simulation_finds_parts_that_are_never_removed(monkeypatch) -> None:
@@ -98,13 +170,18 @@ def test_the_simulation_finds_a_minority_that_removes_shared_parts(monkeypatch) 
 
 
 def test_the_simulation_finds_a_minority_that_does_not_ask_its_peers(monkeypatch) -> None:
-    async def is_same(values: ReplicatedValues, key: bytes) -> bool:
-        return True
+    async def peek_alone(values: ReplicatedValues, key: bytes) -> Sequence[Value]:
+        return values.peek(key)
 
     plans = [rivals_in_a_minority("list", seed) for seed in range(3)]
     assert [run_plan(plan).violation for plan in plans] == [None] * 3
-    monkeypatch.setattr(ReplicatedValues, "is_shared_by_peers", is_same)
+    monkeypatch.setattr(ReplicatedValues, "peek_with_peers", peek_alone)
     assert any("unreadable" in str(run_plan(plan).violation) for plan in plans)
+
+
+def test_the_simulation_finds_a_minority_that_overlooks_its_relay(monkeypatch) -> None:
+    monkeypatch.setattr(Electorate, "has_relay", False)
+    assert "unreadable" in str(run_plan(relayed_parts("hash")).violation)
 
 
 def test_the_simulation_finds_a_name_that_stands_for_two_chunks(monkeypatch) -> None:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, product
 
 import trio
 
@@ -11,7 +11,7 @@ from tests.contained_bugs import none_contained
 from tests.fakes.redis_client import RedisClient
 from tests.sim.keys.cluster import Cluster, repeatable
 from tests.sim.keys.model import Effect, Model, State, edit
-from tests.sim.keys.plan import KINDS, Heal, Plan, Read, Restart, Split, Step, Wait, Write
+from tests.sim.keys.plan import KINDS, Cut, Heal, Plan, Read, Restart, Split, Step, Wait, Write
 
 SWEEP_INTERVAL_S = 300.0
 MINORITY_AFTER_S = 2.6
@@ -101,7 +101,12 @@ class Trial:
             case Split() | Restart():
                 self._begin_fault(step)
                 await self._await_calm(step)
-            case Heal(None) if len(self.model.sides) > 1 or self.model.doubtful:
+            case Cut(node, peers, settle_s):
+                hosts = self.cluster.nodes
+                self.model.has_cut_links = True
+                self.cluster.cut_links((hosts[node], hosts[peer]) for peer in peers)
+                await trio.sleep(settle_s)
+            case Heal(None) if not self.model.is_whole or self.model.doubtful:
                 self.cluster.heal()
                 self.model.heal()
                 await trio.sleep(HEALED_AFTER_S)
@@ -112,8 +117,8 @@ class Trial:
                 for key in self._keys:
                     self.model.mix(key)
                 await self._take(Split(()))
-            case Wait(sweeps):
-                await self._wait(sweeps)
+            case Wait():
+                await self._wait(step)
 
     # Faults ------------------------------------------------------------------------------
 
@@ -134,11 +139,13 @@ class Trial:
                 await trio.sleep(0.5)
         self._excused = {key for node in self._nodes for key in self._stored_parts(node)}
 
-    async def _wait(self, sweeps: int) -> None:
-        for _ in range(sweeps):
+    async def _wait(self, step: Wait) -> None:
+        for _ in range(step.sweeps):
+            if step.restarting is not None:
+                await self._take(Restart(step.restarting))
             self.cluster.skip(SWEEP_INTERVAL_S)
             await trio.sleep(0.15)
-        if sweeps >= 3:
+        if step.sweeps >= 3:
             await trio.sleep(0.3)
             for node in self._nodes:
                 self._check_unused_parts(node, "unused parts outlast the sweeps")
@@ -231,7 +238,7 @@ class Trial:
         self.result.answers += 1
         allowed = self.model.states(node, key)
         if reply.startswith(b"-"):
-            if key in self.model.doubtful and len(self.model.sides) > 1:
+            if key in self.model.doubtful and not self.model.is_whole:
                 return allowed  # The partition has come between the key and its parts.
             raise ViolationError(f"a key is unreadable: {key} at n{node} gives {reply!r}")
 
@@ -261,12 +268,13 @@ class Trial:
 
     def _unused_parts(self, node: int) -> set[bytes]:
         """Return the stored keys of the parts that no key needs, and that should be gone by now."""
-        records = self.cluster.nodes[node].disk.records
         unused = self._stored_parts(node)
         if len(self.model.sides) > 1:
             unused -= self._excused
-        for key in KINDS:
-            record = records.get(b"\0" + key.encode())
+        # A node that has missed a write may differ from its peers until the partition ends.
+        holders = self.model.side_of(node) if self.model.has_cut_links else [node]
+        for key, holder in product(KINDS, holders):
+            record = self.cluster.nodes[holder].disk.records.get(b"\0" + key.encode())
             if record is None or record.value is None:
                 continue
             if record.value.data.startswith(b"\x93\x10"):  # A fault has left a write intent.

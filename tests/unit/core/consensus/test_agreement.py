@@ -977,7 +977,8 @@ def test_voters_are_told_of_a_change_of_its_flush_and_of_the_count_that_they_mis
         (each.peer, each.message.progress.changes, each.message.flushed.changes)
         for each in member.sends(VotersState)
     ]
-    assert told == [(B, 1, 0), (B, 1, 1), (C, 0, 0), (C, 1, 0)]
+    # B also hears that the stream to C has ended, and that it has opened again.
+    assert told == [(B, 0, 0), (B, 1, 0), (B, 1, 1), (C, 0, 0), (B, 1, 1), (C, 1, 0)]
 
 
 # Deletions ---------------------------------------------------------------------------------

@@ -316,7 +316,7 @@ def test_an_outdated_voter_has_no_vote_and_is_not_missed() -> None:
 def test_a_voter_has_to_prove_its_store_again_on_a_new_stream() -> None:
     a = Elector()
     a.electorate.on_peer_connected("c")
-    assert (a.told(), a.proven(), a.electorate.related_peers()) == ("c", "ab", {"b": True})
+    assert (a.told(), a.proven(), a.electorate.related_peers()) == ("cb", "ab", {"b": True})
     assert a.proposal() is None
 
 
