@@ -297,6 +297,7 @@ class RedisLimit(enum.StrEnum):
     MESSAGE = "message"
     SUBSCRIPTIONS = "subscriptions"
     UNREAD_MESSAGES = "unread_messages"
+    BLOCKED_INPUT = "blocked_input"
     CLIENTS = "clients"
     LOGINS = "logins"
     SCRIPT_TEXT = "script_text"

@@ -121,6 +121,11 @@ _ROWS: Final = {
         connection.OUTBOX_BYTES_MAX,
         "the subscriber is disconnected",
     ),
+    RedisLimit.BLOCKED_INPUT: (
+        "bytes that a blocked Redis client has sent",
+        connection.BLOCKED_INPUT_BYTES_MAX,
+        "the client is disconnected",
+    ),
     RedisLimit.CLIENTS: ("Redis clients", server.CLIENTS_MAX, "further ones are refused"),
     RedisLimit.LOGINS: (
         "Redis clients that have not logged in",

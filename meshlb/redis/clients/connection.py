@@ -29,6 +29,7 @@ parked: its open socket and its state are set aside for the node's next process 
 
 import contextlib
 import itertools
+import math
 import os
 import socket
 import time
@@ -136,7 +137,14 @@ A request that ran later could undo what the client has since written on a new c
 """
 
 POLL_BLOCKED_CLIENT_S: Final = 5.0
-"""How often to check if a client in a blocking command is gone, once it has sent more requests."""
+"""How often to check if a client with TLS has closed during a blocking command."""
+
+BLOCKED_INPUT_BYTES_MAX: Final = 32 * 1024 * 1024
+"""The most bytes of requests behind a blocking command that waits; more end the connection.
+
+If the node stopped reading instead, it could not notice that the client has exited, and the next
+item would be lost. Redis has such a limit too.
+"""
 
 READ_BYTES: Final = 16 * 1024
 """The size of one socket read, which may hold thousands of arguments to parse without yielding."""
@@ -212,7 +220,7 @@ class Connection:
             send=self.send,
             counters=counters,
             until_gone=self._wait_until_gone,
-            is_connected=self._liveness.is_reachable,
+            is_connected=self._may_get_reply,
             has_closed=self._liveness.has_closed,
             has_abandoned=self._has_abandoned,
             disconnect=self.cut,
@@ -281,6 +289,8 @@ class Connection:
         """Whether the last socket read filled its buffer, so that the kernel probably has more."""
         self._read_ahead_bytes = 0
         """The bytes that were read since all requests were last answered."""
+        self._has_sent_too_much = False
+        """Whether the client has exceeded `BLOCKED_INPUT_BYTES_MAX`."""
         self._next_request: CommandPlan | Call | Work | None = None
         """The next request in executable form, if it has been parsed but not yet started."""
         self._is_submitting = False
@@ -396,29 +406,34 @@ class Connection:
 
     async def _wait_until_gone(self) -> None:
         """Wait, during a blocking command, until the client disconnects or the node drains it."""
-        stream = self._stream
         with trio.CancelScope() as self._blocking_scope, contextlib.suppress(OSError):
             if self.client.is_draining or self._outbox.is_broken:
                 return
 
-            if isinstance(stream, trio.SocketStream):
-                # Peeking returns no bytes at the end of the stream. If the client has sent further
-                # requests, they hide that end, so poll the kernel's TCP state instead.
-                while await stream.socket.recv(1, socket.MSG_PEEK):
-                    if self._liveness.has_closed():
-                        return
-                    await trio.sleep(POLL_BLOCKED_CLIENT_S)
-                return
+            # The close comes behind all further requests. If these filled the kernel's buffer, it
+            # would never arrive, so they are read now, and run later.
+            while chunk := await self._read_while_blocked():
+                self.tally.received_bytes += len(chunk)
+                self._reader.add(chunk)
+                if self._reader.unparsed_bytes > BLOCKED_INPUT_BYTES_MAX:
+                    self._has_sent_too_much = True
+                    self._counters.beyond_limits[RedisLimit.BLOCKED_INPUT] += 1
+                    self.tally.note_end(EndedBy.NODE, Cause.BAD_REQUEST)
+                    return
 
-            # With TLS, `has_ended` reads ahead to look for the client's close_notify.
-            while not stream.has_ended():
-                # `ClientLiveness` may read the close_notify first, so do not wait indefinitely.
-                with trio.move_on_after(POLL_BLOCKED_CLIENT_S):
-                    if not stream.may_read_ahead:  # The buffer is full; poll the TCP state.
-                        if self._liveness.has_closed():
-                            return
-                        await trio.sleep_forever()
-                    await trio.lowlevel.wait_readable(stream.channel)
+    async def _read_while_blocked(self) -> bytes:
+        """Wait for the client's next bytes, and return them; none at the end of the stream."""
+        await trio.lowlevel.checkpoint()
+        while True:
+            with contextlib.suppress(BlockingIOError):
+                return self.tls.read() if self.tls else os.read(self._descriptor, READ_BYTES)
+            # With TLS, `ClientLiveness` may read the next records first, which wakes nobody.
+            with trio.move_on_after(POLL_BLOCKED_CLIENT_S if self.tls else math.inf):
+                await trio.lowlevel.wait_readable(self._descriptor)
+
+    def _may_get_reply(self) -> bool:
+        """Return whether a blocking command's reply would be sent, and may reach the client."""
+        return not self._has_sent_too_much and self._liveness.is_reachable()
 
     # Called by the `ConnectionDrain` -----------------------------------------------------
 

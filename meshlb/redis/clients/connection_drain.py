@@ -167,15 +167,16 @@ class ConnectionDrain:
     def request_to_repeat(self, request: Request) -> bytes | None:
         """Return the interrupted blocking `request`, encoded for the next process to run it again.
 
-        Returns None unless running it again has the same effect as if the request had first arrived
-        at that process.
+        The input that was read behind it follows. Returns None unless running it again has the
+        same effect as if the request had first arrived at that process.
         """
-        if self.progress is None or not self._reader.is_between_requests or self._outbox.size_bytes:
+        further_input = self._reader.pending_input(STATE_BYTES_MAX)
+        if self.progress is None or further_input is None or self._outbox.size_bytes:
             return None
         # In XREAD, `$` means the present end of a stream. Run again later, it would skip entries.
         if b"$" in request:
             return None
-        encoded = resp.array([*map(resp.bulk, request)])
+        encoded = resp.array([*map(resp.bulk, request)]) + further_input
         return encoded if can_hand_over(self._client, self.progress.mode, encoded) else None
 
     def _bytes_to_hand_over(self, mode: DrainMode) -> bytes | None:

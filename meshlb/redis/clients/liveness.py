@@ -158,9 +158,13 @@ class ClientLiveness:
             # known to have closed its side without giving up.
             return self._has_given_up is False
 
-        if tcp.state != _ESTABLISHED and self._has_given_up is None:
-            self._has_given_up = has_given_up(tcp)
+        if tcp.state != _ESTABLISHED:
+            self._note_whether_given_up(tcp)
         return not self._has_given_up and not is_abandoned
+
+    def _note_whether_given_up(self, tcp: TcpInfo) -> None:
+        if self._has_given_up is None:
+            self._has_given_up = has_given_up(tcp)
 
     def has_abandoned(self, *, is_pipelined: bool) -> bool:
         """Return whether the client has left, and its request is too late to publish a message.
@@ -248,11 +252,19 @@ class ClientLiveness:
             tcp = self._tcp_info()
         except OSError:
             return False
-        # A shell half-closes after its last request, and still reads. But if that request has
-        # waited through a stall, it may be the QUIT of a client that has exited.
-        if tcp.state == _CLOSE_WAIT:
-            return not has_given_up(tcp) and tcp.data_age_s < STALL_S
-        return tcp.state == _ESTABLISHED
+        if tcp.state != _CLOSE_WAIT:
+            return tcp.state == _ESTABLISHED
+
+        # A shell half-closes right behind its last request, and still reads. Only the first look
+        # can tell, because the shell then acknowledges replies, which makes its FIN seem late.
+        self._note_whether_given_up(tcp)
+        is_shell = self._has_closed_at_once or not self._has_given_up
+        # A client that has exited behind its QUIT looks the same at first, but answers a reply with
+        # a reset. It does acknowledge the probe that follows a stall, so that proves nothing.
+        self._stall_detector.check_for_stall()
+        has_stalled = self._stall_detector.has_resumed_within(tcp.data_age_s)
+        heard_ago_s = tcp.data_age_s if has_stalled else min(tcp.data_age_s, tcp.packet_age_s)
+        return is_shell and heard_ago_s < STALL_S
 
     def has_closed(self) -> bool:
         """Return whether the client has closed its side, or its connection is broken."""

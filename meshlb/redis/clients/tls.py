@@ -72,7 +72,7 @@ class RedisTlsStream(PortStream):
         return bool(self._read_ahead) or self._has_ended
 
     @property
-    def may_read_ahead(self) -> bool:
+    def _may_read_ahead(self) -> bool:
         """Whether `has_ended` would read further records: TLS is open, and the buffer not full."""
         return not self._has_ended and len(self._read_ahead) < READ_AHEAD_RECORDS_MAX
 
@@ -82,7 +82,7 @@ class RedisTlsStream(PortStream):
         The kernel cannot tell: some clients keep TCP open until their close_notify is answered.
         """
         with suppress(BlockingIOError):
-            while self.may_read_ahead and (record := self._read_record()):
+            while self._may_read_ahead and (record := self._read_record()):
                 self._read_ahead.append(record)
         return self._has_ended
 

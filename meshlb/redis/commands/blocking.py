@@ -91,7 +91,7 @@ async def block_until_reply(
 
     async def attempt_unless_left(has_waited: bool) -> Reply:
         nonlocal is_blocked
-        # Further requests, such as QUIT, hide a close from `wait_until_gone` for a while.
+        # Further requests, such as QUIT, may hide a close from `wait_until_gone` for a moment.
         if has_left():
             return None
         reply = await _attempt_once(attempt, has_waited)

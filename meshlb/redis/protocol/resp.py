@@ -97,6 +97,11 @@ class RequestReader:
         """Whether no input is pending, so that the next byte to arrive begins a request."""
         return not self._buffer and not self._arguments_left
 
+    @property
+    def unparsed_bytes(self) -> int:
+        """The size of the input that `next` has not reached yet."""
+        return len(self._buffer) - self._offset
+
     def pending_input(self, size_bytes_max: int) -> bytes | None:
         """Return all pending input, for another process to parse; None if it is too large.
 

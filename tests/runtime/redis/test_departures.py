@@ -9,6 +9,7 @@ from socket import socket
 import msgpack
 import pytest
 import trio
+import trio.testing
 from structlog.testing import capture_logs
 
 from meshlb.model import Address
@@ -305,6 +306,18 @@ async def test_a_blocked_client_still_watches_its_keys_after_an_upgrade() -> Non
         assert (await client.read_to_the_end()).endswith(b"a\r\n+OK\r\n*-1\r\n+OK\r\n")
 
 
+async def test_requests_behind_a_blocking_command_outlast_an_upgrade() -> None:
+    async with upgrades() as (node, client):
+        await client.stream.send_all(requests("BLPOP jobs 0"))
+        await until(lambda: node.server.counters.waiting == 1)
+        await client.stream.send_all(requests("INCR n", "QUIT"))
+        await trio.testing.wait_all_tasks_blocked(0.02)
+        await node.upgrade()
+        async with connected(node.address) as other:
+            await say(other, "RPUSH jobs a")
+        assert (await client.read_to_the_end()).endswith(b"a\r\n:1\r\n+OK\r\n")
+
+
 async def test_scripts_and_client_ids_outlast_upgrades() -> None:
     async with upgrades() as (node, client):
         await client.ask("SCRIPT", "LOAD", SCRIPT)
@@ -401,6 +414,7 @@ def test_all_state_of_a_client_is_either_passed_on_or_known_to_be_rebuilt() -> N
         "wait_until_gone",
         "is_connected",
         "has_closed",
+        "has_abandoned",
         "disconnect",
     }
     within_a_request = {"may_block", "is_leaving", "is_draining"}

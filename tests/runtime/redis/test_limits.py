@@ -170,6 +170,14 @@ async def test_a_request_that_ends_the_connection_is_counted_if_it_is_too_large(
         assert counters.beyond_limits == expected
 
 
+async def test_a_blocked_client_that_sends_too_much_is_disconnected(monkeypatch) -> None:
+    monkeypatch.setattr(connection, "BLOCKED_INPUT_BYTES_MAX", 100)
+    async with counted() as (client, counters):
+        await client.stream.send_all(request("BLPOP", "jobs", "0") + 10_000 * request("PING"))
+        assert await client.read_to_the_end() == b""
+        assert counters.beyond_limits == {RedisLimit.BLOCKED_INPUT: 1}
+
+
 async def test_a_subscriber_that_is_cut_off_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "OUTBOX_BYTES_MAX", 100)
     async with counted() as (client, counters):
