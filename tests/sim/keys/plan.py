@@ -133,7 +133,7 @@ def draw_plan(seed: int) -> Plan:
                 steps += [Heal(rng.uniform(0.002, 0.03)), Wait(3)]
         steps.append(Heal())
         steps += [write() for _ in range(rng.randint(0, 2))]
-    if node_count > 2 and rng.random() < 0.6:
+    if node_count == 5 or (node_count == 3 and rng.random() < 0.4):
         steps += _draw_gradual_split(rng, node_count, rng.choice(keys))
     if rng.random() < 0.2:
         key = rng.choice(keys)
@@ -146,11 +146,13 @@ def _draw_gradual_split(rng: Random, node_count: int, key: str) -> list[Step]:
     first, second, *others = rng.sample(range(node_count), node_count)
 
     def write(*nodes: int) -> Write:
-        (action,) = rng.choices(("add", "remove", "delete"), (4, 1, 2))
+        (action,) = rng.choices(("add", "remove", "delete"), (2, 1, 2))
         return Write(rng.choice(nodes), key, action, rng.choice((4, 12, 12)), rng.choice(FORMS))
 
     steps: list[Step] = [Cut(first, tuple(others), rng.choice((0.01, 2.6, 2.6)))]
-    steps += [write(first, first, *others[:2]) for _ in range(rng.randint(1, 2))]
+    # The first node either misses these writes, or makes them and has only the second to tell.
+    writer = rng.choice((first, first, others[0]))
+    steps += [Write(writer, key, count=12, form=rng.choice(FORMS)) for _ in range(2)]
     if rng.random() < 0.7:  # The second node has time to pass the changes on.
         steps.append(Wait(1))
     steps.append(Split((first, second)))
