@@ -387,6 +387,12 @@ class Connection:
         while await self._stream.receive_some(UNAUTHENTICATED_READ_BYTES):
             pass
 
+    def before_write(self) -> None:
+        """Note whether a client with waiting requests has closed; they may include a PUBLISH."""
+        is_idle = self._next_request is None and self._reader.is_between_requests
+        if not (is_idle and self._is_reading):
+            self._liveness.check_for_close()
+
     def on_write_failed(self) -> None:
         """Let the requests of a client that has closed its connection run for a short time."""
         self.tally.note_end(EndedBy.CLIENT)

@@ -40,6 +40,10 @@ class OutboxOwner(Abortable, Protocol):
         """Continue with the requests that had to wait until the client read its replies."""
         ...
 
+    def before_write(self) -> None:
+        """Note what the client's acknowledgement of the next bytes would hide."""
+        ...
+
     def on_write_failed(self) -> None:
         """Handle a broken connection whose client has sent requests that may still run."""
         ...
@@ -117,6 +121,7 @@ class Outbox:
         """Write what the kernel accepts immediately, and return the rest."""
         if not encoded or self.is_broken:
             return encoded
+        self._owner.before_write()
         if self._tls is None:
             sent_bytes = write_some(self._descriptor, encoded)
         else:
@@ -185,6 +190,7 @@ class Outbox:
         """Write `encoded`, or drop it if the connection is broken."""
         if self.is_broken:
             return
+        self._owner.before_write()
         try:
             await self._stream.send_all(encoded)
         except trio.BrokenResourceError:

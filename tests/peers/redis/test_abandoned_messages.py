@@ -1,5 +1,6 @@
 """Messages that wait in the sockets of a stalled node, from clients that stay or leave."""
 
+import math
 import os
 import signal
 import socket
@@ -170,3 +171,19 @@ def test_a_steady_publisher_that_times_out_is_not_taken_for_a_shell(broker: Brok
         client.close()
     assert broker.messages() == {"before"}
     wait_until(lambda: broker.abandoned() == 25, "all are counted")
+
+
+def test_a_shell_publishes_behind_commands_that_take_long(broker: Broker) -> None:
+    """Its acknowledgements of their replies must not make its close seem late."""
+    broker.redis.rpush("numbers", *range(20_000))
+    began_at = time.monotonic()
+    for _ in range(5):
+        broker.redis.sort("numbers", start=0, num=1)
+    count = math.ceil(5 * 2 * LATE_S / (time.monotonic() - began_at))
+    client = broker.connect()
+    client.sendall(b"SORT numbers LIMIT 0 1\r\n" * count + b"PUBLISH news =behind\r\n")
+    time.sleep(0.02)  # The node has read the requests when the close arrives.
+    client.shutdown(socket.SHUT_WR)
+    with client.makefile("rb") as replies:
+        assert replies.read().splitlines()[-1] == b":1"
+    assert broker.messages() == {"behind"}
