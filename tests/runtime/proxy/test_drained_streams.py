@@ -50,11 +50,11 @@ async def test_a_cut_stream_does_not_look_complete(tmp_path, method, field):
 
 
 @in_c_and_python
-async def test_unanswered_posts_get_502_and_do_not_count_against_the_backend(tmp_path, field):
+async def test_unanswered_posts_get_520_and_do_not_count_against_the_backend(tmp_path, field):
     async with scripted(tmp_path) as rig:
         polls = [await rig.asked(post(b"", b"Origin: http://shop", field)) for _ in range(20)]
         drain(rig, StreamAction.CUT)
-        assert {(await client.message()).status for client, _ in polls} == {502}
+        assert {(await client.message()).status for client, _ in polls} == {520}
         assert (rig.backend().healthy, rig.backend().connections) == (True, 0)
 
 
