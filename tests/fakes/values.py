@@ -68,6 +68,9 @@ class ValuesInMemory(SharedValues):
         value = self._live(key)
         return [] if value is None else [value]
 
+    def may_be_superseded(self, key: bytes) -> bool:
+        return False
+
     def delete_hidden(self, key: bytes) -> None:
         """Do nothing, because the time is never a guess here."""
 

@@ -619,6 +619,10 @@ class ReplicatedValues(Machine[Effect]):
         value = self.consensus.peek(key)
         return () if value is None else (value,)
 
+    def may_be_superseded(self, key: bytes) -> bool:
+        """Return whether an absent voter may undo the last change of `key`; see `SharedValues`."""
+        return self.consensus.may_be_superseded(key)
+
     def _refusal(self, key: bytes) -> ValuesError | None:
         """Return why a new command for `key` is refused at once, or None if it is accepted."""
         if not 1 <= len(key) <= KEY_BYTES_MAX:

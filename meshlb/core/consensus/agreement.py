@@ -273,6 +273,12 @@ class Agreement:
         """Return the value in this member's own record of `key`, which may be outdated."""
         return self._acceptor.record_of(key).value
 
+    def may_be_superseded(self, key: bytes) -> bool:
+        """Return whether an absent voter has proposed this member's record of `key` (E66)."""
+        store = self._acceptor.record_of(key).accepted.proposer
+        proposer = self._member.quorum.names_by_store.get(store, self._name)
+        return proposer != self._name and proposer not in self.voting_peers
+
     @property
     def awaited_voters(self) -> list[NodeName]:
         """The absent voters from which this member must catch up before it serves clients."""

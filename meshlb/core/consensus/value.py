@@ -292,6 +292,13 @@ class SharedValues(Protocol):
         Like `peek`, this never changes the key. None means that a voter does not answer.
         """
 
+    def may_be_superseded(self, key: bytes) -> bool:
+        """Return whether the last change of `key` may yet be undone, although a majority has it.
+
+        That is so if the voter which proposed it is absent. It may have got no answer, and have
+        gone on from the earlier value; see `changes`.
+        """
+
     def read_locally(self, key: bytes) -> Value | None:
         """Return the value of `key` if this member is certain of it without asking any other.
 

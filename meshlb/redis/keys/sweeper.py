@@ -4,8 +4,8 @@ The members agree on a key and on each of its parts separately. After a partitio
 value of either side, but a part that one side has deleted is gone for both. So it is not enough
 that this node's value does not refer to a part. One of these has to hold as well:
 
-- The key did refer to the part, and the majority has agreed on a later value. That one wins against
-  whatever a minority has made from the earlier ones.
+- The key did refer to the part, and the majority has agreed on a later value, whose proposer is
+  present. That one wins against whatever a minority has made from the earlier ones.
 - This node has created the part, and has lost no voter since, nor has a peer reached one that this
   node does not. So no absent node knows of the part.
 - All voters are present, none of them refers to the part, and it is too old to be about to be used.
@@ -209,7 +209,7 @@ class Sweeper:
             # Even a read may have to write the key, as when an earlier attempt has left a promise.
             unused = keys - self._needed_locally(owner, keys)
             removable = unused & self._own_keys_in(standing)
-            if standing.is_final:
+            if standing.is_final and not self._values.may_be_superseded(owner):
                 removable |= unused & self._needed
 
         self._needed |= keys - unused

@@ -70,3 +70,7 @@ class ValueLayer(SharedValues, Generic[Wrapped]):
     def peek(self, key: bytes) -> Sequence[Value]:
         """Return the values that `key` may have according to this node's own record."""
         return self._values.peek(key)
+
+    def may_be_superseded(self, key: bytes) -> bool:
+        """Return whether an absent voter may yet undo the last change of `key`."""
+        return self._values.may_be_superseded(key)

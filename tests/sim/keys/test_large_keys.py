@@ -8,7 +8,7 @@ import trio
 from meshlb.cluster.values.replicated_values import ReplicatedValues
 from meshlb.core.consensus.ballots import next_ballot
 from meshlb.core.consensus.electorate import Electorate
-from meshlb.core.consensus.value import Value
+from meshlb.core.consensus.value import Value, client_check
 from meshlb.redis.keys import sweeper
 from meshlb.redis.keys.document import encode_part
 from meshlb.redis.keys.part_keys import part_key
@@ -105,7 +105,8 @@ def test_a_sweep_does_not_write_a_key_for_which_an_attempt_has_left_a_promise(mo
 
     orphan = part_key(b"\0hash", b"replaced")
     monkeypatch.setattr(Trial, "_wait", leave_a_promise)
-    assert run_plan(long_partition("hash")).violation is None
+    steps = (Write(1, "hash", count=12), Write(1, "hash"), Split((0,)), Write(0, "hash"), Wait(3))
+    assert run_plan(Plan(1, 3, steps)).violation is None
 
 
 def test_flushall_keeps_the_chunks_of_a_stream_that_a_returning_voter_has_yet_to_hand_over(
@@ -154,6 +155,37 @@ def test_a_sweep_keeps_the_parts_of_a_key_that_a_returning_voter_has_yet_to_hand
     monkeypatch.setattr(Trial, "_wait", sweep_during_the_heal)
     steps = (Split((0,)), Write(0, "hash", count=12), Write(0, "hash"), Wait(0))
     assert run_plan(Plan(1, 3, steps)).violation is None
+
+
+def test_a_sweep_keeps_the_parts_of_a_key_whose_deletion_an_absent_voter_supersedes(
+    monkeypatch,
+) -> None:
+    wait = Trial._wait
+
+    async def cut_off_during_a_deletion(trial: Trial, step: Wait) -> None:
+        monkeypatch.undo()
+        cluster = trial.cluster
+        await wait(trial, Wait(1))  # The majority sees the parts in use.
+        await trial._take(Write(0, "hash"))  # The next change needs no Prepare.
+        cluster.loses = lambda _, target, __: target == "n0"
+        with trio.move_on_after(0.2) as timeout, client_check(lambda: not timeout.cancel_called):
+            await cluster.client(0).ask("DEL", "hash")
+        assert not cluster.nodes[1].values.peek(b"\0hash")
+        cluster.partition([frozenset({0}), frozenset({1, 2})])
+        cluster.loses = lambda *_: False
+        await trio.sleep(15.0)
+        assert await cluster.stranger(0).ask("HSET", "hash", "later", 1) == b":1\r\n"
+        length = await cluster.stranger(0).ask("HLEN", "hash")
+        await wait(trial, Wait(2))
+        cluster.heal()
+        await trio.sleep(5.0)
+        reply = await cluster.stranger(1).ask("HKEYS", "hash")
+        assert reply.startswith(b"*" + length[1:]), reply[:80]
+        assert int(length[1:]) > 12
+        await trial._take(Write(1, "hash", "delete"))
+
+    monkeypatch.setattr(Trial, "_wait", cut_off_during_a_deletion)
+    assert run_plan(Plan(1, 3, (Write(0, "hash", count=12), Wait(0)))).violation is None
 
 
 def test_the_simulation_finds_parts_that_are_never_removed(monkeypatch) -> None:
