@@ -146,6 +146,12 @@ If the node stopped reading instead, it could not notice that the client has exi
 item would be lost. Redis has such a limit too.
 """
 
+BLOCKED_UNREAD_BYTES: Final = 1024 * 1024
+"""The most bytes of requests behind a blocking command that are left in the kernel's buffer.
+
+An upgrade hands over the socket with that buffer, but only `STATE_BYTES_MAX` of what was read.
+"""
+
 READ_BYTES: Final = 16 * 1024
 """The size of one socket read, which may hold thousands of arguments to parse without yielding."""
 
@@ -416,6 +422,9 @@ class Connection:
             if self.client.is_draining or self._outbox.is_broken:
                 return
 
+            if self.tls is None:
+                await self._wait_for_close_or_much_input()
+
             # The close comes behind all further requests. If these filled the kernel's buffer, it
             # would never arrive, so they are read now, and run later.
             while chunk := await self._read_while_blocked():
@@ -426,6 +435,17 @@ class Connection:
                     self._counters.beyond_limits[RedisLimit.BLOCKED_INPUT] += 1
                     self.tally.note_end(EndedBy.NODE, Cause.BAD_REQUEST)
                     return
+
+    async def _wait_for_close_or_much_input(self) -> None:
+        """Leave further requests in the kernel, where they outlast an upgrade, while they fit."""
+        await trio.lowlevel.wait_readable(self._descriptor)  # Most clients send nothing.
+        # Linux ignores this mark at the end of the stream, and if the receive window closes.
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, BLOCKED_UNREAD_BYTES)
+        try:
+            await trio.lowlevel.wait_readable(self._descriptor)
+        finally:
+            with contextlib.suppress(OSError):  # The socket may be closed.
+                self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
 
     async def _read_while_blocked(self) -> bytes:
         """Wait for the client's next bytes, and return them; none at the end of the stream."""

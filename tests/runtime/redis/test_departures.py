@@ -306,16 +306,17 @@ async def test_a_blocked_client_still_watches_its_keys_after_an_upgrade() -> Non
         assert (await client.read_to_the_end()).endswith(b"a\r\n+OK\r\n*-1\r\n+OK\r\n")
 
 
-async def test_requests_behind_a_blocking_command_outlast_an_upgrade() -> None:
+@pytest.mark.parametrize("value_bytes", [1, 10 * STATE_BYTES_MAX])
+async def test_requests_behind_a_blocking_command_outlast_an_upgrade(value_bytes: int) -> None:
     async with upgrades() as (node, client):
         await client.stream.send_all(requests("BLPOP jobs 0"))
         await until(lambda: node.server.counters.waiting == 1)
-        await client.stream.send_all(requests("INCR n", "QUIT"))
+        await client.stream.send_all(requests(f"SET k {'x' * value_bytes}", "INCR n", "QUIT"))
         await trio.testing.wait_all_tasks_blocked(0.02)
         await node.upgrade()
         async with connected(node.address) as other:
             await say(other, "RPUSH jobs a")
-        assert (await client.read_to_the_end()).endswith(b"a\r\n:1\r\n+OK\r\n")
+        assert (await client.read_to_the_end()).endswith(b"a\r\n+OK\r\n:1\r\n+OK\r\n")
 
 
 async def test_scripts_and_client_ids_outlast_upgrades() -> None:
