@@ -365,7 +365,6 @@ class Mesh:
         else:
             dispatcher = self._member.dispatcher
             values.on_voters = dispatcher.on_voters_changed
-            values.write_budget.unsent_bytes = self.value_streams.unsent_bytes
             # The ids of this cluster and its predecessors, by which a peer of a separate cluster is
             # refused.
             dispatcher.clusters = lambda: values.consensus.clusters

@@ -32,11 +32,11 @@ from meshlb.wire.handshake import Identity, SecureStream
 from meshlb.wire.limits import FRAME_PLAIN_BYTES_MAX, MESSAGES_PER_FRAME_MAX
 from meshlb.wire.messages import STREAM_MESSAGES, Message
 
-OUTBOX_BYTES_MAX: Final = 256 * 1024 * 1024
+OUTBOX_BYTES_MAX: Final = 16 * 1024 * 1024
 """The limit for bytes queued for a peer. Beyond it the link closes, and the peer reconnects.
 
-It allows for the values that Redis clients may write at once (`UNSENT_BYTES_MAX`), and for their
-repetition while the peer is busy. A peer that reads nothing reaches `SEND_TIMEOUT_S` instead.
+It allows for twice the contents of a full replication log, and for a transfer of the stick table in
+addition. Large Redis values take turns; see `core.consensus.send_window`.
 """
 
 OUTBOX_LOW_WATER_BYTES: Final = 512 * 1024

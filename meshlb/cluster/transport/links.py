@@ -568,14 +568,6 @@ class LinkStreams:
         link = None if self.links is None else self.links.to(peer)
         return link is not None and link.has_outbox_space
 
-    def unsent_bytes(self) -> int | None:
-        """Return how much waits in the fullest outbox but one; None if there is no link.
-
-        The fullest is left out unless it is the only one, so that one slow peer limits nothing.
-        """
-        links = () if self.links is None else self.links.all()
-        return min(sorted(link.outbox_bytes for link in links)[-2:], default=None)
-
     def peers(self) -> Collection[NodeName]:
         """Return all members to which there is a link."""
         return () if self.links is None else self.links.names()

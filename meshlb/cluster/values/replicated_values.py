@@ -37,7 +37,6 @@ from meshlb.cluster.member_loop import DONE, FAILED, FLUSHING, Commit, Machine, 
 from meshlb.cluster.membership.member_changes import RemovedVoters
 from meshlb.cluster.pins.interfaces import Streams
 from meshlb.cluster.values.disk_sensor import HUNG_S, DiskSensor
-from meshlb.cluster.values.write_budget import SMALL_VALUE_BYTES_MAX, WriteBudget
 from meshlb.core.clock.expiries import ClockStep, StoredTime, TimeFrame, with_shifted_expiry
 from meshlb.core.clock.ticks import next_tick
 from meshlb.core.consensus.events import (
@@ -228,7 +227,6 @@ class ReplicatedValues(Machine[Effect]):
     Attributes:
         consensus: the consensus state machine.
         size_limits: the limits on the size of values.
-        write_budget: limits the values that wait to be sent.
         clock: reads the monotonic clock of the loop.
         clock_ms: reads the cluster's calendar time, in milliseconds since 1970.
         frame: how that calendar time relates to the clock of stored expiry times.
@@ -291,7 +289,6 @@ class ReplicatedValues(Machine[Effect]):
         self.consensus = machine
         self._store = store
         self.size_limits = room
-        self.write_budget = WriteBudget()
         self._streams = streams
         self._thread = thread
         self.clock_ms = wall_ms
@@ -756,8 +753,6 @@ class ReplicatedValues(Machine[Effect]):
             self._next_wall_clock_at = next_tick(now, WALL_CLOCK_EVERY_S)
             self._events.append(self._wall_clock_event())
         self._listed_keys = None
-        if self.write_budget.round_bytes:
-            self.write_budget.end_round()
 
         # Take the events for this round from the queue.
         machine = self.consensus
@@ -1154,11 +1149,6 @@ class _Command(ChangeRequested):
         added_bytes = value_bytes + (len(self.key) if stored is None else -len(stored.data))
         if added_bytes > 0 and self._values.size_bytes + added_bytes > limits.total_bytes:
             return StoreFullError()
-        if value_bytes > SMALL_VALUE_BYTES_MAX and not self._values.write_budget.admit(
-            self.key, value_bytes
-        ):
-            message = "too many large values are waiting to be sent to other nodes; try again"
-            return ValuesError("BUSY", message, limit=RedisLimit.UNSENT_VALUES)
         return None
 
     def _is_late(self) -> bool:
@@ -1168,7 +1158,7 @@ class _Command(ChangeRequested):
         """
         values = self._values
         stalled_s = values.stalled_s - self._stalled_at_start_s
-        if values.now >= self._began_at + stalled_s + CHANGE_TIMEOUT_S:
+        if values.now >= self._began_at + stalled_s + self.turn_wait_s + CHANGE_TIMEOUT_S:
             return True
         return self._is_client_waiting is not None and not self._is_client_waiting()
 

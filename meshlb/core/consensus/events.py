@@ -72,7 +72,11 @@ class ChangeRequested:
     verifiable_until: float = 0.0
     """Until when the voters keep the tombstones that show whether the change took effect."""
     postponed_s: float = 0.0
-    """How far `verifiable_until` was extended because this process was paused or lagged."""
+    """How far `verifiable_until` was extended because this process was paused or lagged, or the
+    change has waited for its turn.
+    """
+    turn_wait_s: float = 0.0
+    """How far `deadline` was extended because the change has waited behind large values."""
     answer: Any = None
     """The answer from the last time that the change was computed."""
     proposals: dict[Ballot, Any] = field(default_factory=dict)

@@ -18,6 +18,9 @@ are queued together are made as one batch, in order (see `changes`). `start` que
 the answers, and passes a majority to `_on_look_majority`, `_on_promise_majority` or
 `_on_accept_majority`. `_finish_batch` or `_fail_changes` then ends the changes.
 
+An attempt with a large value may have to wait for its TURN before PREPARE, ACCEPT or REPLACE, and
+then begins again; see `send_window`.
+
 A record is what a voter has stored for a key: the promised ballot, the accepted ballot and the
 value. A ballot names its proposer by the random id of that member's database, its store id.
 
@@ -77,6 +80,13 @@ from meshlb.core.consensus.events import (
 )
 from meshlb.core.consensus.guesses import ClockGuesses
 from meshlb.core.consensus.leases import ReadLeases
+from meshlb.core.consensus.send_window import (
+    MEDIUM_VALUE_BYTES_MAX,
+    SLOW_LINK_BYTES_PER_S,
+    SMALL_VALUE_BYTES_MAX,
+    TURN_WAIT_S_MAX,
+    SendWindow,
+)
 from meshlb.core.consensus.state import NO_QUORUM, NO_RECORD, LocalMember, Quorum
 from meshlb.core.consensus.value import Ballot, Record, Value, VersionedAnswer
 from meshlb.errors import MissedWritesError, NoMajorityError, RedisLimit, ValuesError
@@ -99,7 +109,9 @@ from meshlb.wire.values import (
 )
 
 CHANGE_TIMEOUT_S: Final = 5.0
-"""How long a change is attempted, not counting pauses and lags of this member's process."""
+"""How long a change is attempted, not counting pauses and lags of this member's process, nor a
+limited wait for its turn (`TURN_WAIT_S_MAX`).
+"""
 
 RESEND_S: Final = 1.0
 """How long to wait before asking a silent voter again.
@@ -205,9 +217,11 @@ class AttemptPhase(enum.Enum):
     """The value and its version, from a delegate."""
     REPLACE = enum.auto()
     """The result of a compare-and-swap at a delegate."""
+    TURN = enum.auto()
+    """Its turn to send a large value; no request is open."""
 
 
-LOOK, PREPARE, ACCEPT, BACKOFF, FETCH, REPLACE = AttemptPhase
+LOOK, PREPARE, ACCEPT, BACKOFF, FETCH, REPLACE, TURN = AttemptPhase
 DONE: Final = Vote.DONE
 """`Vote.DONE` as a global name, because looking up an attribute of an enum is slower."""
 
@@ -253,6 +267,7 @@ class _Attempt:
     """How many Looks were sent for this batch; at `LOOKS_MAX` a Prepare comes next."""
     backoff_count: int = 0
     sent_at: float = 0.0
+    """When the request was sent; in TURN, since when the wait has not extended the deadlines."""
     resend_at: float = 0.0
     extra_promises_until: float = math.inf
     """When to stop waiting for promises beyond a majority; see `_missing_promises`."""
@@ -264,6 +279,8 @@ class _Attempt:
     """Whether one of `expiry_ballots` has taken effect, so that the expiry has to be reported."""
     failed_delegates: tuple[NodeName, ...] = ()
     """The delegates that have failed in this attempt."""
+    window: SendWindow | None = None
+    """The window in which the present batch has its turn, or waits for it."""
 
 
 class AbstentionMode(NamedTuple):
@@ -340,6 +357,8 @@ class Proposer:
         A later change in a minority may supersede that Accept (see `_minority_stamp`), so an entry
         outlasts a change that fails. Beyond `ATTEMPTS_MAX`, the oldest is dropped.
         """
+        self._medium_window = SendWindow()
+        self._large_window = SendWindow()
         self.founding_quorum = NO_QUORUM
         """The members that decide on the next list of voters when the voters cannot."""
         self.reachable_voters: list[NodeName] = []
@@ -528,6 +547,10 @@ class Proposer:
         attempt.look_count = LOOKS_MAX  # After a back-off, prepare again instead of reading.
         attempt.extra_promises_until = math.inf
         attempt.local_record = self._acceptor.record_of(attempt.key)
+        # The old value counts too: each voter writes it to its disk again with the promise.
+        for value in (attempt.proposed.value, attempt.local_record.value):
+            if self._must_wait_for_turn(attempt, value, now):
+                return
         self._ballots.observe(attempt.local_record.promised)
         request = self._next_request(attempt)
         list_number = attempt.quorum.list_number
@@ -538,6 +561,8 @@ class Proposer:
 
     def _accept(self, attempt: _Attempt, ballot: Ballot, now: float) -> None:
         """Propose the value that was computed last."""
+        if self._must_wait_for_turn(attempt, attempt.proposed.value, now):
+            return
         self._last_written.pop(attempt.key, None)
         # The new value may take effect without this member hearing of it, so stop local reads.
         self._leases.drop_key(attempt.key)
@@ -613,11 +638,9 @@ class Proposer:
         attempt.resend_at = now + (wait_s if attempt.recipients else RESEND_S)
         self.timers.set(attempt.key, min(attempt.resend_at, attempt.queue[0].deadline))
 
-        for name in attempt.recipients or voters:
-            if name != self._name:
-                # A request tells nothing of this member's votes, so it need not wait for them to
-                # reach the disk.
-                self._member.send(name, message, before_commit=True)
+        # A request tells nothing of this member's votes, so it need not wait for them to reach the
+        # disk.
+        self._member.send_to_each(attempt.recipients or voters, message, before_commit=True)
         # This member accepts last (see `_vote_locally`), unless it is a majority by itself.
         if has_vote and (phase is not ACCEPT or attempt.quorum.majority == 1):
             self._vote_locally(attempt, message, now)
@@ -694,6 +717,59 @@ class Proposer:
 
     def _forget_request(self, attempt: _Attempt) -> None:
         self._attempts_by_request.pop(attempt.request, None)
+
+    # Turns for large values --------------------------------------------------------------
+
+    def _must_wait_for_turn(self, attempt: _Attempt, value: Value | None, now: float) -> bool:
+        """Take a turn to send `value`, or else park the attempt and return True."""
+        if value is None or len(value.data) <= SMALL_VALUE_BYTES_MAX:
+            return False
+        if attempt.key in VOTER_LIST_KEYS or self._member.quorum.names == (self._name,):
+            return False  # A list of voters is urgent, and a sole voter sends nothing.
+        size_bytes = len(value.data)
+        is_large = size_bytes > MEDIUM_VALUE_BYTES_MAX or attempt.window is self._large_window
+        window = self._large_window if is_large else self._medium_window
+        if attempt.window is not window:
+            self._end_turn(attempt, now)
+            attempt.window = window
+        if window.request(attempt.key, size_bytes):
+            return False
+
+        if attempt.phase is not TURN:
+            attempt.sent_at = now
+        attempt.phase = TURN
+        attempt.message = None
+        self._forget_request(attempt)
+        self.timers.set(attempt.key, attempt.queue[0].deadline)
+        return True
+
+    def _end_turn(self, attempt: _Attempt, now: float) -> None:
+        """Give up the attempt's turn or its place in the queue, and wake those that are next."""
+        if attempt.window is None:
+            return
+        for key in attempt.window.release(attempt.key):
+            if self._attempts[key].phase is TURN:  # Otherwise it was restarted on another path.
+                self.timers.set(key, now)
+        attempt.window = None
+
+    def _extend_for_wait(self, attempt: _Attempt) -> None:
+        """Give clients' changes back the time in which the writes ahead of them have succeeded.
+
+        Internal changes keep their deadlines: they are repeated, or another member times them out.
+        """
+        if attempt.window is None or attempt.window.progressed_at <= attempt.sent_at:
+            return
+        progressed_at = attempt.window.progressed_at
+        for change in attempt.queue:
+            for_s = min(
+                progressed_at - attempt.sent_at,
+                progressed_at + CHANGE_TIMEOUT_S - change.deadline,  # It may have come later.
+                TURN_WAIT_S_MAX - change.turn_wait_s,
+            )
+            if for_s > 0 and change.token >= 0:
+                change.turn_wait_s += for_s
+                self._postpone_change(change, for_s)
+        attempt.sent_at = progressed_at
 
     # Answers -----------------------------------------------------------------------------
 
@@ -1079,7 +1155,7 @@ class Proposer:
             self._apply_queued(attempt, record, now, attempt.batch_size)
             if not attempt.write_count:
                 self._finish_batch(attempt, answer.version, now)
-            else:
+            elif not self._must_wait_for_turn(attempt, attempt.proposed.value, now):
                 # Without a version, the value has changed again already, so fetch it once more.
                 self._ask_delegate(attempt, None if answer.version is None else answer, now)
 
@@ -1141,6 +1217,8 @@ class Proposer:
         """Answer the current batch of changes, which resulted in `version`, and start the next."""
         batch = attempt.queue[: attempt.batch_size]
         del attempt.queue[: attempt.batch_size]
+        if attempt.window is not None:
+            attempt.window.progressed_at = now
         if attempt.must_report_expiry or (
             attempt.expiry_ballots and attempt.proposed.accepted in attempt.expiry_ballots
         ):
@@ -1260,6 +1338,8 @@ class Proposer:
     def _start_next_batch(self, attempt: _Attempt, now: float) -> None:
         """Start over for the changes that are still queued, or end the attempt if none are."""
         self._forget_request(attempt)
+        if attempt.window is not None:
+            self._end_turn(attempt, now)
         if attempt.queue:
             attempt.look_count = attempt.backoff_count = 0
             attempt.failed_delegates = ()
@@ -1291,9 +1371,13 @@ class Proposer:
         """Ask again, continue after a back-off, or give up, whichever is due."""
         while (key := self.timers.pop_due(now)) is not None:
             attempt = self._attempts[key]
+            if attempt.phase is TURN:
+                self._extend_for_wait(attempt)
             overdue = [change for change in attempt.queue if change.deadline <= now]
             if overdue:
                 self._fail_changes(attempt, overdue, now)
+            elif attempt.phase is TURN:  # It is parked again if its turn has not come yet.
+                self._begin(attempt, now)
             elif attempt.phase is FETCH and len(self._remaining_delegates(attempt)) > 1:
                 # The delegate is silent. A fetch changes nothing, so it is safe to ask the next.
                 attempt.failed_delegates += tuple(attempt.recipients)
@@ -1333,6 +1417,9 @@ class Proposer:
         outcome = "the change may still take effect" if change.proposals else "nothing was changed"
         if self.awaits_clock and not change.proposals:
             return ValuesError("TRYAGAIN", f"the clocks of the nodes disagree; {outcome}")
+        if change.turn_wait_s >= TURN_WAIT_S_MAX and not change.proposals:
+            message = f"too many large values are waiting to be sent to other nodes; {outcome}"
+            return ValuesError("BUSY", message, limit=RedisLimit.UNSENT_VALUES)
         if self._member.abstains:
             return ValuesError("MISCONF", f"{self._member.abstains}; {outcome}")
         if self.awaited_voters:
@@ -1353,9 +1440,14 @@ class Proposer:
     def _resend(self, attempt: _Attempt, now: float) -> None:
         """Ask all voters that have not answered."""
         assert attempt.message is not None
-        for name in attempt.quorum.names:
-            if name != self._name and name not in attempt.answers:
-                self._member.send(name, attempt.message, before_commit=True)
+        if attempt.phase is ACCEPT and attempt.window is not None:
+            transfer_s = attempt.window.in_flight_bytes / SLOW_LINK_BYTES_PER_S
+            if transfer_s > RESEND_S / 2 and now < attempt.sent_at + RESEND_S + transfer_s:
+                # The value may still be on its way, and a second copy would only delay others.
+                self._wait_for_all(attempt, now)
+                return
+        unanswered = [name for name in attempt.quorum.names if name not in attempt.answers]
+        self._member.send_to_each(unanswered, attempt.message, before_commit=True)
         silent = [name for name in attempt.recipients if name not in attempt.answers]
         if silent:  # The next reads ask others first.
             self.reachable_voters = [
@@ -1402,10 +1494,13 @@ class Proposer:
         """
         for attempt in self._attempts.values():
             for change in attempt.queue:
-                change.deadline += for_s
-                if self._acceptor.is_voter:
-                    change.verifiable_until += for_s
-                    change.postponed_s += for_s
+                self._postpone_change(change, for_s)
+
+    def _postpone_change(self, change: ChangeRequested, for_s: float) -> None:
+        change.deadline += for_s
+        if self._acceptor.is_voter:
+            change.verifiable_until += for_s
+            change.postponed_s += for_s
 
     def needs_tombstones(self, now: float) -> bool:
         """Return whether a change may be under way for longer than tombstones are usually kept."""

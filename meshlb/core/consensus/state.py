@@ -15,7 +15,7 @@ import enum
 import operator
 import random
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -346,9 +346,18 @@ class LocalMember:
 
     def send_to_voters(self, message: ValuesMessage, before_commit: bool = False) -> None:
         """Queue `message` for all other voters."""
-        for name in self.quorum.names:
+        self.send_to_each(self.quorum.names, message, before_commit)
+
+    def send_to_each(
+        self, names: Iterable[NodeName], message: ValuesMessage, before_commit: bool = False
+    ) -> None:
+        """Queue `message` for these members except this one; a large one is split only once."""
+        parts: tuple[ValuesMessage, ...] = ()
+        for name in names:
             if name != self.name:
-                self.send(name, message, before_commit)
+                parts = parts or split_if_large(message)
+                for part in parts:
+                    self.effects.append(Send(name, part, before_commit))
 
 
 def _unpack(packed: bytes) -> VoteState:

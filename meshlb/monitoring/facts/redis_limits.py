@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from meshlb.cluster.values.replicated_values import CHANGES_WAITING_MAX
-from meshlb.cluster.values.write_budget import UNSENT_BYTES_MAX
 from meshlb.core.consensus.proposer import ATTEMPTS_MAX as ACTIVE_KEYS_MAX
 from meshlb.core.consensus.proposer import WAITING_PER_KEY_MAX
+from meshlb.core.consensus.send_window import TURN_WAIT_S_MAX
 from meshlb.core.consensus.value import VALUE_BYTES_MAX
 from meshlb.errors import RedisLimit
 from meshlb.redis.clients import connection, server
@@ -92,9 +92,9 @@ _ROWS: Final = {
     ),
     RedisLimit.WAITING_COMMANDS: ("waiting Redis commands", CHANGES_WAITING_MAX, _RETRY),
     RedisLimit.UNSENT_VALUES: (
-        "bytes of Redis values that wait to be sent to other nodes",
-        UNSENT_BYTES_MAX,
-        "further large writes are refused, and may be repeated",
+        "seconds that a Redis write waits behind large values for other nodes",
+        round(TURN_WAIT_S_MAX),
+        "it is refused, and may be repeated",
     ),
     RedisLimit.ACTIVE_KEYS: ("Redis keys in use at a time", ACTIVE_KEYS_MAX, _RETRY),
     RedisLimit.WAITING_PER_KEY: (

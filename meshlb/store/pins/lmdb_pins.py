@@ -59,6 +59,7 @@ import time
 from bisect import bisect_right, insort
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import chain, islice, pairwise
 from pathlib import Path
@@ -67,6 +68,7 @@ from typing import Any, Final
 import structlog
 
 from meshlb.bounded import RecentCache, cache_key
+from meshlb.core.affinity.version_pins import pool_named_by, version_name
 from meshlb.core.clock.restart import DRIFT_MS
 from meshlb.core.pins.digest import Buckets, bucket_of
 from meshlb.core.pins.pin import MS_PER_S, Pin
@@ -87,7 +89,7 @@ from meshlb.store.pins.bulk import (
     make_run,
 )
 from meshlb.store.pins.expiry import SWEEP_PINS_MAX, SweepResult, find_expired
-from meshlb.store.pins.names import NameNumbers
+from meshlb.store.pins.names import NAMES_MAX, NameNumbers
 from meshlb.store.pins.packing import (
     belongs_to,
     is_flagged_expired,
@@ -105,7 +107,7 @@ from meshlb.store.pins.pin_journal import (
     Rows,
     batch_size,
 )
-from meshlb.wire.limits import RUN_PINS_MAX
+from meshlb.wire.limits import NAME_BYTES_MAX, RUN_PINS_MAX
 from meshlb.wire.messages import TableRun
 
 CACHED_PINS_MAX: Final = 65_536
@@ -307,6 +309,24 @@ class LmdbPins:
         self._batch.flushed_count = self._batch.entry_count
         self._count_records()
         self._end_journal()
+        self._pack_long_version_pins()
+
+    def _pack_long_version_pins(self) -> None:
+        """Rewrite the version pins that releases up to 0.9.0 stored with too long a name.
+
+        No message can carry them, so each attempt to send them would close a link.
+        """
+        for name in map(BackendName, self.names.names_from(0, NAMES_MAX)):
+            if len(name) <= NAME_BYTES_MAX or not (pool := pool_named_by(name)):
+                continue
+            after = None
+            while True:
+                found, after = self.search(None, name, after, SWEEP_PINS_MAX)
+                for key, pin in found:
+                    self.put(key, replace(pin, backend=version_name(pool)))
+                self.commit()
+                if after is None:
+                    break
 
     def _open_tables(self, transaction: Any) -> int:
         """Load the LMDB tables and their journal.

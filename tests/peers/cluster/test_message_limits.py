@@ -30,8 +30,14 @@ def test_many_large_writes_at_once_succeed_and_close_no_link(start_values: Start
     def write(number: int) -> object:
         return clients[number].set(f"{number:479}", LARGE_VALUE)
 
+    others = [mesh.redis(mesh.nodes[1]) for _ in clients]
+
+    def expire(number: int) -> object:
+        return others[number].expire(f"{number:479}", 1_000)
+
     with ThreadPoolExecutor(len(clients)) as threads:
         assert all(threads.map(write, range(len(clients))))
+        assert all(threads.map(expire, range(len(clients))))
     assert mesh.redis(mesh.nodes[1]).flushall()
     assert_no_link_has_failed(mesh)
 

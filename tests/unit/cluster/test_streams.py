@@ -16,7 +16,6 @@ class Link:
     def __init__(self) -> None:
         self.queued: list[bytes] = []
         self.left: list[bytes] = []
-        self.outbox_bytes = 0
 
     def supports(self, kind: type) -> bool:
         return kind is ViewMarker
@@ -38,9 +37,6 @@ class Links:
 
     def to(self, name: NodeName) -> Link | None:
         return self.by_name.get(name)
-
-    def all(self) -> list[Link]:
-        return list(self.by_name.values())
 
 
 def streams(links: Links) -> LinkStreams:
@@ -96,13 +92,3 @@ def test_a_message_beyond_the_limits_is_dropped_and_the_others_are_sent() -> Non
     said.send(B, ViewMarker(1))
     said.flush()
     assert links.by_name[B].left == [encode_message(ViewMarker(1))]
-
-
-def test_one_slow_peer_does_not_count_as_a_backlog_unless_it_is_the_only_one() -> None:
-    links = Links()
-    links.by_name[B].outbox_bytes = 900
-    links.by_name[C].outbox_bytes = 5
-    assert streams(links).unsent_bytes() == 5
-    del links.by_name[C]
-    assert streams(links).unsent_bytes() == 900
-    assert LinkStreams().unsent_bytes() is None

@@ -15,13 +15,13 @@ from meshlb.admin.commands.pool_rebalance import PINS_PER_PAGE
 from meshlb.cluster.asking import truncate_errors
 from meshlb.cluster.backends import overrides
 from meshlb.cluster.transport.link import OUTBOX_BYTES_MAX
-from meshlb.cluster.values.write_budget import SMALL_VALUE_BYTES_MAX, UNSENT_BYTES_MAX
 from meshlb.config.schema.table import LABEL_CHARACTERS_MAX
 from meshlb.config.values.pool_weights import split_name
 from meshlb.core.affinity.version_pins import pool_named_by, version_name
 from meshlb.core.consensus.changes import EARLIER_MAX
 from meshlb.core.consensus.electorate import VOTERS_MAX
 from meshlb.core.consensus.proposer import ATTEMPTS_MAX
+from meshlb.core.consensus.send_window import SMALL_VALUE_BYTES_MAX, WINDOW_BYTES
 from meshlb.core.consensus.value import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME_BYTES_MAX
 from meshlb.errors import UnsendableError, WireError
@@ -208,8 +208,9 @@ def test_the_largest_thing_that_users_can_cause_fits_into_its_message(subject: s
     assert whole == LARGEST[subject]
 
 
-def test_an_outbox_holds_twice_the_values_that_clients_can_write_at_once() -> None:
-    assert 2 * (UNSENT_BYTES_MAX + ATTEMPTS_MAX * SMALL_VALUE_BYTES_MAX) <= OUTBOX_BYTES_MAX
+def test_an_outbox_holds_the_values_in_flight_and_little_more() -> None:
+    in_flight_bytes = 2 * (WINDOW_BYTES + VALUE_BYTES_MAX) + ATTEMPTS_MAX * SMALL_VALUE_BYTES_MAX
+    assert in_flight_bytes <= OUTBOX_BYTES_MAX <= 2 * in_flight_bytes
 
 
 def test_a_value_whose_parts_the_receiver_would_drop_is_not_sent() -> None:

@@ -24,7 +24,6 @@ from meshlb.cluster.values.replicated_values import (
     ReplicatedValues,
     ValueSizeLimits,
 )
-from meshlb.cluster.values.write_budget import SMALL_VALUE_BYTES_MAX, UNSENT_BYTES_MAX
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.value import IS_CLIENT_WAITING, OWN_KEYS, Value
 from meshlb.errors import RedisLimit, StoreError, StoreFullError, ValuesError
@@ -387,18 +386,3 @@ async def test_changes_are_refused_while_too_many_bytes_wait_for_the_disk(tmp_pa
         store.uncommitted_bytes = UNWRITTEN_BYTES_MAX + 1
         values.end_round(0.0)
         assert values.degraded == "the disk is too slow"
-
-
-async def test_only_large_writes_are_refused_while_the_links_are_behind(tmp_path: Path) -> None:
-    large = partial(put, bytes(SMALL_VALUE_BYTES_MAX + 1))
-    async with with_values(tmp_path, room=ValueSizeLimits(1 << 20, 1 << 20)) as (values, _store):
-        values.write_budget.unsent_bytes = lambda: UNSENT_BYTES_MAX
-        with pytest.raises(ValuesError) as refusal:
-            await values.change(b"key", large)
-        assert (refusal.value.code, refusal.value.limit) == ("BUSY", RedisLimit.UNSENT_VALUES)
-        assert await values.change(b"key", partial(put, b"small")) is None
-
-        # Each round begins with an empty count.
-        values.write_budget.unsent_bytes = lambda: UNSENT_BYTES_MAX - SMALL_VALUE_BYTES_MAX - 1
-        assert await values.change(b"key", large) == b"small"
-        assert await values.change(b"other", large) is None

@@ -16,6 +16,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from meshlb.bounded import RecentCache
+from meshlb.core.affinity.version_pins import version_name
 from meshlb.core.pins.digest import record_hash
 from meshlb.core.pins.pin import GRACE_S_MAX, TOMBSTONE_EXTEND_BELOW_S, Pin
 from meshlb.errors import StoreError, WireError
@@ -1075,3 +1076,20 @@ def test_after_a_slow_commit_pins_wait_until_a_quick_one_or_a_stop(durable, cloc
     durable.put(a_key(), a_pin())
     durable.close()
     assert_saved(durable, records | {a_key(): a_pin()})
+
+
+def test_a_version_pin_with_too_long_a_name_is_rewritten_when_the_store_opens(
+    tmp_path: Path,
+) -> None:
+    pool = PoolName("p" * 63)
+    too_long = replace(a_pin(), pool=pool, backend=BackendName(f"@pool:{pool}"))
+    keys = [a_key(number) for number in range(1, SWEEP_PINS_MAX + 2)]
+    with closing(LmdbPins(tmp_path)) as store:
+        store.put(a_key(0), a_pin())
+        for key in keys:
+            store.put(key, too_long)
+        store.commit()
+
+    packed = replace(too_long, backend=version_name(pool))
+    with closing(LmdbPins(tmp_path)) as store:
+        assert_holds(store, {a_key(0): a_pin(), **dict.fromkeys(keys, packed)})
