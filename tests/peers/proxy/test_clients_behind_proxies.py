@@ -50,6 +50,7 @@ listen web
     timeout connect 5s
     timeout client 30s
     timeout server 30s
+    timeout check 30s  # Otherwise a check fails if it takes longer than its interval.
     bind 127.0.0.1:{port}
     option httpchk GET /health
     {lines}
