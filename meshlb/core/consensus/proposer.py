@@ -1373,7 +1373,14 @@ class Proposer:
             attempt = self._attempts[key]
             if attempt.phase is TURN:
                 self._extend_for_wait(attempt)
-            overdue = [change for change in attempt.queue if change.deadline <= now]
+            # A change that has used up its wait could get its turn just before its deadline. It
+            # would send its value, fail, and pass the turn on, and so would all behind it.
+            wait_s_max = TURN_WAIT_S_MAX if attempt.phase is TURN else math.inf
+            overdue = [
+                change
+                for change in attempt.queue
+                if change.deadline <= now or change.turn_wait_s >= wait_s_max
+            ]
             if overdue:
                 self._fail_changes(attempt, overdue, now)
             elif attempt.phase is TURN:  # It is parked again if its turn has not come yet.

@@ -149,7 +149,8 @@ item would be lost. Redis has such a limit too.
 BLOCKED_UNREAD_BYTES: Final = 1024 * 1024
 """The most bytes of requests behind a blocking command that are left in the kernel's buffer.
 
-An upgrade hands over the socket with that buffer, but only `STATE_BYTES_MAX` of what was read.
+An upgrade hands over the socket with that buffer, but only `STATE_BYTES_MAX` of what was read. The
+receive window of a connection that has carried little closes earlier, at about 64 KiB.
 """
 
 READ_BYTES: Final = 16 * 1024

@@ -71,6 +71,20 @@ def test_the_wait_behind_writes_that_succeed_has_its_own_limit(
     assert cluster.answer(tokens[-1]).startswith("too many large values") == is_too_many
 
 
+def test_a_write_that_has_used_up_its_wait_sends_nothing() -> None:
+    cluster = Cluster("abc")
+    for key in range(60):  # After this, a's next write of a key needs no Prepare.
+        cluster.put("a", b"%d" % key, Value(b"small"))
+    tokens = begin_writes(cluster, 60)
+    for _ in range(round(TURN_WAIT_S_MAX + CHANGE_TIMEOUT_S) + 2):
+        cluster.run(1.0)
+        deliver_to_b(cluster)
+    assert {cluster.answer(token).rpartition("; ")[2] for token in tokens} == {
+        "done",
+        "nothing was changed",
+    }
+
+
 def test_writes_that_wait_for_a_turn_fail_in_time_if_no_voter_answers() -> None:
     cluster = Cluster("abc")
     tokens = begin_writes(cluster, 10)
