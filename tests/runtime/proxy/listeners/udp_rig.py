@@ -13,6 +13,7 @@ from meshlb.model import Address, BackendName, PoolName
 from meshlb.net.sockets.udp import DATAGRAM_BYTES_MAX, enlarge_queue
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import Backend
+from tests.peers.harness.ports import free_port
 from tests.runtime.proxy.rig import TEST_S_MAX, DictTable, eventually, started
 
 BY_ADDRESS = 'sticky = [{ by = "source-ip" }]'
@@ -106,7 +107,8 @@ async def running(
     last: str = "",
 ) -> AsyncIterator[UdpRig]:
     host = "::1" if bind.startswith("[") else "127.0.0.1"
-    ports = {name: Port(host) for name in names or ("s1",)}
+    # Once a test has closed an ephemeral port, the kernel may give it to a client or a flow.
+    ports = {name: Port(host, free_port()) for name in names or ("s1",)}
     shown = f"[{host}]" if ":" in host else host
     backends = "\n".join(
         f'[[pool.app.backend]]\nname = "{name}"\naddress = "{shown}:{port.port}"'
