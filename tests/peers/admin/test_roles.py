@@ -157,6 +157,8 @@ def test_strangers_neither_flood_the_events_nor_hide_a_join(nodes: list[Node]) -
     first, second = (invitations.make_proof(made.key) for _ in range(2))
     for proof in (*["", "%ff", invitations.make_proof(b"other"), first] * 5, second):
         assert ask(node, "", f"/v1/invitation?until={made.until}&proof={proof}").is_success
+    # A thread writes the log, so the last line may follow its response.
+    wait_until(lambda: node.output().count("encrypted for an invitation") >= 2, "the log line")
     log = node.log.read_text()
     assert log.count("encrypted for an invitation") == 2
     assert 1 <= log.count("without proof of an invitation") < 5
