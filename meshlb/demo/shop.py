@@ -6,10 +6,12 @@ client, as any application would.
 
 import json
 import random
+import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from typing import Final
+from weakref import WeakValueDictionary
 
 import trio
 from redis import Redis, RedisError
@@ -51,6 +53,8 @@ class ShopSessions:
     def __init__(self, nodes: Iterable[str]) -> None:
         """Create a client for each Redis address in `nodes`; the first that responds is used."""
         self._nodes = deque(_client(address) for address in nodes)
+        self._basket_locks: WeakValueDictionary[str, threading.Lock] = WeakValueDictionary()
+        """By visitor, whose last connection may still change the basket when the next one does."""
 
     async def open(self, visitor: str) -> ShopSession | None:
         """Return the session of `visitor`, or a new one; None while no node responds.
@@ -61,7 +65,13 @@ class ShopSessions:
 
     async def put(self, visitor: str, thing: str) -> ShopSession | None:
         """Put `thing` into the basket; return the stored session, or None if no node responds."""
-        return await trio.to_thread.run_sync(self._put, visitor, thing, abandon_on_cancel=True)
+        lock = self._basket_locks.setdefault(visitor, threading.Lock())
+
+        def put_in_turn() -> ShopSession | None:
+            with lock:
+                return self._put(visitor, thing)
+
+        return await trio.to_thread.run_sync(put_in_turn, abandon_on_cancel=True)
 
     def _open(self, visitor: str) -> ShopSession | None:
         def open_at(node: Redis) -> ShopSession:

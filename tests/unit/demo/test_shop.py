@@ -1,4 +1,5 @@
 import pytest
+import trio
 
 from meshlb.demo.shop import BASKET_MAX, ShopSessions
 from tests.fakes.values import ValuesInMemory
@@ -14,6 +15,17 @@ async def test_a_session_keeps_its_name_and_what_was_put_into_the_basket() -> No
         found = await ShopSessions([str(node)]).open("abc")
     assert found is not None
     assert (found.name, found.basket) == (opened.name, ("tea",))
+
+
+async def test_things_that_are_put_at_the_same_time_all_arrive() -> None:
+    async with serving(values=ValuesInMemory()) as node:
+        sessions = ShopSessions([str(node)])
+        async with trio.open_nursery() as nursery:
+            for _ in range(8):
+                nursery.start_soon(sessions.put, "abc", "tea")
+        found = await sessions.open("abc")
+    assert found is not None
+    assert len(found.basket) == 8
 
 
 @pytest.mark.parametrize("is_dead_first", [True, False])
