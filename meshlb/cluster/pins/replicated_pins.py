@@ -386,7 +386,11 @@ class ReplicatedPins(Machine[Effect]):
         """Return whether a peer has yet to acknowledge something that this node has to send."""
         # The excused member is a sick one that no longer decides on keys; it is not waited for.
         awaited = (peer for peer in self._streams.peers() if peer != self.claims.excused)
-        return bool(self._effects) or self.replication.has_unacknowledged(awaited)
+        return (
+            bool(self._effects)
+            or self.replication.has_unacknowledged(awaited)
+            or self.claims.has_open_proposals(self._now())
+        )
 
     def pull(self, peer: NodeName, *, is_synced: bool) -> None:
         """Get the table of `peer` as `TableFetcher` chooses, unless a transfer is under way.

@@ -89,7 +89,7 @@ class ClaimMachine:
         self._fallback = fallback = Fallback(node, replica)
         """Makes pins without agreement, and schedules claims for them until they are agreed on."""
         # These are this node's proposals that a backup may hold, although no answer has come.
-        unconfirmed = UnconfirmedPins(replica)
+        self._unconfirmed = unconfirmed = UnconfirmedPins(replica)
         self._claimer = Claimer(node, replica, fallback)
         self._primary = Primary(node, replica, fallback, unconfirmed)
         self._backup = Backup(node, replica, unconfirmed)
@@ -101,6 +101,8 @@ class ClaimMachine:
         """
         self.has_tie = False
         self._is_leaving = False
+        self._recalled_keys: list[SessionKey] = []
+        """The keys whose proposals were open when this node began to leave."""
         self._departed: set[NodeName] = set()
         """The peers that left the view but whose stream is still open."""
         self._tie_losers: frozenset[NodeName] = frozenset()
@@ -330,15 +332,21 @@ class ClaimMachine:
 
         After this call the node neither holds pins as backup nor makes any as primary, and it
         relays every new pin that it receives. It may announce that it leaves once its peers have
-        acknowledged its log; until then it stays an owner in their views.
+        acknowledged its log, and `has_open_proposals` is false; until then it stays an owner in
+        their views.
         """
         self._is_leaving = True
         node = self._node
         node.slots = SlotMap(self._without_self_if_leaving(node.slots.owners))
         self._backup.leave(now)
+        self._recalled_keys += self._primary.recall_proposals(now)
         self._primary.on_view_changed(now)
         self._claimer.on_view_changed(now)
         return self._drain_effects(now)
+
+    def has_open_proposals(self, now: float) -> bool:
+        """Return whether this node leaves, and a backup may still hold a pin that it lacks."""
+        return any(self._unconfirmed.get(key, now) for key in self._recalled_keys)
 
     def _on_view_changed(self, change: ViewChanged, now: float) -> None:
         node = self._node

@@ -458,6 +458,19 @@ class Primary:
         """Decide every waiting claim again, under the new view."""
         self._decide_again(list(self._pending.by_key.values()), now)
 
+    def recall_proposals(self, now: float) -> list[SessionKey]:
+        """Ask connected backups to announce the pins that are being proposed; return their keys.
+
+        A backup would also do that once this node has left, but this node would not store them. So
+        they would be on one disk only, which may be the last to return after a shutdown.
+        """
+        keys = []
+        for key, pending in self._pending.by_key.items():
+            if pending.pin is not None and pending.backup in self._node.connected_peers:
+                self.queries.ask(key, pending.pin, now)
+                keys.append(key)
+        return keys
+
     def on_barrier_completed(self, now: float) -> None:
         """Decide the claims that have waited for the other owners' pins after a change of view."""
         parked = [pending for pending in self._pending.by_key.values() if pending.pin is None]
@@ -683,7 +696,7 @@ class HolderQueries:
 
     This breaks a deadlock in which this node and its present backup insist on different pins. A
     query is a hedged claim, which makes its receiver announce any held pin before it answers. If no
-    member holds this node's pin, this node may give way.
+    member holds this node's pin, this node may give way. A node that leaves asks too.
     """
 
     def __init__(self, node: LocalNode, unconfirmed: UnconfirmedPins) -> None:

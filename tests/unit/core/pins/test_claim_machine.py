@@ -14,7 +14,16 @@ from meshlb.core.pins.events import (
 )
 from meshlb.core.pins.pin import EPOCH_MAX, ClaimOutcome, Pin, claim_from_proposal, record_from_pin
 from meshlb.model import BackendName, BootId, NodeName
-from meshlb.wire.messages import Delta, PullChunk, Rank, Verdict, ViewMarker
+from meshlb.wire.messages import (
+    Claim,
+    ClaimAnswer,
+    Delta,
+    PullChunk,
+    Rank,
+    ReplicateAnswer,
+    Verdict,
+    ViewMarker,
+)
 from tests.fakes.claims import (
     ME,
     OWNERS,
@@ -124,6 +133,20 @@ def test_a_record_without_time_left_begins_no_new_life_here() -> None:
     assert a_key(2) not in stage.store
 
 
+@pytest.mark.parametrize("verdict", [Verdict.DONE, Verdict.FENCED])
+def test_a_leaving_primary_waits_for_the_pin_that_its_backup_holds(verdict: Verdict) -> None:
+    stage, key = Stage(), key_held_by(ME, B)
+    _, replicate = the_replicate(stage.claimed_by(C, a_proposal(key, "s1")))
+    queries = [(to, it) for to, it in sent(stage.machine.leave(stage.now)) if isinstance(it, Claim)]
+    assert [(to, query.key, query.hedged) for to, query in queries] == [(B, key, True)]
+    assert stage.machine.has_open_proposals(stage.now)
+
+    stage.hear(B, ReplicateAnswer(replicate.request, verdict, None))
+    assert stage.machine.has_open_proposals(stage.now) == (verdict is Verdict.DONE)
+    stage.hear(B, ClaimAnswer(queries[0][1].request, Verdict.EXISTS, replicate.pin))
+    assert not stage.machine.has_open_proposals(stage.now)
+
+
 def test_a_leaving_node_announces_held_pins_and_fences_new_requests() -> None:
     stage = Stage()
     held, mine = key_held_by(B, ME), key_held_by(ME, B)
@@ -213,8 +236,8 @@ def test_news_on_a_former_owners_new_stream_is_repeated_if_it_is_excused_or_a_lo
 
 def test_a_leaving_node_claims_at_its_successor_and_repeats_all_news(stage: Stage) -> None:
     stage.start(a_proposal(KEY))
-    ((peer, claim),) = sent(stage.machine.leave(NOW))
-    assert (peer, claim.key) == (B, KEY)
+    claims = [(peer, claim.key, claim.hedged) for peer, claim in sent(stage.machine.leave(NOW))]
+    assert claims == [(B, KEY, True), (B, KEY, False)]  # The first recalls its own proposal.
     assert announced(stage.hear(B, delta_of(a_pin()))) == [(KEY, "s1", Rank.QUORATE)]
 
 
