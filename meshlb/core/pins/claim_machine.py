@@ -345,8 +345,13 @@ class ClaimMachine:
         return self._drain_effects(now)
 
     def has_open_proposals(self, now: float) -> bool:
-        """Return whether this node leaves, and a backup may still hold a pin that it lacks."""
-        return any(self._unconfirmed.get(key, now) for key in self._recalled_keys)
+        """Return whether this node leaves, and a connected backup may hold a pin that it lacks."""
+        return any(
+            self._node.connected_peers.get(holder.name) == holder
+            for key in self._recalled_keys
+            if self._unconfirmed.get(key, now)
+            for holder in self._unconfirmed.possible_holders(key)
+        )
 
     def _on_view_changed(self, change: ViewChanged, now: float) -> None:
         node = self._node

@@ -147,6 +147,14 @@ def test_a_leaving_primary_waits_for_the_pin_that_its_backup_holds(verdict: Verd
     assert not stage.machine.has_open_proposals(stage.now)
 
 
+def test_a_leaving_primary_does_not_wait_for_a_backup_that_it_has_lost() -> None:
+    stage = Stage()
+    stage.claimed_by(C, a_proposal(key_held_by(ME, B), "s1"))
+    stage.machine.leave(stage.now)
+    stage.tell(PeerLost(B))
+    assert not stage.machine.has_open_proposals(stage.now)
+
+
 def test_a_leaving_node_announces_held_pins_and_fences_new_requests() -> None:
     stage = Stage()
     held, mine = key_held_by(B, ME), key_held_by(ME, B)
