@@ -339,7 +339,7 @@ class ClaimMachine:
         node = self._node
         node.slots = SlotMap(self._without_self_if_leaving(node.slots.owners))
         self._backup.leave(now)
-        self._recalled_keys += self._primary.recall_proposals(now)
+        self._recalled_keys = self._primary.recall_proposals(now)
         self._primary.on_view_changed(now)
         self._claimer.on_view_changed(now)
         return self._drain_effects(now)
