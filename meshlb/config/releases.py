@@ -76,6 +76,7 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.8.0": _ADDED_AFTER_0_8_1,
     "0.8.1": _ADDED_AFTER_0_8_1,
     "0.9.0": (),
+    "0.9.1": (),
 }
 """For each release, the patterns of the options that it does not have."""
 
