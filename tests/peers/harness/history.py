@@ -37,6 +37,7 @@ RELEASES = {
     "0.8.0": "0efa04cf",
     "0.8.1": "f65fff6c",
     "0.9.0": "106ea52d",
+    "0.9.1": "65f66b62",
 }
 """The commit of each release that has a number."""
 

@@ -43,6 +43,7 @@ def released() -> Path:
         RELEASES["0.7.1"],
         RELEASES["0.8.0"],
         RELEASES["0.8.1"],
+        RELEASES["0.9.0"],
         RELEASES[LATEST_RELEASE],
     ],
     ids=[
@@ -57,6 +58,7 @@ def released() -> Path:
         "0.7.1",
         "0.8.0",
         "0.8.1",
+        "0.9.0",
         "latest",
     ],
 )
@@ -127,6 +129,7 @@ def test_a_released_cluster_that_is_upgraded_node_by_node_has_values_in_the_end(
         "0.7.1",
         "0.8.0",
         "0.8.1",
+        "0.9.0",
         LATEST_RELEASE,
     ],
 )
