@@ -12,12 +12,13 @@ FROM ${DEBIAN} AS built
 RUN apt-get update && apt-get install --yes --no-install-recommends \
     binutils gcc libc6-dev python3-dev python3-venv
 WORKDIR /build
-COPY requirements-dev.lock pyproject.toml setup.py README.md LICENSE CHANGELOG.md UPGRADING.md ./
+COPY pyproject.toml setup.py README.md LICENSE CHANGELOG.md UPGRADING.md ./
 COPY meshlb ./meshlb
 COPY docs ./docs
 COPY protocol ./protocol
 COPY docker/components.py ./docker/
 COPY docker/debian ./docker/debian
+COPY docker/locks ./docker/locks
 RUN docker/debian/build
 
 FROM scratch AS given

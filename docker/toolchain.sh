@@ -34,5 +34,14 @@ provide() {
 
 provide_tools() {
     [ -x "$tools/pip" ] || "${PYTHON:-python3}" -m venv --clear "$toolchain/tools"
-    "$tools/pip" install --quiet --no-compile auditwheel build patchelf wheel
+    "$tools/pip" install --quiet --no-compile --require-hashes --only-binary=:all: \
+        --requirement docker/locks/tool-requirements.txt
+    "$tools/pip" download --quiet --require-hashes --only-binary=:all: \
+        --requirement docker/locks/build-requirements.txt --dest "$work/build-requirements"
+}
+
+# Runs a command that builds meshlb. pip checks no hashes of what it fetches for a build, so it may
+# take only the files that `provide_tools` has checked.
+with_locked_build_requirements() {
+    PIP_NO_INDEX=1 PIP_FIND_LINKS=$work/build-requirements "$@"
 }
