@@ -35,3 +35,28 @@ jobs:
         env:
           CI_TURN: ${{ matrix.turn }}
           CI_BASE: ${{ github.event.pull_request.base.sha || github.event.before || github.sha }}
+
+  # meshlb uses private names of trio (docs/adr/0006-libraries.md), which any release may change.
+  newest-trio:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    container:
+      image: buildpack-deps:bookworm
+      options: --privileged --init --shm-size=1g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - run: apt-get update && apt-get install --yes python3-venv python3-dev
+      # All tools are installed first, so that no later `make` has a reason to install the locked trio.
+      - run: make venv .venv/.sample-installed
+      - run: .venv/bin/pip install --upgrade trio
+      - run: .venv/bin/pip freeze | grep '^trio==' | tee "$RUNNER_TEMP/trio"
+      - run: make test
+      # If a private name is gone, a node falls back to a slower way, and only these tests fail.
+      - run: make test PYTEST_ARGS=tests/runtime/net/test_direct_poll.py
+      - name: Check that make has not replaced trio
+        run: .venv/bin/pip freeze | grep '^trio==' | diff "$RUNNER_TEMP/trio" -
