@@ -3,9 +3,8 @@
 This module must not know where a node gets the values from. The docstrings are also for users of
 the API: `make reference` writes them into docs/openapi.json.
 
-A pin is a stick-table entry, which binds a session key to a backend. A push applies one
-configuration file on all nodes. A finding is something that is wrong, as `meshlb status` reports
-it. The manual's glossary has the other terms.
+A push applies one configuration file on all nodes. A finding is something that is wrong, as
+`meshlb status` reports it. The manual's glossary has the other terms.
 """
 
 from collections.abc import Mapping

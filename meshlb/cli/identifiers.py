@@ -1,7 +1,6 @@
 """Finds the pool, backend, member or session that a command names, in any form that meshlb shows.
 
 For example, a backend may be `web1`, `app/web1` or `10.0.0.5:80`; the API needs its pool and name.
-A pin is an entry of the stick table, which binds a session key to a backend.
 """
 
 import re

@@ -1,8 +1,8 @@
 """Runs a member's state machines, and sends no result before it is stored.
 
-Membership, pins (the stick table) and values (the replicated key-value store) are each a `Machine`.
-A machine works in rounds, and each round returns effects: messages to peers and answers to clients.
-As with group commit in a database, consistency relies on this order:
+Membership, pins and values (the replicated key-value store) are each a `Machine`. A machine works
+in rounds, and each round returns effects: messages to peers and answers to clients. As with group
+commit in a database, consistency relies on this order:
 
 1. Receive. A machine accepts events at any time, and wakes its `MachineRunner`. The round starts
    once the reactor has handled its current batch of socket events, or at the machine's deadline.

@@ -10,8 +10,7 @@ then announces that it leaves.
 
 The cluster replicates three kinds of data:
 
-* Pins are the entries of the stick table. A claim is a request to agree on a new pin. A node is
-  "in sync" once it has the whole table.
+* A claim is a request to agree on a new pin. A node is "in sync" once it has the whole stick table.
 * Values are the items of the key-value store, such as the data of Redis clients.
 * Overrides are the results of operators' commands, such as the drain of a backend.
 

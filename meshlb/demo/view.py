@@ -1,8 +1,7 @@
 """The terminal view of the demo: nodes, backends, clients, events, and suggestions.
 
 It draws the demo's processes (`stage`), what the nodes report (`watch`), the clients' results
-(`score`) and the event log (`story`), and writes the summary at the end. A pin binds a session to a
-backend.
+(`score`) and the event log (`story`), and writes the summary at the end.
 """
 
 from collections.abc import Callable, Sequence

@@ -6,9 +6,9 @@ The new key need not have the same value as the old one, as long as the same cli
 checksum or a constant prefix makes no difference.
 
 A key can have several possible sources, such as "this header, or else that cookie". Each becomes a
-sticky rule, and the pool tries its rules in order. A rule pins (binds) each key to one backend; it
-is `shared` if many clients have the same key and must meet there. `hash_by` stores no pins: the
-pool hashes the URL of each request.
+sticky rule, and the pool tries its rules in order. A rule pins each key to one backend; it is
+`shared` if many clients have the same key and must meet there. `hash_by` stores no pins: the pool
+hashes the URL of each request.
 """
 
 import re

@@ -13,8 +13,8 @@ as a `Successor`, and the new process sees the old one through a `NodeHandoff`.
 
 Replicated values are the key-value pairs on which a majority of the voters agrees: Redis data,
 certificates and the pushed configuration. A witness is a member that votes, but serves no clients.
-A push applies one configuration file on all nodes. A pin is an entry of the stick table, and a
-claim asks the cluster to agree on one. A floating address is a virtual IP.
+A push applies one configuration file on all nodes. A claim asks the cluster to agree on a pin. A
+floating address is a virtual IP.
 
 `Contained`, `run_once` and `keep_running` log an exception as a bug in the named part, so that the
 rest of the node keeps running; `keep_running` also restarts that part.

@@ -1,7 +1,7 @@
 """Sets a damaged store aside before a node starts, once its peers can replace the contents.
 
-A node has two LMDB stores: one for pins (the stick table), and one for the values on which the
-voters agree, such as Redis data. A damaged store is renamed, and the node starts with an empty one.
+A node has two LMDB stores: one for pins, and one for the values on which the voters agree, such as
+Redis data. A damaged store is renamed, and the node starts with an empty one.
 
 This check runs unless the option `on_unusable_store` is set. No port is bound yet, so to clients
 and peers the node is simply down while it waits. Errors other than damage are left for the normal

@@ -1,9 +1,9 @@
 """Ends the connections and UDP flows of individual sessions that an operator moves elsewhere.
 
 The node that rebalances a pool first announces the session keys that it is about to move. Each node
-then watches the pins (stick-table entries) of these keys for a while, and closes a session's
-connections once its pin has left the backend. So a move that fails disconnects nobody, and a move
-whose command is interrupted still ends properly.
+then watches the pins of these keys for a while, and closes a session's connections once its pin has
+left the backend. So a move that fails disconnects nobody, and a move whose command is interrupted
+still ends properly.
 
 Spec: protocol/spec/broadcast.md, B141.
 """

@@ -2,8 +2,7 @@
 
 If one of them reaches the backend, the fault is at this node, and the session stays pinned: the
 fault may pass, or this node's clients may fail over to another node. The check only delays the
-claim of a new pin (the request for a new stick-table entry), and plays no part in how the cluster
-agrees on it.
+claim of a new pin, and plays no part in how the cluster agrees on it.
 
 A room (a session whose key many clients share) is held back for longer: for as long as another
 member reaches its backend, and for `STALL_S_MAX` at a backend that has stalled but keeps its

@@ -4,10 +4,10 @@ A room is a session that many clients share, such as a document. Suppose a docum
 s2. s1 saves it a moment after its editors have left, and if s2 loaded it before that, edits would
 be lost.
 
-So each node notes when it has seen the room's pin (stick-table entry) change. Before a process
-follows a moved pin, it claims the pin once more (see `core.affinity.room_gate`), and this module
-holds back the answer to that claim until the wait is over. A claim asks the cluster for the pin of
-a key; its `Proposal` suggests a backend, and names in `moved_from` the one to leave, if any.
+So each node notes when it has seen the room's pin change. Before a process follows a moved pin, it
+claims the pin once more (see `core.affinity.room_gate`), and this module holds back the answer to
+that claim until the wait is over. A claim asks the cluster for the pin of a key; its `Proposal`
+suggests a backend, and names in `moved_from` the one to leave, if any.
 
 Spec: protocol/spec/pins.md, "Shared keys".
 """

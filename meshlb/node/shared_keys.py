@@ -5,8 +5,8 @@ other. So a room leaves its backend only if `peer_health` allows it. A new room 
 all members answer a roll call (a query that only tests whether they answer); otherwise it goes
 where the other side of a partition would send it too.
 
-This only changes which backend a node proposes when it claims the room's pin (stick-table entry).
-It plays no part in how the cluster agrees on the pin.
+This only changes which backend a node proposes when it claims the room's pin. It plays no part in
+how the cluster agrees on the pin.
 
 In a `Proposal`, `moved_from` is the backend that the room is to leave, if any. `by_hash` says
 whether the proposed backend may be replaced, for example `ANY_BACKEND` if any would do.

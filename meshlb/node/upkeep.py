@@ -1,8 +1,8 @@
 """Background tasks of a node for its disk and its memory.
 
-They sweep expired pins (stick-table entries) from the store, flush the store, record when the node
-was last in contact with the majority, and expire operators' overrides. This module also tunes
-Python's garbage collector.
+They sweep expired pins from the store, flush the store, record when the node was last in contact
+with the majority, and expire operators' overrides. This module also tunes Python's garbage
+collector.
 """
 
 import gc

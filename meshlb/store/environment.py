@@ -1,7 +1,7 @@
 """Wraps the LMDB environment (the database files) of a store of pins or of values.
 
-Pins are the entries of the stick table, and values are the replicated key-value data.
-`Environment` locks the directory, grows the memory map, and turns LMDB's errors into `StoreError`.
+Values are the replicated key-value data. `Environment` locks the directory, grows the memory map,
+and turns LMDB's errors into `StoreError`.
 
 Durability: the stores of a node are opened with `is_durable`. LMDB then flushes new pages before it
 writes the meta page that refers to them, and flushes that page too. So a commit is on the disk once

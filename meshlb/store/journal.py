@@ -3,7 +3,7 @@
 An LMDB commit writes pages all over its file, and flushes the disk twice. The journal makes such
 commits rare: it appends each batch of changes as one checksummed entry, which error messages call a
 group. The store of values flushes each entry at once, unless the option `flush` is "second"; the
-store of pins (stick-table entries) flushes later.
+store of pins flushes later.
 
 From time to time a checkpoint writes everything in the journal to LMDB. The same LMDB commit stores
 a new generation, a random id with which each further entry begins. The next entry is written at the

@@ -2,7 +2,7 @@
 
 A session may leave its backend only during an outage of that backend, as reported by any node. Even
 then, its user must get neither a worse response than before nor a long wait. The checks rely on the
-session's pin, the stick-table entry that binds it to a backend.
+session's pin.
 
 A drill is a failure test. This module does no I/O. Times are passed in, as seconds on one clock.
 """

@@ -2,8 +2,8 @@
 
 A tunnel is either a `Tunnel` object or a struct in the C fast path (`native_tunnels`). Its
 `TunnelParams` are its backend and time-outs; its `credentials` are what access rules know about its
-client. Its pins are its session's entries in the stick table. If many clients share that session,
-as in a chat, the tunnel also belongs to a room; see `room_register`.
+client. If many clients share its session, as in a chat, the tunnel also belongs to a room; see
+`room_register`.
 
 A `Tunnel` enters by `start` if it is new, by `adopt` from another process, or by `take_over` from
 the C code, and leaves by `release`. Meanwhile `add_event_flags` collects its event flags, which

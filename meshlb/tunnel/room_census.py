@@ -1,10 +1,9 @@
 """Periodically finds tunnels that lead to another backend than their session is pinned to.
 
-Suppose a WebSocket is open to web1, and its session's pin (stick-table entry) moves to web2. If the
-sticky rule has the option `shared`, the session is a room that many clients share, and the
-`RoomRegister` already has the tunnel. Otherwise this scan adds the tunnel to the register, so that
-the node counts it. Sessions by meshlb's own cookie are skipped, as clients do not share that
-cookie.
+Suppose a WebSocket is open to web1, and its session's pin moves to web2. If the sticky rule has the
+option `shared`, the session is a room that many clients share, and the `RoomRegister` already has
+the tunnel. Otherwise this scan adds the tunnel to the register, so that the node counts it.
+Sessions by meshlb's own cookie are skipped, as clients do not share that cookie.
 
 When a reload sets `shared` on a rule, the scan adds all tunnels that were opened under the former
 rule.

@@ -2,8 +2,8 @@
 
 A tunnel begins after an HTTP upgrade, for example to WebSocket, or at a TCP listener.
 
-`Tunnel` starts and closes both ends, times them out, and renews the session's pin (its stick-table
-entry). `TunnelEnd` moves the bytes.
+`Tunnel` starts and closes both ends, times them out, and renews the session's pin. `TunnelEnd`
+moves the bytes.
 
 Two `TunnelEnd`s refer to each other as `peer`. Bytes that are read from one socket are written to
 the other one immediately. While the peer has a backlog of unsent bytes, this end is not read, which

@@ -1,6 +1,6 @@
 """The interface of a request or a response that waits for a claim by callback, without a task.
 
-A claim asks the cluster to agree on a session's pin, the stick-table entry that names its backend.
+A claim asks the cluster to agree on a session's pin.
 """
 
 from typing import Protocol

@@ -1,8 +1,8 @@
 """Defines the records of a backup, as stored in files and sent to and from the admin API.
 
-A backup holds pins (the stick table's entries, which bind sessions to backends), values (the keys
-of Redis clients) and overrides (the backend states and settings that operators have changed at run
-time). Its records depend neither on how a node stores these, nor on Redis.
+A backup holds pins, values (the keys of Redis clients) and overrides (the backend states and
+settings that operators have changed at run time). Its records depend neither on how a node stores
+these, nor on Redis.
 
 Backup files outlive releases, so a record may only gain fields, and these need a default. Times are
 milliseconds since 1970, and 0 means never.

@@ -4,9 +4,8 @@ Each limit is checked before anything of that size is allocated, and a peer that
 violates the protocol. The limits of a node's queues and tables are not here, but next to the code
 that holds them.
 
-A pin is an entry of the stick table, which binds a session key to a backend. A replicated value,
-such as a Redis key, is agreed on by Paxos, and its ballot serves as its version. A boot id is a
-random number that a node draws at each start.
+A replicated value, such as a Redis key, is agreed on by Paxos, and its ballot serves as its
+version. A boot id is a random number that a node draws at each start.
 
 Spec: protocol/messages.toml, `[limit]`; protocol/spec/sealing.md and protocol/spec/messages.md.
 """

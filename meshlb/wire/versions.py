@@ -4,9 +4,9 @@ During a rolling upgrade, a node must send only what its peer understands. So th
 `Dialect`: their highest common version, and the optional features that both have.
 `SettingOverride`, for example, is sent only to a peer with `Feature.SETTINGS`.
 
-A pin binds a session key to a backend. A replicated value, such as a Redis key, is agreed on by
-Paxos among the voters. A witness is a member that only votes. An override is a state or setting
-that an operator changes at run time. A push gives all members the same configuration file.
+A replicated value, such as a Redis key, is agreed on by Paxos among the voters. A witness is a
+member that only votes. An override is a state or setting that an operator changes at run time. A
+push gives all members the same configuration file.
 
 Spec: protocol/spec/messages.md, "Versions and features".
 """

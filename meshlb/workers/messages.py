@@ -7,9 +7,9 @@ unpickled. Settings are pickled, and only go from the main process to its worker
 A batch is a sequence of messages; a message is a msgpack array of its type's number and its fields.
 The docstring of `worker` shows the order of the main messages.
 
-The scoreboard is memory that all these processes share. A pin is an entry of the stick table, and a
-claim asks the cluster to agree on a pin. Table time is the stick table's clock. A data plane is the
-part of a process that proxies traffic. A tunnel is a connection whose bytes are relayed unread.
+The scoreboard is memory that all these processes share. A claim asks the cluster to agree on a pin.
+Table time is the stick table's clock. A data plane is the part of a process that proxies traffic. A
+tunnel is a connection whose bytes are relayed unread.
 """
 
 from typing import Any, Final, NamedTuple, get_args

@@ -5,7 +5,7 @@ it is aligned and written as a whole. The numbers are
 
 - how often the main process has written its store (the stick table on disk), and whether the store
   can be written, so that a worker knows when its cached records may be outdated;
-- how often pins (entries of the stick table) have moved to another backend;
+- how often pins have moved to another backend;
 - the LMDB reader table that the main process uses, see `meshlb.store.lock_file`;
 - the number of clients of each worker: the worker with the fewest accepts the next client, see
   `AcceptShare`;

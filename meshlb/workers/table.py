@@ -1,8 +1,8 @@
 """The stick table of a worker: reads the store directly, and asks the main process for the rest.
 
-A pin is the table's entry for a session. A known session costs only a read of its pin. For a new
-session, the worker sends the main process a claim: a request to agree on the pin with the cluster.
-Implements `meshlb.core.affinity.table.StickTable`.
+A known session costs only a read of its pin. For a new session, the worker sends the main process a
+claim: a request to agree on the pin with the cluster. Implements
+`meshlb.core.affinity.table.StickTable`.
 
 This table is as accurate as the main process's own, for these reasons:
 

@@ -1,8 +1,7 @@
 """The main process's end of a worker's stick table: handles the worker's writes to the table.
 
-A pin is an entry of the table. A worker can claim a pin (have the cluster agree on it), create a
-pin without a claim, and touch a pin (postpone its expiry). A pin's epoch counts how often its key
-was pinned again.
+A worker can claim a pin (have the cluster agree on it), create a pin without a claim, and touch a
+pin (postpone its expiry). A pin's epoch counts how often its key was pinned again.
 
 Every message is checked. Nothing of a malformed message is used, and its worker is killed. A pin is
 committed to the store before the worker learns of it; see `meshlb.cluster.member_loop`.

@@ -22,8 +22,8 @@ Backend states, settings and secrets come from the main process. Claims (request
 stick-table entry), failed connections and counters go to the main process. Only the main process
 handles signals, as a terminal sends them to all processes.
 
-A data plane is the part of a process that proxies traffic. A pin is an entry of the stick table,
-and a room is a session that many clients share.
+A data plane is the part of a process that proxies traffic. A room is a session that many clients
+share.
 """
 
 import os

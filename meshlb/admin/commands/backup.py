@@ -1,8 +1,8 @@
 """The node's side of `meshlb backup` and `meshlb restore`, for pins and configuration files.
 
-A pin is the stick table's entry for a session, and a tombstone is the record of a removed pin. This
-module lists both for a backup, and recreates them from a backup or from HAProxy's stick table. To
-claim a pin is to have the cluster agree on it, as for a new client.
+A tombstone is the record of a removed pin. This module lists pins and tombstones for a backup, and
+recreates them from a backup or from HAProxy's stick table. To claim a pin is to have the cluster
+agree on it, as for a new client.
 
 A backup also has the configuration files. Their content in force is what the node has loaded, which
 differs from the content on disk if somebody has edited them since.

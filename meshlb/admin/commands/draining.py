@@ -2,9 +2,9 @@
 
 `meshlb drain --move` moves sessions gradually. The first two bytes of a hashed session key are its
 position in the key space, which the API scales to 0 to 1. The command asks for one range after the
-other, such as 0 to 0.1 and then 0.1 to 0.2. The pins (stick-table entries) in that range get other
-backends, and all nodes close the tunnels up to its end, so a session's pin and tunnels move
-together. No node remembers the progress, or continues without the command.
+other, such as 0 to 0.1 and then 0.1 to 0.2. The pins in that range get other backends, and all
+nodes close the tunnels up to its end, so a session's pin and tunnels move together. No node
+remembers the progress, or continues without the command.
 
 A room is a session that many clients share, such as a document. It moves only after its write
 requests have finished, or after a time limit. A tunnel is a connection that is only relayed, such

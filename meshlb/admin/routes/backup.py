@@ -1,8 +1,7 @@
 """The routes of `meshlb backup` and `meshlb restore`, which work page by page and keep no state.
 
 A backup has the key with which session keys are hashed, the operators' overrides (which the API
-calls orders), the configuration files, the pins (stick-table entries), and the values of the Redis
-port.
+calls orders), the configuration files, the pins, and the values of the Redis port.
 
 All routes use POST, even those that only read. If no token is configured, `guard` would admit a GET
 that one of the node's listeners has forwarded.

@@ -1,7 +1,7 @@
 """Reads and writes a cluster's data for `backup` and `restore`, through one node's admin API.
 
-The data are values (the keys of Redis clients), pins (the entries of the stick table) and overrides
-(such as drains and weights that commands have set). Values and pins travel in pages.
+The data are values (the keys of Redis clients), pins and overrides (such as drains and weights that
+commands have set). Values and pins travel in pages.
 """
 
 import time

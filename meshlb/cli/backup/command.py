@@ -2,7 +2,7 @@
 
 The commands get their FILE or URL argument as `place`. A file is a series of encrypted frames (see
 `archive`). They hold the cluster's overrides (drains, weights and so on; the API calls them
-"orders"), its configuration files, its pins (the stick table) and its values (the Redis data).
+"orders"), its configuration files, its pins and its values (the Redis data).
 
 A copy from or to Redis is run repeatedly, and each such pass copies what has changed since the
 last. A `Tally` collects the counts and failures for the summary.

@@ -1,8 +1,8 @@
 """`meshlb restore --haproxy-table`: imports a dump of an HAProxy stick table into a pool.
 
-Each entry becomes a pin, which is meshlb's stick-table entry. It gets the entry's remaining
-lifetime, up to the `ttl` of the pool's sticky rule. No existing pin is replaced, and no
-`meshlb unpin` is undone. Entries of servers that the pool lacks are left out, with exit code 4.
+Each entry becomes a pin. It gets the entry's remaining lifetime, up to the `ttl` of the pool's
+sticky rule. No existing pin is replaced, and no `meshlb unpin` is undone. Entries of servers that
+the pool lacks are left out, with exit code 4.
 """
 
 from collections import Counter

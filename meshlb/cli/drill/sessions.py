@@ -1,8 +1,8 @@
 """Runs the sessions of one kind of traffic through random nodes, and records how they fare.
 
-A session is one simulated user. After each response the drill asks the nodes for the session's pin,
-the stick-table entry that binds it to a backend. So it first finds out which key the nodes pin by,
-such as a cookie. `meshlb.testbed.judgement` judges the recorded history.
+A session is one simulated user. After each response the drill asks the nodes for the session's pin.
+So it first finds out which key the nodes pin by, such as a cookie. `meshlb.testbed.judgement`
+judges the recorded history.
 
 A drill calls `try_nodes`, `start` and `wait_until_open`, and causes its fault. Then it calls `end`,
 waits for `is_settled`, and takes the `final_report`. Whenever the rate limiter lets a session send,

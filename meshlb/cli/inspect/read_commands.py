@@ -1,7 +1,7 @@
 """The commands that only read: status, members, pools, pins, explain and heals.
 
 Each sends a request to a node's admin API, and prints the response as JSON or for people. Tables
-are made in `show`. A pin is an entry of the stick table, which binds a session key to a backend.
+are made in `show`.
 """
 
 import re

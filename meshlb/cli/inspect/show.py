@@ -2,9 +2,9 @@
 
 The heading of a column may begin with marks that control its layout (see `cli.console.Column`): `#`
 aligns numbers to the right, `~` lets cells wrap, and a narrow terminal drops `?` columns first and
-`!` columns next. A pin is an entry of the stick table, and its rank says who has agreed on it: the
-majority ("quorate"), a minority, or no other node yet ("provisional"). `view.lacks(FIELD)` is true
-if the node's release is too old to report that field.
+`!` columns next. A pin's rank says who has agreed on it: the majority ("quorate"), a minority, or
+no other node yet ("provisional"). `view.lacks(FIELD)` is true if the node's release is too old to
+report that field.
 """
 
 from collections.abc import Mapping, Sequence

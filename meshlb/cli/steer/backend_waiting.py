@@ -1,10 +1,10 @@
 """Waits until backends are empty or up at all nodes, and moves their sessions at a deadline.
 
 This implements `--wait` of `meshlb drain` and `meshlb ready`. It polls the admin API for each
-backend's remainder: the requests, tunnels and pins (stick-table entries) that the nodes still have
-at that backend. The remainder's field `order` is the state that an operator has set: "up",
-"draining" or "maintenance". `missing` has the nodes that have not answered, each with the reason. A
-tunnel is a connection that is only relayed, such as a WebSocket.
+backend's remainder: the requests, tunnels and pins that the nodes still have at that backend. The
+remainder's field `order` is the state that an operator has set: "up", "draining" or "maintenance".
+`missing` has the nodes that have not answered, each with the reason. A tunnel is a connection that
+is only relayed, such as a WebSocket.
 
 This process requests each step of a move, so the move stops if the process ends.
 """

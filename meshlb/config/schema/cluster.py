@@ -1,9 +1,8 @@
 """The table `[cluster]`: how a node finds the other members, and the secrets that they share.
 
-The options' texts use these terms of the manual. A pin is a stick-table entry, which binds a
-session to a backend. A floating address is a virtual IP that moves to a live node. A sick node is
-alive but degraded, and its duties are the jobs that it can leave to others. A finding is a problem
-that `meshlb status` reports.
+The options' texts use these terms of the manual. A floating address is a virtual IP that moves to a
+live node. A sick node is alive but degraded, and its duties are the jobs that it can leave to
+others. A finding is a problem that `meshlb status` reports.
 """
 
 from pathlib import Path

@@ -1,7 +1,7 @@
 """The tables `[node]` and `[admin]`: this process and its admin API.
 
-In the options' texts, pins are the entries of the stick table, values are the data of Redis
-clients, and a push applies one configuration file on all nodes.
+In the options' texts, values are the data of Redis clients, and a push applies one configuration
+file on all nodes.
 """
 
 import socket

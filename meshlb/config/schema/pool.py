@@ -1,8 +1,7 @@
 """The tables `[pool.NAME]`: backends, balancing, stickiness and health checks.
 
-In the options' texts, a pin is a stick-table entry, which binds a session key to a backend. A room
-is a session whose key many clients share, such as a document. A finding is a problem that
-`meshlb status` reports.
+In the options' texts, a room is a session whose key many clients share, such as a document. A
+finding is a problem that `meshlb status` reports.
 """
 
 from typing import Annotated, ClassVar, Final, Literal

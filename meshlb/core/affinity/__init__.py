@@ -5,5 +5,5 @@ it. Its result is described in `decision`. `dispatch` says what a client does ne
 failure.
 
 If a route has several pools, `split` picks one first, with the help of `version_pins`. How the
-nodes agree on the pin (the stick-table entry) of a new key is the subject of `meshlb.core.pins`.
+nodes agree on the pin of a new key is the subject of `meshlb.core.pins`.
 """

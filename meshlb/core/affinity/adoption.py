@@ -1,8 +1,8 @@
 """Adopts the sessions of the proxy that meshlb replaces, at the backends where they are.
 
-A client that arrives without a pin (a stick-table entry) may already have a session through the old
-proxy, such as HAProxy or nginx. `BackendChooser` asks here before it balances such a client. Three
-things can reveal the session's backend:
+A client that arrives without a pin may already have a session through the old proxy, such as
+HAProxy or nginx. `BackendChooser` asks here before it balances such a client. Three things can
+reveal the session's backend:
 
 * the old proxy's cookie;
 * a pin that was imported from the old proxy's stick table, which has truncated the key;

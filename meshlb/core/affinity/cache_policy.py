@@ -1,8 +1,8 @@
 """Says for how long a routing decision may be reused for further requests of the same session.
 
 The cache itself is `meshlb.proxy.decision_cache`. A cached decision skips `BackendChooser`. So it
-must expire before the session's pin (its stick-table entry) has to be kept from expiring, and
-before its load-balancer cookie has to be renewed.
+must expire before the session's pin has to be kept from expiring, and before its load-balancer
+cookie has to be renewed.
 """
 
 import math

@@ -1,10 +1,9 @@
 """The load-balancer cookie: an encrypted copy of a session's pin, which the client keeps.
 
-A pin is the stick-table entry that binds a session key to a backend. The cookie's value is sealed
-(encrypted and authenticated) with AES-256-GCM, so that a client can neither read nor forge it. It
-is bound to the pool and the cookie's name, so that it opens only there and in pools that share
-their sessions (`KeyRule.related_pools`). What a node does with an opened cookie is up to
-`meshlb.core.affinity.backend_chooser`.
+The cookie's value is sealed (encrypted and authenticated) with AES-256-GCM, so that a client can
+neither read nor forge it. It is bound to the pool and the cookie's name, so that it opens only
+there and in pools that share their sessions (`KeyRule.related_pools`). What a node does with an
+opened cookie is up to `meshlb.core.affinity.backend_chooser`.
 
 Browsers keep one cookie per name and host, whatever the port. So if another pool of the host may
 use the same name, the cookie gets a suffix:

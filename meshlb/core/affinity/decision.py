@@ -1,7 +1,6 @@
 """The result of routing one request or connection within a pool.
 
-A pin is the stick table's entry for a session key. To get or move one, a node claims a proposal,
-which means that it asks the cluster to agree on it.
+To get or move a pin, a node claims a proposal, which means that it asks the cluster to agree on it.
 
 `BackendChooser` makes a `Decision`, and updates it after a claim or a failure. The fields that are
 set show which kind of decision it is:

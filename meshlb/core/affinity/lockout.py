@@ -1,8 +1,8 @@
 """Keeps the pins of a rule with `failover = false` at a backend that cannot be used.
 
 Suppose an MQTT broker restarts with its sessions on disk. A device that went to another broker
-meanwhile would never get its queued messages. So its pin (stick-table entry) stays, and the device
-is *locked out*: it is refused until the broker is back, an operator moves the pin, or it expires.
+meanwhile would never get its queued messages. So its pin stays, and the device is *locked out*: it
+is refused until the broker is back, an operator moves the pin, or it expires.
 
 A pin that a client has only just claimed is exempt, because its backend has no session for it. That
 backend may have failed before the health checks noticed.

@@ -1,10 +1,10 @@
 """Keeps existing sessions at their backends during a migration from HAProxy or nginx.
 
-Suppose a client arrives with HAProxy's cookie `SERVERID=web2`, and has no pin (stick-table entry)
-yet. `OldCookie` finds web2. The option `part` says where the server's name is: it may be the
-`whole` value, a `prefix` (`web2~abc`) or a `suffix` (`abc.web2`). `OldHash` reproduces the old
-proxy's hash instead. The module `adoption` turns their answers into proposals for pins, and
-`backend_chooser` decides when an existing pin overrides them.
+Suppose a client arrives with HAProxy's cookie `SERVERID=web2`, and has no pin yet. `OldCookie`
+finds web2. The option `part` says where the server's name is: it may be the `whole` value, a
+`prefix` (`web2~abc`) or a `suffix` (`abc.web2`). `OldHash` reproduces the old proxy's hash instead.
+The module `adoption` turns their answers into proposals for pins, and `backend_chooser` decides
+when an existing pin overrides them.
 
 A node that cannot reach the named backend pins the session to another one. The old proxy learns of
 that move only with `part = "whole"`. Such a cookie also reaches the backends, and outlasts a rule's

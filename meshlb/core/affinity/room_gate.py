@@ -4,8 +4,8 @@ A room is a session that many clients share, such as a document. Its old server 
 some time after the last client has left, and the new server must not load it before that.
 
 Only the node's main process knows whether the old server has had time to save (`node.room_waits`).
-So before a process follows a pin (stick-table entry) that has moved, it claims the pin once more,
-as if to agree on it with the cluster. The answer is held back until the wait is over.
+So before a process follows a pin that has moved, it claims the pin once more, as if to agree on it
+with the cluster. The answer is held back until the wait is over.
 
 A reload can move rooms without changing their pins. It then closes the gate of their pool for a
 while, which makes their requests ask in the same way.

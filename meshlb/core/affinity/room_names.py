@@ -2,8 +2,8 @@
 
 A room is a session that many clients share, and a rule with `shared = true` finds its name. Suppose
 that editors open `/ws?pad=a`, and exports ask for `/p/a/txt`. Each URL has a rule, and both need
-the same pin (stick-table entry). So the keys of all shared rules are merged: a name is hashed as if
-the first of these rules had found it. A pool with only one such rule therefore keeps its keys.
+the same pin. So the keys of all shared rules are merged: a name is hashed as if the first of these
+rules had found it. A pool with only one such rule therefore keeps its keys.
 
 Releases up to 0.6.1 have separate keys for each rule, so nothing is merged while the cluster has
 such a node. When merging starts or stops, `KeyRule.label` changes, which closes the connections

@@ -1,8 +1,8 @@
 """Session keys: how a sticky rule of the configuration finds the key of a request.
 
 For example, a `query` rule named `sid` finds the raw value `abc` in `/cart?sid=abc`. The raw value
-never leaves the node: only its hash (`hash_key`) is stored and sent, in the pin (stick-table entry)
-that binds it to a backend. Values are also read from the response that issues them.
+never leaves the node: only its hash (`hash_key`) is stored and sent, in the pin. Values are also
+read from the response that issues them.
 
 The elements of a SOAP Header have been read before (see `core.protocols.http.soap`) and are only
 looked up here. The load-balancer cookie carries a key of its own and is read in the module

@@ -5,8 +5,7 @@ request has a load-balancer cookie for web1, and a Socket.IO `sid` that web2 has
 knows that id, so it outranks the cookie. `SessionFinder.find` therefore has two steps:
 `find_by_rules`, and then the search for a session id that a backend has issued.
 
-This module only reads pins (stick-table entries); `backend_chooser`, `pin_keeper` and `issued_keys`
-make them.
+This module only reads pins; `backend_chooser`, `pin_keeper` and `issued_keys` make them.
 
 A room is a session whose key many clients share (`shared = true`), such as a document's name. Pools
 that have the same backends can share sessions (`KeyRule.related_pools`): a client without a session

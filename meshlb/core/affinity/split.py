@@ -2,9 +2,8 @@
 
 Suppose a route sends 90 % of new sessions to `stable` and 10 % to `canary`. The split picks the
 pool, and that pool's `BackendChooser` picks the backend. A session belongs to the pool that has its
-pin (its stick-table entry) or has made its load-balancer cookie. So the split needs no record of
-its own, and a session stays where it is when a route starts or stops splitting. Only a new session
-is drawn by weight.
+pin or has made its load-balancer cookie. So the split needs no record of its own, and a session
+stays where it is when a route starts or stops splitting. Only a new session is drawn by weight.
 
 Each pool has its own session keys, so agreeing on their pins cannot keep two nodes from choosing
 two different pools. That is done by a version pin, which names a pool in place of a backend. The

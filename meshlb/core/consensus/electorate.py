@@ -1,10 +1,10 @@
 """Paxos reconfiguration: changes the voters as machines come and go, without losing values.
 
-The voters are the at most seven members whose majority counts for pins (which backend a session
-has), replicated values and whatever needs a single holder. Suppose C of the voters A, B and C dies,
-and D joins. The voters agree on the list A, B, and then on A, B, D. This module tracks what peers
-report about themselves as acceptors, chooses the list to propose next, and adopts agreed lists;
-`proposer` runs the agreement.
+The voters are the at most seven members whose majority counts for pins, replicated values and
+whatever needs a single holder. Suppose C of the voters A, B and C dies, and D joins. The voters
+agree on the list A, B, and then on A, B, D. This module tracks what peers report about themselves
+as acceptors, chooses the list to propose next, and adopts agreed lists; `proposer` runs the
+agreement.
 
 Lists are numbered. They name each voter with the random id of its store (its database), so a member
 with a wiped disk is not the same voter. The founders are the members expected in a new cluster. An

@@ -8,9 +8,9 @@ Members then report which others they cannot reach, and the witness relays the r
 all members compute the same winners and losers.
 
 In the default mode both sides go on serving, and choose the backends of new keys by hash. With
-`mode = "strict"` neither side could agree on pins (stick-table entries), so the losers stand aside:
-they become a minority for pins, and the winners take over their slots (ranges of keys). The losers
-still vote, so replicated values can be written on both sides.
+`mode = "strict"` neither side could agree on pins, so the losers stand aside: they become a
+minority for pins, and the winners take over their slots (ranges of keys). The losers still vote, so
+replicated values can be written on both sides.
 
 A member decides only about itself, and has left the majority before anybody goes on without it. So
 a wrong or late report costs availability at worst, and the witness has nothing to remember.

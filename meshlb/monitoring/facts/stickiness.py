@@ -4,7 +4,7 @@
 `RuleChecks` samples this node's requests to find faulty sticky rules, such as a wrong cookie name.
 
 A TCP connection, a WebSocket or a UDP flow counts as one request. It does not count as a move if a
-pin (stick-table entry) expires, is removed, or loses against another pin after a partition.
+pin expires, is removed, or loses against another pin after a partition.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """

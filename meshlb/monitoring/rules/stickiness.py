@@ -1,7 +1,7 @@
 """The monitoring rules for sticky pools whose sessions do not stay on one backend.
 
-A pin is the stick table's entry that binds a session key to a backend. A room is a session whose
-key many clients share, such as a document; it is split if its connections are at several backends.
+A room is a session whose key many clients share, such as a document; it is split if its connections
+are at several backends.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

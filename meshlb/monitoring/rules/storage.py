@@ -1,8 +1,7 @@
 """The monitoring rules for data that a node cannot save, or has lost.
 
-"Values" are the replicated data, mostly of Redis clients, on which the members vote. Pins are the
-entries of the stick table. A finding with `after_s=ONLY_IF_OPEN` raises no new alert, but keeps an
-open one from ending.
+"Values" are the replicated data, mostly of Redis clients, on which the members vote. A finding with
+`after_s=ONLY_IF_OPEN` raises no new alert, but keeps an open one from ending.
 """
 
 from collections.abc import Iterator

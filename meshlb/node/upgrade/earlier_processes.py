@@ -1,10 +1,10 @@
 """The earlier processes of this node, which still serve connections that could not move.
 
 After an upgrade, the old processes stay until those connections end, but are no longer in the
-cluster. So the current process acts for them, over a control channel to each. It keeps the pins
-(stick-table entries) of their sessions alive, claims new pins for them, counts their connections at
-listeners and backends, checks their clients against the current access rules, tells them when to
-end, and kills those that do not. The messages are in `meshlb.workers.upgrade.control_channel`.
+cluster. So the current process acts for them, over a control channel to each. It keeps the pins of
+their sessions alive, claims new pins for them, counts their connections at listeners and backends,
+checks their clients against the current access rules, tells them when to end, and kills those that
+do not. The messages are in `meshlb.workers.upgrade.control_channel`.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """

@@ -12,8 +12,8 @@ A room is a session whose key several clients share, such as a document. If a ch
 their requests wait for a moment at the pool's `RoomGate`, so that no room is at two backends while
 the nodes apply the change.
 
-A pin is the stick table's entry that binds a session to its backend. A node claims a new pin by
-sending the cluster a `Proposal`. An exchange is one HTTP request with its response.
+A node claims a new pin by sending the cluster a `Proposal`. An exchange is one HTTP request with
+its response.
 
 The plane ends with `drain` when the node leaves. A hot upgrade calls `pause_table`, and then
 `stand_down` if the new process takes over, or `use_table` if it fails.

@@ -1,10 +1,10 @@
 """Caches the routing decisions that Python has made for the requests of one listener.
 
-Suppose Python has decrypted a cookie, and has found that its pin (its entry in the stick table)
-leads to web1. The next request with that cookie can skip this work. As in the megaflow cache of
-Open vSwitch, the cache key consists of all facts (request properties; here the cookie) that the
-decision depended on. A decision on a session expires when its pin or cookie is due for renewal, or
-when the pin moves to another backend.
+Suppose Python has decrypted a cookie, and has found that its pin leads to web1. The next request
+with that cookie can skip this work. As in the megaflow cache of Open vSwitch, the cache key
+consists of all facts (request properties; here the cookie) that the decision depended on. A
+decision on a session expires when its pin or cookie is due for renewal, or when the pin moves to
+another backend.
 
 `SessionFacts` builds the key, `Decisions.look_up_session` looks it up, and
 `Decisions.cache_session` stores the decision after a miss. The C fast path reads the same tables.

@@ -1,8 +1,8 @@
 """Finds the pool and the backend of a request that has missed the decision cache.
 
 The request may have to wait for the cluster, for one of two reasons. A new session needs a claim,
-in which the nodes agree on its pin (its entry in the stick table). A session id that this node does
-not know needs an inquiry, because another node may have pinned it a moment ago.
+in which the nodes agree on its pin. A session id that this node does not know needs an inquiry,
+because another node may have pinned it a moment ago.
 
 If the route has a split, which divides its sessions among several pools, the pool is chosen first.
 

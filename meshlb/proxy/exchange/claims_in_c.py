@@ -1,8 +1,8 @@
 """Waits for the cluster on behalf of an exchange that the C fast path is serving.
 
-A claim asks the cluster to agree on a session's pin, its entry in the stick table. A request with a
-new session key waits for that, and so does a response that begins a session. If Python takes the
-exchange (the request and its response) over in the meantime, it waits for the same claim.
+A claim asks the cluster to agree on a session's pin. A request with a new session key waits for
+that, and so does a response that begins a session. If Python takes the exchange (the request and
+its response) over in the meantime, it waits for the same claim.
 """
 
 from collections.abc import Callable

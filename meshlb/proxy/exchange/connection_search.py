@@ -5,9 +5,9 @@ at `max_connections`, the request waits in its queue. If connecting needs a hand
 trio task does it. After a wait or a failure, the request's `Dispatch` (the state machine for
 failover) says whether it can go on in its pool (`has_pool`).
 
-A `Decision` names the chosen backend. Its `proposal`, if any, is a pin (a session's entry in the
-stick table) that still has to be claimed, that is, agreed with the cluster. A backend with several
-IP addresses has an endpoint for each, and is the `configured_backend` of those.
+A `Decision` names the chosen backend. Its `proposal`, if any, is a pin that still has to be
+claimed, that is, agreed with the cluster. A backend with several IP addresses has an endpoint for
+each, and is the `configured_backend` of those.
 """
 
 from copy import copy

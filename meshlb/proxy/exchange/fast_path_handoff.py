@@ -1,7 +1,7 @@
 """Takes over an exchange that the fast path has begun.
 
 An exchange is one request with its response; the fast path is C code that serves ordinary ones. A
-pin is a session's entry in the stick table, and a claim is the cluster's agreement on a new pin.
+claim is the cluster's agreement on a new pin.
 
 The C code describes how far it has got in a `FastPathExchange`. The client's connection takes its
 own part from that, and calls `resume`, which puts its `Exchange` into the matching phase:

@@ -9,8 +9,7 @@ A request ends with one of three functions, which count it and write its line in
 Call `log_failure` first, if there is an error to log. The C code counts and logs the requests that
 it serves alone in the same way; see `native/backend/responses.c`.
 
-An outcome (`Reason`) is the label under which a request is counted. A pin is the stick table's
-entry that binds a session to its backend.
+An outcome (`Reason`) is the label under which a request is counted.
 """
 
 import time

@@ -6,8 +6,8 @@ that is answered in time pays nothing for them. The C fast path computes the sam
 `native/timeouts.h`.
 
 An exchange is one request with its response, and `upstream` is its backend connection. The
-`backlog` of a connection is the bytes that its peer has not taken yet. A session's pin is its entry
-in the stick table, which expires after `ttl` unless it is renewed.
+`backlog` of a connection is the bytes that its peer has not taken yet. A session's pin expires
+after `ttl` unless it is renewed.
 """
 
 import math

@@ -3,9 +3,8 @@
 For example, C calls `resolve_session` for a cookie that is not in the decision cache. The results
 come from the code that Python uses when it serves a request itself.
 
-A pin is the stick table's entry for a session. To claim a pin is to have the cluster agree on it. A
-pin is claimed here only for an exchange that can wait for that in C, so no claim is repeated if
-Python takes the exchange over.
+To claim a pin is to have the cluster agree on it. A pin is claimed here only for an exchange that
+can wait for that in C, so no claim is repeated if Python takes the exchange over.
 """
 
 from collections.abc import Callable

@@ -23,7 +23,7 @@ Once a tunnel or an `Http2Connection` has taken the socket, this object counts a
 
 `backlog` is the bytes that the client's socket has not taken yet, and `undelivered_bytes` counts
 what the client has not acknowledged. A client that authenticates its backend connection by NTLM or
-Negotiate is "logged in" on it. A pin is a session's entry in the cluster's stick table.
+Negotiate is "logged in" on it.
 
 In a hot upgrade of the node, a connection moves to the new process between two requests. Until then
 it is parked, which means that it reads no further request. The modules of `proxy/upgrade` call, in

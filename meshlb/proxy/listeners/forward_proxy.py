@@ -15,8 +15,7 @@ In `ForwardExchange`, `serve` leads to `_authenticate`, `_authorise` applies the
 with the next hop.
 
 An `Exchange` proxies the requests of one client connection; `upstream` is its connection to the
-hop. A pin is an entry in the cluster's stick table, which here keeps a client at one of the hop's
-addresses or backends.
+hop. Here a pin keeps a client at one of the hop's addresses or backends.
 
 Redirects are passed to the client, which sends a new request.
 """

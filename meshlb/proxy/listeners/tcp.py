@@ -4,9 +4,8 @@ Nothing is read from the client here; what an earlier step has read is sent to t
 the C fast path is compiled, it makes the first attempt to connect (see `tcp_plan`). All other
 attempts run in a trio task, which follows `Dispatch`, the state machine for retries and failover.
 
-A pin is the stick table's entry for a session. A new session first has to claim its pin, that is,
-have the cluster agree on its backend. A `Decision` names the chosen backend, or has the pin to
-claim as its `proposal`.
+A new session first has to claim its pin, that is, have the cluster agree on its backend. A
+`Decision` names the chosen backend, or has the pin to claim as its `proposal`.
 """
 
 from contextlib import suppress

@@ -3,8 +3,8 @@
 A plan is an object with what C needs for one backend, such as its address and time-outs. C
 (`native/clients/tcp.h`) finds the plan by a cached decision, or calls `TcpPlan.choose`. A client
 that must first wait, for a handshake, a key in its first bytes, or the cluster's agreement on its
-pin (its stick-table entry), begins in Python and moves to C once it has a backend. If C fails to
-connect, a `TcpClient` takes over, because only Python retries.
+pin, begins in Python and moves to C once it has a backend. If C fails to connect, a `TcpClient`
+takes over, because only Python retries.
 """
 
 from collections.abc import Callable, Hashable

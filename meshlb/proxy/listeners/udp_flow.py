@@ -12,11 +12,11 @@ in one of these states:
     held      the backend may be restarting; the socket stays, and datagrams are buffered
               → open (it is back), deciding (it is not), closed
 
-A pin is the stick table's entry that binds a client to its backend, and a claim asks the cluster to
-agree on one. A flow that has to wait for that, or whose backend fails, follows `Dispatch`, the
-state machine for retries and failover. A `Decision` names the chosen backend, with the session's
-rule, key and pin. A split divides a listener's sessions among several pools. A backend with several
-IP addresses has an endpoint for each, and is the `configured_backend` of those.
+A claim asks the cluster to agree on a pin. A flow that has to wait for that, or whose backend
+fails, follows `Dispatch`, the state machine for retries and failover. A `Decision` names the chosen
+backend, with the session's rule, key and pin. A split divides a listener's sessions among several
+pools. A backend with several IP addresses has an endpoint for each, and is the `configured_backend`
+of those.
 
 When a flow leaves a backend, it records an outcome for that backend's health: `UNREACHED` is a
 failure, and `UNUSED` says nothing.

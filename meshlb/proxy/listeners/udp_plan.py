@@ -2,8 +2,8 @@
 
 C (`native/clients/udp.h`) reads the listening socket. For a new flow it uses a cached decision or a
 backend chosen in advance, or calls `UdpPlan.begin`. A flow is a Python `UdpFlow` only while it
-needs more, such as the cluster's agreement on its pin (its stick-table entry), or another backend.
-Both kinds of flow share one table, in LRU order.
+needs more, such as the cluster's agreement on its pin, or another backend. Both kinds of flow share
+one table, in LRU order.
 
 A plan is an object whose fields the C code reads and updates directly. A flow's `address_pair` is
 its key in the table: the client's address and, if known, the local one, as packed by

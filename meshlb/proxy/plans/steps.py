@@ -4,8 +4,8 @@ For example, `max_body` becomes `Step(Do.LIMIT_BODY, 1_000_000)`. The C code can
 two ways. A `LEAVE…` step falls back: it hands the exchange over to Python. An `ASK…` or `LEARN…`
 step calls Python for one result, and the exchange continues in C.
 
-A pin is the stick-table entry that binds a session to a backend. A template is text into which the
-C code fills facts (properties of the exchange). A split divides sessions between several pools.
+A template is text into which the C code fills facts (properties of the exchange). A split divides
+sessions between several pools.
 
 The C code has the same enums in `native/plan/steps.h`, and is not imported if they differ.
 """

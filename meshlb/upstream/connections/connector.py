@@ -1,9 +1,9 @@
 """Finds a connection to a backend for a request: claims a pin, connects, and retries elsewhere.
 
 Suppose a new session is assigned to web1. The connector first claims the session's pin, that is,
-has the cluster agree on its entry in the stick table. If web1 then cannot be reached, the connector
-moves the pin and connects to web2. `Dispatch`, the state machine for retries and failover, decides
-on these steps, and the connector carries them out.
+has the cluster agree on it. If web1 then cannot be reached, the connector moves the pin and
+connects to web2. `Dispatch`, the state machine for retries and failover, decides on these steps,
+and the connector carries them out.
 
 The frequent waits need no task. The first claim of a session is awaited by callback (`claim_soon`),
 and so is a free slot at a backend (`join_queue`). A request is written to a new connection before

@@ -17,11 +17,11 @@ The states of an `Upstream`:
             → idle, or closed
 
 A response may begin a session, for instance by setting a cookie. The proxy then learns that
-session: it claims a pin for it, that is, has the cluster agree on an entry in the stick table. The
-head is held back until then, because no client may get a session that the next node does not know.
-If the session id may be in the body, as in a SOAP Header, the head is held until a `BodyScanner`
-has searched the start of the body. The head of an event stream goes out at once, and only an event
-that begins a session is held.
+session: it claims a pin for it, that is, has the cluster agree on that pin. The head is held back
+until then, because no client may get a session that the next node does not know. If the session id
+may be in the body, as in a SOAP Header, the head is held until a `BodyScanner` has searched the
+start of the body. The head of an event stream goes out at once, and only an event that begins a
+session is held.
 
 For example, with a response that sets a session cookie, `received` leads to `_receive_head`, and
 `client.learn_from_head` returns True. The response then waits in `_held_response` until

@@ -2,9 +2,9 @@
 
 Suppose a site keeps sessions per server, and its DNS gives each node a different subset of its
 addresses. A DNS answer therefore only decides where new clients go. After that, the client's pin
-(its stick-table entry) keeps it at its address, until the address fails or leaves DNS. One pin is
-too small for an IP address, so it holds a short code, and a chain of further pins holds the
-remaining pieces of the address (see `core.affinity.address_pins`).
+keeps it at its address, until the address fails or leaves DNS. One pin is too small for an IP
+address, so it holds a short code, and a chain of further pins holds the remaining pieces of the
+address (see `core.affinity.address_pins`).
 
 The first node that misses a pinned address in a DNS answer marks the address as absent. The mark is
 a special pin, so all nodes see it, and any node that gets the address from DNS again withdraws it.

@@ -3,8 +3,8 @@
 Suppose the backend `web` resolves to three replicas. Each of these addresses is an endpoint, and
 all nodes must send a session to the same endpoint:
 
-- A session has a second pin (stick-table entry) for its endpoint, next to the pin for its backend,
-  under a key of its own (`endpoint_key`). So it stays when other addresses appear or disappear.
+- A session has a second pin for its endpoint, next to the pin for its backend, under a key of its
+  own (`endpoint_key`). So it stays when other addresses appear or disappear.
 - A node that finds no such pin chooses an endpoint by rendezvous hashing, which does not depend on
   the order of the DNS answer. It then claims the pin, that is, has the cluster agree on it.
 - If the endpoint fails, or the name no longer has its address, the session moves to the next

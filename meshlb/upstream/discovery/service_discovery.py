@@ -1,7 +1,7 @@
 """Discovers a pool's backends from a DNS name, or from the pods of a Kubernetes Service.
 
-Nodes query DNS at different moments, so one node may pin a session (bind it in the shared stick
-table) to a backend that another node has not seen yet. These rules make the nodes behave alike:
+Nodes query DNS at different moments, so one node may pin a session to a backend that another node
+has not seen yet. These rules make the nodes behave alike:
 
 - The name of a backend depends only on its own DNS record, and not on the rest of the answer,
   because pins refer to backends by name.

@@ -1,4 +1,4 @@
-"""Tracks backends that pins (stick-table entries) name, but that this node does not know yet.
+"""Tracks backends that pins name, but that this node does not know yet.
 
 Nodes look up the DNS name of a pool at different moments. So a pin may refer to a backend that
 another node has found a moment ago, and the pin must not move because of that. An `UnknownBackend`

@@ -2,7 +2,7 @@
 
 After a hot upgrade, the old ("earlier") process keeps the connections that could not move, but has
 no stick table, and gets no new configuration. So it reports its connections to the current process,
-and asks that for pins (stick-table entries) and access decisions; see `earlier_process`.
+and asks that for pins and access decisions; see `earlier_process`.
 
 The control channel is a Unix socket between the two, which may run different releases. A message is
 an `FdMessage`: a name (first column below) and a map (keys in the second column). A receiver

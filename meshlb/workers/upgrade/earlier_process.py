@@ -3,8 +3,8 @@
 For example, a WebSocket over TLS cannot move. Its worker (or the main process, if there were no
 workers) stays as an "earlier process", which has no listening sockets and no store, and is not a
 member of the cluster. It reports its connections to the node's current process, and asks that
-process for pins (stick-table entries) and access decisions; `control_channel` lists the messages.
-The reports begin when it stops accepting clients, while the upgrade may still fail.
+process for pins and access decisions; `control_channel` lists the messages. The reports begin when
+it stops accepting clients, while the upgrade may still fail.
 
 `pause` starts `run`, which reports during the handover. If the upgrade fails, the caller then calls
 `cancel`. Otherwise it calls `linger`, after which `_serve_remaining_connections` runs until the
