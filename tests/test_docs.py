@@ -322,6 +322,7 @@ def test_every_link_of_a_page_leads_somewhere(page: Path) -> None:
 
 MANUAL = sorted([*DOCS.glob("*.md"), *DOCS.glob("monitoring/*.md")])
 RENAMED_EVENTS = DOCS / "renamed-log-events.md"
+OTHER_CHANGES = DOCS / "where-to-change.md"
 """An appendix of UPGRADING.md."""
 
 
@@ -366,7 +367,7 @@ def test_the_manual_has_no_caveats_about_older_releases() -> None:
     found = [
         f"{page.relative_to(TESTS.parent)}: {words}"
         for page in (*MANUAL, PROTOCOL / "guarantees.md")
-        if page != RENAMED_EVENTS
+        if page not in (RENAMED_EVENTS, OTHER_CHANGES)
         for words in mentions_of_releases(page.read_text(encoding="utf-8"))
     ]
     assert found == [], 'move them to "Older releases" in UPGRADING.md'
@@ -387,15 +388,16 @@ def test_every_page_that_the_alerts_or_the_packages_name_is_there() -> None:
     assert lost == []
 
 
+def listed_changes(page: Path) -> dict[str, str]:
+    """Return the list of files for each kind of change, by its heading."""
+    return dict(re.findall(r"^### (.+)\n\n((?:- .+\n)*)", page.read_text("utf-8"), re.MULTILINE))
+
+
 def test_each_change_that_is_likely_to_come_names_the_files_to_begin_with() -> None:
-    text = (TESTS.parent / "CONTRIBUTING.md").read_text(encoding="utf-8")
-    _, _, section = text.partition("## Where to change what")
-    rows = re.findall(r"^\| ([^|]+) \| (.+) \|$", section.partition("\n## ")[0], re.MULTILINE)[1:]
-    assert len(rows) >= 12
-    files = {change: [to for to, _ in LINK.findall(where)] for change, where in rows}
-    assert [change for change, named in files.items() if not named] == []
-    lost = [to for named in files.values() for to in named if not (TESTS.parent / to).exists()]
-    assert lost == []
+    common, others = listed_changes(TESTS.parent / "CONTRIBUTING.md"), listed_changes(OTHER_CHANGES)
+    assert len(common) == 10, f"a first day needs ten; the others go into {OTHER_CHANGES.name}"
+    assert others
+    assert [change for change, files in (common | others).items() if not LINK.search(files)] == []
 
 
 def test_the_smallest_forward_proxy_is_good() -> None:

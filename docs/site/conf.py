@@ -45,6 +45,7 @@ NOT_SEARCHED = (
     "docs/architecture",
     "docs/life-of-a-request",
     "docs/renamed-log-events",
+    "docs/where-to-change",
 )
 """Pages of the index that would crowd the answers for users out of the search results."""
 

@@ -38,7 +38,7 @@ ADDED: dict[tuple[str, object], Feature] = {
 
 ADVICE = (
     "An older member refuses the whole batch or payload that has a new value. Do without it if you"
-    " can (CONTRIBUTING.md, 'Where to change what'). Otherwise add a bit to `Feature`, send the"
+    " can (docs/where-to-change.md, 'A sticky rule'). Otherwise add a bit to `Feature`, send the"
     " value only to members that have this bit, and list both in `ADDED`."
 )
 
