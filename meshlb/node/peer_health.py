@@ -30,9 +30,10 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.core.fitness.checks import Duty
 from meshlb.errors import UpstreamError
 from meshlb.model import Address, BackendName, BackendState, MemberState, NodeName, PoolName
+from meshlb.net import own_time
 from meshlb.net.callbacks import answer_of
 from meshlb.net.containment import Contained, call_each, run_once
-from meshlb.net.sockets.connecting import connect_tcp, describe_address
+from meshlb.net.sockets.connecting import connect_unseen, describe_address
 from meshlb.node.sensors.pools import is_shared_backend
 from meshlb.outcomes import Reason
 from meshlb.records import dataclass
@@ -450,7 +451,9 @@ class PeerHealthChecks:
 async def refuses_connections(address: Address) -> bool:
     """Return whether the machine at `address` says that nothing listens there, as after a crash."""
     try:
-        (await connect_tcp(address, timeout_s=ANSWER_S_MAX)).close()
+        with own_time.move_on_after(ANSWER_S_MAX):
+            if (sock := await connect_unseen(address)) is not None:
+                sock.close()
     except UpstreamError as error:
         return error.outcome is Reason.CONNECT_REFUSED
     return False

@@ -414,7 +414,8 @@ class HealthSettings(Table):
     Patroni reports on port 8008 which PostgreSQL server accepts writes."""
 
     protocol: Literal["tcp", "grpc", "udp"] = "tcp"
-    """How to probe if there is no `path`. `"tcp"` succeeds if the backend accepts a connection.
+    """How to probe if there is no `path`. `"tcp"` succeeds if the backend's port is open, and
+    normally [the server notices nothing](health-checks.md#the-default-probe).
     `"grpc"` asks the gRPC health service about the whole server, and succeeds on `SERVING`. `"udp"`
     sends an empty datagram, and succeeds unless the port or the host is reported unreachable.
     A pool that only UDP listeners use must state its [check](health-checks.md#udp-backends)."""
@@ -456,6 +457,11 @@ class HealthSettings(Table):
     probes during this time. Afterwards a successful probe brings it back up, and it keeps the
     sessions that were not used in the meantime. The rest ends early if the pool has no other
     backend left."""
+
+    @property
+    def only_connects(self) -> bool:
+        """Whether a probe opens a TCP connection, and asks the backend nothing."""
+        return self.protocol == "tcp" and self.path is None and not self.steps
 
     @property
     def has_standbys(self) -> bool:

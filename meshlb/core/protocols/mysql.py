@@ -3,11 +3,12 @@
 MySQL and MariaDB block a host whose connections end within the handshake `max_connect_errors` times
 in a row. A login that they refuse does not count as such an error.
 
-A standby database gets no successful logins that reset the count, so plain TCP probes would make it
-block the proxy's nodes before a failover. A probe that gets MySQL's greeting therefore completes
-the handshake. At port 3306 the default probe waits up to 1 s for the greeting. At other ports, if a
-TCP listener uses the pool, the second probe, and every 32nd after it, waits up to 0.2 s. Once a
-server has sent a greeting, all its probes wait.
+A standby database gets no successful logins that reset the count, so probes could make it block the
+proxy's nodes before a failover. The server never sees a plain TCP probe, unless the node stalls.
+But it accepts such a late probe, and one with a PROXY header. A probe that gets MySQL's greeting
+therefore completes the handshake. At port 3306 an accepted probe waits up to 1 s for the greeting.
+At other ports, if a TCP listener uses the pool, the second accepted probe, and every 32nd after it,
+waits up to 0.2 s. Once a server has sent a greeting, all its accepted probes wait.
 """
 
 import math
@@ -46,7 +47,7 @@ is_greeting: Final = re.compile(_GREETING.encode()).match
 
 
 class Detector:
-    """Decides how long each plain TCP probe of one backend waits for MySQL's greeting."""
+    """Decides how long each accepted probe of one backend waits for MySQL's greeting."""
 
     def __init__(self) -> None:
         self.has_greeted = False

@@ -6,6 +6,7 @@ import os
 import socket
 import struct
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -17,6 +18,8 @@ from meshlb.net.dns.host_names import ResolvedAddress, SocketAddress, UnixSocket
 from meshlb.net.sockets.local_ports import connect_from_free_port
 from meshlb.net.sockets.tcp import (
     OUT_OF_RESOURCES,
+    RESET_ON_CLOSE,
+    ack_held_s,
     describe,
     family_of,
     is_ip,
@@ -29,6 +32,13 @@ from meshlb.outcomes import Reason
 Preamble = bytes | Callable[[Address, Address], bytes]
 """The bytes to send first on a new connection, or a function that makes them from the local and the
 peer's address.
+"""
+
+ACK_HELD_S_MAX: Final = 0.1
+"""How long after the SYN-ACK `connect_unseen` may still reset its connection.
+
+Linux sends a delayed ACK after 200 ms, and the server then accepts the connection. A reset after
+that ends a Node.js server that has no error handler.
 """
 
 
@@ -64,6 +74,38 @@ async def connect_tcp(
         failure = connect_failure(address, error)
         failure.took_s = own_time.current_time() - began_at
         raise failure from error
+
+
+async def connect_unseen(address: Address) -> socket.socket | None:
+    """Find out whether `address` accepts connections, if possible without its server noticing.
+
+    A reset takes the place of the handshake's last ACK, as in HAProxy's checks. So the server's
+    kernel answers, but its `accept` returns nothing. The caller sets the time-out.
+
+    Returns:
+        None if the server has noticed nothing. Otherwise an ordinary connection, which the caller
+        closes: this process was late, the kernel did not hold back the ACK, or `address` is a Unix
+        socket or a name that has to be looked up.
+
+    Raises:
+        UpstreamError: as from `connect_tcp`.
+    """
+    sockaddr = known_sockaddr(address)
+    if sockaddr is None or isinstance(address, UnixAddress):
+        return await connect_tcp(address, timeout_s=math.inf)
+    try:
+        sock = await _connect_to_sockaddr(sockaddr, holds_ack=True)
+    except OSError as error:
+        raise connect_failure(address, error) from error
+
+    with suppress(OSError):  # If the kernel refuses an option, the caller closes normally.
+        held_s = ack_held_s(sock)
+        if held_s is not None and held_s < ACK_HELD_S_MAX:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
+            sock.close()
+            return None
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)  # This sends the ACK now.
+    return sock
 
 
 def status_of(error: OSError) -> int:
@@ -127,17 +169,20 @@ def pack_sockaddr(sockaddr: SocketAddress | UnixSocketAddress) -> bytes:
     return packed_family + struct.pack(layout, port, socket.inet_pton(family, host))
 
 
-def begin_connecting(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
+def begin_connecting(
+    sockaddr: SocketAddress | UnixSocketAddress, holds_ack: bool = False
+) -> socket.socket:
     """Return a non-blocking stream socket that is being connected; for TCP, from a free local port.
 
     The first write shows the outcome: it raises `BlockingIOError` while the connection is pending.
+    For `holds_ack`, see `connect_unseen`.
 
     Raises:
         BlockingIOError: the accept queue of a Unix socket is full.
         OSError: the connection cannot even be attempted.
     """
     family, target = sockaddr
-    return connect_from_free_port(family, _with_numeric_zone(target, family))
+    return connect_from_free_port(family, _with_numeric_zone(target, family), holds_ack)
 
 
 async def _connect(address: Address, preamble: Preamble) -> socket.socket:
@@ -166,11 +211,13 @@ BACKLOG_PAUSE_S: Final = 0.01
 """The pause before the next attempt while the accept queue of a Unix socket is full."""
 
 
-async def _connect_to_sockaddr(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
+async def _connect_to_sockaddr(
+    sockaddr: SocketAddress | UnixSocketAddress, holds_ack: bool = False
+) -> socket.socket:
     """Connect to a resolved address. Trio's own sockets would take a third more time."""
     while True:
         try:
-            sock = begin_connecting(sockaddr)
+            sock = begin_connecting(sockaddr, holds_ack)
             break
         except BlockingIOError:
             await trio.sleep(BACKLOG_PAUSE_S)

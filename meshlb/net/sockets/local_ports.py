@@ -16,6 +16,7 @@ import errno
 import random
 import socket
 import struct
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -60,32 +61,38 @@ def skip_time_wait(sock: SocketChannel) -> None:
         pass  # A Unix socket has no port.
 
 
-def connect_from_free_port(family: socket.AddressFamily, target: Target) -> socket.socket:
+def connect_from_free_port(
+    family: socket.AddressFamily, target: Target, holds_ack: bool = False
+) -> socket.socket:
     """Return a non-blocking stream socket that is being connected to `target`.
+
+    With `holds_ack`, the kernel is asked to delay the last ACK of the handshake.
 
     Raises:
         OSError: the connection cannot be attempted; EADDRNOTAVAIL if all ports are in use.
     """
-    if _drawn_ports and (sock := _connect_from_drawn_port(family, target)) is not None:
+    if _drawn_ports and (sock := _connect_from_drawn_port(family, target, holds_ack)) is not None:
         return sock
     try:
-        return _connect(family, target, 0)
+        return _connect(family, target, 0, holds_ack)
     except OSError as error:
         if error.errno != errno.EADDRNOTAVAIL:
             raise
         # The kernel has found no free port, so draw some here, and keep them for later calls.
         cache(_drawn_ports, target, _draw_ports(), TARGETS_MAX)
-        if (sock := _connect_from_drawn_port(family, target)) is None:
+        if (sock := _connect_from_drawn_port(family, target, holds_ack)) is None:
             raise
         return sock
 
 
-def _connect_from_drawn_port(family: socket.AddressFamily, target: Target) -> socket.socket | None:
+def _connect_from_drawn_port(
+    family: socket.AddressFamily, target: Target, holds_ack: bool
+) -> socket.socket | None:
     """Begin to connect from one of the ports drawn for `target`; return None if none works."""
     ports = _drawn_ports.get(target, [])
     for _ in range(min(TRIES_MAX, len(ports))):
         try:
-            return _connect(family, target, ports.pop())
+            return _connect(family, target, ports.pop(), holds_ack)
         except OSError as error:
             if error.errno not in (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES):
                 raise
@@ -108,7 +115,9 @@ def _draw_ports() -> list[int]:
     return ports
 
 
-def _connect(family: socket.AddressFamily, target: Target, port: int) -> socket.socket:
+def _connect(
+    family: socket.AddressFamily, target: Target, port: int, holds_ack: bool
+) -> socket.socket:
     """Begin to connect from `port`; with 0 the kernel chooses it."""
     sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
@@ -116,6 +125,9 @@ def _connect(family: socket.AddressFamily, target: Target, port: int) -> socket.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if port:
             sock.bind(("", port))
+        if holds_ack:
+            with suppress(OSError):  # Without the option, this is an ordinary connection.
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
         sock.connect(target)
     except BlockingIOError as error:
         # EINPROGRESS is the normal result, while EAGAIN means that connecting has not begun.

@@ -293,6 +293,8 @@ _LAST_SENT_OFFSET: Final = 44  # `tcpi_last_data_sent`
 _LAST_RECEIVED_OFFSET: Final = 52  # `tcpi_last_data_recv`
 _ACKED: Final = struct.Struct("=Q")
 _ACKED_OFFSET: Final = 120  # `tcpi_bytes_acked`
+_HANDSHAKE: Final = struct.Struct("=52xI44xI32xI")
+"""The fields `tcpi_last_data_recv`, `tcpi_total_retrans` and `tcpi_segs_out`."""
 
 _UNACKED: Final = struct.Struct("=i")  # The result of TIOCOUTQ
 _SO_MEMINFO: Final = 55
@@ -419,3 +421,18 @@ def silent_s(sock: socket.socket) -> float:
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)
     silent_ms: int = _MILLISECONDS.unpack_from(info, _LAST_RECEIVED_OFFSET)[0]
     return silent_ms / 1_000
+
+
+def ack_held_s(sock: socket.socket) -> float | None:
+    """Return for how long a new connection has held back the last ACK of its handshake.
+
+    The time counts from the arrival of the SYN-ACK, so the peer's distance plays no part. Return
+    None if the ACK has been sent, or if the kernel does not say.
+    """
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _HANDSHAKE.size)
+        connected_ms, retransmissions, segments = _HANDSHAKE.unpack(info)
+    except (OSError, struct.error):
+        return None
+    has_sent_only_syn = segments - retransmissions == 1
+    return connected_ms / 1_000 if has_sent_only_syn else None

@@ -5,6 +5,8 @@
 A probe connects as requests do and reads the response with the same parser, so it finds what a new
 client would find. These are the rules:
 
+- A plain TCP probe, which sends and reads nothing, stays hidden from the server: see
+  `connect_unseen`. If that fails, it takes care of MySQL like any probe that is accepted.
 - It takes `fall` failed probes in a row to mark a backend down, and `rise` passed ones to mark it
   up again.
 - The first probe alone decides: a backend that is dead at the start is down at once. A hot upgrade
@@ -54,7 +56,12 @@ from meshlb.model import Address, BackendState, PoolName, UnixAddress
 from meshlb.net import own_time
 from meshlb.net.containment import keep_running, run_once
 from meshlb.net.descriptors import concurrent_probes_max
-from meshlb.net.sockets.connecting import connect_failure, describe_address, status_of
+from meshlb.net.sockets.connecting import (
+    connect_failure,
+    connect_unseen,
+    describe_address,
+    status_of,
+)
 from meshlb.net.sockets.tcp import describe
 from meshlb.net.sockets.udp import connect_udp
 from meshlb.net.tls.to_backends import UpstreamTls, connect
@@ -1128,8 +1135,15 @@ async def _probe_by_connection(
     """Return if the backend is healthy; else raise `UpstreamError`, as `connect_tcp` does."""
     proxy_header = b"" if proxy_protocol is None else partial(_proxy_header, proxy_protocol)
     # The caller's time-out covers the whole probe, including the connect.
-    with await connect(address, tls, timeout_s=math.inf, first=proxy_header) as sock:
-        progress.is_connected = True
+    if settings.only_connects and proxy_protocol is None and tls is None:
+        sock = await connect_unseen(address)
+    else:
+        sock = await connect(address, tls, timeout_s=math.inf, first=proxy_header)
+    progress.is_connected = True
+    if sock is None:
+        return
+
+    with sock:
         host = settings.host or _host_of(address, tls)
         has_tls = tls is not None
         try:
@@ -1137,7 +1151,7 @@ async def _probe_by_connection(
                 if settings.protocol == "grpc":
                     await check_grpc_health(sock, host, has_tls=has_tls)
                 await conversation.run_steps(sock)
-                if settings.protocol == "tcp" and not settings.steps:
+                if settings.only_connects:
                     await conversation.look_for_mysql(sock, address.port)
                 if conversation.is_mysql:
                     await conversation.complete_mysql_handshake(sock)

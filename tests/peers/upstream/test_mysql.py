@@ -12,6 +12,7 @@ import trio
 from meshlb.config.schema import HealthSettings
 from meshlb.core.protocols import mysql
 from meshlb.model import Address
+from meshlb.net.sockets import connecting
 from meshlb.upstream.health.prober import probe
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, wait_until
 from tests.runtime.proxy.rig import scripted
@@ -100,6 +101,34 @@ def test_the_manual_has_the_same_steps() -> None:
     assert all(text in page for step in mysql.login_steps() for text in step.values())
 
 
+@pytest.fixture
+def late_probes(monkeypatch) -> None:
+    """Make each probe as late as in a node that stalls, so that its server accepts it."""
+    monkeypatch.setattr(connecting, "ACK_HELD_S_MAX", 0.0)
+
+
+def test_mariadb_does_not_see_default_probes(mariadb) -> None:
+    address, query = mariadb
+
+    def accepted_probes() -> int:
+        before = int(query("show global status like 'Connections'").split()[1])
+        assert [trio.run(probe, address, HealthSettings()) for _ in range(5)] == [""] * 5
+        return int(query("show global status like 'Connections'").split()[1]) - before - 1
+
+    # The kernel completes a handshake if this process stalls.
+    wait_until(lambda: accepted_probes() == 0, "five probes that MariaDB does not accept")
+
+
+@pytest.mark.usefixtures("late_probes")
+def test_late_probes_complete_the_handshake(mariadb) -> None:
+    address, query = mariadb
+    query("flush status")
+    settings = HealthSettings.model_validate({"timeout": "1m"})
+    assert [trio.run(probe, address, settings) for _ in range(5)] == [""] * 5
+    assert query("show global status like 'Aborted_connects_preauth'").split()[1] == "0"
+
+
+@pytest.mark.usefixtures("late_probes")
 async def test_another_service_at_the_port_is_sent_nothing() -> None:
     address = own_address()
     (listener,) = await trio.open_tcp_listeners(address.port, host=address.host)
@@ -110,7 +139,8 @@ async def test_another_service_at_the_port_is_sent_nothing() -> None:
             assert await stream.receive_some() == b""
 
 
-async def test_default_probes_find_mysql_at_another_port(mariadb, tmp_path) -> None:
+@pytest.mark.usefixtures("late_probes")
+async def test_late_probes_find_mysql_at_another_port(mariadb, tmp_path) -> None:
     address, query = mariadb
 
     def count(name: str) -> int:
