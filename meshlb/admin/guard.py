@@ -5,8 +5,9 @@ make the node reveal any file that the node can read. Other local users, and tho
 identified, get only the paths that monitoring needs.
 
 A browser on the operator's machine reaches loopback too, and sends requests there on behalf of any
-page. So a request that another origin caused is refused. Without a token, a request is also refused
-if its Host field is a name rather than an address, as in DNS rebinding.
+page. So a request that another origin caused is refused, unless it follows a link to the dashboard.
+Without a token, a request is also refused if its Host field is a name rather than an address, as in
+DNS rebinding.
 """
 
 import hashlib
@@ -130,7 +131,8 @@ class Guard:
         self, method: str, path: str, headers: Headers, token: AdminToken | None
     ) -> JSONResponse | None:
         """Return the response that refuses a request; None if the request is allowed."""
-        if headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
+        is_from_other_site = headers.get("sec-fetch-site", "none") not in ("none", "same-origin")
+        if is_from_other_site and not _opens_dashboard(method, path, headers):
             return error_response(403, "cross_origin", "cross-origin requests are not allowed")
         origin = headers.get("origin")
         if origin is not None and origin.partition("://")[2] != headers.get("host"):
@@ -176,6 +178,20 @@ class Guard:
             return None
         message = "only root and the node's own user may do this; use sudo, or set admin.token_file"
         return error_response(403, "other_user", message)
+
+
+def _opens_dashboard(method: str, path: str, headers: Headers) -> bool:
+    """Return whether a browser is loading the dashboard into a tab of its own, as for a link.
+
+    The page is the same for everybody, and does nothing that its URL asks for. A frame has another
+    `Sec-Fetch-Dest`, and scripts cannot set these fields.
+    """
+    return (
+        method == "GET"
+        and path == "/"
+        and headers.get("sec-fetch-mode") == "navigate"
+        and headers.get("sec-fetch-dest") == "document"
+    )
 
 
 def _presents_token(authorization: str, token: AdminToken) -> bool:

@@ -51,6 +51,8 @@ async def _dashboard(call: Call) -> Annotated[Response, "text/html"]:
     headers = {
         "Content-Security-Policy": dashboard.CONTENT_SECURITY_POLICY,
         "X-Content-Type-Options": "nosniff",
+        # A site that has opened the page must not keep a handle by which it could replace it later.
+        "Cross-Origin-Opener-Policy": "same-origin",
     }
     return HTMLResponse(page, headers=headers)
 

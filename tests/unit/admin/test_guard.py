@@ -53,6 +53,34 @@ async def test_cross_site_requests_and_unknown_hosts_are_refused(
     assert (await ask(**headers)).json()["error"]["code"] == code
 
 
+LINK = {"sec_fetch_site": "cross-site", "sec_fetch_mode": "navigate", "sec_fetch_dest": "document"}
+
+
+@pytest.mark.parametrize("token", [None, TOKEN])
+@pytest.mark.parametrize("site", ["cross-site", "same-site"])
+async def test_a_link_from_another_site_opens_the_dashboard(site: str, token: str | None) -> None:
+    assert (await ask("GET", "/", token=token, **LINK | {"sec_fetch_site": site})).text == "let in"
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "headers", "code"),
+    [
+        ("GET", "/v1/status", {}, "cross_origin"),
+        ("GET", "/metrics", {}, "cross_origin"),
+        ("POST", "/", {}, "cross_origin"),
+        ("GET", "/", {"sec_fetch_dest": "iframe"}, "cross_origin"),
+        ("GET", "/", {"sec_fetch_dest": "object"}, "cross_origin"),
+        ("GET", "/", {"sec_fetch_mode": "no-cors"}, "cross_origin"),
+        ("GET", "/", {"origin": "https://other.example"}, "cross_origin"),
+        ("GET", "/", {"host": "rebound.example"}, "unknown_host"),
+    ],
+)
+async def test_whatever_differs_from_a_link_to_the_dashboard_is_refused(
+    method: str, path: str, headers: dict[str, str], code: str
+) -> None:
+    assert (await ask(method, path, **LINK | headers)).json()["error"]["code"] == code
+
+
 async def test_the_dashboards_own_requests_pass() -> None:
     answer = await ask(origin="http://127.0.0.1:7900", sec_fetch_site="same-origin")
     assert answer.status_code == 200
