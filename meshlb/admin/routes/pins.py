@@ -28,7 +28,12 @@ KEY_CHARACTERS_MAX: Final = 4_096
 
 SESSION_PARAMETERS: Final = (
     Parameter("pool", str, "The pool of the session.", is_required=True),
-    Parameter("key", str, "The session key as the client sends it, or its hash.", is_required=True),
+    Parameter(
+        "key",
+        str,
+        "The session key as the client sends it, a cookie as `NAME=value`, or the key's hash.",
+        is_required=True,
+    ),
 )
 
 
