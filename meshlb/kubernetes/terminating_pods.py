@@ -3,6 +3,7 @@
 - A pod that is ready gets new sessions at once, as Kubernetes has probed it.
 - A terminating pod keeps its sessions for as long as it is `serving`, and gets no new ones.
 - If all pods are terminating, they get new sessions too.
+- Once a terminating pod has closed its port, requests that can go elsewhere do not wait for it.
 - Any other pod is not a backend.
 """
 
@@ -33,7 +34,9 @@ def as_backends(staying: Iterable[Pod], terminating: Iterable[Pod]) -> list[Pod]
     between two EndpointSlices may be passed twice, even in both arguments; its first entry wins.
     """
     active = sorted(staying)
-    leaving = [pod._replace(is_draining=bool(active)) for pod in sorted(terminating)]
+    leaving = [
+        pod._replace(is_draining=bool(active), is_terminating=True) for pod in sorted(terminating)
+    ]
     by_name: dict[BackendName, Pod] = {}
     for pod in active + leaving:
         by_name.setdefault(pod.backend_name, pod)

@@ -140,6 +140,7 @@ class Backend:
         is_pool_maintenance: whether its maintenance was ordered for the whole pool, by `--all`. It
             is recorded only in pools that have a sticky rule with `failover = false`.
         presence: see `DnsPresence`; `set_presence` changes it.
+        is_terminating: whether it is a pod that Kubernetes is shutting down, and will not restart.
         is_falling: whether it has failed, but is not marked down yet, because the node's processes
             are still closing their connections to it.
         cut_off_ips: the IP addresses to which all connections have to be closed, or
@@ -234,6 +235,7 @@ class Backend:
         "is_falling",
         "is_pool_maintenance",
         "is_sticky",
+        "is_terminating",
         "name",
         "occupancy",
         "on_failure",
@@ -290,6 +292,7 @@ class Backend:
         self.drained_at = 0.0
         self.is_pool_maintenance = False
         self.presence = DnsPresence.PRESENT
+        self.is_terminating = False
         self.cut_off_ips: tuple[str, ...] = ()
         # Share of new sessions
         self.weight = self.configured_weight = settings.weight

@@ -140,6 +140,7 @@ class HealthFeed:
                     backend.drained_at,
                     backend.asks_for_drain,
                     backend.is_pool_maintenance,
+                    backend.is_terminating,
                 )
 
     def _take_sent(self, pool_names: ChangedPools) -> set[BackendSnapshot]:

@@ -91,6 +91,8 @@ class BackendSnapshot(NamedTuple):
     """Whether the backend has answered its health check with the configured `drain_status`."""
     is_pool_maintenance: bool = False
     """Whether its maintenance was ordered for the whole pool."""
+    is_terminating: bool = False
+    """Whether it is a pod that Kubernetes is shutting down."""
 
 
 class BackendStates(NamedTuple):

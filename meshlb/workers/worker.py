@@ -384,12 +384,14 @@ class Worker:
                 drained_at,
                 asks_for_drain,
                 is_pool_maintenance,
+                is_terminating,
             ) = state
             known_pool = self._plane.pools.get(pool)
             backend = known_pool.backends.get(name) if known_pool is not None else None
             if backend is not None:
                 apply_endpoint_states(backend, endpoints)
                 backend.asks_for_drain = asks_for_drain
+                backend.is_terminating = is_terminating
                 backend.set_healthy(healthy)
                 backend.set_admin_state(
                     admin_state, drained_at, is_pool_maintenance=is_pool_maintenance

@@ -617,7 +617,11 @@ class Connector:
             else:
                 has_alternative = self._chooser.balancer.has_alternative(backend, dispatch.failed)
                 upstream = await self._connect_through_restart(
-                    backend, requirements, timeout_s, has_alternative=has_alternative
+                    backend,
+                    requirements,
+                    timeout_s,
+                    has_alternative=has_alternative,
+                    can_move=partial(self._can_move, dispatch, backend),
                 )
         except _ElsewhereError:
             dispatch.on_turned_away()
@@ -631,6 +635,11 @@ class Connector:
         else:
             return self._keep_if_still_valid(upstream, dispatch)
         return None
+
+    def _can_move(self, dispatch: Dispatch[Any, Backend], backend: Backend) -> bool:
+        """Return whether another backend of this pool could take over from `backend` now."""
+        has_alternative = self._chooser.balancer.has_alternative(backend, dispatch.failed)
+        return has_alternative and not self._chooser.keeps_pin(dispatch.decision)
 
     def _keep_if_still_valid(
         self, upstream: Upstream, dispatch: Dispatch[Any, Backend]
@@ -750,12 +759,25 @@ class Connector:
         timeout_s: float,
         *,
         has_alternative: bool,
+        can_move: Callable[[], bool] = lambda: False,
     ) -> Upstream:
         """Connect with `_queue_and_connect`, and keep retrying while the backend may be restarting.
 
         The retries are coordinated by `Outage`. A request that may go to any backend is retried
         here only if there is no other backend or endpoint (`has_alternative`).
+
+        A terminating pod that has closed its port does not restart, so a request leaves it as soon
+        as it `can_move`. Until then it waits as usual, because the pod's successor may yet come.
         """
+
+        def should_leave_pod() -> bool:
+            # A pod that has merely dropped a connection during a handshake may still serve.
+            is_port_closed = last_error.outcome is Reason.CONNECT_REFUSED
+            return backend.is_terminating and is_port_closed and can_move()
+
+        def is_worth_waiting() -> bool:
+            return backend.is_worth_waiting_for and not should_leave_pod()
+
         outage = backend.outage
         first_tried_at = math.inf
         upstream = None
@@ -766,7 +788,9 @@ class Connector:
                 if give_up_at is None:
                     upstream = await try_connect()
                 else:
-                    upstream = await outage.try_again(backend, try_connect, until=give_up_at)
+                    upstream = await outage.try_again(
+                        is_worth_waiting, try_connect, until=give_up_at
+                    )
                 if upstream is not None:
                     outage.end()
                     return upstream
@@ -776,6 +800,8 @@ class Connector:
                     raise
                 last_error = error
 
+            if should_leave_pod():
+                break
             # Count from the start of the connect, not from that of any wait in this node.
             tried_at = own_time.current_time() - last_error.took_s
             first_tried_at = min(first_tried_at, tried_at)

@@ -20,6 +20,8 @@ class Pod(NamedTuple):
     port: int
     is_draining: bool = False
     """Whether the pod only keeps its existing sessions, and gets no new ones."""
+    is_terminating: bool = False
+    """Whether the pod is shutting down; it drains only if its Service has pods that stay."""
 
     @property
     def backend_name(self) -> BackendName:

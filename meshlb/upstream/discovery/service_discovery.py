@@ -236,6 +236,8 @@ class PodDiscovery:
     stale_s: float = DNS_LAG_S
     ignored_count: int = 0
     leaving: Collection[BackendName] = ()
+    terminating: Collection[BackendName] = ()
+    """The pods that are shutting down; they are also `leaving` unless the pool has no others."""
 
 
 def _backend_settings(
@@ -453,11 +455,11 @@ class Discoverer:
         self._pod_source.follow(sources.values())
 
         # Pools with terminating pods are updated too: a change of a pool's protocol recreates its
-        # backends, which then have to be marked as leaving again.
+        # backends, which then have to be marked again.
         to_update = sorted(
             name
             for name in wanted
-            if name in new_discoveries or self._pod_discoveries[name].leaving
+            if name in new_discoveries or self._pod_discoveries[name].terminating
         )
         # If only some pools change, the new ones are queued instead; see `PREPARED_PODS_MAX`.
         self._update_pod_pools(
@@ -540,6 +542,7 @@ class Discoverer:
         used_names = sorted(list(found)[:DISCOVERED_MAX])
         discovery.ignored_count = len(found) - len(used_names)
         discovery.leaving = draining_names.intersection(used_names)
+        discovery.terminating = {pod.backend_name for pod in pods if pod.is_terminating}
 
         # A retired backend whose pod is not draining has come back, and starts with a fresh state.
         # A backend is retired, and gets no more requests, once it was leaving and has gone down.
@@ -551,6 +554,7 @@ class Discoverer:
         # A backend that the configuration lists takes precedence over a pod with the same name.
         for name in set(used_names) - {backend.name for backend in pool.settings.backends}:
             backend = pool.backends[name]
+            backend.is_terminating = name in discovery.terminating
             backend.set_presence(
                 DnsPresence.LEAVING if name in draining_names else DnsPresence.PRESENT
             )

@@ -13,7 +13,7 @@ waiting request times out, however long this node takes to get to the last one.
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 import trio
 
@@ -32,14 +32,6 @@ A refusal costs both machines next to nothing.
 """
 
 T = TypeVar("T")
-
-
-class Restartable(Protocol):
-    """The backend that requests wait for, or one of its addresses."""
-
-    @property
-    def is_worth_waiting_for(self) -> bool:
-        """Whether requests may still go there once it accepts connections again."""
 
 
 class Outage:
@@ -97,12 +89,16 @@ class Outage:
             scope.cancel()
 
     async def try_again(
-        self, backend: Restartable, connect: Callable[[], Awaitable[T]], *, until: float
+        self,
+        is_worth_waiting: Callable[[], bool],
+        connect: Callable[[], Awaitable[T]],
+        *,
+        until: float,
     ) -> T | None:
         """Return the result of `connect` once the backend accepts connections again.
 
         Return None if it still refuses them at `until`, on the clock of `own_time`, or as soon as
-        there is no point in waiting for it. An exception of `connect` ends only the wait of this
+        `is_worth_waiting` returns False. An exception of `connect` ends only the wait of this
         request.
         """
         # Wait while another request retries. Only that request has a time-out, which pauses while
@@ -111,7 +107,7 @@ class Outage:
             await self._waiting.park()
         if self.since != math.inf and not self._is_trying:
             with own_time.move_on_at(until):
-                return await self._try_for_all(backend, connect)
+                return await self._try_for_all(is_worth_waiting, connect)
         if self.since == math.inf:  # The outage is over.
             return await connect()
         # This request gives up. Wake the next one, whose deadline may have passed too.
@@ -119,13 +115,13 @@ class Outage:
         return None
 
     async def _try_for_all(
-        self, backend: Restartable, connect: Callable[[], Awaitable[T]]
+        self, is_worth_waiting: Callable[[], bool], connect: Callable[[], Awaitable[T]]
     ) -> T | None:
         """Pause, then connect once on behalf of all that wait; None if the backend is given up."""
         self._is_trying = True
         try:
-            await trio.sleep(TRY_EVERY_S if backend.is_worth_waiting_for else 0)
-            if not backend.is_worth_waiting_for:
+            await trio.sleep(TRY_EVERY_S if is_worth_waiting() else 0)
+            if not is_worth_waiting():
                 return None
             connected = await connect()
             self.end()

@@ -9,6 +9,7 @@ network namespace, which is the only place where the addresses of `POD_NETWORK` 
 
 A pod answers with its name in X-Backend, and with the request as JSON. `/login` sets JSESSIONID,
 and after an upgrade the pod returns every byte. Like a server in Go, it sends no Server field.
+After `/close` it closes its port and its connections, but Kubernetes still reports it as serving.
 By HTTP/2 it answers every request as a gRPC call, with the name of its application.
 """
 
@@ -89,6 +90,8 @@ class Pod:
             "Content-Type: application/json",
             f"Content-Length: {len(body)}",
         ]
+        if request["target"] == "/close":
+            asyncio.get_running_loop().call_soon(self.stop)
         if request["target"] == "/login":
             head.append(f"Set-Cookie: JSESSIONID={secrets.token_hex(16)}; Path=/")
         writer.write("\r\n".join([*head, "", body]).encode())

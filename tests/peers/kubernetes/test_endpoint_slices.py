@@ -5,7 +5,7 @@ import pytest
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.ingress_nodes import IngressNodes, pools
 from tests.peers.harness.kubernetes import Cluster
-from tests.peers.harness.visitors import Visitor
+from tests.peers.harness.visitors import Entrance, Visitor
 from tests.peers.harness.workloads import App
 
 TABLES = """
@@ -91,6 +91,100 @@ def test_an_ending_pod_keeps_its_sessions_and_gets_new_ones_only_if_all_are_endi
     assert {visitor.visit(nodes.entrances[1]) for visitor in visitors} <= new
     nodes.cluster.delete("Service", "default/ending")
     nodes.wait_for(503, "ending.test")
+
+
+CLOSING_TABLES = """
+[[listener]]
+name = "web"
+bind = "127.0.0.1:{http_port}"
+routes = [
+    {{ host = "cookie.test", pool = "closing-cookie" }},
+    {{ host = "room.test", pool = "closing-room" }},
+    {{ host = "bound.test", pool = "closing-bound" }},
+]
+
+[[listener]]
+name = "tcp"
+bind = "127.0.0.1:{https_port}"
+protocol = "tcp"
+pool = "closing-tcp"
+""" + "".join(
+    f"""
+[pool.closing-{name}]
+discover = "k8s:default/APP:http"
+sticky = [{{{{ {rule} }}}}]
+health.interval = "10m"
+"""
+    for name, rule in {
+        "cookie": 'by = "cookie", name = "route"',
+        "room": 'by = "header", name = "X-User", shared = true',
+        "bound": 'by = "cookie", name = "route", failover = false',
+        "tcp": 'by = "source-ip"',
+    }.items()
+)
+
+WAITS = "it may be restarting"
+"""The log has this once a request waits for a backend."""
+
+
+def one_node_for(app: App, workers: int) -> IngressNodes:
+    tables = CLOSING_TABLES.replace("APP", app.name)
+    nodes = IngressNodes(app.cluster, app.name, settings="", tables=tables, size=1, workers=workers)
+    nodes.start()
+    return nodes
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_sessions_leave_an_ending_pod_without_a_wait_once_it_has_closed_its_port(
+    cluster: Cluster, workers: int
+) -> None:
+    app = App(cluster, f"default/closing{workers}")
+    (old,) = app.wait_settled()
+    nodes = one_node_for(app, workers)
+    nodes.wait_for_pods("closing", up={old})
+    (web,) = nodes.entrances
+    tcp = Entrance(web.place, web.https_port, 0)
+    sessions = [
+        (Visitor("cookie", "cookie.test", 0), web),
+        (Visitor("header", "room.test", 1), web),
+        (Visitor("address", "tcp.test", 2), tcp),
+    ]
+
+    def visit_all() -> list[str]:
+        return [visitor.visit(entrance) for visitor, entrance in sessions]
+
+    bound = Visitor("cookie", "bound.test", 3)
+    assert [*visit_all(), bound.visit(web)] == [old] * 4
+    app.roll()
+    (new,) = app.wait_settled()
+    nodes.wait_for_pods("closing", up={new}, draining={old})
+    assert [*visit_all(), bound.visit(web)] == [old] * 4
+
+    assert bound.visit(web, "/close") == old
+    assert visit_all() == [new] * 3
+    assert WAITS not in nodes.nodes[0].output()
+    assert bound.visit(web).startswith("failure: status 50")
+
+
+def test_a_request_to_the_last_pod_waits_for_its_successor(cluster: Cluster) -> None:
+    app = App(cluster, "default/last")
+    (old,) = app.wait_settled()
+    nodes = one_node_for(app, workers=0)
+    nodes.wait_for_pods("closing", up={old})
+    (web,) = nodes.entrances
+    visitor = Visitor("cookie", "cookie.test", 0)
+    assert visitor.visit(web) == old
+    app.roll()
+    (new,) = app.wait_settled()
+    app.set_ready(new, False)
+    wait_until(lambda: not any(ready(cluster, "last")), "no endpoint is ready")
+    nodes.wait_for_pods("closing", up={old})
+
+    assert visitor.visit(web, "/close") == old
+    assert visitor.visit(web).startswith("failure: status 50")
+    assert WAITS in nodes.nodes[0].output()
+    app.set_ready(new, True)
+    wait_until(lambda: visitor.visit(web) == new, "the session moves to the successor")
 
 
 def ready(cluster: Cluster, service: str) -> list[bool]:

@@ -16,11 +16,16 @@ def test_a_pod_that_is_ready_without_serving_is_a_backend_until_it_terminates(
 
 
 def test_terminating_pods_drain_and_come_last() -> None:
-    assert as_backends(staying=[B], terminating=[A]) == [B, A._replace(is_draining=True)]
+    assert as_backends(staying=[B], terminating=[A]) == [
+        B,
+        A._replace(is_draining=True, is_terminating=True),
+    ]
 
 
 def test_no_pod_drains_if_all_are_terminating() -> None:
-    assert as_backends(staying=[], terminating=[B, A]) == [A, B]
+    assert as_backends(staying=[], terminating=[B, A]) == [
+        pod._replace(is_terminating=True) for pod in (A, B)
+    ]
 
 
 def test_a_pod_that_only_one_of_two_slices_calls_terminating_gets_new_sessions() -> None:

@@ -36,6 +36,7 @@ class Backend:
     drained_at: float = 0.0
     asks_for_drain: bool = False
     is_pool_maintenance: bool = False
+    is_terminating: bool = False
 
 
 @dataclass

@@ -29,7 +29,9 @@ async def ask(outage: Outage, server: Server) -> str | None:
         outage.note_refusal(since)
         try:
             return await outage.try_again(
-                server, server.connect, until=outage.since + RESTART_S_MAX
+                lambda: server.is_worth_waiting_for,
+                server.connect,
+                until=outage.since + RESTART_S_MAX,
             )
         except ConnectionRefusedError:
             continue
