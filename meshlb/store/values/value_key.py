@@ -12,6 +12,7 @@ that a process which is restored from a snapshot does not use the same nonces ag
 
 import os
 import secrets
+import socket
 import struct
 from functools import lru_cache
 from pathlib import Path
@@ -74,8 +75,7 @@ class ValueKey:
         if self._master_key == b"":
             raise UnusableStoreError(
                 f"the values in {directory} are encrypted with a secret that this node does not "
-                f"have: configure that one too, or move {directory} away and start again: the "
-                "values come back from the other nodes"
+                f"have: {_advice_for_missing_secret(directory)}"
             )
 
         self._key_file_entries = {
@@ -136,6 +136,22 @@ class ValueKey:
             )
         except (InvalidTag, struct.error, ValueError) as error:
             raise SealError("a value cannot be decrypted with the key of its store") from error
+
+
+def _advice_for_missing_secret(directory: Path) -> str:
+    """Return what an operator can do about values that no configured secret decrypts."""
+    if "KUBERNETES_SERVICE_HOST" not in os.environ:
+        return (
+            f"configure that one too, or move {directory} away and start again: the values come"
+            " back from the other nodes"
+        )
+    # Nobody can move a folder in a pod that keeps crashing. Our manifests call the volume `pins`.
+    pod = socket.gethostname()
+    return (
+        "put the earlier secret back into the pod's Secret, and delete the pod. Only if that secret"
+        " is lost, discard the pod's volume with all its data; in the pod's namespace, run"
+        f" `kubectl delete --ignore-not-found --wait=false pvc/pins-{pod} pod/{pod}`"
+    )
 
 
 def _nonce(count: int) -> bytes:

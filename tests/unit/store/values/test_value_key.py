@@ -1,4 +1,5 @@
 import os
+import socket
 from copy import copy
 from pathlib import Path
 
@@ -31,13 +32,27 @@ def test_a_changed_value_does_not_open_nor_does_that_of_another_key(
         key.decrypt(bytes(sealed[:place]), b"alice")
 
 
+def test_in_a_pod_the_advice_for_a_missing_secret_needs_only_kubectl(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ValueKey(tmp_path, Keyring((FIRST,)))
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    with pytest.raises(UnusableStoreError, match="configure that one too, or move"):
+        ValueKey(tmp_path, Keyring((SECOND,)))
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    pod = socket.gethostname()
+    advice = f"earlier secret back.* Only if .*`kubectl delete .* pvc/pins-{pod} pod/{pod}`"
+    with pytest.raises(UnusableStoreError, match=advice):
+        ValueKey(tmp_path, Keyring((SECOND,)))
+
+
 def test_a_rotation_reseals_the_key_without_reencrypting_values(tmp_path: Path) -> None:
     key = ValueKey(tmp_path, Keyring((FIRST,)))
     sealed = key.encrypt(b"basket", b"alice")
     key.set_keyring(Keyring((SECOND, FIRST)))
     key.set_keyring(Keyring((SECOND,)))
     assert ValueKey(tmp_path, Keyring((THIRD, SECOND))).decrypt(sealed, b"alice") == b"basket"
-    with pytest.raises(UnusableStoreError, match="configure that one too, or move"):
+    with pytest.raises(UnusableStoreError, match="a secret that this node does not have"):
         ValueKey(tmp_path, Keyring((FIRST,)))
 
 
@@ -93,7 +108,7 @@ def test_a_changed_key_is_damage_only_for_a_node_that_has_its_secret(tmp_path: P
         file.write_bytes(changed)
         with pytest.raises(DamagedStoreError):
             ValueKey(tmp_path, Keyring((FIRST,)))
-    with pytest.raises(UnusableStoreError, match="configure that one too"):
+    with pytest.raises(UnusableStoreError, match="a secret that this node does not have"):
         ValueKey(tmp_path, Keyring((SECOND,)))
 
 
