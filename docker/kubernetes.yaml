@@ -89,7 +89,12 @@ spec:
       labels: { app: meshlb }
     spec:
       terminationGracePeriodSeconds: 30 # Longer than `preStop` and `shutdown_timeout` together.
-      securityContext: { runAsNonRoot: true, runAsUser: 7946, runAsGroup: 7946, fsGroup: 7946 }
+      securityContext: # With that of the container, it meets the pod security standard `restricted`.
+        runAsNonRoot: true
+        runAsUser: 7946
+        runAsGroup: 7946
+        fsGroup: 7946
+        seccompProfile: { type: RuntimeDefault }
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname

@@ -1,4 +1,7 @@
-"""What the Helm chart renders; tests/peers/kubernetes/test_ingress_controller.py installs it."""
+"""What the Helm chart renders.
+
+tests/peers/kubernetes/test_ingress_controller.py installs it, and `make kubelet` runs its pods.
+"""
 
 import json
 import os
@@ -79,6 +82,15 @@ def render(values: str) -> dict[str, Object]:
     return {f"{each['kind']} {each['metadata']['name']}": each for each in objects}
 
 
+def pod_of(objects: dict[str, Object], kind: str) -> Any:
+    (owner,) = [each for each in objects.values() if each["kind"] == kind]
+    return owner["spec"]["template"]
+
+
+def node_file(objects: dict[str, Object]) -> str:
+    return str(pod_of(objects, "StatefulSet")["metadata"]["annotations"]["meshlb.io/node.toml"])
+
+
 def test_the_generated_files_are_up_to_date(tmp_path: Path) -> None:
     program("helm")
     shutil.copytree(REPOSITORY / "docker", tmp_path / "docker")
@@ -120,6 +132,49 @@ def test_a_change_of_the_file_replaces_the_pods_and_one_of_the_config_map_does_n
     assert pod("controller: { replicaCount: 5, config: { hsts: false } }") == usual
 
 
+def test_a_change_of_the_file_changes_nothing_that_running_pods_read() -> None:
+    usual = render("")
+    faulty = render("controller: { extraToml: { node: wokers = 2 } }")
+    assert usual.keys() == faulty.keys()
+    assert [name for name in usual if usual[name] != faulty[name]] == ["StatefulSet meshlb"]
+
+
+@pytest.mark.parametrize("values", ["", "controller: { priorityClassName: own }"])
+def test_the_nodes_cannot_preempt_the_job_that_makes_their_secret(values: str) -> None:
+    objects = render(values)
+    job, node = (pod_of(objects, kind)["spec"] for kind in ("Job", "StatefulSet"))
+    assert job["priorityClassName"] == node["priorityClassName"]
+
+
+NOTHING = {"requests": {"cpu": "0", "memory": "0"}}
+
+
+@pytest.mark.parametrize(
+    ("values", "resources"),
+    [
+        ("", NOTHING),
+        ("{ secretJob: null, controller: { resources: null } }", NOTHING),
+        (
+            "controller: { resources: { limits: { memory: 1Gi, hugepages-2Mi: 2Mi } } }",
+            NOTHING | {"limits": {"memory": "1Gi"}},
+        ),
+        ("secretJob: { resources: { requests: { cpu: 10m } } }", {"requests": {"cpu": "10m"}}),
+    ],
+)
+def test_the_job_requests_nothing_unless_told_to(values: str, resources: Object) -> None:
+    (container,) = pod_of(render(values), "Job")["spec"]["containers"]
+    assert container["resources"] == resources
+
+
+def test_the_manifest_without_the_chart_is_as_restricted_as_the_chart() -> None:
+    def restrictions(pod: Any) -> list[Object]:
+        return [each["securityContext"] for each in (pod["spec"], *pod["spec"]["containers"])]
+
+    manifest = yaml.safe_load_all((REPOSITORY / "docker/kubernetes.yaml").read_text())
+    plain = pod_of({each["kind"]: each for each in manifest}, "StatefulSet")
+    assert restrictions(plain) == restrictions(pod_of(render(""), "StatefulSet"))
+
+
 def test_further_lines_give_a_valid_file(tmp_path: Path) -> None:
     lines = {
         "node": "workers = 2",
@@ -129,7 +184,7 @@ def test_further_lines_give_a_valid_file(tmp_path: Path) -> None:
         "tables": '[pool.own]\ndiscover = "k8s:shop/app:http"',
     }
     values = json.dumps({"controller": {"extraToml": lines, "terminationGracePeriodSeconds": 300}})
-    text = render(values)["ConfigMap meshlb"]["data"]["node.toml"]
+    text = node_file(render(values))
     file = tomllib.loads(text)
     assert (file["node"]["workers"], file["node"]["shutdown_timeout"]) == (2, "280s")
     assert (file["kubernetes"]["shared_hosts"], list(file["pool"])) == (False, ["own"])
@@ -156,7 +211,7 @@ def test_the_monitor_leads_to_the_admin_port_and_the_rules_are_those_of_the_manu
     assert service["spec"]["selector"] == objects["Service meshlb"]["spec"]["selector"]
     assert service["metadata"]["labels"][monitor["jobLabel"]] == "meshlb"
     assert endpoint["authorization"]["credentials"] == {"name": "meshlb", "key": "read-token"}
-    (text,) = objects["ConfigMap meshlb"]["data"].values()
+    text = node_file(objects)
     assert 'role = "read", token_file = "/run/secrets/meshlb/read-token"' in text
     alerts = yaml.safe_load((REPOSITORY / "docs/monitoring/alerts.yml").read_text())
     assert objects["PrometheusRule meshlb"]["spec"] == alerts
@@ -169,6 +224,9 @@ def test_the_monitor_leads_to_the_admin_port_and_the_rules_are_those_of_the_manu
         ("controller: { service: { type: Balancer } }", "LoadBalancer"),
         ("controller: { config: { a: b }, existingConfigMap: a/b }", "remove one"),
         ("controller: { preStopSeconds: 20 }", "raise it"),
+        pytest.param(
+            f"controller: {{ extraToml: {{ tables: {'a' * 200_000} }} }}", "shorten", id="long file"
+        ),
         ("rbac: { create: false }", "set existingSecret"),
         (f"fullnameOverride: {'a' * 46}", "up to 45"),
         ("fullnameOverride: 'no'", "reads as text"),

@@ -10,6 +10,10 @@ imagePullSecrets: []
 # With a ServiceMonitor, it also needs a different token in the key `read-token`.
 # By default a Job creates one if it is missing. Nothing changes or removes that Secret afterwards.
 existingSecret: ""
+secretJob:
+  # By default that Job requests zero, so that it fits next to the nodes, and has their limits.
+  # Set its requests and limits here if a LimitRange of the namespace demands others.
+  resources: {}
 
 controller:
   # The image is what docker/Dockerfile builds, in a registry that the cluster can reach.
@@ -70,6 +74,7 @@ controller:
 
   # Further lines of the nodes' file, as TOML text; see docs/configuration.md. For example,
   # `node: workers = 2`, or `listeners: trusted_proxies = ["10.0.0.0/8"]`.
+  # The file is an annotation of each pod, so name secrets by their files, never by their text.
   extraToml:
     node: ""
     kubernetes: ""

@@ -54,6 +54,7 @@ metadata:
 {{- include "meshlb.fields" (list 6 (dict
   "imagePullSecrets" .Values.imagePullSecrets
   "nodeSelector" .Values.controller.nodeSelector
+  "priorityClassName" (.Values.controller.priorityClassName | default (include "meshlb.name" .))
   "tolerations" .Values.controller.tolerations
   "securityContext" .Values.controller.podSecurityContext)) }}
 {{- end }}
@@ -64,7 +65,6 @@ metadata:
 {{- include "meshlb.fields" (list 10 (dict
   "image" (printf "%s:%s@%s" $image.repository ($image.tag | default .Chart.AppVersion) $image.digest | trimSuffix "@")
   "imagePullPolicy" $image.pullPolicy
-  "resources" .Values.controller.resources
   "securityContext" .Values.controller.containerSecurityContext)) }}
 {{- end }}
 

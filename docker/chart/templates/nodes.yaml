@@ -69,14 +69,23 @@ spec:
     metadata:
       {{- $labels := dict "app" $name "app.kubernetes.io/name" "meshlb" }}
       labels: {{- merge $labels $controller.podLabels .Values.commonLabels | toYaml | nindent 8 }}
-      {{- /* When node.toml changes, the pods are replaced one by one. */}}
-      {{- $checksum := dict "checksum/config" (include "meshlb.toml" . | sha256sum) }}
-      annotations: {{ merge $checksum $controller.podAnnotations | toJson }}
+      {{- /*
+      node.toml is part of the pod, so a change replaces the pods one by one, and a faulty file stops
+      at the first. A shared ConfigMap would reach the others at their next restart.
+      */}}
+      {{- $file := include "meshlb.toml" . }}
+      {{- /* Kubernetes allows 256 KiB for all annotations of a pod together. */}}
+      {{- if gt (len $file) 200000 }}
+      {{- fail (printf "expected a node.toml of up to 200000 bytes, got %d; shorten controller.extraToml" (len $file)) }}
+      {{- end }}
+      annotations:
+        {{- with $controller.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        meshlb.io/node.toml: |
+          {{- nindent 10 $file }}
     spec:
       # This is longer than `preStop` and `shutdown_timeout` together.
       terminationGracePeriodSeconds: {{ $controller.terminationGracePeriodSeconds }}
       serviceAccountName: {{ include "meshlb.account" . | toYaml }}
-      priorityClassName: {{ $controller.priorityClassName | default $name | toYaml }}
       {{- include "meshlb.pod" . }}
       {{- with $controller.affinity }}
       affinity: {{- toYaml . | nindent 8 }}
@@ -104,6 +113,7 @@ spec:
       containers:
         - name: meshlb
           {{- include "meshlb.container" . }}
+          {{- include "meshlb.fields" (list 10 (pick $controller "resources")) }}
           env:
             - name: NODE_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -133,14 +143,18 @@ spec:
             httpGet: { path: /healthz, port: admin }
             timeoutSeconds: 5
           volumeMounts:
-            - { name: config, mountPath: /etc/meshlb }
+            - { name: node-toml, mountPath: /etc/meshlb }
             - { name: secret, mountPath: /run/secrets/meshlb, readOnly: true }
             - { name: run, mountPath: /run/meshlb }
             - { name: tmp, mountPath: /tmp }
             - { name: pins, mountPath: /var/lib/meshlb }
             {{- with $controller.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
-        - { name: config, configMap: { name: {{ $name }} } }
+        - name: node-toml
+          downwardAPI:
+            items:
+              - path: node.toml
+                fieldRef: { fieldPath: "metadata.annotations['meshlb.io/node.toml']" }
         - { name: secret, secret: { secretName: {{ include "meshlb.secret" . | toYaml }}, defaultMode: 0440 } }
         - { name: run, emptyDir: {} }
         - { name: tmp, emptyDir: {} }

@@ -4,8 +4,16 @@ what exists, so each sync of Argo CD would draw another secret, and split the no
 
 The Job is not a hook, so it also works with tools that know none. Kubernetes cannot change a Job,
 so its name has a hash of its content.
+
+The nodes hold their resources while they wait for the Secret. So the Job has their priority, or
+they would preempt it, and it requests nothing, so that it fits on a machine which they have filled.
+The zeros and the nodes' limits are spelled out because a ResourceQuota refuses pods without them.
 */}}
 {{- define "meshlb.job" -}}
+{{- $resources := dict "requests" (dict "cpu" "0" "memory" "0") }}
+{{- with pick ((.Values.controller.resources).limits | default dict) "cpu" "memory" }}
+{{- $resources = set $resources "limits" . }}
+{{- end -}}
 spec:
   template:
     metadata:
@@ -21,6 +29,8 @@ spec:
         - name: keygen
           args: [meshlb, keygen, --kubernetes, {{ .Release.Namespace }}/{{ include "meshlb.secret" . }}]
           {{- include "meshlb.container" . }}
+          {{- /* After `helm upgrade --reuse-values` from 0.9.1, `secretJob` is missing. */}}
+          resources: {{ (.Values.secretJob).resources | default $resources | toJson }}
 {{- end }}
 
 {{- if not .Values.existingSecret }}

@@ -102,16 +102,16 @@ spec:
       containers:
         - name: meshlb
           image: meshlb
-          resources:
-            requests:
-              cpu: 500m
-              memory: 384Mi
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:
               drop:
               - ALL
             readOnlyRootFilesystem: true
+          resources:
+            requests:
+              cpu: 500m
+              memory: 384Mi
           env:
             - name: NODE_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }

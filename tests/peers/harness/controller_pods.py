@@ -1,6 +1,6 @@
 """Stands in for the kubelet of the controller's own pods.
 
-It starts the image's entry point with each pod's arguments, variables, ConfigMap, Secret and
+It starts the image's entry point with each pod's arguments, variables, volumes and
 service account. The entry point then only holds the mounts, and meshlb is forked into them.
 The pods share one network, so each listens at its own addresses instead of at all.
 """
@@ -111,6 +111,11 @@ class Container(Child):
         if "configMap" in volume:
             name = f"{self._namespace}/{volume['configMap']['name']}"
             return dict(self.cluster.get("ConfigMap", name)["data"])
+        if "downwardAPI" in volume:
+            annotations = self.pod["metadata"]["annotations"]
+            fields = {f"metadata.annotations['{key}']": text for key, text in annotations.items()}
+            items = volume["downwardAPI"]["items"]
+            return {each["path"]: fields[each["fieldRef"]["fieldPath"]] for each in items}
         if "secret" in volume:
             return secret_of(self.cluster, f"{self._namespace}/{volume['secret']['secretName']}")
         assert "emptyDir" in volume, f"expected a volume that needs no storage class, got {volume}"

@@ -176,6 +176,36 @@ def test_helm_installs_upgrades_and_rolls_back_without_moving_a_session(cluster:
     assert secret_of(cluster, "edge/edge-meshlb") == secret
 
 
+def test_the_file_of_the_chart_of_0_9_1_stays_as_it_is_until_its_last_pod_is_gone(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    released = extract(RELEASES["0.9.1"], tmp_path, "docker/chart") / "docker/chart"
+    create_restricted_namespace(cluster, "old")
+    upgrade = ("upgrade", "--install", "old", "-nold", "--set=gateway.enabled=false")
+
+    def files() -> list[Object]:
+        named = cluster.items("ConfigMap", "old", fieldSelector="metadata.name=old-meshlb")
+        return [each["data"] for each in named]
+
+    def pods() -> list[Object]:
+        return cluster.items("Pod", "old", labelSelector="app=old-meshlb")
+
+    cluster.helm(*upgrade, str(released))
+    wait_until(lambda: len(pods()) == 3, "the pods exist")
+    (before,) = files()
+    for typo in ("wokers = 2", "workres = 2"):
+        cluster.helm(*upgrade, CHART, "--reuse-values", f"--set=controller.extraToml.node={typo}")
+        assert files() == [before]
+    cluster.helm("rollback", "old", "1", "-nold")
+    assert files() == [before]
+
+    cluster.helm(*upgrade, CHART, "--set=controller.replicaCount=0")
+    wait_until(lambda: not pods(), "the pods are gone")
+    cluster.helm(*upgrade, CHART)
+    assert files() == []
+    cluster.helm("uninstall", "old", "-nold")
+
+
 def test_the_notes_of_the_chart_leave_a_healthy_cluster_after_scaling(cluster: Cluster) -> None:
     cluster.create(namespace("scaled"), namespace("store"))
     app = App(cluster, "store/app", replicas=3)
