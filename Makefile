@@ -55,7 +55,7 @@ PATHS := $(wildcard $(subst ::, ,$(subst ', ,$(subst ", ,$(filter-out -%,$(PYTES
 STANDARD_TIMEOUT := $(if $(PATHS),,--override-ini=faulthandler_timeout=420)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone cases costs coverage mutants gate check fmt demo bench sim beside twins outages sick protocols spellings runbooks guest bugs soak model fuzz lock deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone cases costs coverage mutants gate check fmt demo bench sim beside twins outages sick protocols spellings runbooks guest kubelet bugs soak model fuzz lock deb image chart archive dist clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -287,6 +287,10 @@ runbooks: $(STAMP)
 # Boot Debian under QEMU, then install, upgrade and reset it, as root: ONLY='boot transfers'.
 guest: $(STAMP)
 	@tests/guest/run $(ONLY)
+
+# Install, upgrade and mistreat the Helm chart under a real kubelet, as root: ONLY='machine images'.
+kubelet: $(STAMP)
+	@tests/kubelet/run $(ONLY)
 
 # Make functions of a busy node raise, and show what that costs; as root: FUNCTIONS=300, SEED=0,
 # ONLY=name, WORKERS=2, SITES=5.
