@@ -611,6 +611,8 @@ class StatusView(KeepsJson):
     workers: tuple[WorkerView, ...] = ()
     discovery: Mapping[str, DiscoveryView] = field(default_factory=dict)
     """The pools of the file that discover their backends."""
+    unchecked_pools: tuple[str, ...] = ()
+    """The pools with `health = false`, whose backends count as up."""
     splits: tuple[SplitView, ...] = ()
     kubernetes: KubernetesView | None = None
     config: ConfigView = ConfigView()
@@ -829,6 +831,8 @@ class BackendView(KeepsJson):
     """The pins of the whole cluster."""
     reason: str
     """The result of the last health check, or that the backend rests."""
+    is_checked: bool = True
+    """Whether it gets health checks; false if its pool has `health = false`."""
     failing: str = ""
     """How its clients fail, whatever its checks say; empty if they are served."""
     standby: bool = False

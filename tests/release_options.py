@@ -37,6 +37,8 @@ def entries_in(schema_text: str) -> set[str]:
         for value in schema.get("enum", ()):
             if not isinstance(value, bool):  # A plain flag has no `enum`, but accepts both.
                 yield f"{path} = {json.dumps(value)}"
+        if schema.get("const") is False:  # A table that can be turned off.
+            yield f"{path} = false"
         if "$ref" in schema:
             _, section, name = schema["$ref"].split("/")
             yield from below(root[section][name], path)

@@ -97,6 +97,7 @@ def _warnings_for_merged_settings(settings: Settings) -> Iterator[str]:
     yield from _admin_as_backend(settings)
     yield from _open_proxies(settings)
     yield from _udp_source_address_mistakes(settings)
+    yield from _proxy_tlvs_without_tls(settings)
     yield from _auth_without_path(settings)
     yield from _redirecting_error_pages(settings)
     yield from _unmatchable_certificate_conditions(settings)
@@ -393,6 +394,8 @@ def weak_udp_health_checks(settings: Settings) -> Iterator[str]:
     Some UDP services allow no better check.
     """
     for name, pool in settings.pools.items():
+        if not pool.health.sends_probes:
+            continue
         # With neither a path nor steps, the probe expects no reply.
         if pool.health.protocol == "udp" and pool.health.path is None and not pool.health.steps:
             yield (
@@ -549,6 +552,19 @@ def _udp_source_address_mistakes(settings: Settings) -> Iterator[str]:
     for name, pool in settings.pools.items():
         if pool.transparent and name not in udp_pools:
             yield f"pool.{name}.transparent: has no effect, as no UDP listener uses the pool"
+
+
+def _proxy_tlvs_without_tls(settings: Settings) -> Iterator[str]:
+    """Find the pools whose PROXY headers are to describe TLS that no listener terminates."""
+    behind_tls = {
+        name for listener in settings.listeners if listener.tls for name in listener.pools
+    }
+    for name, pool in settings.pools.items():
+        if pool.proxy_tlvs and name not in behind_tls:
+            yield (
+                f"pool.{name}.proxy_tlvs: backends learn no name, as no listener with `tls` uses"
+                " the pool; what a proxy in front reports is not passed on"
+            )
 
 
 def _auth_without_path(settings: Settings) -> Iterator[str]:

@@ -24,6 +24,7 @@ from meshlb.config.schema import (
 )
 from meshlb.config.schema.listener import SCOPE_SEPARATOR
 from meshlb.config.schema.node import AdminTokenSettings
+from meshlb.config.schema.pool import NoHealthChecks
 from meshlb.config.schema.sites import Site, Sites, apply_diff, diff_by_identity, split_key
 from meshlb.config.values.kinds import ValueKind
 from meshlb.config.values.pool_weights import PoolWeights
@@ -251,7 +252,11 @@ def _diff_values(
     field_name: str, old: Any, new: Any, option_path: OptionPath
 ) -> Iterator[Difference]:
     """Yield the differences between two unequal values of the field `field_name`."""
-    if isinstance(old, Table) and isinstance(new, Table):
+    if isinstance(old, NoHealthChecks) != isinstance(new, NoHealthChecks):
+        yield Difference(
+            option_path, "turned off" if isinstance(new, NoHealthChecks) else "turned on"
+        )
+    elif isinstance(old, Table) and isinstance(new, Table):
         yield from _diff_tables(old, new, option_path)
     elif isinstance(old, Table) or isinstance(new, Table):
         yield Difference(option_path, "removed" if new is None else "added")

@@ -967,6 +967,8 @@ def _check_pools_of_udp_listeners(document: Document) -> Iterator[str]:
                 )
         if str(name) in reached_by_tcp:
             continue  # The backends serve TCP too, so a probe by TCP is sufficient.
+        if pool.get("health") is False:
+            continue
         if pool and "path" not in health and health.get("protocol") not in ("tcp", "udp"):
             yield (
                 f'pool.{name}.health.protocol: expected "udp", "tcp", or a `path`, because '
@@ -1060,6 +1062,8 @@ def _check_health_checks(document: Document) -> Iterator[str]:
                 yield f"{where}.{option}: requires `path`; for TCP and UDP, use `step`"
             elif option in health and option in body_options and health.get("method") == "HEAD":
                 yield f"{where}.{option}: a response to HEAD has no body; remove `method`"
+        if "proxy_protocol" in health and health.get("protocol") == "udp" and "path" not in health:
+            yield f"{where}.proxy_protocol: not possible in a check by UDP; remove it"
         if _drains_always(option_path, health):
             yield f"{where}.drain_status: covers all of `status`, so no backend would get sessions"
         has_body = "path" in health and health.get("method") != "HEAD"
@@ -1075,6 +1079,44 @@ def _check_health_checks(document: Document) -> Iterator[str]:
             and any(key.startswith("expect") for step in steps for key in step)
         ):
             yield f"{where}.step: a check by UDP must send first, and must expect a response"
+
+
+def _check_pools_without_probes(document: Document) -> Iterator[str]:
+    """Refuse the options that need health checks in a pool with `health = false`."""
+    for option_path, pool in paths.find(document, "pool.*"):
+        if _as_table(pool).get("health") is not False:
+            continue
+        for pattern in ("close_when_down", "close_backups", "backend.*.health"):
+            for option, value in paths.find(pool, pattern):
+                if value:
+                    yield (
+                        f"{paths.show(option_path, *option)}: requires health checks, but the pool"
+                        " has `health = false`; remove one of them"
+                    )
+
+
+def _check_proxy_tlvs(document: Document) -> Iterator[str]:
+    """Refuse `proxy_tlvs` in a pool where some connections would lack them."""
+    for option_path, pool in paths.find(document, "pool.*"):
+        if not _as_table(pool).get("proxy_tlvs"):
+            continue
+        where = paths.show(option_path, "proxy_tlvs")
+        pool_version = pool.get("proxy_protocol")
+        versions = [
+            _as_table(backend).get("proxy_protocol", pool_version)
+            for backend in _as_list(pool.get("backend"))
+        ]
+        if "discover" in pool:
+            versions.append(pool_version)
+        if any(version != "v2" for version in versions):
+            yield f'{where}: requires `proxy_protocol = "v2"` for all backends of the pool'
+        for listener_path, listener in paths.find(document, "listener.*"):
+            is_http = _as_table(listener).get("protocol", "http") in ("http", "forward")
+            if is_http and option_path[-1] in _pools_of(listener):
+                yield (
+                    f"{where}: only for TCP listeners, but {paths.show(listener_path)} uses the"
+                    " pool for HTTP; give that listener its own pool, and use `set_request` there"
+                )
 
 
 def _drains_always(option_path: OptionPath, health: Document) -> bool:
@@ -1162,6 +1204,8 @@ CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (
     _check_old_proxies,
     _check_http2_pools,
     _check_health_checks,
+    _check_pools_without_probes,
+    _check_proxy_tlvs,
     _check_kubernetes,
     _witness_has_no_clients,
 )

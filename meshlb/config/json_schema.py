@@ -72,6 +72,8 @@ def _option_schema(field: FieldInfo, docstring: str, definitions: dict[str, Sche
         if name not in definitions:
             definitions[name] = _table_schema(kind, definitions)
         schema = {"$ref": f"#/definitions/{name}"}
+        if kind.may_be_false:
+            schema = {"anyOf": [schema, {"const": False}]}
     schema = _wrap_in_collection(field, schema)
     return {"description": without_links(description), **schema} if description else schema
 

@@ -14,7 +14,17 @@ from meshlb.config import paths
 from meshlb.config.checks import Document, pools_reached_only_by_udp
 from meshlb.config.loader import read_token
 
-_ADDED_AFTER_0_8_1: Final = ("pool.*.sticky.*.failover", "pool.*.sticky.*.jwt_claim")
+_ADDED_AFTER_0_9_1: Final = (
+    "pool.*.backend.*.health.proxy_protocol",
+    "pool.*.health.proxy_protocol",
+    "pool.*.proxy_tlvs",
+)
+
+_ADDED_AFTER_0_8_1: Final = (
+    *_ADDED_AFTER_0_9_1,
+    "pool.*.sticky.*.failover",
+    "pool.*.sticky.*.jwt_claim",
+)
 
 _ADDED_AFTER_0_7_1: Final = (*_ADDED_AFTER_0_8_1, "pool.*.sticky.*.learn", "pool.*.transparent")
 
@@ -36,7 +46,13 @@ _ADDED_AFTER_0_5_1: Final = (
     "pool.*.sticky.*.shared",
 )
 
-_VALUES_ADDED_AFTER_0_8_1: Final = (("pool.*.sticky.*.by", "mqtt"), ("pool.*.sticky.*.by", "rdp"))
+_VALUES_ADDED_AFTER_0_9_1: Final = (("pool.*.health", False),)
+
+_VALUES_ADDED_AFTER_0_8_1: Final = (
+    *_VALUES_ADDED_AFTER_0_9_1,
+    ("pool.*.sticky.*.by", "mqtt"),
+    ("pool.*.sticky.*.by", "rdp"),
+)
 
 _VALUES_ADDED_AFTER_0_5_1: Final = (
     *_VALUES_ADDED_AFTER_0_8_1,
@@ -51,6 +67,7 @@ VALUES_UNKNOWN_TO: Final[Mapping[str, tuple[tuple[str, str | int], ...]]] = {
     **dict.fromkeys(
         ("0.6.0", "0.6.1", "0.7.0", "0.7.1", "0.8.0", "0.8.1"), _VALUES_ADDED_AFTER_0_8_1
     ),
+    **dict.fromkeys(("0.9.0", "0.9.1"), _VALUES_ADDED_AFTER_0_9_1),
 }
 """For each release, the (option, value) pairs whose option it knows, but not the value."""
 
@@ -75,8 +92,8 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.7.1": _ADDED_AFTER_0_7_1,
     "0.8.0": _ADDED_AFTER_0_8_1,
     "0.8.1": _ADDED_AFTER_0_8_1,
-    "0.9.0": (),
-    "0.9.1": (),
+    "0.9.0": _ADDED_AFTER_0_9_1,
+    "0.9.1": _ADDED_AFTER_0_9_1,
 }
 """For each release, the patterns of the options that it does not have."""
 

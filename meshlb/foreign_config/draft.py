@@ -369,6 +369,7 @@ class Draft:
         }
         self.listeners = [listener for listener in self.listeners if id(listener) in usable_ids]
         self._resolve_h2_conflicts()
+        self._limit_proxy_tlvs()
         self._set_udp_health_checks()
         self._mark_open_routes()
 
@@ -691,6 +692,34 @@ class Draft:
                     "HTTP/2 shares connections between clients; X-Forwarded-For has their addresses"
                 )
                 self.notes.add(pool.place, f"the PROXY header for {pool.title}", advice)
+
+    def _limit_proxy_tlvs(self) -> None:
+        """Remove `proxy_tlvs` from pools that serve HTTP, and note where they say other things."""
+        for name, pool in self.pools.items():
+            if not (tlvs := pool.options.get("proxy_tlvs")):
+                continue
+            listeners = [listener for listener in self.listeners if name in pools_of(listener)]
+            subject = f"the TLS details in the PROXY header for {pool.title}"
+            if any(listener.protocol != "tcp" for listener in listeners):
+                del pool.options["proxy_tlvs"]
+                advice = (
+                    "only TCP listeners send them; left out. For HTTP, backends get"
+                    " X-Forwarded-Proto, and `set_request` can pass on the certificate"
+                )
+                self.notes.add(pool.place, subject, advice)
+                continue
+
+            is_behind_proxy = any("proxy_protocol" in listener.options for listener in listeners)
+            if "authority" in tlvs and is_behind_proxy:
+                advice = "a server name in the header of a proxy in front is not passed on"
+                self.notes.add(pool.place, subject, advice)
+            tls_options = [listener.options.get("tls", {}) for listener in listeners]
+            requires_certificates = all(
+                "client_ca" in tls and tls.get("client_verify") != "optional" for tls in tls_options
+            )
+            if tlvs != ["authority"] and not requires_certificates:
+                advice = "a client without a certificate has the verify result 1, and not 0"
+                self.notes.add(pool.place, subject, advice)
 
     def _set_udp_health_checks(self) -> None:
         """Give a UDP health check to each pool that only UDP listeners use.

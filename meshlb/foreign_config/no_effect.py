@@ -53,7 +53,7 @@ NO_EFFECT: Final = {
             http-request set-header X-Forwarded-Proto https if \{ ssl_fc \};
             tcp-request inspect-delay; tcp-request content accept if \{ req.ssl_hello_type 1 \};
             tcp-request content accept if RDP_COOKIE;
-            server: (check-send-proxy|(check-)?sni-auto|stick|ws auto)""",
+            server: ((check-)?sni-auto|stick|ws auto)""",
         DISABLES_ABSENT_FEATURE: r"""
             no (?!option (redispatch|abortonclose))\S+; option disable-h2-upgrade;
             http-request disable-l7-retry; bind: no-(alpn|sslv3|strict-sni|tlsv1[01]);

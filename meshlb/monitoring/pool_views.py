@@ -121,6 +121,7 @@ class PoolViews:
                     # The pools of a group share their sessions, so the pins of all of them count.
                     pins=sum(pins.get((p, backend.name), 0) for p in pool.group or [pool.name]),
                     reason=_state_reason(pool, backend),
+                    is_checked=pool.settings.health.sends_probes,
                     failing=failing.get(pool.name, {}).get(backend.name, ""),
                     standby=backend.is_standby,
                     reserve=reserve.get(backend.name, ""),
@@ -232,6 +233,8 @@ def _state_reason(pool: Pool, backend: Backend) -> str:
         return f"{pool.settings.discover} no longer resolves to it"
     if backend.asks_for_drain and backend.healthy and not backend.reason:
         return ASKS_FOR_DRAIN
+    if not (pool.settings.health.sends_probes or backend.reason):
+        return "not checked"
     return backend.reason
 
 

@@ -150,6 +150,9 @@ def status_view(
         workers=sources.serving.workers,
         upgrade=_upgrade_view(sources),
         discovery=_discovery_views(sources.serving.plane, settings),
+        unchecked_pools=tuple(
+            name for name, pool in settings.pools.items() if not pool.health.sends_probes
+        ),
         splits=tuple(split_views(sources.mesh, sources.store, sources.serving.plane).values()),
         kubernetes=_kubernetes_view(sources.config.kubernetes),
         config=_config_view(sources.config),

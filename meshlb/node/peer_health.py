@@ -405,6 +405,8 @@ class PeerHealthChecks:
         backend = self._backend_to_check(query.pool, query.backend, is_room=has_rooms)
         if backend is None or describe_address(backend.address) != query.address:
             return False
+        if not self._sends_probes(query.pool):
+            return False
         if not has_rooms and self._backend_watch.prober.is_busy(backend):
             return True
         if has_rooms or not self._backend_watch.prober.has_failed_lately(backend):
@@ -413,6 +415,10 @@ class PeerHealthChecks:
                 return fault in ("", ASKS_FOR_DRAIN)  # A backend that asks to be drained is alive.
         return False
 
+    def _sends_probes(self, pool: PoolName) -> bool:
+        """Return whether `pool` has health checks; without them, this node vouches for nothing."""
+        return self._pools()[pool].settings.health.sends_probes
+
     def _has_rooms(self, pool: PoolName) -> bool:
         return pool in self._pools() and self._pools()[pool].has_rooms
 
@@ -420,6 +426,8 @@ class PeerHealthChecks:
         """Return whether this node can use the backend of that name, by whichever address."""
         backend = self._backend_to_check(query.pool, query.backend, is_room=True)
         if backend is None or self._backend_watch.prober.is_in_cooldown(backend):
+            return False
+        if not self._sends_probes(query.pool):
             return False
         with trio.move_on_after(ANSWER_S_MAX / 2):
             fault = await self._backend_watch.probe_now(backend, self._pools()[query.pool])

@@ -456,7 +456,7 @@ ROWS = LISTENER_ROWS | CONDITION_ROWS | HEADER_ROWS | ROUTE_ROWS | POOL_ROWS
 NOT_MEASURED = {
     "These are for other listeners than those of HTTP": (
         "listener.split",
-        "pool.transparent",
+        *("pool.transparent", "pool.proxy_tlvs"),
         *("pool.sticky.by = mqtt", "pool.sticky.by = rdp"),
         *("listener.protocol", "listener.sni", "listener.from", "listener.not_from"),
         *("listener.access", "listener.request_limit"),
@@ -483,6 +483,7 @@ NOT_MEASURED = {
         *("pool.health.reject", "pool.health.reject_regex", "pool.health.panic_below"),
         *("pool.health.standby_path", "pool.health.standby_expect", "pool.health.drain_status"),
         *("pool.health.rise", "pool.health.fall", "pool.backend.health"),
+        "pool.health.proxy_protocol",
     ),
     "These affect only the text of a new cookie": ("pool.sticky.same_site",),
     "These affect only a session's first request": (

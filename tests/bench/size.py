@@ -77,6 +77,7 @@ routes = [{{ path = "/probed/", pool = "probed" }}, {{ pool = "app" }}]
 sticky = [{HEADER}]
 backend = [{{ name = "s1", address = "127.0.0.1:{origin.port}" }}]
 [pool.probed]
+health = {{ step = [{{ send = "?" }}] }}  # The default probe could not be counted.
 backend = [{{ name = "p1", address = "127.0.0.1:{probed.getsockname()[1]}" }}]
 """
 

@@ -202,7 +202,7 @@ def states_reported(
         states["address", address] = floating.holder or "no node"
     for name, backend in backends.items():
         # A backend that is still up may have a `reason`, such as a failed health check.
-        is_failing = backend.state == "up" and backend.reason
+        is_failing = backend.state == "up" and backend.is_checked and backend.reason
         states["backend", name] = "failing" if is_failing else str(backend.state)
     return states
 

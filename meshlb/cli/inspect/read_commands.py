@@ -135,6 +135,7 @@ def _service_rows(node_status: views.StatusView) -> dict[str, str | None]:
             f"{split.name}: {split_wording.summary(split)}" for split in node_status.splits
         ),
         **_discovery_rows(node_status.discovery),
+        "not checked": ", ".join(f"pool {name}" for name in node_status.unchecked_pools),
         **_kubernetes_rows(node_status.kubernetes),
     }
 

@@ -6,7 +6,7 @@ finding is a problem that `meshlb status` reports.
 
 from typing import Annotated, ClassVar, Final, Literal
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from meshlb.config.schema.declarations import (
     HTTP,
@@ -42,7 +42,7 @@ from meshlb.config.values.kinds import (
 )
 from meshlb.core.affinity.key_form import check_expression
 from meshlb.core.affinity.key_kinds import KINDS, KeyKind
-from meshlb.core.protocols.proxy_protocol import ProxyVersion
+from meshlb.core.protocols.proxy_protocol import ProxyTlv, ProxyVersion
 from meshlb.model import WEIGHT_MAX, Address, BackendName, PoolName, StickyBy
 
 BACKUP_TIER_MAX: Final = 100
@@ -345,7 +345,14 @@ class OldProxySettings(Table):
 
 
 class HealthSettings(Table):
-    """The health checks, which each node runs against each backend."""
+    """The health checks, which each node runs against each backend.
+
+    `health = false` in the pool [turns them off](health-checks.md#no-checks).
+    """
+
+    # These two are not options. `NoHealthChecks` overrides the second.
+    may_be_false: ClassVar[bool] = True
+    sends_probes: ClassVar[bool] = True
 
     path: Annotated[str, _REQUEST_PATH] | None = if_unset("a TCP connect")
     """The path that probes request. A probe succeeds if it gets a well-formed response with an
@@ -413,6 +420,10 @@ class HealthSettings(Table):
     """The port to probe. Set it if a separate service reports the backend's health. For instance,
     Patroni reports on port 8008 which PostgreSQL server accepts writes."""
 
+    proxy_protocol: ProxyVersion | None = if_unset("none with `port`, else as for clients")
+    """Begin each probe with a PROXY header of this version, like HAProxy's `check-send-proxy`. Set
+    it if the service at `port` expects that header. Not for probes by UDP."""
+
     protocol: Literal["tcp", "grpc", "udp"] = "tcp"
     """How to probe if there is no `path`. `"tcp"` succeeds if the backend's port is open, and
     normally [the server notices nothing](health-checks.md#the-default-probe).
@@ -469,6 +480,15 @@ class HealthSettings(Table):
         return bool(self.standby_path or self.standby_expect)
 
 
+class NoHealthChecks(HealthSettings):
+    """The meaning of `health = false`: each check passes without contacting the backend.
+
+    So a backend that is new, or was down before a reload, comes up in the usual way.
+    """
+
+    sends_probes: ClassVar[bool] = False
+
+
 class BackendHealthSettings(Table):
     """Overrides of the pool's health checks for one backend."""
 
@@ -480,6 +500,9 @@ class BackendHealthSettings(Table):
     )
     """The port to probe for this backend. Set it if several backends on one machine each have their
     own health port."""
+
+    proxy_protocol: ProxyVersion | None = if_unset("the same as in the pool's `health`")
+    """The version of the PROXY header that begins the probes of this backend."""
 
 
 class BackendSettings(Table):
@@ -575,9 +598,16 @@ class PoolSettings(DeclaredTable):
 
     proxy_protocol: ProxyVersion | None = option_for(HTTP + TCP, shown="none")
     """Start each connection to a backend with a PROXY protocol header of this version, which tells
-    it the client's address. Probes send a header without a client. Such a connection is reused only
-    for requests from the same client connection. All backends must expect the header; if only some
-    do, set the option on those backends instead."""
+    it the client's address. Probes send a header without a client, unless they go to `health.port`.
+    Such a connection is reused only for requests from the same client connection. All backends must
+    expect the header; if only some do, set the option on those backends instead."""
+
+    proxy_tlvs: tuple[ProxyTlv, ...] = option_for(TCP, default=())
+    """What the PROXY header [tells backends about the client's
+    TLS](backends.md#tls-details-in-the-proxy-header).
+    `"ssl"` is the TLS version, and whether the client has a verified certificate. `"ssl-cn"` adds
+    that certificate's common name. `"authority"` is the server name (SNI). It needs
+    `proxy_protocol = "v2"`, and only TCP listeners may use the pool."""
 
     transparent: Annotated[bool, FLAG] = option_for(UDP, default=False)
     """Send datagrams [from their client's address and port](udp.md#keeping-the-clients-address),
@@ -673,7 +703,7 @@ class PoolSettings(DeclaredTable):
     """TLS to the backends, for requests and probes. By default they get plain text."""
 
     health: HealthSettings = option_for(PROTOCOLS_WITH_POOLS, default_factory=HealthSettings)
-    """How backends are probed."""
+    """How backends are probed. With `false` they are not, and always count as up."""
 
     discover: Annotated[BackendSource | ServicePort, BACKEND_SOURCE] | None = option_for(
         PROTOCOLS_WITH_POOLS, shown="only the listed backends"
@@ -703,6 +733,11 @@ class PoolSettings(DeclaredTable):
         PROTOCOLS_WITH_POOLS, default=(), alias="backend"
     )
     """The backends; at least one, unless there is `discover`."""
+
+    @field_validator("health", mode="before")
+    @classmethod
+    def _read_false_as_no_checks(cls, raw: object) -> object:
+        return NoHealthChecks.model_construct(rise=1) if raw is False else raw
 
 
 class RemotePoolSettings(PoolSettings):

@@ -2,7 +2,7 @@
 
 import hashlib
 import os
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -29,6 +29,9 @@ class Table(BaseModel):
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
+
+    # Whether the file may have `false` in place of the table, to turn off what it configures.
+    may_be_false: ClassVar[bool] = False
 
 
 def shorten_to_label(name: str) -> str:

@@ -11,7 +11,7 @@ import enum
 import ipaddress
 import re
 import struct
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from meshlb.core.protocols.http.forwarded import Ip, unmapped
 from meshlb.model import Address
@@ -37,13 +37,25 @@ _UNIX_BYTES = 216
 
 _TLV = struct.Struct("!BH")
 """The start of an extension (type-length-value): its type and its length."""
+_AUTHORITY_TLV = 0x02
 _CRC32C_TLV = 0x03
 _SSL_TLV = 0x20
+_SSL_VERSION_TLV = 0x21
+_SSL_CN_TLV = 0x22
 _SSL = struct.Struct("!BI")
 """The start of the TLS extension: flags, and the result of the verification of a certificate."""
 
 _CLIENT_SSL = 0x01
 """The flag of a client that connected by TLS; the extension may be present without it."""
+_CLIENT_CERT_CONN = 0x02
+"""The flag of a client that has presented a certificate on this very connection."""
+_CLIENT_CERT_SESS = 0x04
+"""The flag of a client that has presented one in its TLS session, which may have been resumed."""
+
+_VERIFIED, _NOT_VERIFIED = 0, 1
+"""The results of the verification. HAProxy reports 0 for a client without a certificate too, which
+admits that client at a backend that reads only the result.
+"""
 
 _match_v1_line = re.compile(
     rb"PROXY TCP([46]) ([0-9A-Fa-f:.]{2,45}) ([0-9A-Fa-f:.]{2,45})"
@@ -58,6 +70,33 @@ class ProxyVersion(enum.StrEnum):
 
     V1 = "v1"
     V2 = "v2"
+
+
+class ProxyTlv(enum.StrEnum):
+    """The extensions that can describe a client's TLS; `SSL_CN` includes `SSL`."""
+
+    SSL = "ssl"
+    SSL_CN = "ssl-cn"
+    AUTHORITY = "authority"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClientTls:
+    """What a client's handshake with this node has established; unknown texts are empty.
+
+    Attributes:
+        version: the TLS version, such as `TLSv1.3`.
+        server_name: the name that the client has asked for by SNI.
+        is_verified: whether the client has a certificate, which this node has verified.
+        is_resumed: whether the handshake has resumed a session.
+        common_name: the common name in the verified certificate, in UTF-8.
+    """
+
+    version: bytes
+    server_name: bytes
+    is_verified: bool
+    is_resumed: bool
+    common_name: bytes
 
 
 class ProxyHeaderError(ValueError):
@@ -120,8 +159,8 @@ def missing_bytes(received: bytes | bytearray) -> int:
     return max(0, _V2_HEAD.size + length - len(received))
 
 
-def write_header(version: ProxyVersion, address_pair: AddressPair) -> bytes:
-    """Return the header that names `address_pair` to a backend."""
+def write_header(version: ProxyVersion, address_pair: AddressPair, tlvs: bytes = b"") -> bytes:
+    """Return the header that names `address_pair` to a backend; only version 2 has the `tlvs`."""
     source, destination = (
         # A link-local address may have a zone, which has no meaning on other machines.
         ipaddress.ip_address(address.host.partition("%")[0])
@@ -141,7 +180,33 @@ def write_header(version: ProxyVersion, address_pair: AddressPair) -> bytes:
         )
     family = _INET if source.version == 4 else _INET6
     addresses = source.packed + destination.packed + _PORTS.pack(*ports)
-    return _pack_v2(_PROXY, family << 4 | _STREAM, addresses)
+    return _pack_v2(_PROXY, family << 4 | _STREAM, addresses + tlvs)
+
+
+def write_tlvs(wanted: Collection[ProxyTlv], tls: ClientTls | None) -> bytes:
+    """Return the `wanted` extensions in HAProxy's order; `tls` is None for a client without TLS."""
+    tlvs = b""
+    if ProxyTlv.AUTHORITY in wanted and tls is not None:
+        tlvs += _pack_tlv(_AUTHORITY_TLV, tls.server_name)
+    if ProxyTlv.SSL in wanted or ProxyTlv.SSL_CN in wanted:
+        tlvs += _pack_tlv(_SSL_TLV, _ssl_value(tls, has_name=ProxyTlv.SSL_CN in wanted))
+    return tlvs
+
+
+def _ssl_value(tls: ClientTls | None, *, has_name: bool) -> bytes:
+    if tls is None:
+        return _SSL.pack(0, _NOT_VERIFIED)
+    version = _pack_tlv(_SSL_VERSION_TLV, tls.version)
+    if not tls.is_verified:
+        return _SSL.pack(_CLIENT_SSL, _NOT_VERIFIED) + version
+    flags = _CLIENT_SSL | _CLIENT_CERT_SESS | (0 if tls.is_resumed else _CLIENT_CERT_CONN)
+    name = _pack_tlv(_SSL_CN_TLV, tls.common_name) if has_name else b""
+    return _SSL.pack(flags, _VERIFIED) + version + name
+
+
+def _pack_tlv(tlv_type: int, value: bytes) -> bytes:
+    """Return one extension; an empty value is left out."""
+    return _TLV.pack(tlv_type, len(value)) + value if value else b""
 
 
 def write_own_header(version: ProxyVersion, address_pair: AddressPair | None = None) -> bytes:

@@ -64,10 +64,13 @@ class ServerCheck:
     port: int
     options: Options
 
-    def health_options(self, port: int | None, *, uses_tls: bool) -> Options:
-        """Return the `health` options by which a check's port or scheme differ from a request's.
+    def health_options(
+        self, port: int | None, *, uses_tls: bool, connect_words: Sequence[str]
+    ) -> Options:
+        """Return the `health` options by which a check's connection differs from a request's.
 
-        `port` and `uses_tls` are the settings of the section for all its checks.
+        `port` and `uses_tls` are the settings of the section for all its checks, and
+        `connect_words` is its `connect` rule, if it has one.
         """
         port = port or parse_number(self.params.get("port", "")) or self.port
         # A check inherits the server's `ssl` only if it goes to the same address and port.
@@ -76,7 +79,28 @@ class ServerCheck:
         differences: Options = {} if port == self.port else {"port": port}
         if uses_tls != ("ssl" in self.params):
             differences["scheme"] = "https" if uses_tls else "http"
+
+        for_clients = proxy_header_version(self.params)
+        if not self._sends_proxy_header(connect_words):
+            if for_clients and port:
+                differences["port"] = port  # A probe with a stated port has no header.
+        elif "port" in differences or not for_clients:
+            differences["proxy_protocol"] = for_clients or "v1"
         return differences
+
+    def _sends_proxy_header(self, connect_words: Sequence[str]) -> bool:
+        """Return whether HAProxy begins this check with a PROXY header."""
+        if connect_words and "default" not in connect_words:
+            return "send-proxy" in connect_words  # Such a rule ignores the server's parameters.
+        inherits = proxy_header_version(self.params) is not None and "port" not in self.params
+        return inherits or "check-send-proxy" in self.params
+
+
+def proxy_header_version(params: Mapping[str, str]) -> str | None:
+    """Return the version of the PROXY header that a server expects; None if it expects none."""
+    if any(word.startswith("send-proxy-v2") for word in params):
+        return "v2"
+    return "v1" if "send-proxy" in params else None
 
 
 def without_replaced_check_rules(
@@ -120,11 +144,14 @@ def read_checks(
         notes.add(check_line.place, f"{check_line.text} at another address", _OTHER_ADDRESS_ADVICE)
         return
 
-    # The port and the scheme go to the pool if all servers agree, and else to each backend.
+    # Port, scheme and header go to the pool if all servers agree, and else to each backend.
     kind = "" if not type_lines else type_lines[-1].words[1]
     uses_tls = "ssl" in connect_words or kind == "ssl-hello-chk"
     port = parse_number(word_after(connect_words, "port"))
-    by_server = [(server, server.health_options(port, uses_tls=uses_tls)) for server in servers]
+    by_server = [
+        (server, server.health_options(port, uses_tls=uses_tls, connect_words=connect_words))
+        for server in servers
+    ]
     first_options = by_server[0][1]
     if all(options == first_options for _, options in by_server):
         health |= first_options

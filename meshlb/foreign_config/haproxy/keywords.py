@@ -224,7 +224,7 @@ BIND_ACCESS_OPTIONS: Final = {
 listener refuses everybody.
 """
 
-_PROXY_HEADER_ADVICE: Final = "the PROXY header has only the addresses of the connection"
+_PROXY_HEADER_ADVICE: Final = "the PROXY header can have only the extensions in `proxy_tlvs`"
 _PASSIVE_CHECK_ADVICE: Final = (
     "only probes decide whether a backend is up, unless its pool has `health.failures`"
 )
@@ -241,7 +241,6 @@ SERVER_OPTIONS, SERVER_WITH_VALUE = _option_tables(
         "healthcheck=": _CONNECT_ONLY_ADVICE,
         "maxqueue= minconn=": "see `max_connections` and `queue_timeout` of the pool",
         "resolvers=": RESOLVER_ADVICE,
-        "send-proxy-v2-ssl send-proxy-v2-ssl-cn": _PROXY_HEADER_ADVICE,
         "ws=": "WebSockets use HTTP/1.1 to backends",
         "interface= source=": SOURCE_ADDRESS_ADVICE,
         "namespace=": "meshlb connects from the network namespace in which the node runs",

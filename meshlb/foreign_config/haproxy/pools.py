@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshlb.config.certificates.loading import are_a_pair, read_certificates, read_key
+from meshlb.core.protocols.proxy_protocol import ProxyTlv
 from meshlb.foreign_config.addresses import (
     backend_address,
     invalid_address_advice,
@@ -34,7 +35,12 @@ from meshlb.foreign_config.draft import (
     parse_number,
 )
 from meshlb.foreign_config.haproxy.binds import GlobalState
-from meshlb.foreign_config.haproxy.checks import ServerCheck, is_read_by_checks, read_checks
+from meshlb.foreign_config.haproxy.checks import (
+    ServerCheck,
+    is_read_by_checks,
+    proxy_header_version,
+    read_checks,
+)
 from meshlb.foreign_config.haproxy.keywords import SERVER_OPTIONS, SERVER_WITH_VALUE, advice_for
 from meshlb.foreign_config.haproxy.old_proxy import set_old_proxy
 from meshlb.foreign_config.haproxy.samples import AssignedValues, keys_of, values_assigned_by
@@ -209,6 +215,7 @@ class _PoolReader:
                 )
                 self.notes.add_for_line(line, f"{advice}; left out")
         self._move_proxy_protocol_to_pool()
+        self._read_proxy_tlvs(servers)
         if (seconds := timeout_of(self.lines, "connect")) is not None:
             self.pool.options["connect_timeout"] = seconds
         if (seconds := timeout_of(self.lines, "server")) is not None:
@@ -228,6 +235,22 @@ class _PoolReader:
             for options in backends:
                 del options["proxy_protocol"]
 
+    def _read_proxy_tlvs(self, servers: Sequence[tuple[Line, dict[str, str]]]) -> None:
+        """Convert the extensions of the PROXY header, which meshlb sets for a whole pool."""
+        by_server = [_proxy_v2_options(params) for _, params in servers]
+        if not any(by_server):
+            return
+        if any(words != by_server[0] for words in by_server):
+            advice = (
+                "differ between the servers, but `proxy_tlvs` applies to a whole pool; left out"
+            )
+            self.notes.add(servers[0][0].place, "the extensions of the PROXY header", advice)
+            return
+        if tlvs := [tlv.value for tlv in ProxyTlv if tlv.value in by_server[0]]:
+            self.pool.options["proxy_tlvs"] = tlvs
+        if len(tlvs) == len(by_server[0]):
+            self.converted_params.add("proxy-v2-options")
+
     def _read_server(self, line: Line, params: dict[str, str]) -> None:
         """Add the backend for one `server` line, or else a note on why it is left out."""
         _, name, address_text = line.words[:3]
@@ -239,6 +262,7 @@ class _PoolReader:
             "pool.*.discover", f"srv:{address_text}"
         )
         self.converted_params |= {"enabled", "weight", "backup", "send-proxy", "send-proxy-v2"}
+        self.converted_params |= {"send-proxy-v2-ssl", "send-proxy-v2-ssl-cn"}
         why_left_out = ""
         if address is None and not is_srv_name:
             why_left_out = invalid_address_advice(address_text)
@@ -261,7 +285,7 @@ class _PoolReader:
         else:
             self._discover(address_text, params)
             options = self.pool.options
-        if (version := _proxy_header_version(params)) is not None:
+        if (version := proxy_header_version(params)) is not None:
             options["proxy_protocol"] = version
         if "check" in params:
             host, port = ("", 0) if address is None else (address.host, address.port)
@@ -653,7 +677,7 @@ class _PoolReader:
                 seconds_of(server.params.get("inter", "2s")) or 0 for server in self.checked_servers
             )
             health["timeout"] = max(intervals)
-        self.converted_params |= {"check", "check-ssl", "addr", "port"}
+        self.converted_params |= {"check", "check-send-proxy", "check-ssl", "addr", "port"}
         self.global_state.used_lines.mark(*filter(is_read_by_checks, self.lines))
         if self.checked_servers:
             read_checks(self.lines, self.checked_servers, self.pool, self.notes)
@@ -679,11 +703,14 @@ def _transport_of(params: Mapping[str, str]) -> tuple[object, ...]:
     return "ssl" in params, "h2" in (params.get("proto"), params.get("alpn"))
 
 
-def _proxy_header_version(params: Mapping[str, str]) -> str | None:
-    """Return the version of the PROXY header that a server expects; None if it expects none."""
-    if any(word.startswith("send-proxy-v2") for word in params):
-        return "v2"
-    return "v1" if "send-proxy" in params else None
+def _proxy_v2_options(params: Mapping[str, str]) -> set[str]:
+    """Return the extensions in a server's PROXY header, by their names in `proxy_tlvs`."""
+    if proxy_header_version(params) != "v2":
+        return set()
+    words = set(filter(None, params.get("proxy-v2-options", "").split(",")))
+    # HAProxy's option for the common name is `cert-cn`.
+    words = {"ssl-cn" if word == "cert-cn" else word for word in words}
+    return words | {word for word in ("ssl", "ssl-cn") if f"send-proxy-v2-{word}" in params}
 
 
 def _is_ip(host: str) -> bool:

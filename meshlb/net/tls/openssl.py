@@ -42,6 +42,7 @@ T = TypeVar("T")
 
 _TICKET_BUG: Final = "internal error while handling a TLS session ticket"
 
+_HOST_NAME: Final = 0  # TLSEXT_NAMETYPE_host_name
 _IV_BYTES: Final = 16
 _POINTER_BYTES: Final = ctypes.sizeof(c_void_p)
 
@@ -144,6 +145,7 @@ class OpenSsl:
         function = self.function
         self._context_of = function("SSL_get_SSL_CTX", c_void_p, c_void_p)
         self._version_of = function("SSL_version", c_int, c_void_p)
+        self._server_name_of = function("SSL_get_servername", c_char_p, c_void_p, c_int)
         self._shut_down = function("SSL_shutdown", c_int, c_void_p)
         self._clear_errors = function("ERR_clear_error", None)
         self._control = function("SSL_CTX_ctrl", c_long, c_void_p, c_int, c_long, c_void_p)
@@ -331,6 +333,10 @@ class OpenSsl:
     def connection_of(tls: object) -> int:
         """Return the address of OpenSSL's `SSL` in `tls`, the `_ssl` object of a connection."""
         return _pointer_at(tls, 1)
+
+    def server_name_of(self, tls: object) -> bytes:
+        """Return the SNI name that the client of a server's `_ssl` object has sent, if any."""
+        return self._server_name_of(self.connection_of(tls), _HOST_NAME) or b""
 
     def export_session(self, tls: object) -> bytes | None:
         """Return the session of a client's `_ssl` object in DER; None if it has no ticket."""

@@ -43,6 +43,7 @@ from meshlb.config.schema.sites import NO_SITES, Sites, deep_wildcards
 from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.core.configuration.acme_schedule import NOTHING_ISSUED, IssuedCertificates
 from meshlb.core.protocols.http.forwarded import as_ip
+from meshlb.core.protocols.proxy_protocol import ClientTls
 from meshlb.core.protocols.tls.certificate_choice import (
     Candidate,
     ClientOffer,
@@ -54,8 +55,9 @@ from meshlb.core.protocols.tls.client_identity import (
     TlsClient,
     first_certificate,
     has_readable_names,
+    sole_common_name,
 )
-from meshlb.core.protocols.tls.names_and_tickets import TicketKeys
+from meshlb.core.protocols.tls.names_and_tickets import TicketKeys, is_dns_name
 from meshlb.errors import ConfigError
 from meshlb.net.sockets.tcp import address_of
 from meshlb.net.stream import SocketChannel
@@ -168,6 +170,25 @@ def identify_client(channel: SocketChannel, address: str) -> bytes:
     if not (certificate or server_name):
         return address.encode()
     return TlsClient.of(address.encode(), certificate, server_name)
+
+
+def describe_client_tls(channel: SocketChannel) -> ClientTls | None:
+    """Return what backends may learn of an open connection's TLS; None if it has none here."""
+    if type(channel) is not TlsChannel:
+        return None
+    tls = channel.tls
+    server_name, trusted_cas = _sni_and_cas_of(channel)
+    certificate = certificate_of(tls) if trusted_cas else b""
+    # If a name has selected the CAs, only that name may appear next to the certificate.
+    if channel.sni_and_cas is None and (openssl := direct_openssl()) is not None:
+        server_name = openssl.server_name_of(tls).lower().removesuffix(b".")
+    return ClientTls(
+        version=(tls.version() or "").encode(),
+        server_name=server_name if is_dns_name(server_name.decode("latin-1")) else b"",
+        is_verified=bool(certificate),
+        is_resumed=tls.session_reused,
+        common_name=sole_common_name(certificate) if certificate else b"",
+    )
 
 
 def refusal_after_handshake(tls: ssl.SSLObject) -> tuple[Reason, str] | None:
@@ -489,6 +510,14 @@ class ServerTls:
             self._watch_hellos()
         if self._settings_by_host:
             self._enable_host_policies()
+
+    def keep_server_names(self) -> None:
+        """Have sessions remember their SNI name, which TLS 1.2 otherwise loses at a resumption.
+
+        OpenSSL stores only a name that a callback has accepted, and that costs time.
+        """
+        if self._default_context.sni_callback is None:
+            self._set_sni_callback(self._choose_certificate)
 
     def _set_sni_callback(self, callback: Callable[..., int | None]) -> None:
         alert = ssl.ALERT_DESCRIPTION_INTERNAL_ERROR

@@ -18,7 +18,7 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.core.affinity.rule_order import first_bytes_readers
 from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.first_bytes import FoundKey, KeyReader
-from meshlb.core.protocols.proxy_protocol import AddressPair
+from meshlb.core.protocols.proxy_protocol import AddressPair, ProxyTlv
 from meshlb.errors import DownstreamError
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.stream import ReactorStream, SocketChannel
@@ -75,6 +75,14 @@ class ProtocolChoice:
         """Use other settings from now on."""
         self._pools = pools
         self._tls = tls
+        if (
+            tls is not None
+            and settings.protocol == "tcp"
+            and any(
+                ProxyTlv.AUTHORITY in pool.settings.proxy_tlvs for pool in pools.by_name.values()
+            )
+        ):
+            tls.keep_server_names()
         self._handshakes.passes_through = (
             pools.passthrough_target if pools.has_tls_passthrough else None
         )

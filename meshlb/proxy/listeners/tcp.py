@@ -186,7 +186,7 @@ class TcpClient(ReactorStream):
         # If the cache was replaced during the claim, the decision may be too old to be cached.
         if self._initial_cache is self._context.cache.decisions:
             self._plan.remember(self._client, pool, decision, plan)
-        proxy_header = pool.connector.proxy_header_for(plan.backend, self.fd, self._address_pair)
+        proxy_header = pool.connector.proxy_header_for(plan.backend, self._sock, self._address_pair)
         early_bytes = self._early_bytes
         attempt = ConnectAttempt(
             proxy_header + early_bytes, bool(early_bytes), self._on_failed_in_c
@@ -332,6 +332,8 @@ class TcpClient(ReactorStream):
             dispatch,
             fresh=True,
             address_pair=address_pair,
+            # A closed connection has lost its TLS state, and this task is being cancelled.
+            proxy_tlvs=b"" if self.closed else connector.proxy_tlvs_of(self._sock),
             waited_s=self._spent_in_c_s,
             on_failed=self._failed_backends.append,
             retry_window=RetryWindow(self._started_at),

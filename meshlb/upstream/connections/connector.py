@@ -58,6 +58,7 @@ from meshlb.core.protocols.proxy_protocol import (
     ProxyVersion,
     write_header,
     write_own_header,
+    write_tlvs,
 )
 from meshlb.core.upstream.balancing import FindOffset, no_offset
 from meshlb.counters import ProxyCounters
@@ -70,8 +71,10 @@ from meshlb.net.descriptors import left_to_requests
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.connecting import begin_connecting
 from meshlb.net.sockets.tcp import address_pair_of, no_delay
+from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.channel import TlsChannel
 from meshlb.net.tls.to_backends import ServerNameError, UpstreamTls, connect
+from meshlb.net.tls.to_clients import describe_client_tls
 from meshlb.outcomes import Reason
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
@@ -216,6 +219,7 @@ class Connector:
             reactor=context.reactor,
         )
         self._pool = pool
+        self._proxy_tlvs = settings.proxy_tlvs
         self._reactor = context.reactor
         self._chooser = chooser
         self._table = context.table
@@ -264,14 +268,22 @@ class Connector:
             return received_addresses or AddressPair(*address_pair_of(fd))
         return None
 
+    def proxy_tlvs_of(self, sock: SocketChannel) -> bytes:
+        """Return the extensions of the PROXY header for the TCP client at `sock`.
+
+        They come only from its handshake with this node, never from a header that it has sent.
+        """
+        return write_tlvs(self._proxy_tlvs, describe_client_tls(sock)) if self._proxy_tlvs else b""
+
     def proxy_header_for(
-        self, backend: Backend, fd: int, received_addresses: AddressPair | None
+        self, backend: Backend, sock: SocketChannel, received_addresses: AddressPair | None
     ) -> bytes:
-        """Return a client's PROXY header for `backend`; empty if that backend gets none."""
+        """Return a TCP client's PROXY header for `backend`; empty if that backend gets none."""
         version = backend.configured_backend.proxy_protocol
         if version is None:
             return b""
-        return _proxy_header(version, self.address_pair_of(fd, received_addresses))
+        address_pair = self.address_pair_of(sock.fileno(), received_addresses)
+        return _proxy_header(version, address_pair, self.proxy_tlvs_of(sock))
 
     # Claims, queues and retries
 
@@ -513,6 +525,7 @@ class Connector:
         client: ClientKey = None,
         is_upgrade: bool = False,
         address_pair: AddressPair | None = None,
+        proxy_tlvs: bytes = b"",
         waited_s: float = 0.0,
         queue_entry: QueuedRequest | None = None,
         on_failed: Callable[[Backend], None] = lambda _: None,
@@ -529,6 +542,7 @@ class Connector:
             is_upgrade: whether the request asks for another protocol, so that it has to use
                 HTTP/1.1.
             address_pair: the addresses of the client's connection; see `address_pair_of`.
+            proxy_tlvs: the extensions of its PROXY header; see `proxy_tlvs_of`.
             waited_s: how long the request has already tried to connect without a task; see `take`.
             queue_entry: holds the slot under `max_connections` for which the request has already
                 queued.
@@ -551,6 +565,7 @@ class Connector:
             client,
             is_upgrade,
             address_pair,
+            proxy_tlvs,
             queue_entry,
             waits,
             host,
@@ -907,7 +922,9 @@ class Connector:
                     backend, requirements.client, fresh=requirements.fresh, timeout_s=timeout_s
                 )
             version = backend.configured_backend.proxy_protocol
-            header = b"" if version is None else _proxy_header(version, requirements.address_pair)
+            header = b""
+            if version is not None:
+                header = _proxy_header(version, requirements.address_pair, requirements.proxy_tlvs)
             upstream = await self._connect(backend, header, timeout_s, requirements.host)
         except UpstreamError as error:
             if error.status != 503:  # A 503 is the fault of this node, not of the backend.
@@ -965,6 +982,7 @@ class _Requirements:
     client: ClientKey
     is_upgrade: bool
     address_pair: AddressPair | None
+    proxy_tlvs: bytes
     queue_entry: QueuedRequest | None
     waits: Waits
     host: str
@@ -995,11 +1013,13 @@ def _is_only_way_to_session(endpoint: Backend, failed_endpoints: Collection[Back
     )
 
 
-def _proxy_header(version: ProxyVersion, address_pair: AddressPair | None) -> bytes:
+def _proxy_header(
+    version: ProxyVersion, address_pair: AddressPair | None, tlvs: bytes = b""
+) -> bytes:
     """Return the PROXY header for a client's addresses; with None, one that names no client."""
-    return (
-        write_own_header(version) if address_pair is None else write_header(version, address_pair)
-    )
+    if address_pair is None:
+        return write_own_header(version)
+    return write_header(version, address_pair, tlvs)
 
 
 class _ElsewhereError(Exception):

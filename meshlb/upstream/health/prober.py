@@ -23,6 +23,7 @@ client would find. These are the rules:
   backend, the next one may start, so a backend that hangs does not delay others.
 - A UDP probe whose silence proves nothing is repeated, and not counted: see `silent_probe`.
 - A time-out does not count the time in which this process was stalled: see `net.own_time`.
+- With `health = false`, each probe passes at once, and sends nothing.
 - If too few backends of a pool pass, the failing ones are kept up, as in Envoy's panic mode.
 - A backend that is down may get a second check, which finds out whether it is a healthy standby,
   such as a database replica.
@@ -483,6 +484,8 @@ class Prober:
         """
         for watch in self._watches_of(backend):
             settings = watch.pool.settings.health
+            if not settings.sends_probes:
+                return False  # This node knows nothing that contradicts another node's probes.
             if max(watch.passed_at, watch.failed_at) < since:
                 if watch.due_at > since + AWAITED_PROBE_DELAY_S_MAX:
                     watch.probe_now.set()
@@ -732,6 +735,9 @@ class Prober:
         With `as_standby`, run the check that a healthy standby passes, in place of the usual one.
         """
         health = _health_settings_of(backend, pool)
+        if not health.sends_probes:
+            await trio.lowlevel.checkpoint()
+            return ""
         if as_standby:
             health = standby_settings(health)
         limiter = self._running_limiter
@@ -859,11 +865,12 @@ async def _probe_backend(
     on_waiting: Callable[[], None] | None,
 ) -> str | None:
     """Call `probe` with the address and the protocol settings of `backend` and its pool."""
+    # A separate health-check port gets no PROXY header, unless the check asks for one.
+    inherited_version = backend.configured_backend.proxy_protocol if health.port is None else None
     return await probe(
         backend.address if health.port is None else _at_port(health.port, backend.address),
         health,
-        # A separate health-check port gets no PROXY header.
-        proxy_protocol=backend.configured_backend.proxy_protocol if health.port is None else None,
+        proxy_protocol=health.proxy_protocol or inherited_version,
         tls=pool.probe_tls(health.scheme),
         speaks_http2=pool.settings.protocol == "h2" and health.scheme is None,
         detector=detector,

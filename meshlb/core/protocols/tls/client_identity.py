@@ -20,6 +20,11 @@ IDENTITIES_MAX: Final = 4_096
 Beyond that, the least recently used one is forgotten.
 """
 
+COMMON_NAME_BYTES_MAX: Final = 256
+"""The longest name that `sole_common_name` returns: RFC 5280 allows 64 characters, of up to four
+bytes each. A backend might cut a longer one short, and take it for another.
+"""
+
 _COMMON_NAME: Final = "2.5.4.3"
 _ATTRIBUTES: Final = {
     "0.9.2342.19200300.100.1.1": "UID",
@@ -146,6 +151,23 @@ def first_certificate(chain: bytes) -> bytes:
 def has_readable_names(der: bytes) -> bool:
     """Return whether routes can match on a certificate. If not, its client must be refused."""
     return read_identity(der).verify == b"SUCCESS"
+
+
+@lru_cache(IDENTITIES_MAX)
+def sole_common_name(der: bytes) -> bytes:
+    """Return a certificate's common name in UTF-8, unescaped; empty if it could be misread.
+
+    That is so if there are several, of which programs choose different ones, or if it is too long,
+    or has a control character, such as the NUL at which a backend in C would end it.
+    """
+    try:
+        subject = read_names(der).subject
+        (name,) = (value for rdn in subject for oid, value in rdn if oid == _COMMON_NAME)
+        encoded = name.encode() if isinstance(name, str) else b""
+    except ValueError:
+        return b""
+    is_safe = len(encoded) <= COMMON_NAME_BYTES_MAX and not re.search(rb"[\0-\x1f\x7f]", encoded)
+    return encoded if is_safe else b""
 
 
 @lru_cache(IDENTITIES_MAX)

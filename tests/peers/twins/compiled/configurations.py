@@ -42,6 +42,8 @@ LEFT_OUT = {
     r"listener\.(access|request_limit|direct)": "only for a forward proxy",
     r"listener\.split": "only for TCP and UDP",
     r"pool\.transparent": "only for UDP",
+    r"pool\.proxy_tlvs": "only for TCP, where Python writes the PROXY header for C too",
+    r".*\.health\.proxy_protocol": "only probes use it",
     r"listener\.sni": "Python reads the server name, and the rest is a tunnel like any other",
     r"listener\.ingress|listener\.tls\.acme": "needs another server, and only makes other options",
     r"listener\.routes\.status_page": "shows times",

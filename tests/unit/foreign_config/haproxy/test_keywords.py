@@ -72,7 +72,7 @@ quic-cc-algo; quic-force-retry; quic-socket; ssl; transparent; ciphers; no-tls-t
 alpn; backlog; ca-file; id; mode; no-sslv3; ssl-min-ver; v6only; verify
 [server carried]
 backup; inter; maxconn; rise; send-proxy; send-proxy-v2; slowstart; weight; check-ssl;
-on-marked-down; on-marked-up
+on-marked-down; on-marked-up; check-send-proxy
 [server noted]
 addr; agent-check; check-via-socks4; disabled; force-sslv3; force-tlsv10;
 force-tlsv11; healthcheck; namespace; observe; on-error;

@@ -115,6 +115,7 @@ _ROUTE: Final[Mapping[str, Entry]] = {
 
 POOL_OPTIONS: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(("health", "discover", "resolvers", "transparent"), Without.EFFECT),
+    "proxy_tlvs": Without.EFFECT,
     **dict.fromkeys(("connect_timeout_s", "queue_timeout_s"), Without.TIMER),
     **dict.fromkeys(("response_timeout_s", "stream_timeout_s"), (Do.CHECK_WITHIN,)),
     **dict.fromkeys(("balance", "hash_by", "protocol", "max_connections"), (Do.SEND,)),

@@ -1,0 +1,130 @@
+"""Pools without checks and probes with a PROXY header: at real nodes, and beside HAProxy."""
+
+import asyncio
+import re
+import socket
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from meshlb.config.releases import unknown_options
+from tests.peers.config.pushed_cluster import PushedCluster
+from tests.peers.conftest import StartBackends, StartMesh
+from tests.peers.harness import backends
+from tests.peers.harness.backends import Backend
+from tests.peers.harness.child import PATIENCE_S
+from tests.peers.harness.commands import meshlb
+from tests.peers.harness.history import RELEASES, extract
+from tests.peers.harness.http import fetch
+from tests.peers.harness.mesh import Node
+from tests.peers.harness.ports import free_port
+from tests.unit.migration.importing import imported
+
+HAPROXY = """
+defaults
+    mode http
+    timeout connect 1m
+    timeout client 1m
+    timeout server 1m
+listen app
+    bind 127.0.0.1:{port}
+    option httpchk GET /healthz
+    {rule}
+    server s1 127.0.0.1:{traffic} check {params}
+"""
+
+
+@pytest.mark.parametrize(
+    ("params", "rule", "begins"),
+    [
+        ("send-proxy", "", b"PROXY"),
+        ("send-proxy port {checked}", "", b"GET /"),
+        ("send-proxy port {traffic}", "", b"GET /"),
+        ("send-proxy port {checked} check-send-proxy", "", b"PROXY"),
+        ("send-proxy-v2 port {checked} check-send-proxy", "", b"\r\n\r\n\0"),
+        ("check-send-proxy", "", b"PROXY"),
+        ("send-proxy check-send-proxy", "http-check connect", b"GET /"),
+        ("send-proxy", "http-check connect default", b"PROXY"),
+        ("send-proxy-v2", "http-check connect port {checked} send-proxy", b"\r\n\r\n\0"),
+    ],
+)
+def test_an_imported_check_has_a_proxy_header_if_it_has_one_in_haproxy(
+    tmp_path: Path, start_mesh: StartMesh, params: str, rule: str, begins: bytes
+) -> None:
+    backends.require("haproxy")
+
+    def old_file(server: socket.socket, port: int) -> str:
+        checked = server.getsockname()[1]
+        ports = {
+            "checked": checked,
+            "traffic": free_port() if "{checked}" in params + rule else checked,
+        }
+        return HAPROXY.format(
+            port=port, rule=rule.format(**ports), params=params.format(**ports), **ports
+        )
+
+    def first_bytes(server: socket.socket) -> bytes:
+        server.settimeout(PATIENCE_S)
+        with server.accept()[0] as probe:
+            return probe.recv(5, socket.MSG_WAITALL)
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        (config := tmp_path / "haproxy.cfg").write_text(old_file(server, port := free_port()))
+        argv = [backends.tool("haproxy"), "-db", "-f", str(config)]
+        backends.start([Backend("h1", argv, tmp_path, port)])
+        assert first_bytes(server) == begins
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        found = imported(old_file(server, free_port()))
+        assert not [*found.notes.lines()]
+        start_mesh(size=1, tables=lambda _: found.text[found.text.index("[[listener]]") :])
+        assert first_bytes(server) == begins
+
+
+@pytest.mark.parametrize("shared", ["false", "true"], ids=["session", "room"])
+def test_sessions_leave_a_dead_backend_that_is_not_checked(
+    start_backends: StartBackends, start_mesh: StartMesh, shared: str
+) -> None:
+    servers = {server.name: server for server in start_backends("plain", 2)}
+    rows = [f'{{ name = "{name}", address = "127.0.0.1:{s.port}" }}' for name, s in servers.items()]
+
+    def tables(node: Node) -> str:
+        return (
+            f'[[listener]]\nname = "web"\nbind = "127.0.0.1:{node.port}"\npool = "app"\n'
+            f"[pool.app]\nhealth = false\nbackend = [{', '.join(rows)}]\n"
+            f'sticky = [{{ by = "header", name = "X-Session", shared = {shared} }}]'
+        )
+
+    first, second = start_mesh(size=2, tables=tables, workers=2).nodes
+
+    def backend_at(node: Node) -> str:
+        return asyncio.run(fetch(node.port, "/", fields={"X-Session": "ann"})).backend
+
+    servers.pop(backend_at(first)).kill()
+    assert [backend_at(second), backend_at(first)] == [*servers] * 2
+    assert first.backend_states() == {"s1": "up", "s2": "up"}
+    assert re.search(r"not checked +pool app", meshlb(first, "status").stdout)
+    assert meshlb(first, "pools").stdout.count("not checked") == 2
+
+
+NEW_OPTIONS = {
+    "pool.new.health = false": "health = false\nbackend = [{ %s }]",
+    "pool.new.health.proxy_protocol": 'health.proxy_protocol = "v2"\nbackend = [{ %s }]',
+    "pool.new.backend[0].health.proxy_protocol": 'backend = [{ %s, health.proxy_protocol = "v2" }]',
+    "pool.new.proxy_tlvs": 'proxy_protocol = "v2"\nproxy_tlvs = ["ssl"]\nbackend = [{ %s }]',
+}
+
+
+def test_a_push_is_refused_while_a_member_does_not_know_an_option(
+    start_backends: StartBackends, tmp_path: Path
+) -> None:
+    old = extract(RELEASES["0.9.1"], tmp_path / "old", "meshlb")
+    cluster = PushedCluster(tmp_path, start_backends("plain", 1), old=old)
+    for option, lines in NEW_OPTIONS.items():
+        pool = lines % f'name = "n1", address = "127.0.0.1:{free_port()}"'
+        text = f"{cluster.text('s1')}\n[pool.new]\n{pool}\n"
+        refusal = cluster.refused(text)
+        assert re.search(rf"lb-3.*{re.escape(option)}", refusal, re.DOTALL), refusal
+        (named,) = unknown_options("0.9.1", tomllib.loads(text), tmp_path)
+        assert named.startswith(f"{option}: meshlb 0.9.1 does not have this")
