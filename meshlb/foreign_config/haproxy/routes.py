@@ -121,6 +121,10 @@ PRIVATE_NETWORKS: Final = (
 )
 """The only networks that see a stats page without a password; few are meant to be public."""
 
+MERGED_SLASHES_ADVICE: Final = (
+    "`rewrite` merges repeated slashes and resolves `.` and `..`, which HAProxy passed on: check "
+    "that the application has no paths such as `/img/https://host/a.jpg`"
+)
 _NO_REWRITE_ADVICE: Final = (
     "meshlb cannot convert this pattern, so the path stays as it is: see `rewrite` of a route"
 )
@@ -1003,6 +1007,8 @@ class ListenerRoutes:
                 self.draft.notes.add_for_line(
                     line, "does not apply to paths that an earlier line changed"
                 )
+            if any(re.search(r"\{\d\}", options.get("rewrite", "")) for _, options in conversions):
+                self.draft.notes.add_for_line(line, MERGED_SLASHES_ADVICE)
             follows_rewrite = True
             for rewritten_paths, options in conversions:
                 if options.get("strip_prefix") != "":  # An empty prefix would change nothing.

@@ -19,6 +19,7 @@ from typing import Any, Protocol
 from meshlb.config import Settings, parse
 from meshlb.config.schema import PoolSettings
 from meshlb.core.protocols.http.request import RequestParser
+from meshlb.foreign_config.haproxy.routes import MERGED_SLASHES_ADVICE
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceKind, UnreadableError
 from meshlb.migration.convert import convert_text
@@ -296,6 +297,8 @@ def is_named(difference: Difference, notes: Notes, first: int) -> bool:
     lines = notes.warnings() if is_door else notes.lines()
     told: set[int] = set()
     for line in lines:
+        if MERGED_SLASHES_ADVICE in line:
+            continue  # It explains no other difference.
         match = re.match(r"[^:]+:([\d, ]+)[: ]", line)
         assert match is not None, line
         told.update(map(int, match[1].split(",")))

@@ -21,6 +21,7 @@ from hashlib import sha1
 from pathlib import Path
 from typing import Any, Protocol
 
+from meshlb.foreign_config.haproxy.routes import MERGED_SLASHES_ADVICE
 from meshlb.foreign_config.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert_text
 from tests.peers.beside.access.samples import (
@@ -195,7 +196,8 @@ class Comparison:
         now: list[str],
     ) -> Finding | None:
         lines = imported.notes.lines() if imported else ["old: not imported"]
-        notes = tuple(line.partition(":")[2] for line in lines)
+        # The note on slashes explains no difference in who gets in.
+        notes = tuple(line.partition(":")[2] for line in lines if MERGED_SLASHES_ADVICE not in line)
         refusals = ("closed", "401", "403", "410", "302 /login")
         if re.search("internal;|return 404", self.dialect.text(sample.lines)):
             refusals += ("404",)  # Otherwise it is about a missing file.

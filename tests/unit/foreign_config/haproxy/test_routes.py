@@ -5,7 +5,14 @@ from typing import Any
 import pytest
 
 from meshlb.foreign_config.haproxy.routes import HEADER_EDIT_CASES_MAX
-from tests.unit.migration.importing import HAPROXY, ends, imported, whole_listener
+from tests.unit.migration.importing import (
+    HAPROXY,
+    ends,
+    http_answer,
+    imported,
+    served,
+    whole_listener,
+)
 
 
 def listener(rule: str) -> dict[str, Any]:
@@ -59,7 +66,10 @@ def test_each_haproxy_way_of_stripping_a_prefix_is_imported(rule: str, is_bare_k
     ],
 )
 def test_a_part_of_a_path_is_changed(rule: str, asked: str, seen: str) -> None:
-    assert ends(imported(HAPROXY % "" + f"    {rule}\n"), asked) == [f"app:{seen}"]
+    found = imported(HAPROXY % "" + f"    {rule}\n")
+    assert http_answer(served(found), "x", asked) == f"app:{seen}"
+    (note,) = found.notes.lines()
+    assert "merges repeated slashes" in note
 
 
 def test_another_host_is_asked_for_in_the_old_way() -> None:
