@@ -974,7 +974,7 @@ class RouteView(KeepsJson):
     protocol: str = "http"
     """`http`, `forward`, or how the node passes bytes on unread: `tcp` or `udp`."""
     is_refused: bool = False
-    """Whether such a listener's `from` or `not_from` refuses the client."""
+    """Whether the listener's `from` or `not_from` refuses the client."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

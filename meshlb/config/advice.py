@@ -14,7 +14,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from meshlb.config import ineffective_values, paths
+from meshlb.config import ineffective_values, outranked_refusals, paths
 from meshlb.config.certificates import register
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.certificates.trust import trust_warnings
@@ -103,6 +103,7 @@ def _warnings_for_merged_settings(settings: Settings) -> Iterator[str]:
     yield from _unmatchable_certificate_conditions(settings)
     yield from _log_files_named_by_mistake(settings)
     yield from ineffective_values.warnings(settings)
+    yield from outranked_refusals.warnings(settings)
     for option in ("url_file", "authorization_file"):
         if (path := getattr(settings.webhook, option, None)) and not os.path.exists(path):
             yield f"webhook.{option}: cannot find {path}; the webhook fails until you create it"

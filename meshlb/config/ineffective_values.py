@@ -119,6 +119,8 @@ def _mistakes_in_settings(settings: Settings) -> Mistakes:
 
 def _mistakes_in_listener(listener: ListenerSettings) -> Mistakes:
     yield from _under_path(("headers",), _mistakes_in_headers(listener.headers))
+    if "refuse_status" in listener.model_fields_set and not (listener.from_ or listener.not_from):
+        yield ("refuse_status",), "has no effect without `from` or `not_from` in the listener"
     for option in sorted(keys_in_use(listener)):
         declared = declarations(ListenerSettings)[option]
         # `elsewhere` says how the option is treated with a protocol that it is not meant for.

@@ -15,6 +15,7 @@ from meshlb.config.checks import Document, pools_reached_only_by_udp
 from meshlb.config.loader import read_token
 
 _ADDED_AFTER_0_9_1: Final = (
+    "listener.*.refuse_status",
     "pool.*.backend.*.health.proxy_protocol",
     "pool.*.health.proxy_protocol",
     "pool.*.proxy_tlvs",
@@ -111,7 +112,10 @@ def unknown_options(release: str, document: Document, directory: Path) -> Iterat
                 setting = f"{paths.show(option_path)} = {json.dumps(value)}"
                 yield f"{setting}: meshlb {release} does not have this value; choose another one"
 
-    if tuple(map(int, release.split("."))) <= (0, 7, 1):
+    version = tuple(map(int, release.split(".")))
+    if version <= (0, 9, 1):
+        yield from _address_rules_of_http_listeners(release, document)
+    if version <= (0, 7, 1):
         yield from _tcp_checks_of_udp_pools(release, document)
     for key in ("url", "url_file") if release == "0.4.1" else ():
         for _, value in paths.find(document, f"webhook.{key}"):
@@ -119,6 +123,17 @@ def unknown_options(release: str, document: Document, directory: Path) -> Iterat
                 url = str(value) if key == "url" else read_token(directory / value)
                 if url.startswith("smtp"):
                     yield f"webhook.{key}: meshlb {release} cannot send mail; use an HTTP receiver"
+
+
+def _address_rules_of_http_listeners(release: str, document: Document) -> Iterator[str]:
+    """Find `from` and `not_from` in HTTP listeners, which releases up to 0.9.1 refuse."""
+    for option_path, listener in paths.find(document, "listener.*"):
+        if isinstance(listener, Mapping) and listener.get("protocol", "http") == "http":
+            for key in sorted(listener.keys() & {"from", "not_from"}):
+                yield (
+                    f"{paths.show(option_path, key)}: meshlb {release} does not have this option"
+                    " for HTTP; refuse the clients in routes instead"
+                )
 
 
 def _tcp_checks_of_udp_pools(release: str, document: Document) -> Iterator[str]:

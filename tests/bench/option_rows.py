@@ -209,6 +209,9 @@ CONDITION_ROWS = {
     ),
     "from": Row(route='from = ["10.0.0.0/8", "127.0.0.0/8"]'),
     "not-from": Row(route='not_from = ["192.0.2.0/24", "2001:db8::/32"]'),
+    "listener-from": Row(
+        listener='from = ["127.0.0.0/8"]\nnot_from = ["127.9.9.9"]\nrefuse_status = 503'
+    ),
     "from-behind-proxy": Row(
         listener=TRUSTING, route='from = ["10.0.0.0/8", "127.0.0.0/8"]', load=FORWARDED
     ),
@@ -458,7 +461,7 @@ NOT_MEASURED = {
         "listener.split",
         *("pool.transparent", "pool.proxy_tlvs"),
         *("pool.sticky.by = mqtt", "pool.sticky.by = rdp"),
-        *("listener.protocol", "listener.sni", "listener.from", "listener.not_from"),
+        *("listener.protocol", "listener.sni"),
         *("listener.access", "listener.request_limit"),
         *("listener.allow", "listener.users_file", "listener.parent"),
         *("listener.parent_credentials_file", "listener.parents", "listener.direct"),

@@ -29,6 +29,8 @@ DEFAULT_PORTS = {"http": 80, "https": 443, "tls": 443, "tcp": 0, "udp": 0}
 UNESCAPED_CHARACTERS = "%/?:@!$&'()*+,;=-._~[]"
 """Characters that may appear in a path or a query; browsers escape all others."""
 
+_TRY_AN_ADDRESS = "checks the client's address; try one with --from"
+
 
 def routes_at_open_listeners(
     mesh: Mesh, store: LmdbPins, serving: Serving, url: str, client: str
@@ -158,8 +160,7 @@ def _explain_tunnel(
 
     # The listener's access rules: each description, and whether it applies.
     checks = {
-        "checks the client's address; try one with --from": not client
-        and (settings.from_ or settings.not_from),
+        _TRY_AN_ADDRESS: not client and (settings.from_ or settings.not_from),
         "limits the rate of each client's new connections": settings.limit,
     }
     return RouteView(
@@ -199,6 +200,8 @@ def _explain_http_route(
     request_line = head.partition(b"\r\n")[0]
     compiled, python_reason = _fast_path_use(plan, request_line)
     *filters, action = route.explain()  # A line of text for each filter, and one for the action.
+    if context.routes.address_rules is not None and not client:
+        filters.insert(0, _TRY_AN_ADDRESS)
     return RouteView(
         listener=listener.name,
         route=route.name,
@@ -218,6 +221,7 @@ def _explain_http_route(
         # The option, if any, that keeps the route's requests out of the fast path.
         obstacle=plan.python_only_option,
         needs_certificate=route.needs_certificate,
+        is_refused=context.routes.is_address_refusal(route),
     )
 
 

@@ -47,12 +47,17 @@ _ONE_BACKEND: Final = 'backend = [{ name = "s1", address = "10.0.1.1:9001" }]'
 _SEEDS: Final = 'join = ["10.0.0.1:7946", "10.0.0.2:7946"]'
 _BACKEND_TLS: Final = 'tls = { ca = "ca.pem" }'
 _HTTPS_NOTE: Final = f"for HTTPS backends, the pool also needs `{_BACKEND_TLS}`"
+_IN_ROUTES: Final = (f"{ROUTE}*",)
 _REFUSAL_NOTE: Final = (
     "put it above each route to protect, with the same `host`, `host_regex`, `path`, `exact` and"
-    " `path_regex`, and for the whole site also first, without these"
+    " `path_regex`"
 )
-_ADMIT_NETWORKS: Final = 'not_from = ["10.0.0.0/8"]\nrefuse = 403'
-_ADMISSION_NOTE: Final = f"{_REFUSAL_NOTE}; for TCP or UDP, set `from` under [[listener]]"
+_WHOLE_SITE_NOTE: Final = (
+    "for the whole site, `from` under [[listener]] admits networks, and `not_from` refuses them"
+)
+_ADMIT_NETWORKS: Final = 'from = ["10.0.0.0/8"]'
+_ADMIT_WORDS: Final = "allow whitelist allowlist ipAllowList ipWhiteList sourceRange"
+_REFUSE_WORDS: Final = "deny blacklist blocklist denylist"
 _SITE_TLS: Final = 'tls = { cert = "site.pem", key = "site.key" }'
 _STICKY_BY_ADDRESS: Final = 'sticky = [{ by = "source-ip" }]'
 
@@ -136,11 +141,11 @@ TRANSLATIONS: Final = (
     ),
     Translation(
         "source src",
-        ROUTE,
+        LISTENER,
         _ADMIT_NETWORKS,
         purpose="to admit only some networks",
         is_easily_lost=True,
-        note=f"{_ADMISSION_NOTE}; for stickiness, the pool needs `{_STICKY_BY_ADDRESS}`",
+        note=f"for stickiness, the pool needs `{_STICKY_BY_ADDRESS}`",
         access="admit",
     ),
     Translation("leastconn", POOL, 'balance = "least-connections"'),
@@ -189,37 +194,55 @@ TRANSLATIONS: Final = (
         is_easily_lost=True,
     ),
     Translation(
-        "allow whitelist allowlist ipAllowList ipWhiteList sourceRange",
+        _ADMIT_WORDS,
         ROUTE,
+        'not_from = ["10.0.0.0/8"]\nrefuse = 403',
+        found_in=_IN_ROUTES,
+        purpose="to admit only some networks",
+        is_easily_lost=True,
+        note=f"{_REFUSAL_NOTE}; {_WHOLE_SITE_NOTE}",
+        access="admit",
+    ),
+    Translation(
+        _ADMIT_WORDS,
+        LISTENER,
         _ADMIT_NETWORKS,
         purpose="to admit only some networks",
         is_easily_lost=True,
-        note=_ADMISSION_NOTE,
         access="admit",
     ),
     Translation(
         "acl",
         ROUTE,
         "refuse = 403",
-        purpose="to restrict access",
+        purpose="to restrict a path",
         is_easily_lost=True,
         note=(
             "in that route, list the networks to refuse as `from`, or the only ones to admit as"
-            f" `not_from`; {_REFUSAL_NOTE}; for TCP or UDP, `from` under [[listener]] admits"
-            " networks, and `not_from` refuses them"
+            f" `not_from`; {_REFUSAL_NOTE}; {_WHOLE_SITE_NOTE}"
         ),
         access="either",
     ),
     Translation(
-        "deny blacklist blocklist denylist",
+        _REFUSE_WORDS,
         ROUTE,
         'from = ["192.0.2.0/24"]\nrefuse = 403',
+        found_in=_IN_ROUTES,
         purpose="to refuse some networks",
         is_easily_lost=True,
         note=(
             f"{_REFUSAL_NOTE}; to refuse all others, list the admitted networks as `not_from`;"
-            " for TCP or UDP, list the refused networks as `not_from` under [[listener]]"
+            f" {_WHOLE_SITE_NOTE}"
         ),
+        access="refuse",
+    ),
+    Translation(
+        _REFUSE_WORDS,
+        LISTENER,
+        'not_from = ["192.0.2.0/24"]',
+        purpose="to refuse some networks",
+        is_easily_lost=True,
+        note="to refuse all others, list the admitted networks as `from`",
         access="refuse",
     ),
     Translation(

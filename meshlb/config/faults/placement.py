@@ -57,7 +57,8 @@ def for_unknown_key(option_path: OptionPath, raw: object) -> str:
         # Rules such as `sticky = [{ by = "header", … }]` are kept, and not replaced by an example.
         # A table at the top, such as `[backend.app]`, is another proxy's section.
         has_options = isinstance(raw, list) or (isinstance(raw, dict) and table != TOP)
-        if has_options and key in _keys_of(translation.table):
+        # A listener's own `allow` lists the destinations of a forward proxy, not clients.
+        if has_options and key in _keys_of(translation.table) and not translation.access:
             return _qualified(_move(key, [translation.table], option_path), translation)
         return _example(translation, option_path)
 

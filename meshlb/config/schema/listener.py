@@ -22,7 +22,7 @@ from meshlb.config.schema.declarations import (
     option_for,
 )
 from meshlb.config.schema.forward_access import AccessSettings, RequestLimitSettings
-from meshlb.config.schema.route import REQUESTS_MAX, HeaderSettings, RouteSettings
+from meshlb.config.schema.route import REFUSALS, REQUESTS_MAX, HeaderSettings, RouteSettings
 from meshlb.config.schema.table import LABEL, Table, if_unset
 from meshlb.config.schema.tls import SniSettings, TlsSettings
 from meshlb.config.schema.tracing import LogFilterSettings, TracingSettings
@@ -35,6 +35,7 @@ from meshlb.config.values.kinds import (
     NetworkList,
     duration,
     ip_port,
+    one_of,
     size,
     whole_number,
 )
@@ -54,19 +55,8 @@ The scope names the group of hosts, with their routes and certificates from Kube
 listener serves. No name in a file can contain this character.
 """
 
-# A route's `from` is only a condition: moved there, it would leave other clients to other routes.
-_REFUSE_IN_A_ROUTE: Final = (
-    "for HTTP, list these networks as `{}` in a first route with `refuse = 403`, and repeat that"
-    " route above each other route, with the same `host`, `host_regex`, `path`, `exact` and"
-    " `path_regex`"
-)
-_ADMIT_NETWORKS: Final = (
-    "to admit only some networks, use `from` for TCP and UDP; "
-    + _REFUSE_IN_A_ROUTE.format("not_from")
-)
-_ADMIT_OR_REFUSE_NETWORKS: Final = (
-    f"{_ADMIT_NETWORKS}; to refuse some networks instead, swap `from` and `not_from`"
-)
+_ADMIT_NETWORKS: Final = "to admit only some networks, use `from`"
+_ADMIT_OR_REFUSE_NETWORKS: Final = f"{_ADMIT_NETWORKS}; to refuse some networks, use `not_from`"
 
 
 class TimeoutSettings(Table):
@@ -288,17 +278,21 @@ class ListenerSettings(DeclaredTable):
     """Rules that choose a pool by the server name (SNI) when TLS is passed through to the
     backends."""
 
-    from_: NetworkList = option_for(
-        TCP + UDP + FORWARD, default=(), alias="from", advice=_REFUSE_IN_A_ROUTE.format("not_from")
-    )
-    """Accept only clients from these networks and addresses, such as `["10.0.0.0/8", "::1"]`. Other
-    connections are closed at once, and other datagrams dropped. For HTTP, use `from` in
-    [routes](#listenerroutes)."""
+    from_: NetworkList = option_for(ALL_PROTOCOLS, default=(), alias="from")
+    """Serve only clients from these networks and addresses, such as `["10.0.0.0/8", "::1"]`. Other
+    connections are closed at once, and other datagrams dropped.
 
-    not_from: NetworkList = option_for(
-        TCP + UDP + FORWARD, default=(), advice=_REFUSE_IN_A_ROUTE.format("from")
-    )
-    """Refuse clients from these networks and addresses."""
+    An HTTP listener [judges each request](routes.md#block-an-ip-address) before any route, by the
+    client that `trusted_proxies` report, and refuses it with `refuse_status`. Unlike the `from` of
+    a route, this is not a mere condition.
+    """
+
+    not_from: NetworkList = option_for(ALL_PROTOCOLS, default=())
+    """Refuse clients from these networks and addresses, even if they are in `from`."""
+
+    refuse_status: Annotated[int, one_of(*REFUSALS)] = option_for(HTTP, default=403)
+    """The status of a request that `from` or `not_from` refuses. Use 503 for [a maintenance
+    page](routes.md#error-and-maintenance-pages)."""
 
     limit: ConnectionLimitSettings | None = option_for(ALL_PROTOCOLS)
     """A rate limit on each client's new connections or UDP flows. By default there is none."""

@@ -207,13 +207,25 @@ class AccessPolicy:
         """An ordered set of the credentials that await a password check, with refusal callbacks."""
 
     @property
-    def has_address_rules(self) -> bool:
-        """Whether the listener restricts client addresses, by `from` or `not_from`."""
-        return self._address_rules is not None
+    def refuses_connections_by_address(self) -> bool:
+        """Whether `from` or `not_from` is checked when a client connects.
+
+        An HTTP listener judges each request instead; see `routing.address_rules`.
+        """
+        return self._address_rules is not None and self._context.settings.protocol != "http"
 
     def allows_address(self, client: bytes) -> bool:
-        """Return whether clients with this address may connect."""
+        """Return whether the listener's `from` and `not_from` admit this address."""
         return self._address_rules is None or self._address_rules.allows_client(client)
+
+    def may_connect(self, client: bytes) -> bool:
+        """Return whether clients with this address may connect."""
+        return not self.refuses_connections_by_address or self.allows_address(client)
+
+    def refuses_all_requests(self, credentials: ClientCredentials) -> bool:
+        """Return whether the connection's address is refused, and is not a trusted proxy's."""
+        client = credentials.client
+        return not (self.allows_address(client) or self._context.forwarding.is_trusted(client))
 
     def review_tunnel(self, tunnel: Tunnel) -> None:
         """Close `tunnel` if the current rules refuse its client.
@@ -223,7 +235,10 @@ class AccessPolicy:
         """
         credentials = tunnel.credentials
         if isinstance(credentials, ClientCredentials) and not (
-            self.admit_connection(credentials) and self.admit_request(credentials, tunnel.cut)
+            self.admit_connection(credentials)
+            and self.admit_request(credentials, tunnel.cut)
+            # An HTTP listener judges addresses by request, and this tunnel may have had none.
+            and (credentials.head or self.allows_address(credentials.client))
         ):
             tunnel.cut()
         elif isinstance(credentials, ClientCredentials) and is_shared_label(
@@ -281,9 +296,11 @@ class AccessPolicy:
         settings = self._context.settings
         if credentials.expects_proxy_header != settings.proxy_protocol:
             return False  # `proxy_protocol` has changed, so the recorded address may be wrong.
-        if not self.allows_address(credentials.client):
+        is_passed_through = credentials.target and not credentials.head
+        is_allowed = self.allows_address if is_passed_through else self.may_connect
+        if not is_allowed(credentials.client):
             return False
-        if self._tls is not None and credentials.target and not credentials.head:
+        if self._tls is not None and is_passed_through:
             # A TLS passthrough client stays only if its server name is still passed through.
             return bool(self._passthrough_target(credentials.target))
         return self._tls is None or self._tls.accepts(

@@ -4,7 +4,8 @@ A new connection or UDP flow passes three checks:
 
 1. `max_connections`. At a full listener, connections wait in the kernel's queue, while a new flow
    evicts the flow that has been idle for longest.
-2. The lists of networks in `from` and `not_from`.
+2. The lists of networks in `from` and `not_from`, except at an HTTP listener, which judges each
+   request instead.
 3. The rate `limit`.
 
 The last two come later than the first, because the client's address may be in a PROXY header.
@@ -60,7 +61,7 @@ class NewClientGate:
         self.access_policy = access_policy
         self._rate_limit = rate_limit
         self._clients_max = self._share_of(max_connections)
-        self.checks_address = access_policy.has_address_rules or rate_limit is not None
+        self.checks_address = access_policy.refuses_connections_by_address or rate_limit is not None
 
     def add_unchecked(self, change: int) -> None:
         """Add `change` to the number of clients that await a recheck of their access."""
@@ -110,7 +111,7 @@ class NewClientGate:
             return None
         address = client.encode()
         rate_limit = self._rate_limit
-        if not self.access_policy.allows_address(address):
+        if not self.access_policy.may_connect(address):
             return Reason.ADDRESS_DENIED
         if rate_limit is not None and not rate_limit.admit(
             key_of_address(address), self._reactor.now

@@ -301,6 +301,7 @@ class Decisions:
         restricts_access: some routes refuse requests, or require a login or a client certificate.
         cookie_names: the names of the load-balancer cookies; see `pack_cookie_names`. At a listener
             with Kubernetes sites, it maps each Host field to these names.
+        has_address_rules: the listener has `from` or `not_from`.
         has_trusted_proxies: the listener has `trusted_proxies`.
     """
 
@@ -313,6 +314,7 @@ class Decisions:
     hosts: dict[bytes, tuple[PathTable, ...]]
     restricts_access: bool
     cookie_names: bytes | _CookieNamesByHost
+    has_address_rules: bool
     has_trusted_proxies: bool
     head_bytes_max: int
 
@@ -323,6 +325,7 @@ class Decisions:
         "cookie_names",
         "counts",
         "facts",
+        "has_address_rules",
         "has_trusted_proxies",
         "head_bytes_max",
         "hosts",
@@ -357,6 +360,7 @@ class Decisions:
         routes = pools.routes
         self.sole_route = routes.sole_route
         self.hosts = routes.hosts
+        self.has_address_rules = routes.address_rules is not None
         self.restricts_access = routes.restricts_access
         self.not_found_route = routes.not_found_route
         self.cookie_names = (

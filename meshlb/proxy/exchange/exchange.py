@@ -205,7 +205,8 @@ class Exchange(ResponseReceiver):
         context.recorder.started_in_python += 1
         self.method = request.method
         self.accepts_chunked = request.minor == 1
-        if request.is_final_recipient:  # `Max-Forwards: 0`, so this proxy has to answer.
+        # With `Max-Forwards: 0`, this proxy has to answer, but it still refuses addresses.
+        if request.is_final_recipient and not state.is_address_refused(request):
             state.route = context.routes.not_found_route  # The route for unmatched requests.
             self.refuse(200)
             return

@@ -350,12 +350,17 @@ class RequestState:
         if routes.certificate_checks is not None and routes.is_misdirected(request, self.peer):
             return routes.refusal_route(421)  # Misdirected Request
         route = routes.sole_route or routes.find(request)
-        if route.is_unconditional:
+        if route.is_unconditional and routes.address_rules is None:
             # It takes every request for its host and path, whoever the client is.
             return route
         # The result also depends on the client's address and scheme.
         client = self.client_of(request)
         return routes.select_route(request, client=client.address, secure=client.secure)
+
+    def is_address_refused(self, request: RequestHead) -> bool:
+        """Return whether the listener's `from` or `not_from` refuses the client of `request`."""
+        rules = self.context.routes.address_rules
+        return rules is not None and not rules.admit(self.client_of(request).address)
 
     def current_route(self, request: RequestHead) -> CurrentRoute[Pool]:
         """Return where the settings now send `request`, and whether that differs from `route`."""

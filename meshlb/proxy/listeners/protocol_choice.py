@@ -268,7 +268,12 @@ class ProtocolChoice:
     ) -> None:
         """Tunnel a client's TLS, without decrypting it, to the pool for its SNI name."""
         name = hello.name or ""
-        if self._is_still_admitted(sock, client, began_at, name):
+        gate = self._context.gate
+        # An HTTP listener has not checked the address yet, because it expected requests.
+        if not gate.access_policy.allows_address(client.encode()):
+            gate.count_refused(client, Reason.ADDRESS_DENIED)
+            self._close(sock)
+        elif self._is_still_admitted(sock, client, began_at, name):
             pool = self._pools.passthrough_target(name) or self._pools.target
             self._start_tunnel(sock, client, address_pair, pool, hello)
 

@@ -3,7 +3,8 @@
 An application with certbot may need its certificate before it is reachable by TLS. So a challenge
 is not redirected, but gets the route to which the redirect would lead. That is an exception to a
 check, and as narrow as its reason: it covers only what a CA sends, and never reaches a pool that
-wants a client certificate. `actions.acme_challenge` answers the node's own challenges.
+wants a client certificate, or whose listener refuses the client's address.
+`actions.acme_challenge` answers the node's own challenges.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -31,6 +32,9 @@ class ListenerRoutes(Protocol):
     def routes_at(self, request: RequestHead) -> Sequence[Route]:
         """Return the routes that may take `request` by its host and path, for whichever client."""
 
+    def is_address_refusal(self, route: Route) -> bool:
+        """Return whether `route` is the one with which the address rules refuse a request."""
+
 
 class HttpsListener(NamedTuple):
     """An HTTP listener that terminates TLS."""
@@ -40,12 +44,15 @@ class HttpsListener(NamedTuple):
     routes: ListenerRoutes
 
     def route_without_certificate(self, request: RequestHead, client: bytes) -> Route | None:
-        """Return the route that a client without a certificate gets; None if it may need one."""
+        """Return the route that a client without a certificate gets.
+
+        Return None if the client may need a certificate, or if the listener refuses its address.
+        """
         check = self.tls.client_check_of(host_of(request.host))
         # `bytes` drops any certificate that the client has shown to another listener.
         route = self.routes.select_route(request, client=bytes(client), secure=True)
         is_closed = check.client_ca and (check.client_verify == "required" or not route.pools)
-        return None if is_closed else route
+        return None if is_closed or self.routes.is_address_refusal(route) else route
 
 
 def redirects_challenge(route: Route, request: RequestHead) -> bool:
@@ -129,7 +136,7 @@ def _is_behind_proxy(listener: ListenerSettings) -> bool:
 def _first_open_route(
     routes: Sequence[Route], listeners: Sequence[HttpsListener], request: RequestHead, client: bytes
 ) -> Route | None:
-    """Return the first of `routes` for whose pools none of `listeners` wants a certificate."""
+    """Return the first of `routes` whose pools none of `listeners` closes to the client."""
     closed_pools = {
         pool.name
         for listener in listeners

@@ -50,6 +50,7 @@ class Route:
         pool_filters: (pool name, filters) pairs. Requests that a split sends to such a pool get
             these in place of `filters`.
         settings: its options; None for a built-in route, which is not configured.
+        is_for_any_address: it also answers clients that the listener's address rules refuse.
         next_at_host_path: the next route with the same host and path, tried if this one is skipped.
         pool: the action's pool, copied here for quick access on each request.
         split: the action's weighted split between several pools, copied likewise.
@@ -70,6 +71,7 @@ class Route:
     pool_filters: tuple[tuple[str, FilterChain], ...] = ()
     action: Action = NOT_FOUND
     settings: RouteSettings | None = field(default=None, compare=False)
+    is_for_any_address: bool = False
     next_at_host_path: "Route | None" = None
     pool: Pool | None = field(init=False)
     split: Split[Pool] | None = field(init=False)

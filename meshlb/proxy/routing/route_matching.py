@@ -20,7 +20,8 @@ restricts access, `closed_paths` therefore judges each of these readings too.
 
 A look-up has two stages. `RouteTable.find` uses only host and path, so its result can be cached.
 That is enough if the route is unconditional, which means that it accepts every request for its host
-and path. Otherwise `RouteTable.select_route` searches again, and checks the conditions.
+and path, and if the listener has no `address_rules`. Otherwise `RouteTable.select_route` searches
+again, and checks the conditions.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -57,6 +58,7 @@ from meshlb.proxy.route_parts.host_path import (
     is_host_pattern,
 )
 from meshlb.proxy.routing.acme_exception import HttpsTargets, redirects_challenge
+from meshlb.proxy.routing.address_rules import AddressRules
 from meshlb.proxy.routing.closed_paths import CLOSING_REASONS, closes_by_conditions, strictest_route
 from meshlb.proxy.routing.named_hosts import NamedHosts
 from meshlb.proxy.routing.regex_budget import RegexBudget, TooCostlyError, regex_work_per_byte
@@ -116,6 +118,8 @@ class RouteTable:
             cached.
         restricts_access: some routes refuse requests, require a login or a certificate, or leave
             some clients without a route. All readings of a path then have to be checked.
+        address_rules: the listener's `from` and `not_from`, which come before all routes; None if
+            it has neither.
         certificate_checks: the client-certificate checks by host; None: all hosts have the same.
         https_targets: the listeners to which redirects to HTTPS may lead; None if the table
             belongs to no listener.
@@ -135,6 +139,7 @@ class RouteTable:
         "_routes",
         "_unknown_clients",
         "_wildcard_hosts",
+        "address_rules",
         "certificate_checks",
         "hosts",
         "https_targets",
@@ -168,6 +173,7 @@ class RouteTable:
         self._routes = routes
         self._named_hosts: NamedHosts | None = None
         """Made at the first use, because only a login service behind a proxy needs it."""
+        self.address_rules: AddressRules | None = None
         self.certificate_checks: ClientChecksByHost | None = None
         self.request_limit: Limit | None = None
         """The rate limit for the requests to a forward proxy."""
@@ -275,12 +281,24 @@ class RouteTable:
     def select_route(self, request: RequestHead, *, client: bytes = b"", secure: bool) -> Route:
         """Return the route that handles `request`: the first match that does not skip it.
 
-        A route is skipped if its conditions fail, or if its redirect would loop.
+        A route is skipped if its conditions fail, or if its redirect would loop. A client that the
+        `address_rules` refuse gets their refusal.
 
         Args:
             client: the client's address.
             secure: the client uses TLS, with this node or with the proxy in front.
         """
+        route = self._select_by_conditions(request, client, secure=secure)
+        rules = self.address_rules
+        if rules is None or route.is_for_any_address or rules.admit(client):
+            return route
+        return rules.refusal
+
+    def is_address_refusal(self, route: Route) -> bool:
+        """Return whether `route` is the one with which the `address_rules` refuse a request."""
+        return self.address_rules is not None and route is self.address_rules.refusal
+
+    def _select_by_conditions(self, request: RequestHead, client: bytes, *, secure: bool) -> Route:
         route = self.sole_route or self.find(request)
         if route.is_unconditional:
             return route
@@ -356,8 +374,8 @@ class RouteTable:
         """
         path = compared_path(request.target.partition(b"?")[0])
         host = host_of(request.host)
-        if selected.id == _REFUSAL_ID:  # This refusal has no position among the routes.
-            return
+        if selected.id == _REFUSAL_ID or self.is_address_refusal(selected):
+            return  # These refusals have no position among the routes.
 
         ordered_routes = [
             *self._ordered_routes,

@@ -58,6 +58,7 @@ from meshlb.proxy.route_parts.host_path import (
 )
 from meshlb.proxy.route_parts.route_source import InternalPoolFactory, RouteSource
 from meshlb.proxy.routing.acme_exception import HttpsListener, HttpsTargets
+from meshlb.proxy.routing.address_rules import REFUSAL_NAME, AddressRules
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions, UnlessConditions
 from meshlb.proxy.routing.route import Route
 from meshlb.proxy.routing.route_matching import HostPathMatcher, PathTable, RouteTable
@@ -162,11 +163,13 @@ class ListenerPools:
             self._configured_routes: list[Route] = old._configured_routes
             self._not_found_route: Route = old._not_found_route
             self._health_check_routes: list[Route] = old._health_check_routes
+            self._address_rules: AddressRules | None = old._address_rules
         else:
             self._make_configured_routes(source, admin or AdminSettings())
         self._make_site_routes(source, before, stale_pools, has_new_checks=has_new_checks)
 
         self.routes = forward_proxy_routes or self._make_route_table(settings, challenges)
+        self.routes.address_rules = self._address_rules
         self.routes.request_limit = _request_limit_of(settings, source.limits)
         self.routes.https_targets = HttpsTargets(settings, https_listeners)
         self.routes.use_pools(self.by_name)
@@ -256,9 +259,11 @@ class ListenerPools:
         self._configured_routes = built_routes
 
         needs_health_check = settings.ingress and settings.pool is None and not settings.scope
-        self._health_check_routes = (
-            [_build_route(_HEALTH_CHECK, next(route_numbers), source)] if needs_health_check else []
-        )
+        self._health_check_routes = []
+        if needs_health_check:
+            health_check = _build_route(_HEALTH_CHECK, next(route_numbers), source)
+            self._health_check_routes.append(replace(health_check, is_for_any_address=True))
+        self._address_rules = _address_rules_of(source)
         # Even the 404 for "no route matches" has the listener's filters, such as its error pages.
         self._not_found_route = Route(filters=filters_of(RouteSettings(), source))
 
@@ -515,6 +520,15 @@ def _build_route(settings: RouteSettings, number: int, source: RouteSource) -> R
     )
 
 
+def _address_rules_of(source: RouteSource) -> AddressRules | None:
+    """Return the rules that judge each request; other protocols check a client when it connects."""
+    listener = source.listener
+    if listener.protocol != "http" or not (listener.from_ or listener.not_from):
+        return None
+    refusal = _build_route(RouteSettings(refuse=listener.refuse_status), 0, source)
+    return AddressRules(listener, replace(refusal, name=REFUSAL_NAME, id=b"address rules\n"))
+
+
 def _misdirected_routes(listener: ListenerSettings) -> list[RouteSettings]:
     """Return routes that answer 421 for the hosts whose TLS should have been passed through.
 
@@ -535,6 +549,7 @@ def _acme_challenge_routes(
             host_path=HostPath(host=in_brackets(name).encode(), path=CHALLENGES_PATH),
             filters=filters,
             action=AcmeChallenge(tuple(responses)),
+            is_for_any_address=True,  # Certificate authorities do not publish their addresses.
         )
         for name, responses in challenges.items()
     ]

@@ -158,8 +158,12 @@ def decide_access(
     for candidate in plane.stream_listeners:
         if candidate.name == listener_name:
             access_policy = candidate.access_policy
+            # The old process would judge the next request of an idle client by its old rules.
+            is_idle_and_refused = not credentials.head and access_policy.refuses_all_requests(
+                credentials
+            )
             decisions = (
-                access_policy.admit_connection(credentials),
+                access_policy.admit_connection(credentials) and not is_idle_and_refused,
                 access_policy.admit_request(credentials, revoke),
             )
             return *decisions, access_policy.pools_for(credentials)

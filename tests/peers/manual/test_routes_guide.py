@@ -3,6 +3,8 @@
 import re
 import shlex
 from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 import httpx
 import pytest
@@ -32,15 +34,16 @@ server {{
 """
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    folder = tmp_path_factory.mktemp("routes")
+@contextmanager
+def node_with(listener_lines: str, folder: Path) -> Iterator[Node]:
+    """Run the examples that are whole tables, with `listener_lines` under `[[listener]]`."""
     ports = {address: free_port() for address in POOLS}
     servers = "".join(SERVER.format(address=at, port=ports[at], pool=POOLS[at]) for at in POOLS)
     nginx = backends.nginx_with(servers, "nginx", folder, ports["10.0.3.1"])
     places = {f"{address}:9001": f"127.0.0.1:{port}" for address, port in ports.items()}
-    text = put("\n".join(re.findall(r"(?s)```toml\n(.*?)```", TEXT)), places)
-    tables = Tables(put(text, {"10.0.0.0/8": OFFICE, "198.51.100.9": BLOCKED}))
+    text = put("\n".join(re.findall(r"(?s)```toml\n(\[.*?)```", TEXT)), places)
+    text = put(text, {"[[listener]]\n": f"[[listener]]\n{listener_lines}\n"})
+    tables = Tables(text.replace("10.0.0.0/8", OFFICE).replace("198.51.100.9", BLOCKED))
     mesh = tables.alone(folder)
     try:
         backends.start([nginx])
@@ -50,6 +53,13 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     finally:
         mesh.nodes[0].kill()
         nginx.kill()
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    blocking = code("Block an IP address", "toml", PAGE)
+    with node_with(blocking, tmp_path_factory.mktemp("routes")) as node:
+        yield node
 
 
 def client_of(node: Node, source: str = "127.0.0.1") -> httpx.Client:
@@ -95,11 +105,25 @@ def test_the_named_network_reaches_the_restricted_path(node: Node) -> None:
         assert office.get("/admin").text == "`shop` gets `/admin`"
 
 
-def test_a_blocked_address_reaches_only_the_routes_with_a_host(node: Node) -> None:
+def test_a_blocked_address_reaches_no_route(node: Node) -> None:
     with client_of(node, BLOCKED) as blocked:
         for path in ("/", "/api/users", "/item/7"):
             assert blocked.get(path).status_code == 403, path
-        assert blocked.get("/", headers={"Host": "blog.example"}).text == "`blog` gets `/`"
+        assert blocked.get("/", headers={"Host": "blog.example"}).status_code == 403
+
+
+def test_only_staff_get_past_the_maintenance_page(tmp_path: Path) -> None:
+    page = tmp_path / "closed.html"
+    page.write_text("Back at noon.")
+    lines = put(code("Error and maintenance pages", "toml", PAGE), {"closed.html": str(page)})
+    with node_with(lines, tmp_path) as node, client_of(node) as visitor:
+        for host in ("shop.example", "blog.example"):
+            response = visitor.get("/", headers={"Host": host})
+            assert (response.status_code, response.text) == (503, "Back at noon.")
+        with client_of(node, OFFICE) as office:
+            assert office.get("/").text == "`shop` gets `/`"
+        explained = meshlb(node, "explain", "--url", "http://blog.example/", "--from", BLOCKED)
+        assert "refused, because of `from` or `not_from`" in explained.stdout
 
 
 def test_the_node_answers_for_a_closed_path(client: httpx.Client) -> None:

@@ -101,13 +101,13 @@ def access_log(cell: Cell) -> Story:
 def addresses(cell: Cell) -> Story:
     outsider, banned = "127.2.0.1", new_address()
     cell.go_direct()
-    cell.guards = {"from": ["127.0.0.0/15"], "not_from": [banned]}
+    cell.options |= {"from": ["127.0.0.0/15"], "not_from": [banned]}
     for _ in ("before", "after"):
         yield
         cell.visit()
         assert cell.is_refused(outsider), "a client outside of `from` was served"
         assert cell.is_refused(banned), "a client in `not_from` was served"
-    reason = "no_route" if cell.kind.protocol == "http" else "address_denied"
+    reason = "denied" if cell.kind in (Http, WebSocket) else "address_denied"
     wait_until(lambda: cell.outcomes(reason=reason) >= 2, f"refusals are counted as {reason}")
 
 

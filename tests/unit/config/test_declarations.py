@@ -71,7 +71,7 @@ def test_a_route_that_needs_python_does_not_slow_down_its_listener():
 @pytest.mark.parametrize(
     ("protocol", "option", "value", "is_refused"),
     [
-        ("http", "not_from", [], True),
+        ("http", "allow", [], True),
         ("udp", "proxy_protocol", True, True),
         ("udp", "proxy_protocol", False, False),
         ("tcp", "routes", [], False),

@@ -90,9 +90,29 @@ meets_route_conditions(PathSearch *search, PyObject *route)
     return result;
 }
 
+/* Lets Python route the request. Returns the route's plan, or NULL with an exception set. */
+static PyObject *
+ask_for_plan(FastPath *self, Facts *facts)
+{
+    PyObject *route = get_decision(self, facts, CHOOSE_ROUTE_OBJECT);
+    PyObject *plan = route == NULL ? NULL : use_route(facts, route);
+    Py_XDECREF(route);
+    return plan;
+}
+
 PyObject *
 find_plan(FastPath *self, Facts *facts, Span authority)
 {
+    if (decisions_of(facts)->has_address_rules) {
+        PyObject *decision = get_decision(self, facts, IS_ADDRESS_ADMITTED_OBJECT);
+        if (decision == NULL)
+            return NULL;
+        int is_admitted = decision == Py_True;
+        Py_DECREF(decision);
+        if (!is_admitted) /* A few built-in routes answer even a refused client. */
+            return ask_for_plan(self, facts);
+    }
+
     const Decisions *decisions = decisions_of(facts);
     if (decisions->sole_route != Py_None) /* One route takes all requests of this listener. */
         return use_route(facts, decisions->sole_route);
@@ -125,10 +145,7 @@ find_plan(FastPath *self, Facts *facts, Span authority)
     }
 
     /* The host is not cached, the request is odd, or the search is too costly: Python routes. */
-    PyObject *route = PyErr_Occurred() ? NULL : get_decision(self, facts, CHOOSE_ROUTE_OBJECT);
-    PyObject *plan = route == NULL ? NULL : use_route(facts, route);
-    Py_XDECREF(route);
-    return plan;
+    return PyErr_Occurred() ? NULL : ask_for_plan(self, facts);
 }
 
 /* The session ---------------------------------------------------------------------------------- */

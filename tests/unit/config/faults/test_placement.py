@@ -87,11 +87,8 @@ def test_no_word_is_hidden_by_an_earlier_row(translation: Translation) -> None:
         (POOL + "sticky = true", 'write `sticky = [{ by = "cookie" }]` under [pool.shop]'),
         (LISTENER + "tls = true", 'write `tls = { cert = "site.pem", key = "site.key" }`'),
         ('[backend.app]\nbalance = "source"', 'write `sticky = [{ by = "source-ip" }]`'),
-        (LISTENER + 'allow = ["10.0.0.0/8"]', "as `not_from` in a first route with `refuse = 403`"),
-        (LISTENER + 'from = ["10.0.0.0/8"]', "as `not_from` in a first route with `refuse = 403`"),
-        (LISTENER + 'not_from = ["10.0.0.0/8"]', "as `from` in a first route with `refuse = 403`"),
+        (LISTENER + 'allow = ["10.0.0.0/8"]', "to admit only some networks, use `from`"),
         (LISTENER + 'users_file = "users"', "set it in each route that needs a login"),
-        (LISTENER + 'from = ["::1"]', 'from: only for `protocol = "tcp"` or "udp" or "forward"; '),
         (LISTENER + 'allow = ["a.example:443"]', 'allow: only for `protocol = "forward"`; '),
         (POOL + "connect_timeout = 5000", 'add the unit: "5000ms" for milliseconds'),
         (POOL + "response_timeout = 3000", '"3000ms" for milliseconds as in HAProxy, or "3000s"'),
@@ -114,8 +111,11 @@ def test_no_word_is_hidden_by_an_earlier_row(translation: Translation) -> None:
         (BACKEND + 'key = "site.key"', "for HTTPS to clients, write `tls = { cert"),
         (ROUTE + 'source = ["10.0.0.0/8"]', "`from` is only a condition, so other clients go to"),
         (LISTENER + '[whitelist]\nsrc = ["::1"]\ndeny = "all"', "to admit only some networks"),
-        (LISTENER + 'access = [{ from = ["::1"], deny = ["*:*"] }]', "swap `from` and `not_from`"),
-        (LISTENER + 'access = { deny = ["::1"] }', "swap `from` and `not_from`"),
+        (
+            LISTENER + 'access = [{ from = ["::1"], deny = ["*:*"] }]',
+            "to refuse some networks, use `not_from`",
+        ),
+        (LISTENER + 'access = { deny = ["::1"] }', "to refuse some networks, use `not_from`"),
         ('[admin]\nfrom = ["::1"]', "the port of [admin], use `bind`, `token_file` or a firewall"),
         ('[admin]\nallow = ["::1"]', "to restrict the port of [admin]"),
         ('[admin]\nauth = { users_file = "users" }', "to restrict the port of [admin]"),
@@ -128,7 +128,7 @@ def test_no_word_is_hidden_by_an_earlier_row(translation: Translation) -> None:
             '[redis]\nusers_file = "users"',
             "[redis], use `bind`, `from`, `not_from`, `password_file`",
         ),
-        (POOL + 'src = ["10.0.0.0/8"]', "to admit only some networks, write `not_from"),
+        (POOL + 'src = ["10.0.0.0/8"]', "to admit only some networks, write `from"),
         (POOL + 'balance = "source"', 'write `sticky = [{ by = "source-ip" }]`'),
         ('[listen.web]\nbalance = "source"', 'balance: write `sticky = [{ by = "source-ip" }]`'),
         ("[node]\nname = 5000", 'write name = "5000", in quotes'),
@@ -143,7 +143,7 @@ def test_advice_keeps_what_the_line_asked_for(text: str, advice: str) -> None:
 @pytest.mark.parametrize("line", ['allow = ["10.0.0.0/8"]', 'deny = ["10.0.0.0/8"]'])
 def test_a_refusal_is_to_be_repeated_with_each_key_that_ranks_a_route(line: str) -> None:
     advice = "with the same `host`, `host_regex`, `path`, `exact` and `path_regex`"
-    assert any(advice in fault for fault in faults_of(LISTENER + line))
+    assert any(advice in fault for fault in faults_of(ROUTE + line))
 
 
 @pytest.mark.parametrize("word", ["from", "not_from", "src", "source", "sourceRange", "acl"])
@@ -152,14 +152,14 @@ def test_the_networks_in_a_deny_list_get_no_advice_that_admits_them(rule: str, w
     networks = f'{{ {word} = ["192.0.2.0/24"] }}'
     faults = faults_of(f'{LISTENER}protocol = "tcp"\n{rule.format(networks)}')
     assert [fault for fault in faults if f".{word}: " in fault] == []
-    advice = "for TCP or UDP, list the refused networks as `not_from` under [[listener]]"
+    advice = 'to refuse some networks, write `not_from = ["192.0.2.0/24"]` under [[listener]]'
     assert any(advice in fault for fault in faults), faults
 
 
 def test_the_networks_in_an_allow_list_are_not_made_a_mere_condition() -> None:
     faults = faults_of(LISTENER + 'whitelist = { src = ["10.0.0.0/8"] }')
     (fault,) = (each for each in faults if "whitelist" in each)
-    assert "to admit only some networks, write `not_from" in fault
+    assert "to admit only some networks, write `from" in fault
 
 
 @pytest.mark.parametrize("word", ["src", "source"])

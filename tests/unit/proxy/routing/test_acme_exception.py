@@ -168,6 +168,18 @@ LAYOUTS = {
         ],
         REDIRECTED,
     ),
+    "an allow-list at the TLS listener": (
+        [plain('pool = "app"'), https("0.0.0.0:443", "app", more='from = ["10.0.0.0/8"]')],
+        REDIRECTED,
+    ),
+    "a deny-list at the TLS listener, for somebody else": (
+        [plain(), https("0.0.0.0:443", "app", more='not_from = ["10.0.0.0/8"]')],
+        "app",
+    ),
+    "an allow-list at the redirecting listener": (
+        [plain('from = ["10.0.0.0/8"]'), https("0.0.0.0:443", "app")],
+        "refuses with 403",
+    ),
     "TLS that ends in front, and a port for agents": (
         [plain(BEHIND_PROXY), https("0.0.0.0:9443", "app", REQUIRED)],
         "app",

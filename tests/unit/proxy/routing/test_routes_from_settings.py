@@ -106,6 +106,19 @@ def test_an_acme_challenge_is_answered_regardless_of_other_routes(target, host, 
     ) == proof
 
 
+def test_address_rules_let_only_the_nodes_own_challenges_through():
+    answer = ChallengeResponse("print", sha256(b"ours.print").digest())
+    routes = routes_of('from = ["10.0.0.0/8"]\npool = "app"', {"shop.example": [answer]})
+    ours, other = (
+        routes.select_route(
+            ask(f"/.well-known/acme-challenge/{token}"), client=b"192.0.2.1", secure=False
+        )
+        for token in ("ours", "other")
+    )
+    assert isinstance(ours.action, AcmeChallenge)
+    assert other.action.explain() == "refuses with 403"
+
+
 APPLICATION = """
 routes = [
     { host = "mail.example", scheme = "http", redirect = "https://{host}" },
