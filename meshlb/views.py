@@ -481,6 +481,10 @@ class FindingGroupView(FindingView):
     findings: tuple[FindingView, ...]
 
 
+MOVES_SUBJECT = "session"
+"""The `subject` of the events that sum up moves of sessions."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventView(KeepsJson):
     """A recent event: a sentence for people, and the text and the fields that it has in the log."""
@@ -489,13 +493,38 @@ class EventView(KeepsJson):
     level: str
     """`info`, `warning` or `error`."""
     subject: str
-    """`member`, `backend`, `configuration`, `upgrade`, `operator`, `order`, `finding`,
+    """`member`, `backend`, `session`, `configuration`, `upgrade`, `operator`, `order`, `finding`,
     `certificate` or `node`."""
     text: str
     """A sentence for people. Programs use `event` and `fields`."""
     event: str
     fields: Mapping[str, Any]
     """The fields of the log line, with long values shortened."""
+    nodes: tuple[str, ...] = ()
+    """The nodes that have seen the event, or have made the moves."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventGapView:
+    """Something that a list of events lacks, or may lack."""
+
+    node: str
+    text: str
+    is_loss: bool
+    """Whether the list is incomplete because of it. If not, it is only a caution, such as that the
+    node has left for good."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventsView(KeepsJson):
+    """A list of events, oldest first, and what it lacks."""
+
+    events: tuple[EventView, ...]
+    nodes: tuple[str, ...] = ()
+    """The nodes whose events were searched."""
+    has_earlier: bool = False
+    """Whether earlier events were left out, because there are too many."""
+    gaps: tuple[EventGapView, ...] = ()
 
 
 # A split divides a route's new sessions between several pools by weight, as for a canary.

@@ -28,7 +28,7 @@ SECTIONS: Final = {
     ),
     "Inspect": (
         ("inspect.read_commands", ("status", "members", "pools", "pins", "explain", "heals")),
-        ("inspect.health", ("events",)),
+        ("inspect.events", ("events",)),
         ("inspect.top", ("top",)),
     ),
     "Steer traffic": (
@@ -75,7 +75,7 @@ SUMMARIES: Final = {
     "pins": "List the live pins of this node, with hashed keys.",
     "explain": "Explain how the session KEY, or a URL, is routed.",
     "heals": "List healed partitions, and the pins that moved.",
-    "events": "List what has happened lately, as this node saw it.",
+    "events": "List what has happened lately, or between two times.",
     "top": "Show a live view of the node, until `q` or Ctrl-C.",
     "drain": "Send no new sessions to each BACKEND, on all nodes.",
     "ready": "Put each BACKEND back into service, on all nodes.",

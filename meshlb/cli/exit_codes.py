@@ -28,7 +28,7 @@ MEANINGS: Final = (
     ),
     ("2", "The command line or the configuration is wrong."),
     ("3", "A wait has timed out."),
-    ("4", "A node lacks a change or was silent in a wait, or a copy has left something out."),
+    ("4", "A node lacks a change or was silent in a wait, or a copy or a list is incomplete."),
     (str(INTERRUPTED_EXIT_CODE), "Ctrl-C has ended the command."),
 )
 """The exit codes, for `meshlb --help`. A command's own help may add further meanings."""
@@ -57,7 +57,7 @@ class ConnectionLostError(NodeUnreachableError):
 
 
 class IncompleteChangeError(click.ClickException):
-    """A live node has not applied a change yet, or a copy has left keys out; exit code 4."""
+    """A live node has not applied a change yet, or a copy or a list is incomplete; exit code 4."""
 
     exit_code = 4
 

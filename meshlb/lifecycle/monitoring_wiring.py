@@ -81,6 +81,7 @@ def build_monitor(
         cluster_traffic=ClusterTraffic(mesh, traffic.periods),
         member_details=MemberDetails(mesh, local_report, cluster_findings.current),
         rooms=RoomSurvey(mesh, serving.rooms.connections_of),
+        event_survey=node.event_survey,
         sessions=sources.sessions,
         rule_checks=sources.rule_checks,
         pools=PoolViews(

@@ -51,14 +51,16 @@ from meshlb.core.consensus.value import NO_VOTERS
 from meshlb.core.fitness.checks import Duty
 from meshlb.errors import ConfigError, UpgradeError
 from meshlb.logs.recent_events import recent
+from meshlb.logs.recent_moves import recent_moves
 from meshlb.model import Address, BackendName, BackendState, HashKey, MemberState, PoolName
+from meshlb.monitoring.event_survey import EventSurvey
 from meshlb.monitoring.facts.client_outcomes import (
     BuiltinServices,
     missing_port_outcomes,
     pack_port_outcomes,
 )
 from meshlb.monitoring.findings.cluster_findings import ClusterFindings
-from meshlb.monitoring.history_files import keep_saving_events, restore_events
+from meshlb.monitoring.history_files import keep_saving_events, restore_events, restore_moves
 from meshlb.monitoring.state import MonitoringState
 from meshlb.native import is_compiled
 from meshlb.net.containment import Contained, call_each, keep_running, run_once
@@ -328,6 +330,9 @@ class Node:
         cookie_secrets, key_secret = self._secrets()
         self.serving.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         self.mesh.pins.on_moved = self.serving.plane.count_move
+        # This reports those moves and all other events. It cannot wait for the monitoring, which a
+        # witness loads only when it needs it.
+        self.event_survey = EventSurvey(self.mesh)
         # If two nodes may pin a key independently, both choose by hash, so that they choose alike.
         self.mesh.pins.choose_by_hash = self.serving.plane.choose_by_hash
         self.serving.rooms.watch_store(self.store)
@@ -709,10 +714,14 @@ class Node:
             The new process, in which case serving is paused; None if the node has left.
         """
         parts = self.parts
-        # In an upgrade, the old process hands the recent events over instead.
-        if self._is_first_in_process and parts.handoff is None:
+        if self._is_first_in_process:
             with Contained("recent events"):
-                restore_events(parts.directory.path)
+                # In an upgrade, the old process hands the recent events over instead.
+                if parts.handoff is None:
+                    restore_events(parts.directory.path)
+                restore_moves(
+                    parts.directory.path, parts.state.moves, is_upgrade=parts.handoff is not None
+                )
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_running, "signals", self._handle_signals, nursery)
@@ -763,7 +772,7 @@ class Node:
         keep("certificates", watch_dates, lambda: self.reloader.certificate_dates)
         keep("certificates", self.certificate_watch.run)
         if cluster is not None:
-            for part in (self.releases, self.zones, self.wall_clocks):
+            for part in (self.releases, self.zones, self.wall_clocks, self.event_survey):
                 keep("messages between members", part.run)
             keep("floating addresses", self.addresses.run)
         else:
@@ -1059,7 +1068,9 @@ class Node:
         )
         with Contained("monitoring"):
             outcomes, findings = pack_port_outcomes(self.ports), self.parts.monitoring.pack()
-            state = state._replace(port_outcomes=outcomes, events=recent.all(), **findings)
+            state = state._replace(
+                port_outcomes=outcomes, events=recent.all(), moves=recent_moves.pack(), **findings
+            )
         return state
 
     async def _reload(self) -> None:

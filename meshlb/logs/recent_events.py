@@ -60,6 +60,8 @@ class LoggedEvent(NamedTuple):
     level: str
     event: str
     fields: dict[str, Any]
+    forgotten_at: float = 0.0
+    """The time of the preceding event with this message, if that has been forgotten; else 0."""
 
 
 class RecentEvents:
@@ -87,7 +89,9 @@ class RecentEvents:
             if sum(map(len, kinds)) > EVENTS_MAX:
                 most_frequent = max(kinds, key=len)
                 oldest = most_frequent.popleft()
-                if not most_frequent:
+                if most_frequent:
+                    most_frequent[0] = most_frequent[0]._replace(forgotten_at=oldest.at)
+                else:
                     del self._by_message[oldest.event]
 
     def all(self) -> list[LoggedEvent]:

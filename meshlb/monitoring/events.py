@@ -2,17 +2,29 @@
 
 `meshlb.logs.recent_events` keeps the log entries. The entry "backend is up" becomes the sentence
 "Backend web1 of pool app is up", with the subject (category) "backend". An event that is not in
-`WORDINGS` is shown with its logged text and fields.
+`WORDINGS` is shown with its logged text and fields. The sums of `meshlb.logs.recent_moves` become
+events too, such as "412 sessions left s1, which was down".
 """
 
 import contextlib
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from meshlb.logs.recent_events import LoggedEvent
-from meshlb.views import EventView, iso_time
+from meshlb.logs.recent_events import EVENTS_MAX, LoggedEvent, RecentEvents, recent
+from meshlb.logs.recent_moves import (
+    REBALANCED,
+    SPLIT,
+    MoveSum,
+    RecentMoves,
+    by_incident,
+    recent_moves,
+)
+from meshlb.text.terminal import legible
+from meshlb.upstream.session_meter import MoveReason
+from meshlb.views import MOVES_SUBJECT, EventView, iso_time, utc_time
 
 REPLAY_AFTER_S: Final = 2.0
 """An override that is logged this long after it was set is a replay, as after a restart.
@@ -34,7 +46,7 @@ class EventWording(NamedTuple):
     """A template with field names in braces, or a function that picks one from the fields."""
 
 
-# Each of these functions returns a template, whose braces `_event_view` fills in with the event's
+# Each of these functions returns a template, whose braces `_worded` fills in with the event's
 # fields.
 def _member_changed(fields: Mapping[str, Any]) -> str:
     match fields["state"], fields["previous"]:
@@ -203,13 +215,153 @@ SUBJECT_BY_KEYWORD: Final = {
 }
 """The subject of an event that is not in `WORDINGS`, by the first of these words in its message."""
 
+MOVES_EVENT: Final = "sessions moved"
+"""The `event` of a sum of moves. Unlike all other events, it is not in the log."""
 
-def event_views(events: Iterable[LoggedEvent], match: str, limit: int) -> list[EventView]:
-    """Return the latest `limit` events whose subject or sentence contains `match`, oldest first."""
+MOVE_CLAUSES: Final[Mapping[str, str]] = {
+    MoveReason.DOWN: "which was down",
+    MoveReason.UNREACHABLE: "which could not be reached",
+    MoveReason.MAINTENANCE: "which was in maintenance",
+    MoveReason.DRAINING: "which was draining",
+    MoveReason.REMOVED: "which had been removed",
+    REBALANCED: "because an operator rebalanced the pool",
+    SPLIT: "because an operator moved them to another pool of the split",
+}
+"""The end of the sentence about a sum of moves, by their reason."""
+
+
+class EventFilter(NamedTuple):
+    """Which events are wanted. Members send it to each other, as they do the next two types."""
+
+    match: str = ""
+    """A text in lower case that the subject or the sentence has to contain."""
+    limit: int = EVENTS_MAX
+    """How many of the latest events are wanted."""
+    since: float | None = None
+    until: float | None = None
+    """The ends of the period by the wall clock, which both belong to it; None for no end."""
+    subject: str = ""
+    """The only subject that is wanted; empty for all."""
+
+    def overlaps(self, first_at: float, last_at: float) -> bool:
+        """Return whether any moment from `first_at` to `last_at` is in the period."""
+        return (self.since is None or self.since <= last_at) and (
+            self.until is None or first_at <= self.until
+        )
+
+
+class WordedEvent(NamedTuple):
+    """An event with its subject and its sentence; see `EventView`."""
+
+    at: float
+    level: str
+    subject: str
+    text: str
+    event: str
+    fields: dict[str, Any]
+
+    def view(self, nodes: tuple[str, ...] = ()) -> EventView:
+        """Return the event as the admin API shows it."""
+        return EventView(
+            at=iso_time(self.at),
+            level=self.level,
+            subject=self.subject,
+            text=self.text,
+            event=self.event,
+            fields=self.fields,
+            nodes=nodes,
+        )
+
+
+class EventReport(NamedTuple):
+    """The events of one node that an `EventFilter` selects; times are of that node's wall clock."""
+
+    events: tuple[WordedEvent, ...]
+    moves: tuple[MoveSum, ...]
+    """The sums of moves, which get their sentences once those of all nodes are added up."""
+    has_earlier: bool
+    """Whether earlier events or sums were left out, because there are too many."""
+    made_at: float
+    oldest_at: float
+    """The time of the oldest event that the node has, selected or not."""
+    forgotten_until: float
+    """The time of the latest event that the node has forgotten; 0 if none."""
+    moves_incomplete_until: float
+    """The time up to which the node may lack moves; 0 if it lacks none."""
+
+
+def own_report(
+    wanted: EventFilter, events: RecentEvents = recent, moves: RecentMoves = recent_moves
+) -> EventReport:
+    """Return this node's latest events and sums of moves that are `wanted`, oldest first."""
+    now = time.time()
+    logged = events.all()
+    # One more than the limit shows whether there are earlier ones.
+    one_more = wanted._replace(limit=wanted.limit + 1)
+    wants_events = wanted.subject != MOVES_SUBJECT
+    wants_moves = wanted.subject in ("", MOVES_SUBJECT)
+    worded = worded_events(logged, one_more) if wants_events else []
+    sums = _wanted_moves(moves.all(), wanted) if wants_moves else []
+    forgotten_times = (entry.forgotten_at for entry in logged if entry.forgotten_at <= now)
+    return EventReport(
+        events=tuple(worded[-wanted.limit :]),
+        moves=tuple(sums[-wanted.limit :]),
+        has_earlier=max(len(worded), len(sums)) > wanted.limit,
+        made_at=now,
+        oldest_at=logged[0].at if logged else now,
+        forgotten_until=max(forgotten_times, default=0.0) if wants_events else 0.0,
+        moves_incomplete_until=moves.incomplete_until if wants_moves else 0.0,
+    )
+
+
+def worded_events(events: Iterable[LoggedEvent], wanted: EventFilter) -> list[WordedEvent]:
+    """Return the latest of the `events` that are `wanted`, oldest first."""
     chronological = sorted(_without_replays(_without_rejoining(events)), key=lambda event: event.at)
-    views = map(_event_view, reversed(chronological))
-    matching = (view for view in views if match in f"{view.subject}\n{view.text}".lower())
-    return list(islice(matching, limit))[::-1]
+    in_period = (entry for entry in reversed(chronological) if wanted.overlaps(entry.at, entry.at))
+    matching = (
+        event
+        for event in map(_worded, in_period)
+        if wanted.subject in ("", event.subject)
+        and wanted.match in f"{event.subject}\n{event.text}".lower()
+    )
+    return list(islice(matching, wanted.limit))[::-1]
+
+
+def _wanted_moves(sums: Iterable[MoveSum], wanted: EventFilter) -> list[MoveSum]:
+    """Return the sums by incident, of the minutes in the period, whose sentences match."""
+    in_period = (moves for moves in sums if wanted.overlaps(moves.first_at, moves.last_at))
+    # The number and the times are not searched: they differ by node, and all nodes have to agree.
+    return [
+        moves
+        for moves in by_incident(in_period)
+        if wanted.match in f"{MOVES_EVENT}\nsessions {_move_phrase(moves)})".lower()
+    ]
+
+
+def _move_phrase(moves: MoveSum) -> str:
+    # A later release may know other reasons.
+    clause = MOVE_CLAUSES.get(moves.reason, f"for the reason {moves.reason}")
+    return legible(f"left {moves.backend}, {clause} (pool {moves.pool}")
+
+
+def move_event(moves: MoveSum) -> WordedEvent:
+    """Return a sum of moves as an event, at the time of its first move."""
+    first = utc_time(moves.first_at)
+    last = utc_time(moves.last_at)
+    text = f"{moves.sessions:,} session{'' if moves.sessions == 1 else 's'} {_move_phrase(moves)}"
+    if last.date() != first.date():
+        text += f"; the last at {last:%Y-%m-%d %H:%M:%S} UTC"
+    elif moves.last_at - moves.first_at >= 1:
+        text += f"; the last at {last:%H:%M:%S} UTC"
+    fields = {
+        "pool": moves.pool,
+        "backend": moves.backend,
+        "reason": moves.reason,
+        "sessions": moves.sessions,
+        "last_at": iso_time(moves.last_at),
+    }
+    level = "warning" if moves.reason in (MoveReason.DOWN, MoveReason.UNREACHABLE) else "info"
+    return WordedEvent(moves.first_at, level, MOVES_SUBJECT, f"{text})", MOVES_EVENT, fields)
 
 
 def _without_rejoining(events: Iterable[LoggedEvent]) -> Iterator[LoggedEvent]:
@@ -247,7 +399,7 @@ def _without_replays(events: Iterable[LoggedEvent]) -> Iterator[LoggedEvent]:
         seen.add(override)
 
 
-def _event_view(entry: LoggedEvent) -> EventView:
+def _worded(entry: LoggedEvent) -> WordedEvent:
     field_texts = {name: _format_field(value) for name, value in entry.fields.items()}
 
     # Begin with the generic form, which is the log message followed by its fields.
@@ -263,14 +415,7 @@ def _event_view(entry: LoggedEvent) -> EventView:
         with contextlib.suppress(KeyError):
             template = sentence(entry.fields) if callable(sentence) else sentence
             text = template.format_map(field_texts)
-    return EventView(
-        at=iso_time(entry.at),
-        level=entry.level,
-        subject=subject,
-        text=text,
-        event=entry.event,
-        fields=entry.fields,
-    )
+    return WordedEvent(entry.at, entry.level, subject, text, entry.event, entry.fields)
 
 
 def _format_field(value: object) -> str:

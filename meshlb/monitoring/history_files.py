@@ -5,8 +5,9 @@ A damaged or unwritable file does not stop the node, which continues without tha
 
 import contextlib
 import json
+import time
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -15,11 +16,14 @@ import structlog
 import trio
 
 from meshlb.errors import StoreError
-from meshlb.logs.recent_events import recent
+from meshlb.logs.recent_events import RecentEvents, recent
+from meshlb.logs.recent_moves import RecentMoves, recent_moves
 from meshlb.net import alarms
 from meshlb.store.files import read_private, write_private
 
 EVENTS_FILE: Final = "events"
+MOVES_FILE: Final = "moves"
+"""The name of the file with the sums of moved sessions."""
 WEBHOOK_FILE: Final = "webhook"
 """The name of the history file of the webhook, which posts problems to operators."""
 
@@ -27,10 +31,14 @@ SAVE_EVERY_S: Final = 1.0
 """How often new events are saved; a killed node loses the unsaved ones."""
 
 BYTES_PER_S_MAX: Final = 4_096
-"""The long-term write rate for events, so that a flapping backend cannot wear out flash storage."""
+"""The long-term write rate for each file, so that a flapping backend cannot wear out flash storage.
+"""
 
 BURST_BYTES: Final = 1 << 20
 """How much may be written before that limit applies."""
+
+RETRY_S: Final = 10.0
+"""The pause after a file could not be written, as on a full disk."""
 
 log = structlog.get_logger()
 
@@ -51,9 +59,13 @@ class HistoryFile:
             log.warning("cannot read a history file", file=str(self._path), reason=str(error))
             return []
 
+    def has(self, rows: Sequence[object]) -> bool:
+        """Return whether `rows` are what was last written."""
+        return rows == self._saved_rows
+
     async def save(self, rows: Sequence[object]) -> int:
         """Write `rows` in a thread if they have changed, and return the bytes written."""
-        if rows != self._saved_rows:
+        if not self.has(rows):
             with contextlib.suppress(RuntimeError):  # No thread can be started right now.
                 return await trio.to_thread.run_sync(partial(self.write, rows, is_durable=True))
         return 0
@@ -78,22 +90,88 @@ def restore_events(data_dir: Path) -> None:
         recent.inherit(HistoryFile(data_dir / EVENTS_FILE).load())
 
 
-async def keep_saving_events(data_dir: Path) -> None:
-    """Save the recent events when there are new ones, and when cancelled."""
-    file = HistoryFile(data_dir / EVENTS_FILE)
-    added_at_last_save = 0  # The value of `recent.added_count` at the last save.
-    allowed_bytes = float(BURST_BYTES)  # A token bucket, which each poll of `may_save` refills.
+def restore_moves(
+    data_dir: Path,
+    handed_over: Sequence[Any],
+    *,
+    is_upgrade: bool,
+    events: RecentEvents = recent,
+    moves: RecentMoves = recent_moves,
+) -> None:
+    """Take over the sums of moves from the previous process, once its events are restored."""
+    try:
+        moves.inherit(handed_over or HistoryFile(data_dir / MOVES_FILE).load())
+    except (TypeError, ValueError):
+        # The file is missing or damaged. Releases up to 0.9.1 keep events, but count no moves.
+        lacks_moves = any(entry.event == "node started" for entry in events.all())
+    else:
+        lacks_moves = False
+    # After a downgrade to such a release, the file lacks the moves since then.
+    if lacks_moves or (is_upgrade and not handed_over):
+        moves.incomplete_until = time.time()
 
-    def may_save() -> bool:
-        nonlocal allowed_bytes
-        allowed_bytes = min(BURST_BYTES, allowed_bytes + BYTES_PER_S_MAX * SAVE_EVERY_S)
-        return recent.added_count != added_at_last_save and allowed_bytes > 0
+
+class _SavedList:
+    """Saves a list in memory to its file, within the limit on the write rate."""
+
+    def __init__(
+        self, path: Path, source: RecentEvents | RecentMoves, rows: Callable[[], Sequence[object]]
+    ) -> None:
+        self._file = HistoryFile(path)
+        self._source = source
+        self._rows = rows
+        self._saved_count: int | None = None
+        """The value of the source's `added_count` at the last save; None before the first."""
+        self._allowed_bytes = float(BURST_BYTES)
+        """A token bucket, which `refill` fills."""
+
+    def refill(self) -> None:
+        """Allow the bytes of another `SAVE_EVERY_S`."""
+        self._allowed_bytes = min(BURST_BYTES, self._allowed_bytes + BYTES_PER_S_MAX * SAVE_EVERY_S)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the list has changed, and may be written now."""
+        return self._source.added_count != self._saved_count and self._allowed_bytes > 0
+
+    async def save(self) -> None:
+        """Write the list in a thread; if that fails, it is due again after `RETRY_S`."""
+        added_count = self._source.added_count
+        rows = self._rows()
+        self._allowed_bytes -= await self._file.save(rows)
+        if self._file.has(rows):
+            self._saved_count = added_count
+        else:
+            self._allowed_bytes = -BYTES_PER_S_MAX * RETRY_S
+
+    def save_at_end(self) -> None:
+        """Write the list at once, whatever the limit."""
+        if not self._file.has(rows := self._rows()):
+            self._file.write(rows)
+
+
+async def keep_saving_events(
+    data_dir: Path, events: RecentEvents = recent, moves: RecentMoves = recent_moves
+) -> None:
+    """Save the recent events and moves when there are new ones, and when cancelled."""
+    # The moves come first: events without that file look like those of releases up to 0.9.1.
+    lists = (
+        _SavedList(data_dir / MOVES_FILE, moves, moves.pack),
+        _SavedList(data_dir / EVENTS_FILE, events, events.all),
+    )
+
+    def is_any_due() -> bool:
+        for saved in lists:
+            saved.refill()
+        return any(saved.is_due for saved in lists)
 
     try:
         while True:
-            # This calls `may_save` every `SAVE_EVERY_S`, until it returns True.
-            await alarms.until(may_save, SAVE_EVERY_S)
-            added_at_last_save = recent.added_count
-            allowed_bytes -= await file.save(recent.all())
+            # This calls `is_any_due` every `SAVE_EVERY_S`, until it returns True.
+            await alarms.until(is_any_due, SAVE_EVERY_S)
+            for saved in lists:
+                if saved.is_due:
+                    await saved.save()
     finally:
-        file.write(recent.all())
+        for saved in lists:
+            saved.save_at_end()

@@ -16,7 +16,9 @@ from meshlb.core.clock.ticks import TICK_S, next_tick
 from meshlb.logs.bugs import Bug, bugs, report_bug
 from meshlb.logs.recent_events import recent
 from meshlb.model import PoolName
-from meshlb.monitoring.events import event_views
+from meshlb.monitoring.event_lists import absence_gaps, events_view
+from meshlb.monitoring.event_survey import EventSurvey
+from meshlb.monitoring.events import EventFilter, own_report
 from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic, MemberDetails
 from meshlb.monitoring.facts.outage_watch import OutageWatch
 from meshlb.monitoring.facts.pool_states import PoolStates
@@ -40,7 +42,14 @@ from meshlb.net.containment import Contained, keep_running
 from meshlb.node.sensors.pools import pool_batches
 from meshlb.records import dataclass
 from meshlb.upstream.health.panic import PANIC_PREFIX
-from meshlb.views import EventView, FindingView, InternalErrorView, MemberView, StatusView, iso_time
+from meshlb.views import (
+    EventsView,
+    FindingView,
+    InternalErrorView,
+    MemberView,
+    StatusView,
+    iso_time,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +76,8 @@ class Monitor:
     """Asks the other members for their load and condition."""
     rooms: RoomSurvey
     """The query for where the clients of a room (a shared session key) are connected."""
+    event_survey: EventSurvey
+    """The query for the events of all members."""
     sessions: SessionStatistics
     """The cluster's recent counts of known, new and moved sessions."""
     rule_checks: RuleChecks
@@ -198,9 +209,23 @@ class Monitor:
             self._evaluate()
         return [finding.view() for finding in self.cluster_findings.current()]
 
-    def events(self, match: str, limit: int) -> list[EventView]:
-        """Return the latest `limit` events that contain `match`, oldest first."""
-        return event_views(recent.all(), match, limit)
+    def events(self, wanted: EventFilter) -> EventsView:
+        """Return this node's events that are `wanted`."""
+        return events_view({self.status_sources.mesh.name: own_report(wanted)}, wanted, time.time())
+
+    async def cluster_events(self, wanted: EventFilter) -> EventsView:
+        """Return the events of all members that are `wanted`, and say whose are missing."""
+        reports, missing = await self.event_survey.ask(wanted)
+        now = time.time()
+        absences = absence_gaps(
+            missing,
+            answered=reports,
+            voters=self.status_sources.mesh.membership.voters,
+            own_events=recent.all(),
+            since=wanted.since,
+            now=now,
+        )
+        return events_view(reports, wanted, now, absences)
 
 
 def _bug_view(bug: Bug) -> InternalErrorView:

@@ -104,8 +104,8 @@ class SessionMeter:
         else:
             self.new_sessions += 1
 
-    def count_move(self, old_backend: Backend | None) -> None:
-        """Count a session that has moved away from `old_backend`; None if that was removed."""
+    def count_move(self, old_backend: Backend | None) -> MoveReason:
+        """Count a session that has left `old_backend` (None if it was removed), and return why."""
         if old_backend is None:
             reason = MoveReason.REMOVED
         elif old_backend.state is BackendState.UP:
@@ -114,6 +114,7 @@ class SessionMeter:
         else:
             reason = MoveReason(old_backend.state)
         self._events[reason.value] += 1
+        return reason
 
     def count_id(self, outcome: IdOutcome) -> None:
         """Count a response in which a sticky rule with `learn` has looked for a session id."""

@@ -94,6 +94,8 @@ class Feature(enum.IntFlag):
     """This member is told the channels of pub/sub messages that it has lost."""
     STREAKS = 35184372088832
     """This member drops pins after an absence only if a peer's streak shows that it saw them go."""
+    EVENTS = 70368744177664
+    """This member reports its recent events and moves of sessions on request."""
 
 
 TERM_SHIFT: Final = 48
@@ -138,6 +140,7 @@ ALL_FEATURES: Final = (
     | Feature.REPLAY
     | Feature.LOST_CHANNELS
     | Feature.STREAKS
+    | Feature.EVENTS
 )
 NO_FEATURES: Final = Feature(0)
 """The empty set of features."""

@@ -18,6 +18,7 @@ from meshlb.monitoring.findings.grouping import grouped_views
 from meshlb.monitoring.rules.backends import BACKEND_DOWN
 from meshlb.views import (
     ClusterLoadView,
+    EventGapView,
     FloatingAddressView,
     PoolView,
     SessionsView,
@@ -427,3 +428,16 @@ def test_members_show_their_load_and_a_failure_is_one_event(tmp_path: Path) -> N
         assert page.evaluate(links) == ["https://lb-2.example/"]
         events = page.evaluate(shown("events"))
         assert (events.count("s1"), events.count("s2")) == (1, 1)
+
+
+def test_the_events_have_the_moves_of_all_nodes_as_text(tmp_path: Path) -> None:
+    node = FakeNode()
+    node.event_gaps = (EventGapView(node="lb-3", text="", is_loss=True),)
+    for _ in range(206):
+        node.moved_sessions.add("<b>app", "s1", "down", 1e9)
+    with served(node) as at, Browser(tmp_path) as browser, browser.open(at) as page:
+        page.wait_for("document.querySelector('#events li') !== null")
+        events = page.evaluate(shown("events"))
+        assert "412 sessions left s1, which was down (pool <b>app)" in events
+        assert "Sessions that lb-3 moved are not counted" in events
+        assert "206" not in events

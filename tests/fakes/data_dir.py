@@ -31,6 +31,7 @@ WRITTEN_AGAIN = (
     "values/suspect",
     "kubernetes/*",
     "events",
+    "moves",
     "override-ages*",
     "revoked",
     "served",

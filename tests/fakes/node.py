@@ -23,8 +23,18 @@ from meshlb.counters import (
 )
 from meshlb.errors import AdminError, ConfigError, UpgradeError
 from meshlb.logs.recent_events import RecentEvents
-from meshlb.model import BackendName, BackendState, ClusterSecret, KeyId, MemberState, PoolName
-from meshlb.monitoring.events import event_views
+from meshlb.logs.recent_moves import RecentMoves
+from meshlb.model import (
+    BackendName,
+    BackendState,
+    ClusterSecret,
+    KeyId,
+    MemberState,
+    NodeName,
+    PoolName,
+)
+from meshlb.monitoring.event_lists import events_view
+from meshlb.monitoring.events import EventFilter, own_report
 from meshlb.monitoring.findings.earlier_releases import findings_from_legacy_status
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.incidents import Incidents
@@ -39,7 +49,8 @@ from meshlb.views import (
     ClusterTrafficView,
     ConfigView,
     CountedNodesView,
-    EventView,
+    EventGapView,
+    EventsView,
     Explanation,
     FloatingAddressView,
     KeyStep,
@@ -200,6 +211,8 @@ class FakeNode:
     """A live member does not acknowledge orders about secrets."""
     more_findings: tuple[Finding, ...] = ()
     logged: RecentEvents = field(default_factory=RecentEvents, compare=False)
+    moved_sessions: RecentMoves = field(default_factory=RecentMoves, compare=False)
+    event_gaps: tuple[EventGapView, ...] = ()
 
     def parts(self) -> SimpleNamespace:
         """Return a stand-in for `meshlb.admin.parts.AdminParts`."""
@@ -211,6 +224,7 @@ class FakeNode:
                 members=self.members,
                 member_details=SimpleNamespace(with_details=self.with_details),
                 events=self.events,
+                cluster_events=self.cluster_events,
                 traffic=self.traffic,
                 cluster_traffic=SimpleNamespace(view=self.cluster_traffic),
                 pools=SimpleNamespace(
@@ -285,8 +299,15 @@ class FakeNode:
         found = Incidents({}).update([*self.more_findings, *found], now=NOW, uptime_s=0)
         return replace(facts, findings=tuple(each.view() for each in found))
 
-    def events(self, match: str, limit: int) -> list[EventView]:
-        return event_views(self.logged.all(), match, limit)
+    def events(self, wanted: EventFilter) -> EventsView:
+        report = own_report(wanted, self.logged, self.moved_sessions)
+        return events_view({NodeName("lb-1"): report}, wanted, report.made_at)
+
+    async def cluster_events(self, wanted: EventFilter) -> EventsView:
+        """Answer as if lb-2 had the same events and moves as this node."""
+        report = own_report(wanted, self.logged, self.moved_sessions)
+        reports = {NodeName("lb-1"): report, NodeName("lb-2"): report}
+        return events_view(reports, wanted, report.made_at, self.event_gaps)
 
     def _facts(self) -> StatusView:
         if self.broken:

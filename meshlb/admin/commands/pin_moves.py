@@ -58,8 +58,15 @@ def move_targets(pool: Pool) -> list[Backend]:
     return preferred or targets
 
 
-async def move_pins(mesh: Mesh, pins: Sequence[tuple[SessionKey, Pin]], redirect: Redirect) -> int:
+async def move_pins(
+    mesh: Mesh,
+    pins: Sequence[tuple[SessionKey, Pin]],
+    redirect: Redirect,
+    on_moved: Callable[[Pin], None] = lambda old_pin: None,
+) -> int:
     """Move those of `pins` that have not expired, and return how many have moved.
+
+    `on_moved` is called with each of them that this node has moved, and no other node before it.
 
     Raises:
         AdminError: the cluster has no majority to agree on a move; some pins may have moved.
@@ -85,6 +92,8 @@ async def move_pins(mesh: Mesh, pins: Sequence[tuple[SessionKey, Pin]], redirect
                 agreed = await mesh.table.claim(proposal)
                 if agreed.backend != pin.backend:
                     moved += 1
+                    if agreed.claimer == mesh.name:
+                        on_moved(pin)
             except NoQuorumError as error:
                 refusal = str(error)
 

@@ -9,6 +9,7 @@ Some sessions cannot move freely. One whose id a backend has issued stays there,
 knows it. In a pool that balances by hash, a session may only move to the backend of its hash.
 """
 
+import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
@@ -29,6 +30,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.core.load.pool_rebalancing import IssuedIds, session_changes_for, take_move
 from meshlb.core.pins.pin import ANY_IF_UNPINNED, Pin, Proposal
 from meshlb.errors import AdminError
+from meshlb.logs.recent_moves import REBALANCED, recent_moves
 from meshlb.model import BackendName, SessionKey, position_of
 from meshlb.node.backend_usage import BackendUsage
 from meshlb.store import LmdbPins
@@ -172,6 +174,10 @@ class PoolRebalance:
             # The marker says that the target is fixed, and that this move is not a failover.
             return replace(pin, backend=targets[pin.key], by_hash=ANY_IF_UNPINNED)
 
+        def count_move(old_pin: Pin) -> None:
+            # The stick table reports only failovers.
+            recent_moves.add(old_pin.pool, old_pin.backend, REBALANCED, time.time())
+
         has_rooms = any(
             sharing_pool.has_rooms for sharing_pool in pool.pools_sharing_backend(source)
         )
@@ -182,7 +188,7 @@ class PoolRebalance:
                 uses = (await self._usage.survey.ask((pool.name, source))).answers.values()
                 writing = {position for use in uses for position in use.writing}
             ready = [(key, pins.pop(key)) for key in list(pins) if position_of(key) not in writing]
-            moved += await move_pins(self._mesh, ready, redirect)
+            moved += await move_pins(self._mesh, ready, redirect, count_move)
             for key, pin in ready:
                 self._mesh.pins.history.note_move_reason(
                     key, pin.epoch, "an operator rebalanced the pool"

@@ -1,6 +1,7 @@
 // Polls the node's admin API, shows the results, and says so when the node does not answer.
 
 const INTERVAL_MS = 2000;
+const MOVES_INTERVAL_MS = 10000;
 const FILTER_DEBOUNCE_MS = 150;
 
 // How many rows of a list are requested: at first, and after a click on "Show more". The node does
@@ -40,16 +41,35 @@ function showFailure(error) {
   }
 }
 
+// Each node counts the sessions that it has moved, so only the sums of all nodes mean something.
+// They cost each member a query, and so are reused while this node's own sums stay the same.
+let clusterMoves = { basis: "", askedAt: 0, answer: null };
+
+async function askForEvents(query) {
+  const own = await ask("/v1/events", query);
+  if (!own.nodes) return { events: own.events, gaps: [] }; // Releases up to 0.9.1 count no moves.
+  const isMove = ({ subject }) => subject === "session";
+  const basis = JSON.stringify([query, own.events.filter(isMove)]);
+  if (basis !== clusterMoves.basis || performance.now() - clusterMoves.askedAt > MOVES_INTERVAL_MS) {
+    const answer = await ask("/v1/events", { ...query, subject: "session", scope: "cluster" });
+    clusterMoves = { basis, askedAt: performance.now(), answer };
+  }
+  const { events: moves, gaps, has_earlier } = clusterMoves.answer;
+  const events = [...own.events.filter((event) => !isMove(event)), ...moves];
+  events.sort((one, other) => new Date(one.at) - new Date(other.at));
+  return { events, gaps, has_earlier: has_earlier || own.has_earlier };
+}
+
 function askForAll(filter) {
   const queryFor = (list) => ({ match: filter, limit: limitOf(list) });
   return Promise.all([
     ask("/v1/status", { grouped: true }), ask("/v1/members", { details: true }), ask("/v1/traffic", { scope: "cluster" }),
-    ask("/v1/pools", queryFor("pools")), ask("/v1/listeners", queryFor("routes")), ask("/v1/events", queryFor("events")),
+    ask("/v1/pools", queryFor("pools")), ask("/v1/listeners", queryFor("routes")), askForEvents(queryFor("events")),
     byId("pins").parentElement.open ? ask("/v1/pins", { limit: PINS_SHOWN }) : null,
   ]);
 }
 
-function showAll([status, { members }, traffic, pools, listeners, { events }, pins], filter) {
+function showAll([status, { members }, traffic, pools, listeners, events, pins], filter) {
   // A page that stays open may later reach a node of a release up to 0.4.1, which reports only its
   // own traffic. So fill in the fields that it lacks.
   traffic = { nodes: { this: status.node, counted: [status.node], missing: {}, older: [] }, since: {}, ...traffic };

@@ -224,7 +224,7 @@ function eventItem([event, ...alike]) {
       alike.length && unfoldButton(`run/${alike.at(-1).at}`, `and ${number(alike.length)} more like it`)));
 }
 
-function showEvents(events, filter) {
+function showEvents({ events, gaps, has_earlier }, filter) {
   const runs = runsOf(withoutRedundantFindings(events).reverse());
   const shown = unfolded.has("events") ? runs : runs.slice(0, EVENTS_SHOWN);
   const days = new Map();
@@ -233,9 +233,10 @@ function showEvents(events, filter) {
     if (!days.has(day)) days.set(day, element("ol"));
     days.get(day).append(eventItem(run));
   }
-  // If the node has sent as many events as were requested, it may have more.
-  const hasMore = shown.length < runs.length || events.length === limitOf("events");
+  const hasMore = shown.length < runs.length || has_earlier;
+  const uncounted = gaps.filter(({ is_loss }) => is_loss).map(({ node }) => node);
   update(byId("events"),
+    uncounted.length && element("p", {}, small(`Sessions that ${uncounted.join(", ")} moved are not counted.`)),
     ...[...days].flatMap(([day, list]) => [element("h3", {}, day), list]),
     !runs.length && empty(filter ? "No event matches the filter." : "None yet."),
     hasMore && !unfolded.has("events") && element("p", { class: "more" }, unfoldButton("events", "Show earlier events")));

@@ -4,6 +4,7 @@ A lockdown is the time while stolen cluster secrets are being replaced.
 """
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import Annotated, Final, Literal
 
 import structlog
@@ -27,11 +28,12 @@ from meshlb.admin.route import (
 from meshlb.cluster.membership.member_changes import cost_of_leaving
 from meshlb.cluster.membership.retirements import RETIRING
 from meshlb.errors import AdminError, UpgradeError
+from meshlb.monitoring.events import EventFilter
 from meshlb.monitoring.prometheus.exposition import render_metrics
 from meshlb.proxy.actions.status_page import READ_ONLY_FIELD
 from meshlb.views import (
     ClusterTrafficView,
-    EventView,
+    EventsView,
     NextProcess,
     StatusView,
     TrafficView,
@@ -39,6 +41,9 @@ from meshlb.views import (
 
 SETTABLE_NODE_STATES: Final = ("up", "draining")
 """The states that an operator can set for the node itself."""
+
+SCOPES: Final = ("node", "cluster")
+"""The values of the parameter `scope`."""
 
 log = structlog.get_logger()
 
@@ -107,25 +112,58 @@ async def _status(call: Call) -> StatusView:
     query=[
         MATCH_PARAMETER,
         Parameter("limit", LIMIT_RANGE, "How many of the latest to list; 100 by default."),
+        Parameter("subject", str, "Only the events with this subject."),
+        Parameter("since", str, "Only events from this time on, in ISO 8601; UTC by default."),
+        Parameter("until", str, "Only events up to this time."),
+        Parameter("scope", SCOPES, "Whose events to list; `node` by default."),
     ],
     allowed_in_lockdown=True,
 )
-async def _events(call: Call) -> dict[Literal["events"], Sequence[EventView]]:
-    """List this node's recent events, oldest first.
+async def _events(call: Call) -> EventsView:
+    """List the recent events of this node or of all, oldest first.
 
-    They include those of its workers at any `--log-level`, and none about single clients. The list
+    They include those of workers at any `--log-level`, and none about single clients. A node's list
     survives an upgrade, and with a `data_dir` a restart. A kill loses its last second, or some more
     during a long flood of events. Beyond 1,000 events, the oldest of the most frequent kind is
-    forgotten, so a flapping backend does not displace a push.
+    forgotten, so a flapping backend does not displace a push. Moves of sessions are kept apart, as
+    5,000 sums of a minute each. Releases up to 0.9.1 list only their own events, at any time.
     """
-    return {"events": call.monitor.events(call.filter_text(), call.limit() or LIMIT_DEFAULT)}
+    wanted = EventFilter(
+        match=call.filter_text(),
+        limit=call.limit() or LIMIT_DEFAULT,
+        since=_time_in_query(call, "since"),
+        until=_time_in_query(call, "until"),
+        subject=call.query.get("subject", ""),
+    )
+    if _is_for_cluster(call):
+        return await call.monitor.cluster_events(wanted)
+    return call.monitor.events(wanted)
+
+
+def _time_in_query(call: Call, name: str) -> float | None:
+    """Return a parameter in seconds of the wall clock; None if the query does not have it."""
+    if (text := call.query.get(name)) is None:
+        return None
+    try:
+        at = datetime.fromisoformat(text)
+    except ValueError:
+        raise bad_request(f"`{name}` must be a time such as 2027-01-04T03:10:00Z") from None
+    return at.replace(tzinfo=at.tzinfo or UTC).timestamp()
+
+
+def _is_for_cluster(call: Call) -> bool:
+    """Return whether the parameter `scope` asks about all nodes."""
+    scope = call.query.get("scope", "node")
+    if scope not in SCOPES:
+        raise bad_request('`scope` must be one of "node", "cluster"')
+    return scope == "cluster"
 
 
 @route(
     "GET",
     "/v1/traffic",
     role=READ,
-    query=[Parameter("scope", ("node", "cluster"), "Whose traffic to show; `node` by default.")],
+    query=[Parameter("scope", SCOPES, "Whose traffic to show; `node` by default.")],
     allowed_in_lockdown=True,
 )
 async def _traffic(
@@ -136,11 +174,8 @@ async def _traffic(
     For the cluster, the node asks the others at most every 5 s. Releases up to 0.4.1 are not
     counted.
     """
-    scope = call.request.query_params.get("scope", "node")
-    if scope == "cluster":
+    if _is_for_cluster(call):
         return await call.monitor.cluster_traffic.view()
-    if scope != "node":
-        raise bad_request('`scope` must be one of "node", "cluster"')
     return {"traffic": call.monitor.traffic.points()}
 
 

@@ -1,4 +1,4 @@
-"""Formats a node's findings and recent events for the terminal, and has `meshlb events`.
+"""Formats a node's findings and recent events for the terminal.
 
 A finding is a problem that the cluster's monitoring reports, such as a backend that is down. An
 operator can mute it for a time. `meshlb status`, `top` and `doctor` use these functions.
@@ -10,15 +10,12 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Final
 
-import click
 from rich.text import Text
 
 from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, show_json
-from meshlb.cli.console import console
+from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.options import admin_options
-from meshlb.cli.queries import fetch_members, fetch_status
+from meshlb.cli.queries import fetch_members
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.findings.finding import Finding, Incident, Wording
 from meshlb.text.name_lists import shortened_list
@@ -133,10 +130,10 @@ def circumstances(incident: Incident, status: StatusView) -> Iterator[str]:
         yield f"muted until {plain_text.format_time(incident.muted_until)}"
 
 
-def recent_events(client: AdminClient, *, limit: int, match: str = "") -> list[EventView] | None:
+def recent_events(client: AdminClient, *, limit: int) -> list[EventView] | None:
     """Return the node's latest events, oldest first; None if its release does not keep any."""
     try:
-        response = client.get("/v1/events", limit=str(limit), match=match)
+        response = client.get("/v1/events", limit=str(limit))
         return decode_each(EventView, response["events"])
     except NodeRefusedError as refusal:
         if refusal.code != "not_found":
@@ -148,35 +145,3 @@ def event_line(event: EventView) -> Text:
     """Return an event as one line."""
     styled_text = event.text, SEVERITY_STYLES.get(event.level, "")
     return Text.assemble((f"{plain_text.format_time(event.at)}  ", "dim"), styled_text)
-
-
-@click.command()
-@admin_options
-@click.option(
-    "--limit",
-    default=100,
-    show_default=True,
-    type=click.IntRange(1, 1_000),
-    help="Show at most this many of the latest events.",
-)
-@click.argument("text", default="")
-def events(client: AdminClient, as_json: bool, limit: int, text: str) -> None:
-    """List what has happened lately, as this node saw it.
-
-    The list has members, backends, pushes, upgrades, operators' overrides and the warnings of the
-    log, oldest first. With TEXT, it has only events that contain this text, or have this subject:
-    member, backend, configuration, upgrade, operator, order, finding, certificate or node.
-    """
-    found_events = recent_events(client, limit=limit, match=text)
-    if found_events is None:
-        status = fetch_status(client)
-        raise NodeRefusedError(
-            f"node {status.node} is too old to list events (meshlb {status.version});"
-            " upgrade it, or read its log"
-        )
-    if as_json:
-        show_json({"events": [event.json for event in found_events]})
-    elif found_events:
-        console().print(Text("\n").join(map(event_line, found_events)), soft_wrap=True)
-    else:
-        plain_text.print_line(f"no recent event contains {text!r}" if text else "no events yet")

@@ -203,7 +203,9 @@ class ReplicatedPins(Machine[Effect]):
         # Of several claims that move one key at the same time, only the first reports the move.
         if proposal.is_failover and proposal.key not in self._moving_keys:
             pin = self.claims.replica.look_up(proposal.key, now)
-            if pin is not None and pin.backend == proposal.moved_from:
+            # A session that leaves its pool in a split may so far have only a cookie, and no pin.
+            has_only_cookie = pin is None and pool_named_by(proposal.backend)
+            if has_only_cookie or (pin is not None and pin.backend == proposal.moved_from):
                 self._moving_keys.add(proposal.key)
                 on_done = partial(self._on_move_claimed, proposal, on_done)
         self._claim_callbacks[self._last_token] = on_done

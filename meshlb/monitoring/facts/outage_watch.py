@@ -21,9 +21,9 @@ from meshlb.core.monitoring.outages import Outage, OutageDetector, TrafficScope
 from meshlb.core.monitoring.served_before import RowKey, ServedBefore
 from meshlb.counters import ProxyCounters
 from meshlb.files.disk_threads import in_own_thread
-from meshlb.logs.recent_events import EVENTS_MAX, recent
+from meshlb.logs.recent_events import recent
 from meshlb.model import PoolName
-from meshlb.monitoring.events import event_views
+from meshlb.monitoring.events import EventFilter, WordedEvent, worded_events
 from meshlb.monitoring.facts.client_outcomes import BuiltinServices, client_outcomes
 from meshlb.monitoring.facts.recent_clients import RecentClients
 from meshlb.monitoring.history_files import HistoryFile
@@ -284,5 +284,5 @@ def recent_changes() -> list[RecentChange]:
     changes = (event for event in recent.all() if event.event.startswith(CHANGE_EVENT_PREFIXES))
     return [
         RecentChange(event.at, event.text, *map(event.fields.get, ("changes", "pool", "split")))
-        for event in event_views(changes, "", EVENTS_MAX)
+        for event in map(WordedEvent.view, worded_events(changes, EventFilter()))
     ]

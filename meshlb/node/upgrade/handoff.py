@@ -70,6 +70,8 @@ class NodeState(NamedTuple):
     """The floating addresses at which this node may have connections, even after a lapsed lease."""
     proxy_habits: Sequence[Sequence[Any]] = ()
     """Which forwarding header each trusted proxy writes; see `ProxyHabits.pack`."""
+    moves: Sequence[Any] = ()
+    """The sums of moved sessions; see `RecentMoves.pack`. Releases up to 0.9.1 have none."""
 
     def members_on_clock(self, now: float) -> dict[NodeName, float]:
         """Return `members` with their times converted to another clock, which now shows `now`."""

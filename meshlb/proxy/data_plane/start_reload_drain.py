@@ -23,6 +23,7 @@ import math
 import socket
 import sys
 import threading
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -37,12 +38,14 @@ from meshlb.config.schema import BackendSettings, ListenerSettings, Settings
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.affinity.split import Split, SplitOverride, SplitRegistry
 from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.load.rate_limits import Limits
 from meshlb.core.pins.pin import Proposal
 from meshlb.core.protocols.http.proxy_habits import ProxyHabits
 from meshlb.counters import ProxyCounters
 from meshlb.files.disk_threads import in_own_thread
+from meshlb.logs.recent_moves import SPLIT, recent_moves
 from meshlb.model import Address, BackendName, PoolName, StreamAction
 from meshlb.net.containment import Contained, call_until_done, keep_running, run_once
 from meshlb.net.reactor import Reactor
@@ -751,8 +754,15 @@ class DataPlane:
         """Count a session that the cluster has moved to another backend, as this node proposed."""
         pool = self.pools.get(proposal.pool)
         # A move between two IP addresses (endpoints) of one backend is not counted.
-        if pool is not None and not is_endpoint(proposal.moved_from):
-            pool.connector.meter.count_move(pool.backends.get(proposal.moved_from))
+        if pool is None or is_endpoint(proposal.moved_from):
+            return
+        reason = pool.connector.meter.count_move(pool.backends.get(proposal.moved_from)).value
+        if pool_named_by(proposal.backend) and any(
+            pool in split.pools and split.loses_sessions(pool)
+            for split in self.route_splits.values()
+        ):
+            reason = SPLIT
+        recent_moves.add(pool.name, proposal.moved_from, reason, time.time())
 
     @property
     def stream_listeners(self) -> list[StreamListener]:

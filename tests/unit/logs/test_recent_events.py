@@ -31,7 +31,7 @@ def test_events_are_kept_even_below_the_level_of_the_log(
     finally:
         structlog.reset_defaults()
     assert capsys.readouterr().err == ""
-    assert [each[1:] for each in recent.take()] == [("info", "backend is up", {"backend": "s1"})]
+    assert [each[1:4] for each in recent.take()] == [("info", "backend is up", {"backend": "s1"})]
 
 
 def test_a_flapping_backend_does_not_displace_a_rare_event() -> None:

@@ -5,10 +5,15 @@ from pathlib import Path
 import pytest
 
 from meshlb.logs.recent_events import LoggedEvent
-from meshlb.monitoring.events import WORDINGS, event_views
+from meshlb.monitoring.events import WORDINGS, EventFilter, worded_events
+from meshlb.views import EventView
 
 OVERRIDE = "applied a backend state that an operator set via node `by` at time `at`"
 DRAINED = {"pool": "app", "backend": "s1", "state": "draining", "by": "lb-2"}
+
+
+def event_views(logged: list[LoggedEvent], match: str, limit: int) -> list[EventView]:
+    return [event.view() for event in worded_events(logged, EventFilter(match, limit))]
 
 
 @pytest.mark.parametrize(

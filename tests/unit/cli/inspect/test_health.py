@@ -1,6 +1,5 @@
 """Findings and recent events in the terminal."""
 
-import json
 from dataclasses import asdict
 
 import pytest
@@ -41,17 +40,6 @@ def test_the_findings_of_an_older_node_are_worked_out_from_its_answers(
     assert len(sent) == 2
     found = health.active_findings(AdminClient(admin, token=None), decode(StatusView, status))
     assert [each.text for each in found] == sent
-
-
-def test_events_are_listed_a_line_each_and_can_be_filtered(ask: Invoke, node: FakeNode) -> None:
-    assert ask("events").stdout == "no events yet\n"
-    node.logged.add("info", "backend is up", {"pool": "[red]app", "backend": "s1"})
-    node.logged.add("info", "node started", {"node": "lb-1"})
-    first, second = ask("events").stdout.splitlines()
-    assert first.endswith("UTC  Backend s1 of pool [red]app is up")
-    assert ask("events", "S1").stdout.splitlines() == [first]
-    assert ask("events", "--limit", "1").stdout.splitlines() == [second]
-    assert json.loads(ask("events", "--json").stdout)["events"][1]["fields"] == {"node": "lb-1"}
 
 
 @pytest.mark.parametrize("at", ["lb-1", "lb-2"])

@@ -1,0 +1,57 @@
+"""The sums of moves on disk: a restart, a damaged file, an older release and a full disk."""
+
+import time
+from pathlib import Path
+
+import pytest
+import trio
+
+from meshlb.logs.recent_events import RecentEvents
+from meshlb.logs.recent_moves import RecentMoves
+from meshlb.monitoring.history_files import (
+    MOVES_FILE,
+    HistoryFile,
+    keep_saving_events,
+    restore_moves,
+)
+
+SAVED = [0.0, [60.0, 61.0, "app", "s1", "down", 7, "a column of a later release"]]
+
+
+@pytest.mark.parametrize(
+    ("saved", "handed_over", "is_upgrade", "has_run_before", "sessions", "is_complete"),
+    [
+        pytest.param(None, (), False, False, [], True, id="first start"),
+        pytest.param(SAVED, (), False, True, [7], True, id="restart"),
+        pytest.param(None, SAVED, True, True, [7], True, id="upgrade"),
+        pytest.param(None, (), False, True, [], False, id="restart after 0.9.1"),
+        pytest.param(SAVED, (), True, True, [7], False, id="upgrade after a downgrade"),
+        pytest.param([0.0, [1, 2]], (), False, True, [], False, id="rows of another form"),
+        pytest.param([0.0, [1, None, 3, 4, 5, 6]], (), False, True, [], False, id="other types"),
+    ],
+)
+def test_a_node_knows_whether_it_has_all_moves(
+    tmp_path: Path, saved, handed_over, is_upgrade, has_run_before, sessions, is_complete
+) -> None:
+    events, moves = RecentEvents(), RecentMoves()
+    if has_run_before:
+        events.add("info", "node started", {})
+    if saved:
+        HistoryFile(tmp_path / MOVES_FILE).write(saved)
+    restore_moves(tmp_path, handed_over, is_upgrade=is_upgrade, events=events, moves=moves)
+    assert [each.sessions for each in moves.all()] == sessions
+    assert (moves.incomplete_until == 0) == is_complete
+
+
+async def test_moves_are_saved_once_the_disk_works_again(tmp_path: Path, autojump_clock) -> None:
+    moves = RecentMoves()
+    moves.add("app", "s1", "down", time.time())
+    folder = tmp_path / "missing"
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(keep_saving_events, folder, RecentEvents(), moves)
+        await trio.sleep(5)
+        folder.mkdir()
+        with trio.fail_after(100_000):
+            while len(HistoryFile(folder / MOVES_FILE).load()) != 2:  # noqa: ASYNC110 - no event
+                await trio.sleep(1)
+        nursery.cancel_scope.cancel()
