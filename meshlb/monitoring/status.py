@@ -111,12 +111,7 @@ def status_view(
         uptime_s=time.monotonic() - sources.started_at,
         members=members_by_state(sources.mesh.members()),
         backends={state.value: pool_states.backends[state] for state in BackendState},
-        # A session that is pinned to an endpoint (one address of a backend) also has a pin to the
-        # backend itself, and must not count twice.
-        pins=len(sources.store)
-        - sum(
-            count for (_, backend), count in sources.store.counts().items() if is_endpoint(backend)
-        ),
+        pins=_session_count(sources.store),
         in_sync=sources.mesh.readiness()[0],
         ready=not why_not_ready,
         reason=why_not_ready,
@@ -150,9 +145,7 @@ def status_view(
         workers=sources.serving.workers,
         upgrade=_upgrade_view(sources),
         discovery=_discovery_views(sources.serving.plane, settings),
-        unchecked_pools=tuple(
-            name for name, pool in settings.pools.items() if not pool.health.sends_probes
-        ),
+        unchecked_pools=_unchecked_pools(settings),
         splits=tuple(split_views(sources.mesh, sources.store, sources.serving.plane).values()),
         kubernetes=_kubernetes_view(sources.config.kubernetes),
         config=_config_view(sources.config),
@@ -164,6 +157,17 @@ def status_view(
         compiled=is_compiled(),
         openssl=OpenSslView(available=not why_unavailable(), reason=why_unavailable()),
     )
+
+
+def _session_count(store: LmdbPins) -> int:
+    # A session that is pinned to an endpoint (one address of a backend) also has a pin to the
+    # backend itself, and must not count twice.
+    counts = store.counts().items()
+    return len(store) - sum(count for (_, backend), count in counts if is_endpoint(backend))
+
+
+def _unchecked_pools(settings: Settings) -> tuple[str, ...]:
+    return tuple(name for name, pool in settings.pools.items() if not pool.health.sends_probes)
 
 
 def _discovery_views(plane: DataPlane, settings: Settings) -> dict[str, DiscoveryView]:

@@ -19,9 +19,9 @@ from meshlb.net.sockets.local_ports import connect_from_free_port
 from meshlb.net.sockets.tcp import (
     OUT_OF_RESOURCES,
     RESET_ON_CLOSE,
-    ack_held_s,
     describe,
     family_of,
+    has_just_held_ack,
     is_ip,
     keep_alive,
     no_delay,
@@ -99,11 +99,13 @@ async def connect_unseen(address: Address) -> socket.socket | None:
         raise connect_failure(address, error) from error
 
     with suppress(OSError):  # If the kernel refuses an option, the caller closes normally.
-        held_s = ack_held_s(sock)
-        if held_s is not None and held_s < ACK_HELD_S_MAX:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
+        # A stall between the check and `close` would reset an accepted connection. No system call
+        # does both, so nothing else may come between them.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
+        if has_just_held_ack(sock, ACK_HELD_S_MAX):
             sock.close()
             return None
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, bytes(len(RESET_ON_CLOSE)))
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)  # This sends the ACK now.
     return sock
 

@@ -423,16 +423,16 @@ def silent_s(sock: socket.socket) -> float:
     return silent_ms / 1_000
 
 
-def ack_held_s(sock: socket.socket) -> float | None:
-    """Return for how long a new connection has held back the last ACK of its handshake.
+def has_just_held_ack(sock: socket.socket, held_s_max: float) -> bool:
+    """Return whether a new connection has held back its handshake's ACK, for under `held_s_max`.
 
     The time counts from the arrival of the SYN-ACK, so the peer's distance plays no part. Return
-    None if the ACK has been sent, or if the kernel does not say.
+    False if the kernel does not say.
     """
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _HANDSHAKE.size)
         connected_ms, retransmissions, segments = _HANDSHAKE.unpack(info)
     except (OSError, struct.error):
-        return None
+        return False
     has_sent_only_syn = segments - retransmissions == 1
-    return connected_ms / 1_000 if has_sent_only_syn else None
+    return bool(has_sent_only_syn and connected_ms < held_s_max * 1_000)

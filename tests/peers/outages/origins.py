@@ -113,6 +113,8 @@ class Origin:
         """Look like a firewall: the kernel drops each SYN once the backlog is full."""
         self.stop()
         self._socket = socket.create_server(("127.0.0.1", self.port), backlog=0)
+        with suppress(TimeoutError):  # This fills the backlog, unless a client has been quicker.
+            socket.create_connection(("127.0.0.1", self.port), timeout=1).close()
 
     def _accept(self) -> None:
         with suppress(OSError):
