@@ -56,7 +56,8 @@ jobs:
       - run: .venv/bin/pip install --upgrade trio
       - run: .venv/bin/pip freeze | grep '^trio==' | tee "$RUNNER_TEMP/trio"
       - run: make test
-      # If a private name is gone, a node falls back to a slower way, and only these tests fail.
+      # If a private name is gone, a node falls back to a slower way, and these tests do not pass.
       - run: make test PYTEST_ARGS=tests/runtime/net/test_direct_poll.py
+        timeout-minutes: 5
       - name: Check that make has not replaced trio
         run: .venv/bin/pip freeze | grep '^trio==' | diff "$RUNNER_TEMP/trio" -
