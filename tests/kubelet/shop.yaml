@@ -17,12 +17,12 @@ spec:
     metadata:
       labels: { app: app }
     spec:
-      terminationGracePeriodSeconds: 3600 # As process 1, `sleep` ignores SIGTERM.
+      terminationGracePeriodSeconds: 3600 # As process 1, the shell ignores SIGTERM.
       securityContext: { runAsNonRoot: true, runAsUser: 1000, seccompProfile: { type: RuntimeDefault } }
       containers:
         - name: app
           image: tiny:test
-          command: [sh, -c, "httpd -p 8080 -h /etc && exec sleep inf"]
+          command: [sh, -c, "httpd -p 8080 -h /etc && sleep inf; exit"]
           securityContext: { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
 ---
 apiVersion: v1

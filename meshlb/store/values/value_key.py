@@ -148,8 +148,8 @@ def _advice_for_missing_secret(directory: Path) -> str:
     # Nobody can move a folder in a pod that keeps crashing. Our manifests call the volume `pins`.
     pod = socket.gethostname()
     return (
-        "put the earlier secret back into the pod's Secret, and delete the pod. Only if that secret"
-        " is lost, discard the pod's volume with all its data; in the pod's namespace, run"
+        "put the earlier secret back into the pod's Secret, and wait for its next restart. Only if"
+        " that secret is lost, discard the pod's volume with all its data: in its namespace, run"
         f" `kubectl delete --ignore-not-found --wait=false pvc/pins-{pod} pod/{pod}`"
     )
 
