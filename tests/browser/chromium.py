@@ -38,6 +38,8 @@ UNUSED_FEATURES = [
 ANSWER_TIMEOUT_S = 60.0
 ANSWER_BYTES_MAX = 64 * 2**20
 WINDOW = "1200,800"
+NAVIGATION_ERRORS = ("execution context", "Execution context", "target navigated")
+"""Parts of the errors that DevTools gives for an expression while a tab loads another document."""
 
 
 def fingerprint(files: Files) -> str:
@@ -149,10 +151,19 @@ class Page:
     def wait_for(self, expression: str, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
         """Wait until the expression is truthy; returns its value."""
         end = time.monotonic() + timeout_s
-        while not (value := self.evaluate(expression)):
+        while not (value := self._evaluate_unless_navigating(expression)):
             assert time.monotonic() < end, f"never true in the page: {expression}"
             time.sleep(0.05)
         return value
+
+    def _evaluate_unless_navigating(self, expression: str) -> Any:
+        """As `evaluate`, but None while the tab is between two documents."""
+        try:
+            return self.evaluate(expression)
+        except AssertionError as error:
+            if not any(words in str(error) for words in NAVIGATION_ERRORS):
+                raise
+            return None
 
     def type_line(self, text: str) -> None:
         """Type into the focused element, as a keyboard does, and press Enter."""
