@@ -72,7 +72,8 @@ def events(
         if has_moves and not all_nodes and len(fetch_members(client)) > 1:
             print_error("each node counts the sessions that it has moved; --all-nodes adds them up")
 
-    for gap in found.gaps:
+    # The losses come last, where they are seen.
+    for gap in sorted(found.gaps, key=lambda gap: gap.is_loss):
         print_error(gap.text)
     # An operator who has set --limit, or no start, has asked for the latest events only.
     is_cut = found.has_earlier and period.since is not None

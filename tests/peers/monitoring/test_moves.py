@@ -48,14 +48,12 @@ def with_cookies(node: Node, count: int, target: str = "/") -> tuple[list[Client
 
 def moves(node: Node) -> Counter[tuple[str, str]]:
     """Return the cluster's moves by backend and reason."""
-    said = meshlb(node, "events", "session", "--since", "1h", "--json")
+    said = meshlb(node, "events", "sessions moved", "--since", "1h", "--json")
     assert said.returncode == 0, said.stderr
     sums = Counter[tuple[str, str]]()
     for event in json.loads(said.stdout)["events"]:
-        if event["subject"] == "session":
-            sums[event["fields"]["backend"], event["fields"]["reason"]] += event["fields"][
-                "sessions"
-            ]
+        fields = event["fields"]
+        sums[fields["backend"], fields["reason"]] += fields["sessions"]
     return sums
 
 

@@ -14,6 +14,7 @@ LIMITS = (
     ("core.monitoring.served_before", "TABLE_SIZE_MAX", 64),
     ("core.monitoring.served_before", "EVICTED_AT_ONCE", 4),
     ("logs.recent_events", "EVENTS_MAX", 128),
+    ("logs.recent_moves", "SUMS_MAX", 16),
     ("cluster.transport.broadcasts", "HANDLED_MAX", 256),
     ("store.values.lmdb_values", "JOURNALED_KEYS_MAX", 128),
 )
