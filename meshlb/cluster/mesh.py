@@ -214,7 +214,9 @@ class Mesh:
             is_strict=is_strict,
         )
         pins.replication.absence.begin(
-            last_contact, self.clock.now(), has_served_in_minority=store.has_served_in_minority()
+            last_contact,
+            self.clock.now(),
+            has_served_in_minority=store.contact.has_served_in_minority(),
         )
         return pins
 

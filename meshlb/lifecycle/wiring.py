@@ -220,7 +220,7 @@ class Node:
 
         # Read this before `shift_to_wall_clock` shifts it, so that it stays comparable with the
         # pins' stamps.
-        last_contact = store.last_contact()
+        last_contact = store.contact.last_contact()
         store.shift_to_wall_clock(time.time())
         self.mesh = Mesh(
             settings.node.name,
@@ -229,7 +229,7 @@ class Node:
             store=store,
             data_dir=parts.directory.path,
             last_contact=last_contact,
-            last_member_count=store.last_member_count(),
+            last_member_count=store.contact.last_member_count(),
             alive_since=parts.state.members_on_clock(trio.current_time()),
             ports=[sock.dup() for sock in parts.listening.cluster],
             on_override=lambda override: self._overrides.apply(override),
@@ -815,7 +815,7 @@ class Node:
         self.addresses.close()
         self.absent_addresses.close()
         # If the wall clock has jumped, this saves its offset from the stick table's clock.
-        self.store.note_wall_clock(self.mesh.clock.now(), time.time())
+        self.store.contact.note_wall_clock(self.mesh.clock.now(), time.time())
         if self.voting is not None:
             self.voting.close()
 

@@ -62,7 +62,7 @@ async def maintain_pin_store(store: LmdbPins, mesh: Mesh) -> None:
     now = trio.lowlevel.current_clock().current_time
     sync_at = now() + SYNC_EVERY_S
     retry_writes_at = now() + DISK_CHECK_EVERY_S
-    contact = ContactRecorder(store, mesh.clock.now())
+    contact = ContactRecorder(store.contact, mesh.clock.now())
     available_bytes = store.environment.available_bytes()
 
     def measure_free_space() -> None:
@@ -87,7 +87,7 @@ async def maintain_pin_store(store: LmdbPins, mesh: Mesh) -> None:
         if store.needs_sweep(cutoff := contact.sweep_cutoff(table_now)):
             store.sweep(cutoff)
         # If the wall clock has jumped, this saves its offset from the stick table's clock.
-        store.note_wall_clock(mesh.clock.now(), time.time())
+        store.contact.note_wall_clock(mesh.clock.now(), time.time())
 
         # `readiness()[0]` says whether the stick table is in sync.
         if contact.is_due(table_now) and mesh.readiness()[0]:

@@ -67,7 +67,7 @@ def filled_mesh(root: Path, backends: Sequence[Backend], sessions: int, stores: 
         state = node.folder / "state"
         _copy(kept / "pins", state)
         with closing(LmdbPins(state)) as pins:
-            pins.note_contact(time.time())
+            pins.contact.note_contact(time.time())
         _copy(kept / VALUES_FOLDER, state / VALUES_FOLDER)
         with closing(LmdbValues(state / VALUES_FOLDER, KEYRING)) as values:
             values.save_state((kept / f"{node.name}.vote").read_bytes())

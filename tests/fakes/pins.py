@@ -89,6 +89,7 @@ class DictStore(dict[SessionKey, Pin]):
         """The table that a copy has replaced."""
         self.buckets = Buckets()
         self.quota = PinQuota()
+        self.contact = self
         self.names = NameNumbers()
         self.commits = 0
         self._listed: list[SessionKey] = []

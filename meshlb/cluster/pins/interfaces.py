@@ -7,6 +7,7 @@ in the simulator, a disk and a network in memory do.
 from collections.abc import Collection
 from typing import Protocol
 
+from meshlb.cluster.pins.last_contact import ContactStore
 from meshlb.core.pins.digest import Buckets
 from meshlb.core.pins.pin import Pin
 from meshlb.core.pins.quota import PinQuota
@@ -72,8 +73,9 @@ class TableStore(PinStore, Protocol):
         """The limit on the number of pins on disk, and the pins kept in memory because of it."""
         ...
 
-    def has_served_in_minority(self) -> bool:
-        """Return whether the table was in use without the majority since it last had one."""
+    @property
+    def contact(self) -> ContactStore:
+        """The record of when this node was last in the majority."""
         ...
 
     def commit(self) -> None:

@@ -25,7 +25,7 @@ DOWNTIME_GRACE_S_MAX: Final = 86_400.0
 
 
 class ContactStore(Protocol):
-    """The part of a store that keeps the last contact; see `meshlb.store.LmdbPins`."""
+    """The part of a store that keeps the last contact; `StoredContact` implements it."""
 
     def last_contact(self) -> float | None:
         """Return when this node was last in the majority; None if it never was."""
@@ -33,6 +33,10 @@ class ContactStore(Protocol):
 
     def last_member_count(self) -> int:
         """Return the number of members at the last contact; 0 if unknown."""
+        ...
+
+    def has_served_in_minority(self) -> bool:
+        """Return whether the table was in use without the majority since it last had one."""
         ...
 
     def note_contact(self, now: float, *, members: int) -> None:

@@ -16,6 +16,10 @@ from meshlb.store.pins.packing import has_valid_length, with_shifted_times
 
 LAST_CONTACT_KEY: Final = b"contact"
 """The metadata key of the last contact: the table time when the node was last in the majority."""
+MEMBER_COUNT_KEY: Final = b"members"
+"""The metadata key of the number of members when this node was last in the majority."""
+MINORITY_KEY: Final = b"minority"
+"""The metadata key that is set if this node has served in a minority since its last contact."""
 CLOCK_OFFSET_KEY: Final = b"step"
 """The metadata key of the offset record, `_OFFSET_RECORD`."""
 _OFFSET_RECORD: Final = struct.Struct("<qqq")

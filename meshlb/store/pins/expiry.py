@@ -6,19 +6,22 @@ an unpinned key, is removed when it expires, unless it is prolonged before that.
 pins, which one node has made alone, are reported because the cluster has yet to agree on them.
 """
 
-from collections.abc import Callable, Iterable
+import math
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import field
 from typing import Final
 
-from meshlb.core.pins.pin import GRACE_S_MAX, MS_PER_S, TOMBSTONE_EXTEND_BELOW_S
+from meshlb.core.pins.pin import GRACE_S_MAX, MS_PER_S, TOMBSTONE_EXTEND_BELOW_S, Pin
 from meshlb.model import SessionKey
 from meshlb.records import dataclass
+from meshlb.store.pins.names import NameNumbers
 from meshlb.store.pins.packing import (
     EXPIRED_FLAG,
     RANK_BITS,
     TOMBSTONE,
     VALUE,
     has_valid_length,
+    name_numbers_in,
     with_expired_flag,
 )
 
@@ -103,3 +106,51 @@ def find_expired(
 
     result.next_sweep_at = now if result else next_sweep_ms / MS_PER_S
     return result
+
+
+class SweepRounds:
+    """Knows where the sweep stands and when it is due. Each round also marks the names in use.
+
+    Attributes:
+        cursor: the key after which the sweep continues; None between its rounds.
+    """
+
+    def __init__(self, names: NameNumbers, *, prolongs: Callable[[SessionKey], bool]) -> None:
+        """`prolongs` is as for `find_expired`."""
+        self._names = names
+        self._prolongs = prolongs
+        self.cursor: SessionKey | None = None
+        self._next_sweep_at = 0.0
+        """The earliest table time at which a record seen so far needs the sweep; 0 for at once."""
+
+    def expect(self, pin: Pin) -> None:
+        """Make the sweep due in time for a record that has just been stored."""
+        # A tombstone has no backend, and a provisional pin no rank (level of agreement). The sweep
+        # has to see both before they expire.
+        if not (pin.backend and pin.rank):
+            self._next_sweep_at = 0.0
+        elif pin.expires_at < self._next_sweep_at:
+            self._next_sweep_at = pin.expires_at
+
+    def restart(self) -> None:
+        """Begin a new round at once, because the table was replaced."""
+        self._next_sweep_at = 0.0
+        self.cursor = None
+
+    def is_due(self, now: float) -> bool:
+        """Return whether a round is under way, or a record needs one."""
+        return now >= self._next_sweep_at or self.cursor is not None
+
+    def examine(
+        self, stored: Sequence[tuple[bytes, bytes]], last_key: SessionKey | None, now: float
+    ) -> SweepResult:
+        """Examine the page of records after `cursor`; `last_key` is None if it ends the table."""
+        if self.cursor is None:  # A round begins.
+            self._next_sweep_at = math.inf
+            self._names.begin_collection()
+        if self._names.unmarked_count:
+            self._names.mark(name_numbers_in(value for _, value in stored))
+        result = find_expired(stored, prolongs=self._prolongs, now=now)
+        self._next_sweep_at = min(self._next_sweep_at, result.next_sweep_at)
+        self.cursor = last_key if result.stopped_after is None else result.stopped_after
+        return result

@@ -11,24 +11,12 @@ A read sees every `put` at once. `commit` makes the puts survive the end of the 
 pin passes three stages, and a read searches them in this order, after a cache (`_cache`):
 
     after `put`           it is only in memory, in `_uncommitted`
-    after `commit`        it is in the write-ahead journal (`pin_journal`), and in `_batch`
-    after a checkpoint    it is in LMDB
+    after `commit`        it is in the write-ahead journal (`pin_journal`), and in its batch
+    after a checkpoint    it is in LMDB (`checkpoints`, `database`)
 
-Each commit is one entry of the journal. Each cycle of the journal has a random id, its generation;
-without a journal, `_batch.generation` is empty. A cycle has three phases:
-
-    filling      Commits go to the journal, and their rows stay in `_batch`.
-    checkpoint   The batch is large enough (`_needs_checkpoint`), and is written to LMDB in slices,
-                 in the order of keys.
-    switch       The last slice includes the counts and checksums, and names a new generation in
-                 the other journal file (`_next_batch`). Until that slice is on the disk, each
-                 commit goes to both files. So whichever generation a worker or the next start
-                 finds in LMDB is complete.
-
-The second file, `journal.bridge`, is checkpointed at once, so that the first one is soon in use
-again. A thread waits for the flushes of this cycle (`BackgroundWriter`). Whatever the journal
-cannot take goes directly to LMDB while the caller waits: a commit after a failed write or with
-freed name numbers, the end of a peer's copy, `close`, and all commits before `allow_journal`.
+Whatever the journal cannot take goes directly to LMDB while the caller waits: a commit after a
+failed write or with freed name numbers, the end of a peer's copy, `close`, and all commits before
+`allow_journal`.
 
 On a full disk the node continues from memory: reads and writes still work, `degraded` has
 the reason, the log reports it, and `commit` tries again from time to time.
@@ -52,7 +40,6 @@ Use a store from one thread only, except for `sync` and `prepare_journal`.
 
 import contextlib
 import math
-import struct
 import sys
 import threading
 import time
@@ -61,35 +48,35 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import chain, islice, pairwise
+from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
 from meshlb.bounded import RecentCache, cache_key
 from meshlb.core.affinity.version_pins import pool_named_by, version_name
-from meshlb.core.clock.restart import DRIFT_MS
-from meshlb.core.pins.digest import Buckets, bucket_of
+from meshlb.core.pins.digest import bucket_of
 from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.core.pins.quota import PinQuota, records_max
-from meshlb.errors import StoreError, WireError
+from meshlb.errors import StoreError
 from meshlb.model import BackendId, BackendName, PoolName, SessionKey
 from meshlb.net.containment import fatal
 from meshlb.store.background import BackgroundWriter
 from meshlb.store.environment import INITIAL_MAP_BYTES, Environment
-from meshlb.store.integrity import Owner, damaged_store_error
-from meshlb.store.journal import BRIDGE_FILE, JOURNAL_FILE, Journal, journal_file_of, new_generation
+from meshlb.store.integrity import Owner
+from meshlb.store.journal import JOURNAL_FILE, new_generation
 from meshlb.store.pins import clock_steps, tables
 from meshlb.store.pins.bulk import (
     PackedRun,
-    RunTranslator,
     StoredRecord,
-    add_to_checksums,
     make_run,
 )
-from meshlb.store.pins.expiry import SWEEP_PINS_MAX, SweepResult, find_expired
-from meshlb.store.pins.names import NAMES_MAX, NameNumbers
+from meshlb.store.pins.checkpoints import Checkpointer
+from meshlb.store.pins.database import PinDatabase, continue_after
+from meshlb.store.pins.expiry import SWEEP_PINS_MAX, SweepResult, SweepRounds
+from meshlb.store.pins.incoming_table import IncomingTable
+from meshlb.store.pins.names import NAMES_MAX
 from meshlb.store.pins.packing import (
     belongs_to,
     is_flagged_expired,
@@ -97,18 +84,13 @@ from meshlb.store.pins.packing import (
     name_numbers_in,
     pack,
     packed_number,
-    unpack,
 )
 from meshlb.store.pins.pin_journal import (
-    FILL_RATIO_MAX,
-    JOURNAL_BYTES_PER_PIN,
-    PinBatch,
+    PinJournal,
     PinRows,
-    Rows,
-    batch_size,
 )
+from meshlb.store.pins.stored_contact import StoredContact
 from meshlb.wire.limits import NAME_BYTES_MAX, RUN_PINS_MAX
-from meshlb.wire.messages import TableRun
 
 CACHED_PINS_MAX: Final = 65_536
 """How many recently used pins are cached in memory."""
@@ -173,41 +155,20 @@ UNCOMMITTED_PINS_MAX = 262_144
 RETRY_S = 5.0
 """The time between two attempts to write to a store after a failure."""
 
-JOURNAL_RETRY_S = 1.0
-"""How long commits go directly to LMDB after the journal has failed."""
-
 BUSY_S_MAX = 1.0
 """The flush time above which the disk is too slow to wait for. Pins that the journal cannot take
 then stay in memory, as on a full disk."""
 
-SLICE_PINS = 1_024
-"""The base size, in rows, of the slices in which a checkpoint writes a batch to LMDB.
-
-Writing the whole batch at once would stall the node for too long, and need twice the disk space of
-the table.
-"""
-
 UNUSED_NAMES_MAX: Final = 1_024
 """How many unused names justify an early checkpoint, which is needed to free their numbers."""
-
-CONTACT_SAVE_INTERVAL_S: Final = 120.0
-"""How old the saved `last_contact` may get while no pin changes.
-
-After a crash the node seems to have been away up to that much longer, and so may copy a peer's
-table instead of only comparing it with its own.
-"""
-
-_MEMBER_COUNT_KEY = b"members"
-"""The metadata key of the number of members when this node was last in the majority."""
-
-_MINORITY_KEY = b"minority"
-"""The metadata key that is set if this node has served in a minority since its last contact."""
 
 _log = structlog.get_logger(__name__)
 
 
 class LmdbPins:
-    """The stick table on disk, which implements `core.pins.replica.PinStore`.
+    """The stick table, which implements `core.pins.replica.PinStore`.
+
+    It keeps the pins that are in memory, and decides when and by which way they are committed.
 
     Attributes:
         degraded: why pins cannot be written at present; None while writing works.
@@ -219,6 +180,7 @@ class LmdbPins:
         names: the numbers that stand for names in records.
         quota: the limit of records on disk, and the pins beyond it, which stay in memory.
         buckets: the checksums of the table's key ranges.
+        contact: when this node was last in the majority.
         environment: the LMDB environment, for other processes that read the store.
     """
 
@@ -242,12 +204,9 @@ class LmdbPins:
         self.degraded: str | None = None
         self.on_degraded: Callable[[bool], None] = lambda is_degraded: None
         """Called with True when a write has failed, and with False when writing works again."""
-        self._next_sweep_at = 0.0
-        """The earliest table time at which a record seen so far needs the sweep; 0 for at once."""
         self.dropped_pins = 0
         self.on_expiring_tombstone: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
         self.on_provisional: Callable[[SessionKey], None] = lambda key: None
-        self.buckets = Buckets()
         self.quota = PinQuota()
         self.environment = Environment(
             data_dir, owner=owner, map_bytes=map_bytes, is_durable=is_durable
@@ -256,60 +215,58 @@ class LmdbPins:
         self._cache: RecentCache[SessionKey, Pin] = RecentCache(CACHED_PINS_MAX)
         self._absent_keys: set[SessionKey] = set()
         """Keys that are known to have no record, because a new key is looked up a dozen times."""
-        self.names = NameNumbers()
         self._is_out_of_name_numbers = False
         """Whether a pin was dropped for lack of a name number since numbers were last freed."""
-        self._replaced_tables: tables.TableSet | None = None  # Replaced by a peer's copy.
         self._incoming: IncomingTable | None = None
         """The copy of a peer's table that is being received, if any."""
-        self._must_drop_replaced = False
         self._retry_at = 0.0  # The monotonic time at which a degraded store tries to write again.
-        self._sweep_cursor: SessionKey | None = None  # None between the sweep's rounds.
         self._is_open = True
-        self._clock_offset_ms = 0
-        """How far table time is ahead of the wall clock, as saved."""
-        self._unsaved_metadata: Rows = {}
-        """The rows of the LMDB table `meta` that have changed since the last commit."""
-        self._save_contact_at = -math.inf
-        """The table time from which `note_contact` commits again."""
-        self._journals: dict[str, Journal] = {}
-        """The two journal files, by name."""
-        self._writer = BackgroundWriter(self.environment)
-        self._next_batch: PinBatch | None = None
-        """The batch of the next generation, while the commit that switches to it is under way."""
-        self._is_spare_file_ready = False  # The spare is the journal file that is not in use.
-        self._rows_since_slice = 0
-        """How many rows were committed since the last slice of the checkpoint was started."""
         self._syncing_since = math.inf  # The monotonic time at which a running `sync` began.
-        self._journal_allowed_at = math.inf
-        """The monotonic time from which a journal may begin; infinite until `allow_journal`."""
-        self._batch_pins_max = batch_size(0, self.quota.records_max)
         self._sync_lock = threading.Lock()
+        self._writer = BackgroundWriter(self.environment)
+        self._database = PinDatabase(self.environment, self._writer, self.quota)
         self._open()
 
     def _open(self) -> None:
         """Load the store, and write whatever a crash has left in the journal to LMDB."""
+        environment = self.environment
+        database = self._database
         try:
-            entries_needed = self.environment.write(self._open_tables)
+            batch, entries_needed = environment.write(database.load)
         except StoreError:
-            self.environment.close()
+            environment.close()
             raise
-        self.environment.on_reopened = self._reopen_tables
-
-        # The journal files have to exist even if unused, because workers open them when they start.
-        with contextlib.suppress(StoreError):
-            for name in (JOURNAL_FILE, BRIDGE_FILE):
-                self._journals[name] = Journal(self.environment.directory, name, flushes_name=False)
+        environment.on_reopened = self._reopen_tables
+        self.names = database.names
+        self.buckets = database.buckets
+        self.contact = StoredContact(database, self)
+        self._sweep = SweepRounds(self.names, prolongs=self._try_prolong_tombstone)
+        self._journal = PinJournal(
+            environment.directory, batch, self.quota.records_max, self._sync_lock
+        )
+        self._checkpointer = Checkpointer(
+            environment,
+            database,
+            self._journal,
+            self._writer,
+            on_failed=self._degrade,
+            on_switched=self._count_records,
+        )
 
         # After a power cut, the journal may lack entries whose pins a checkpoint has already
         # written to LMDB. The counts and checksums in the journal then do not match the pins.
-        if self._batch.entry_count < entries_needed:
-            self._batch.entry_count = entries_needed
-            self._recount()
-        self._batch.flushed_count = self._batch.entry_count
+        if batch.entry_count < entries_needed:
+            batch.entry_count = entries_needed
+            database.recount(batch)
+        batch.flushed_count = batch.entry_count
         self._count_records()
         self._end_journal()
         self._pack_long_version_pins()
+
+    def _reopen_tables(self) -> None:
+        self._database.reopen()
+        if self._incoming is not None:
+            self._incoming.tables.reopen(self.environment.lmdb)
 
     def _pack_long_version_pins(self) -> None:
         """Rewrite the version pins that releases up to 0.9.0 stored with too long a name.
@@ -328,130 +285,6 @@ class LmdbPins:
                 if after is None:
                     break
 
-    def _open_tables(self, transaction: Any) -> int:
-        """Load the LMDB tables and their journal.
-
-        Returns:
-            How many entries the journal had when LMDB was last written.
-        """
-        environment = self.environment.lmdb
-        directory = self.environment.directory
-        meta = self._meta_table = environment.open_db(b"meta", txn=transaction)
-        tables.check_format(transaction, meta, directory)
-        self._tables, self._replaced_tables = tables.open_active(environment, transaction, meta)
-        self._names_table = environment.open_db(b"names", txn=transaction)
-        try:
-            generation, entries_needed = tables.load_journal_position(transaction, meta)
-            self._batch, checksums = PinBatch.load(directory, generation)
-            # Names, counts and checksums from the journal take precedence over those in LMDB.
-            names = dict(iter(transaction.cursor(self._names_table))) | self._batch.names
-            self.names = NameNumbers.load(sorted(names.items()))
-            stored_checksums = self._tables.load(transaction, self.names, self._batch.counts)
-            self.buckets.reset(
-                checksums.get(bucket, checksum) for bucket, checksum in enumerate(stored_checksums)
-            )
-        except (ValueError, IndexError, struct.error) as error:
-            raise damaged_store_error(directory, "its names are unreadable") from error
-        self._load_metadata(transaction)
-        return entries_needed
-
-    def _load_metadata(self, transaction: Any) -> None:
-        """Load the clock offset and all about the last contact from LMDB and the journal."""
-        keys = (
-            clock_steps.LAST_CONTACT_KEY,
-            clock_steps.CLOCK_OFFSET_KEY,
-            _MEMBER_COUNT_KEY,
-            _MINORITY_KEY,
-        )
-        self._metadata: Rows = {key: transaction.get(key, b"", db=self._meta_table) for key in keys}
-        self._metadata |= self._batch.metadata
-
-    def _recount(self) -> None:
-        """Recompute the counts and checksums from all committed records."""
-        self._tables.counts.reset()
-        checksums: Sequence[int] = ()
-        after: SessionKey | None = SessionKey(b"")
-        while after is not None:
-            page, after = self._committed_page(after, RUN_PINS_MAX)
-            checksums = add_to_checksums(page, self.names, checksums)
-            for _, value in page:
-                if (pin := self._unpack(value)) is not None and not is_flagged_expired(value):
-                    self._tables.counts.change(pin, 1)
-        self.buckets.reset(checksums)
-
-    def _reopen_tables(self) -> None:
-        environment = self.environment.lmdb
-        self._meta_table = environment.open_db(b"meta", create=False)
-        self._names_table = environment.open_db(b"names", create=False)
-        for table_set in self._table_sets():
-            table_set.reopen(environment)
-
-    def _table_sets(self) -> list[tables.TableSet]:
-        """Return the table set in use, and the replaced set and the incoming copy if they exist."""
-        incoming_set = None if self._incoming is None else self._incoming.tables
-        return [
-            table_set
-            for table_set in (self._tables, self._replaced_tables, incoming_set)
-            if table_set is not None
-        ]
-
-    # Last contact with the majority, and steps of the wall clock -------------------------
-
-    def last_contact(self) -> float | None:
-        """Return the table time when this node was last in the majority; None if it never was."""
-        value = self._metadata[clock_steps.LAST_CONTACT_KEY]
-        return int.from_bytes(value, "little") / MS_PER_S if value else None
-
-    def last_member_count(self) -> int:
-        """Return the number of members when this node was last in the majority; 0 if unknown."""
-        return int.from_bytes(self._metadata[_MEMBER_COUNT_KEY], "little")
-
-    def has_served_in_minority(self) -> bool:
-        """Return whether `note_minority` was called after the last contact."""
-        return bool(self._metadata[_MINORITY_KEY])
-
-    def note_minority(self) -> None:
-        """Record that this node serves clients without the majority. Never raises."""
-        if self.last_contact() is not None and not self.has_served_in_minority():
-            self._set_metadata(_MINORITY_KEY, b"\1")
-            self._commit()
-
-    def note_contact(self, now: float, *, members: int = 0) -> None:
-        """Record that this node is in the majority of a cluster with `members` members.
-
-        Unless that number has changed, the record may wait until `CONTACT_SAVE_INTERVAL_S` has
-        passed, the next write or `close`. Never raises; see `degraded`.
-        """
-        must_commit = now >= self._save_contact_at or members != self.last_member_count()
-        if self.has_served_in_minority():
-            self._set_metadata(_MINORITY_KEY, b"")
-        now_ms = round(now * MS_PER_S)
-        self._set_metadata(clock_steps.LAST_CONTACT_KEY, now_ms.to_bytes(8, "little"))
-        self._set_metadata(_MEMBER_COUNT_KEY, members.to_bytes(2, "little"))
-        # The saved clock offset is valid only together with the last contact, so it is saved again.
-        if self._clock_offset_ms:
-            self._set_clock_offset_record(now_ms)
-        if must_commit or self.degraded is not None:
-            self._commit()
-            self._save_contact_at = now + CONTACT_SAVE_INTERVAL_S
-
-    def note_wall_clock(self, now: float, wall_s: float) -> None:
-        """Save the offset of table time from the wall clock if that has jumped. Never raises."""
-        offset_ms = round((now - wall_s) * MS_PER_S)
-        if abs(offset_ms - self._clock_offset_ms) > DRIFT_MS:
-            self._clock_offset_ms = offset_ms
-            self._set_clock_offset_record(round(now * MS_PER_S))
-            self._commit()
-
-    def _set_clock_offset_record(self, now_ms: int) -> None:
-        offset_record = clock_steps.pack_offset_record(
-            self._metadata, now_ms=now_ms, offset_ms=self._clock_offset_ms
-        )
-        self._set_metadata(clock_steps.CLOCK_OFFSET_KEY, offset_record)
-
-    def _set_metadata(self, key: bytes, value: bytes) -> None:
-        self._metadata[key] = self._unsaved_metadata[key] = value
-
     def shift_to_wall_clock(self, wall_s: float) -> None:
         """Shift the times of all pins to a table time that starts at `wall_s`.
 
@@ -460,22 +293,12 @@ class LmdbPins:
         """
         if not self._end_journal():
             return  # The disk refuses writes, and pins in the journal would not be shifted.
-        shift_ms = clock_steps.needed_shift_ms(self._metadata, round(wall_s * MS_PER_S))
-
-        def shift_times(transaction: Any) -> None:
-            pins = [
-                table_set.pins
-                for table_set in (self._tables, self._replaced_tables)
-                if table_set is not None
-            ]
-            clock_steps.shift_stored_times(transaction, self._meta_table, pins, shift_ms)
-
+        shift_ms = clock_steps.needed_shift_ms(self._database.metadata, round(wall_s * MS_PER_S))
         try:
-            self._write_with_names(shift_times)
+            self._database.shift_times(shift_ms)
         except StoreError as error:
             self._degrade(str(error))
             return
-        self._load_metadata(self.environment.read_transaction())
         if shift_ms:
             _log.warning(
                 "the wall clock has stepped: adjusted the expiry times of stored pins",
@@ -493,34 +316,19 @@ class LmdbPins:
 
     def _read(self, key: SessionKey) -> Pin | None:
         """Return the committed record of `key`, or else its pin in memory beyond the disk quota."""
-        value = self._committed_value(key)
+        value = self._database.committed_value(self._journal.batch, key)
         if value is None:
             # `quota.counts` is empty unless some pins are beyond the quota.
             if self.quota.counts and (pin := self.quota.get(key)) is not None:
                 return pin
             cache_key(self._absent_keys, key, ABSENT_KEYS_MAX)
             return None
-        pin = self._unpack(value)
+        pin = self._database.unpack(value)
         # Pins that are flagged as expired stay out of the cache, because `put` assumes that each
         # cached pin is included in the counts.
         if pin is not None and not is_flagged_expired(value):
             self._cache.put(key, pin)
         return pin
-
-    def _committed_value(self, key: SessionKey) -> bytes | None:
-        """Return the packed record of `key` as it was last committed."""
-        if key in self._batch.pins:
-            return self._batch.pins[key]  # This is None if the sweep has removed the record.
-        value: bytes | None = self.environment.read_transaction().get(key, db=self._tables.pins)
-        return value
-
-    def _unpack(self, value: bytes) -> Pin | None:
-        """Decode a packed pin; if it is damaged, log that and return None."""
-        try:
-            return unpack(value, self.names)
-        except (struct.error, IndexError):
-            _log.error("ignored a damaged pin in the stick table on disk", value=value.hex())
-            return None
 
     def scan(self, after: SessionKey | None, limit: int) -> list[tuple[SessionKey, Pin]]:
         """Return up to `limit` records after the key `after`, in order; empty at the end.
@@ -555,7 +363,7 @@ class LmdbPins:
             (SessionKey(key), pin)
             for key, value in page
             if belongs_to(value, pool_number, backend_number)
-            and (pin := self._unpack(value)) is not None
+            and (pin := self._database.unpack(value)) is not None
         ]
         return found, last_key
 
@@ -567,7 +375,7 @@ class LmdbPins:
         Returns:
             The records, and the key to continue after; None at the end.
         """
-        stored, last_key = self._committed_page(after, limit)
+        stored, last_key = self._database.committed_page(self._journal.batch, after, limit)
         if self._uncommitted or self.quota.counts:
             merged = dict(stored)
             in_memory = (
@@ -578,49 +386,19 @@ class LmdbPins:
                 with contextlib.suppress(StoreError):  # Skip a pin whose names get no numbers.
                     merged[key] = pack(pin, self.names)
             stored = sorted(merged.items())[:limit]
-        return stored, _continue_after(stored, limit)
-
-    def _committed_page(
-        self, after: SessionKey | None, limit: int
-    ) -> tuple[list[StoredRecord], SessionKey | None]:
-        """Return a page like `_page`, but only of committed records: from LMDB and the journal."""
-        found: list[StoredRecord] = []
-        # Removals in the journal can shorten a page, so several may be needed to reach `limit`.
-        while len(found) < limit:
-            stored, last_key = self._lmdb_page(after, limit, self._tables)
-            if rows := self._batch.between(after, last_key, limit):
-                if len(rows) == limit:  # The batch may have more, so the page has to end here.
-                    last_key = SessionKey(next(reversed(rows)))
-                    stored = [row for row in stored if row[0] <= last_key]
-                merged = (dict(stored) | rows).items()
-                stored = sorted([(key, value) for key, value in merged if value is not None])
-            found += stored[: limit - len(found)]
-            if (after := last_key) is None:
-                break
-        return found, _continue_after(found, limit)
-
-    def _lmdb_page(
-        self, after: SessionKey | None, limit: int, table_set: tables.TableSet
-    ) -> tuple[list[StoredRecord], SessionKey | None]:
-        """Return a page like `_page`, but only of the records that `table_set` has in LMDB."""
-        cursor = self.environment.read_transaction().cursor(table_set.pins)
-        has_record = cursor.set_range(after or b"")
-        if has_record and cursor.key() == after:
-            has_record = cursor.next()
-        stored = list(islice(cursor.iternext(), limit)) if has_record else []
-        return stored, _continue_after(stored, limit)
+        return stored, continue_after(stored, limit)
 
     def __len__(self) -> int:
         """The number of live pins, without tombstones and pins that the sweep has found expired."""
-        return len(self._tables.counts) + self.quota.counts.total()
+        return len(self._database.tables.counts) + self.quota.counts.total()
 
     def counts(self) -> dict[BackendId, int]:
         """Return the number of live pins of each backend."""
-        return dict(Counter(self._tables.counts.all()) + self.quota.counts)
+        return dict(Counter(self._database.tables.counts.all()) + self.quota.counts)
 
     def count_at(self, backend: BackendId) -> int:
         """Return the number of live pins of one backend."""
-        return self._tables.counts.of(backend) + self.quota.counts[backend]
+        return self._database.tables.counts.of(backend) + self.quota.counts[backend]
 
     @property
     def uncommitted_count(self) -> int:
@@ -637,9 +415,9 @@ class LmdbPins:
         if (
             old_pin is None
             and key not in self._absent_keys
-            and (value := self._committed_value(key)) is not None
+            and (value := self._database.committed_value(self._journal.batch, key)) is not None
         ):
-            old_pin = self._unpack(value)
+            old_pin = self._database.unpack(value)
             counted_pin = None if old_pin is None or is_flagged_expired(value) else old_pin
         self._absent_keys.discard(key)
 
@@ -653,17 +431,11 @@ class LmdbPins:
             or counted_pin.pool != pin.pool
         ):
             if counted_pin is not None:
-                self._tables.counts.change(counted_pin, -1)
-            self._tables.counts.change(pin, 1)
+                self._database.tables.counts.change(counted_pin, -1)
+            self._database.tables.counts.change(pin, 1)
         self._uncommitted.put(key, pin)
         self._cache.put(key, pin)
-
-        # A tombstone has no backend, and a provisional pin no rank (level of agreement). The sweep
-        # has to see both before they expire.
-        if not (pin.backend and pin.rank):
-            self._next_sweep_at = 0.0
-        elif pin.expires_at < self._next_sweep_at:
-            self._next_sweep_at = pin.expires_at
+        self._sweep.expect(pin)
 
     def _admit_to_disk(self, key: SessionKey, pin: Pin) -> bool:
         """Decide whether the pin of a key that has no record on disk may get one.
@@ -708,8 +480,8 @@ class LmdbPins:
         quota = self.quota
         quota.now = now
         quota.records_max = records_max(available_bytes)
-        self._batch_pins_max = batch_size(len(self), quota.records_max)
-        if not self._batch.generation:
+        self._journal.size_batches(len(self), quota.records_max)
+        if not self._journal.batch.generation:
             self._count_records()
         for key, pin in quota.next_sweep_batch():
             if quota.is_past_grace(key, pin):
@@ -719,8 +491,8 @@ class LmdbPins:
 
     def _count_records(self) -> None:
         """Estimate `quota.records`; a key that is in several stages is counted in each of them."""
-        on_disk = self.environment.read_transaction().stat(self._tables.pins)["entries"]
-        self.quota.records = on_disk + len(self._batch.pins) + len(self._uncommitted)
+        on_disk = self.environment.read_transaction().stat(self._database.tables.pins)["entries"]
+        self.quota.records = on_disk + len(self._journal.batch.pins) + len(self._uncommitted)
 
     def _write_pins_beyond_quota(self) -> None:
         """Write the newest pins that are beyond the disk quota, exceeding it by up to half."""
@@ -736,13 +508,13 @@ class LmdbPins:
 
     def commit(self) -> None:
         """Make every `put` so far durable. Never raises; see `degraded`."""
-        is_saved = self._tables.counts.is_saved and not self.names.has_freed_numbers
-        if self._uncommitted or not is_saved or self._must_drop_replaced:
-            self._save_contact_at = -math.inf  # The next `note_contact` is saved at once.
-            self._commit()
+        is_saved = self._database.tables.counts.is_saved and not self.names.has_freed_numbers
+        if self._uncommitted or not is_saved or self._database.must_drop_replaced:
+            self.contact.save_next_at_once()
+            self.force_commit()
 
     @fatal("the commits of the stores")
-    def _commit(self, *, to_tables: bool = False, ends_journal: bool = False) -> None:
+    def force_commit(self, *, to_tables: bool = False, ends_journal: bool = False) -> None:
         """Commit even if no pin has changed. After a failure, try only every `RETRY_S`.
 
         Args:
@@ -755,8 +527,8 @@ class LmdbPins:
 
         try:
             rows = self._pack_uncommitted()
-            if to_tables or ends_journal or self._must_drop_replaced:
-                self._checkpoint_now(rows, ends_journal=ends_journal)
+            if to_tables or ends_journal or self._database.must_drop_replaced:
+                self._checkpointer.write_all(rows, ends_journal=ends_journal)
             else:
                 self._commit_rows(rows)
         except StoreError as error:
@@ -766,21 +538,21 @@ class LmdbPins:
         self._uncommitted.clear()
         if self.degraded is not None:
             self._recover()
-        if not to_tables and self._needs_checkpoint():
-            self._rows_since_slice += len(rows)
+        if not to_tables and self._journal.needs_checkpoint():
+            self._checkpointer.count_committed(len(rows))
             self._continue_checkpoint()
 
     def _commit_rows(self, rows: PinRows) -> None:
         """Commit `rows` to the journal if possible, or else to LMDB; may raise StoreError."""
         if self._append_to_journal(rows):
             return
-        self._refuse_if_busy()
-        if self._batch.generation:
-            self._checkpoint_now(rows)
+        self.refuse_if_busy()
+        if self._journal.batch.generation:
+            self._checkpointer.write_all(rows)
         else:  # `is_disk_busy` judges the disk by the time that this takes.
-            self._writer.run_timed(partial(self._checkpoint_now, rows))
+            self._writer.run_timed(partial(self._checkpointer.write_all, rows))
 
-    def _refuse_if_busy(self) -> None:
+    def refuse_if_busy(self) -> None:
         """Raise `StoreError` if the disk is too slow to wait for, except during `close`."""
         if self._is_open and self.is_disk_busy():
             raise StoreError(f"the disk of {self.environment.directory} is too slow")
@@ -797,7 +569,8 @@ class LmdbPins:
         was_slow = self._writer.last_duration_s > BUSY_S_MAX
         if was_slow:
             # A commit without pins measures the disk again, in the background.
-            self._writer.commit(partial(self._put_slice, {}), lambda outcome: None)
+            put_nothing = partial(self._database.put_slice, self._journal.batch, {})
+            self._writer.commit(put_nothing, lambda outcome: None)
         return was_slow
 
     def _pack_uncommitted(self) -> PinRows:
@@ -823,107 +596,23 @@ class LmdbPins:
     def _collect_unused_names(self) -> None:
         """Free unused name numbers without waiting for the sweep; this reads every record."""
         self._writer.finish()
+        table_sets = self._database.table_sets()
         if self._incoming is not None:
             self._incoming.write_all()
+            table_sets.append(self._incoming.tables)
         self.names.begin_collection()
-        for table_set in self._table_sets():
+        for table_set in table_sets:
             cursor = self.environment.read_transaction().cursor(table_set.pins)
             self.names.mark(name_numbers_in(cursor.iternext(keys=False)))
-        self.names.mark(name_numbers_in(filter(None, self._batch.pins.values())))
+        self.names.mark(name_numbers_in(filter(None, self._journal.batch.pins.values())))
         self._free_names()
 
     @fatal("the commits of the stores")
     def _free_names(self) -> None:
         """Free the numbers of all names that were not marked, and that no count refers to."""
-        self.names.mark(self._tables.counts.name_numbers(self.names))
+        self.names.mark(self._database.tables.counts.name_numbers(self.names))
         self.names.end_collection()
         self._is_out_of_name_numbers = False
-
-    def _write_with_names(self, action: Any) -> Any:
-        """Run `action` in a write transaction that also saves the names; return its result."""
-
-        def write(transaction: Any) -> Any:
-            result = action(transaction)
-            if self.names.has_freed_numbers:
-                self._tables.drop_empty_counts(transaction)
-            self.names.save(transaction, self._names_table, self._meta_table)
-            return result
-
-        self._writer.finish()
-        result = self.environment.write(write)
-        self.names.mark_saved()
-        return result
-
-    def _checkpoint_now(self, rows: PinRows, *, ends_journal: bool = False) -> None:
-        """Write the whole batch and `rows` to LMDB, and wait for the disk.
-
-        A journal that is in use starts again with a new generation, unless it has failed or
-        `ends_journal` is set.
-        """
-        self._writer.finish()
-        batch = self._batch
-        journal = self._journal
-        generation = b""  # The next generation; without one, the journal ends.
-        if batch.generation and journal is not None and journal.is_writable and not ends_journal:
-            generation = new_generation(journal_file_of(batch.generation))
-
-        def write(transaction: Any) -> None:
-            self._put_batch(transaction, rows, generation)
-            if self._must_drop_replaced and self._replaced_tables is not None:
-                tables.drop_replaced(
-                    self.environment.lmdb, transaction, self._meta_table, self._replaced_tables
-                )
-
-        # Write a large batch in slices first. Each costs two flushes, so they are large, unless a
-        # write fails: a nearly full disk has space only for small ones.
-        slice_size = max(8 * SLICE_PINS, len(batch.pins) // 8)
-        while len(batch.pins) > SLICE_PINS:
-            slice_rows = batch.between(None, None, slice_size)
-            # Workers already have these rows from the journal. So `on_write` is not called: it
-            # would also announce moved pins that are not committed yet.
-            try:
-                self.environment.write(partial(self._put_slice, slice_rows), is_reported=False)
-            except StoreError:
-                if slice_size == SLICE_PINS:
-                    raise
-                slice_size = SLICE_PINS
-            else:
-                batch.drop_checkpointed(slice_rows)
-        self._write_with_names(write)
-
-        self._tables.mark_saved(self.buckets)
-        self._unsaved_metadata.clear()
-        if batch.generation:
-            self._batch = PinBatch(generation)
-            self._is_spare_file_ready = False
-            if journal is not None:
-                if journal.has_failed:
-                    self._journal_allowed_at = time.monotonic() + JOURNAL_RETRY_S
-                journal.begin_generation(generation)
-        if self._must_drop_replaced:
-            self._replaced_tables = None
-            self._must_drop_replaced = False
-
-    def _put_slice(self, rows: PinRows, transaction: Any) -> None:
-        """Write some rows of the batch to LMDB, with its names and the journal's entry count."""
-        batch = self._batch
-        transaction.cursor(self._names_table).putmulti(batch.names.items())
-        tables.save_journal_position(
-            transaction, self._meta_table, batch.generation, batch.entry_count
-        )
-        self._tables.put(transaction, rows)
-
-    def _put_batch(self, transaction: Any, rows: PinRows, generation: bytes) -> None:
-        """Write the batch and `rows` with counts, checksums, metadata and the next generation."""
-        batch = self._batch
-        if batch.generation:
-            transaction.cursor(self._names_table).putmulti(batch.names.items())
-            self._tables.put_journaled_counts(transaction, batch.counts)
-            tables.save_journal_position(transaction, self._meta_table, generation)
-        if metadata := batch.metadata | self._unsaved_metadata:
-            transaction.cursor(self._meta_table).putmulti(metadata.items())
-        self._tables.save(transaction, self.names, self.buckets, without=self.quota.checksums)
-        self._tables.put(transaction, batch.pins | rows)
 
     def _degrade(self, reason: str) -> None:
         """Continue from memory after a failed write, and try again after `RETRY_S`."""
@@ -960,23 +649,18 @@ class LmdbPins:
     def _roll_back(self, key: SessionKey, pin: Pin) -> None:
         """Go back from `pin`, which was never written, to the record on disk if there is one."""
         self._cache.drop(key)
-        self._tables.counts.change(pin, -1)
+        self._database.tables.counts.change(pin, -1)
         self.dropped_pins += 1
         stored = self.get(key)
         self.buckets.replace(key, pin, stored)
         if (
             stored is not None
-            and (value := self._committed_value(key))
+            and (value := self._database.committed_value(self._journal.batch, key))
             and not is_flagged_expired(value)
         ):
-            self._tables.counts.change(stored, 1)
+            self._database.tables.counts.change(stored, 1)
 
     # The journal -------------------------------------------------------------------------
-
-    @property
-    def _journal(self) -> Journal | None:
-        """The journal file of the present generation; None if it could not be opened."""
-        return self._journals.get(journal_file_of(self._batch.generation))
 
     def allow_journal(self) -> None:
         """Start to use a journal.
@@ -984,113 +668,63 @@ class LmdbPins:
         Releases up to 0.4.1 cannot open a store with a journal, so call this only once none of them
         may have to reopen it.
         """
-        if self._journal is None:
+        if self._journal.file is None:
             _log.warning("cannot open the journal of pins: each pin will write more to the disk")
         else:
-            self._batch_pins_max = batch_size(len(self), self.quota.records_max)
-            is_first_call = self._journal_allowed_at == math.inf
-            self._journal_allowed_at = -math.inf
+            self._journal.size_batches(len(self), self.quota.records_max)
+            is_first_call = self._journal.allow()
             if is_first_call and self.wants_journal and self.prepare_journal():
                 self.begin_journal()
 
     @property
     def wants_journal(self) -> bool:
         """Whether no journal is in use, and it is time to prepare and begin one."""
-        is_running_or_degraded = self._batch.generation or self.degraded
-        return not is_running_or_degraded and time.monotonic() >= self._journal_allowed_at
+        return not self.degraded and self._journal.may_begin
 
     def prepare_journal(self) -> bool:
         """Prepare the file for `begin_journal`, waiting for the disk; return False on failure."""
-        assert not self._batch.generation
-        if self._prepare_journal_file(JOURNAL_FILE):
+        assert not self._journal.batch.generation
+        if self._journal.prepare_file(JOURNAL_FILE):
             return True
-        self._journal_allowed_at = time.monotonic() + JOURNAL_RETRY_S
+        self._journal.postpone()
         return False
-
-    def _prepare_journal_file(self, name: str) -> bool:
-        """Size the journal file `name` for one batch; return whether that has succeeded."""
-        with self._sync_lock:
-            journal = self._journals.get(name)
-            return journal is not None and journal.resize(
-                self._batch_pins_max * JOURNAL_BYTES_PER_PIN
-            )
 
     @fatal("the commits of the stores")
     def begin_journal(self) -> None:
         """Write commits to the file that `prepare_journal` has made ready. Never raises."""
         self.commit()
-        if self._journal is None or not self.wants_journal:
+        if self._journal.file is None or not self.wants_journal:
             return
         generation = new_generation()
         try:
-            self._write_with_names(
-                lambda transaction: tables.save_journal_position(
-                    transaction, self._meta_table, generation
-                )
-            )
+            self._database.write_generation(generation)
         except StoreError as error:
-            self._journal_allowed_at = time.monotonic() + JOURNAL_RETRY_S
+            self._journal.postpone()
             self._degrade(str(error))
             return
         self._count_records()
-        self._batch = PinBatch(generation)
-        self._journal.begin_generation(generation)
+        self._journal.begin(generation)
 
     def _append_to_journal(self, rows: PinRows) -> bool:
-        """Append `rows` and the changed names, counts, checksums and metadata to the journal.
-
-        Returns:
-            False if the journal cannot take this commit, or writing it has failed.
-        """
-        names = self.names
-        counts = self._tables.counts
-        buckets = self.buckets
-        journal = self._journal
-        next_batch = self._next_batch
+        """Commit `rows` to the journal; return False if it cannot take them, or has failed."""
         # Freed name numbers can only be saved in LMDB.
-        if (
-            not self._batch.generation
-            or journal is None
-            or names.has_freed_numbers
-            or self.degraded
-        ):
+        if not self._journal.batch.generation or self.names.has_freed_numbers or self.degraded:
             return False
-
-        # The saved checksums leave out the pins that are only in memory; XOR removes their share.
-        in_memory = self.quota.checksums
-        checksums = {
-            bucket: buckets.checksum_of(bucket) ^ in_memory.get(bucket, 0)
-            for bucket in buckets.unsaved_buckets
-        }
-        all_rows = rows, names.unsaved_rows(), counts.unsaved_rows(names), self._unsaved_metadata
-        if not self._batch.append(journal, all_rows, checksums):
+        entry_rows, checksums = self._database.unsaved_changes(rows)
+        if not self._journal.append(entry_rows, checksums):
             return False
-        if next_batch is not None:  # During a switch, each commit goes to both files.
-            next_journal = self._journals[journal_file_of(next_batch.generation)]
-            if not next_batch.append(next_journal, all_rows, checksums):
-                return False
-
-        names.mark_saved()
-        counts.mark_saved()
-        buckets.unsaved_buckets.clear()
-        self._unsaved_metadata.clear()
-        # This tells the workers that there is a new commit to read.
-        self.environment.on_write(True)
+        self._database.mark_journaled()
         return True
 
-    def _needs_checkpoint(self) -> bool:
-        """Return whether a checkpoint, which writes the batch to LMDB, is under way or due."""
-        batch = self._batch
-        journal = self._journal
-        return bool(batch.generation) and (
-            batch.checkpointed_upto is not None  # The checkpoint has begun.
-            or self._next_batch is not None  # Its last slice is being committed.
-            or len(batch.pins) >= self._batch_pins_max
-            or journal is not self._journals.get(JOURNAL_FILE)  # The bridge file is due at once.
-            or journal is None
-            or journal.fill_ratio > FILL_RATIO_MAX
-            or journal.has_failed
-        )
+    @fatal("the commits of the stores")
+    def _continue_checkpoint(self) -> None:
+        """Start the next step of a checkpoint that is due; all pins have to be committed."""
+        if not self._writer.finish(0) or not self._journal.needs_checkpoint() or self.degraded:
+            return
+        if self._journal.is_writable:
+            self._checkpointer.start_next_step()
+        else:
+            self.force_commit()  # The journal cannot take this commit, so LMDB gets the batch.
 
     def checkpoint_next_slice(self, limit: int = 0) -> bool:
         """Start to write the next slice of the batch to LMDB, in the background.
@@ -1104,92 +738,18 @@ class LmdbPins:
         """
         if not self._writer.finish(0):
             return True  # The writer is still busy with its previous job.
-        batch = self._batch
-        # Slices grow with the rate of new pins, so that the checkpoint keeps ahead of them.
-        limit = limit or min(SLICE_PINS + 8 * self._rows_since_slice, 16 * SLICE_PINS)
-        rows = batch.between(batch.checkpointed_upto, None, limit)
-        # The last slice, which is shorter, is left to `_switch_journal`.
-        if len(rows) < limit or self.degraded:
-            return False
-
-        def on_committed(outcome: bool | StoreError) -> None:
-            if self._check_outcome(outcome):
-                batch.drop_checkpointed(rows)
-
-        self._rows_since_slice = 0
-        self._writer.commit(partial(self._put_slice, rows), on_committed)
-        return True
-
-    def _check_outcome(self, outcome: bool | StoreError) -> bool:
-        """Return whether a background commit has succeeded; degrade the store if it has failed."""
-        if isinstance(outcome, StoreError):
-            self._degrade(str(outcome))
-        return outcome is True
-
-    @fatal("the commits of the stores")
-    def _continue_checkpoint(self) -> None:
-        """Start the next step of a checkpoint that is due, unless a step is still running.
-
-        The steps are: write the full slices, prepare the other journal file, and switch to that
-        file. All pins have to be committed before this is called.
-        """
-        if not self._writer.finish(0) or not self._needs_checkpoint() or self.degraded:
-            return
-        journal = self._journal
-        if journal is None or not journal.is_writable:
-            self._commit()  # The journal cannot take this commit, so LMDB gets the whole batch.
-            return
-        spare_file = (
-            BRIDGE_FILE if journal_file_of(self._batch.generation) == JOURNAL_FILE else JOURNAL_FILE
-        )
-
-        def on_prepared(is_ready: bool) -> None:
-            self._is_spare_file_ready = is_ready
-            journal.has_failed |= not is_ready  # The next commit then goes directly to LMDB.
-
-        if self.checkpoint_next_slice():
-            return
-        if self._is_spare_file_ready:
-            self._switch_journal(spare_file)
-        else:
-            self._writer.run(partial(self._prepare_journal_file, spare_file), on_prepared)
-
-    def _switch_journal(self, spare_file: str) -> None:
-        """Commit the last slice in the background, and begin a generation in `spare_file`."""
-        next_batch = self._next_batch = PinBatch(new_generation(spare_file))
-        self._journals[spare_file].begin_generation(next_batch.generation)
-        self._is_spare_file_ready = False
-        self._rows_since_slice = 0
-
-        def on_committed(outcome: bool | StoreError) -> None:
-            if self._check_outcome(outcome):
-                self._batch = next_batch
-                self._count_records()
-            self._next_batch = None
-
-        self._writer.commit(
-            lambda transaction: self._put_batch(transaction, {}, next_batch.generation),
-            on_committed,
-        )
+        return not self.degraded and self._checkpointer.start_slice(limit)
 
     def _end_journal(self) -> bool:
         """Write the whole journal to LMDB, and stop using it; return False if the disk refuses."""
-        if self._batch.generation:
-            self._commit(ends_journal=True)
-        return not self._batch.generation
+        if self._journal.batch.generation:
+            self.force_commit(ends_journal=True)
+        return not self._journal.batch.generation
 
     @property
     def needs_sync(self) -> bool:
         """Whether there may be commits that `sync` has not flushed."""
-        return self.environment.needs_sync or bool(self._unflushed_batches())
-
-    def _unflushed_batches(self) -> list[PinBatch]:
-        """Return the batches that have journal entries which are not flushed yet."""
-        return [
-            batch
-            for batch in (self._next_batch, self._batch)
-            if batch is not None and batch.flushed_count < batch.entry_count
-        ]
+        return self.environment.needs_sync or bool(self._journal.unflushed_batches())
 
     def sync(self) -> None:
         """Make every commit so far survive a power cut; call it in a thread.
@@ -1200,12 +760,7 @@ class LmdbPins:
         with self._sync_lock:
             self._syncing_since = time.monotonic()
             try:
-                for batch in self._unflushed_batches():
-                    # Read the count first: entries that are appended during the flush may not be
-                    # covered.
-                    entry_count = batch.entry_count
-                    self._journals[journal_file_of(batch.generation)].flush()
-                    batch.flushed_count = entry_count
+                self._journal.flush()
                 if self.environment.needs_sync:
                     self.environment.sync()
             finally:
@@ -1218,46 +773,50 @@ class LmdbPins:
         page, last_key = self._page(after, RUN_PINS_MAX)
         return make_run(page, is_end=last_key is None)
 
-    def incoming(self) -> "IncomingTable":
+    def incoming(self) -> IncomingTable:
         """Begin to receive a copy of a peer's table, which is stored next to the one in use.
 
         Raises:
             StoreError: the disk is full or fails.
         """
-        if self._replaced_tables is not None:
+        if self._database.replaced is not None:
             raise StoreError("the table that the previous copy has replaced is still on the disk")
-        self._refuse_if_busy()
+        self.refuse_if_busy()
         self._incoming = None  # An earlier copy is dropped, even if the next line raises.
-        self._incoming = IncomingTable(self)
+        self._incoming = IncomingTable(self, self._database, self._writer)
         return self._incoming
 
-    def _activate_copy(self, copy: tables.TableSet, checksums: Sequence[int]) -> None:
-        """Make a complete copy the table in use, and keep the old table as `_replaced_tables`."""
-        self._commit(to_tables=True)
+    def activate_copy(self, copy: tables.TableSet, checksums: Sequence[int]) -> None:
+        """Make a complete copy the table in use, and keep the old table until it is merged."""
+        self.force_commit(to_tables=True)
         if self._uncommitted or self.quota.counts or self.degraded:
             raise StoreError("pins that are only in memory cannot be replaced")
-
-        def activate(transaction: Any) -> None:
-            tables.activate(transaction, self._meta_table, copy)
-            tables.save_journal_position(transaction, self._meta_table, self._batch.generation)
-            copy.save(transaction, self.names, Buckets(checksums), without={})
-
-        self._write_with_names(activate)
-        self.buckets.reset(checksums)
-        self._replaced_tables = self._tables
-        self._tables = copy
+        self._database.activate(copy, checksums, self._journal.batch.generation)
         self._incoming = None
         self._count_records()
-        self._next_sweep_at = 0.0
-        self._tables.mark_saved(self.buckets)
         self._cache = RecentCache(CACHED_PINS_MAX)
         self._absent_keys = set()
-        self._sweep_cursor = None
+        self._sweep.restart()
+
+    def abandon_copy(self, copy: tables.TableSet) -> None:
+        """Drop an unfinished copy, unless the disk fails or is busy."""
+        self._incoming = None
+
+        def on_committed(outcome: bool | StoreError) -> None:
+            if isinstance(outcome, StoreError):
+                _log.warning(
+                    "cannot remove an unfinished copy of a peer's table from the disk",
+                    reason=str(outcome),
+                )
+
+        if self._writer.finish(BUSY_S_MAX):
+            drop = partial(tables.drop, self.environment.lmdb, number=copy.number)
+            self._writer.commit(drop, on_committed)
 
     @property
     def has_replaced(self) -> bool:
         """Whether the old table that a peer's copy has replaced is still on the disk."""
-        return self._replaced_tables is not None
+        return self._database.replaced is not None
 
     def replaced(
         self, after: SessionKey | None, limit: int
@@ -1268,28 +827,32 @@ class LmdbPins:
             Those records that may add something to the copy, and the key to continue after, which
             is None at the end.
         """
-        assert self._replaced_tables is not None
-        stored, last_key = self._lmdb_page(after, limit, self._replaced_tables)
+        assert self._database.replaced is not None
+        stored, last_key = self._database.lmdb_page(after, limit, self._database.replaced)
         found = [
             (SessionKey(key), pin)
             for key, value in stored
-            if not is_redundant_with(value, self._committed_value(SessionKey(key)))
-            and (pin := self._unpack(value)) is not None
+            if not is_redundant_with(
+                value, self._database.committed_value(self._journal.batch, SessionKey(key))
+            )
+            and (pin := self._database.unpack(value)) is not None
         ]
         return found, last_key
 
     def drop_replaced(self) -> None:
         """Drop the old table that a peer's copy has replaced, because all of it was merged."""
-        self._must_drop_replaced = self._replaced_tables is not None
+        self._database.drop_replaced_soon()
         self.commit()
 
     # Sweeping ----------------------------------------------------------------------------
 
     def needs_sweep(self, now: float) -> bool:
         """Return whether `sweep` may have anything to do."""
-        has_pending_writes = bool(self._uncommitted or self._must_drop_replaced or self.degraded)
-        has_pending_writes = has_pending_writes or self._needs_checkpoint()
-        return now >= self._next_sweep_at or self._sweep_cursor is not None or has_pending_writes
+        has_pending_writes = bool(
+            self._uncommitted or self._database.must_drop_replaced or self.degraded
+        )
+        has_pending_writes = has_pending_writes or self._journal.needs_checkpoint()
+        return self._sweep.is_due(now) or has_pending_writes
 
     def sweep(self, now: float, limit: int = SWEEP_PINS_MAX) -> int:
         """Examine the next `limit` records; return how many were removed or flagged as expired.
@@ -1303,31 +866,26 @@ class LmdbPins:
         self.commit()
         if self.degraded is None:
             self._continue_checkpoint()
-        elif self._batch.generation:
-            self._commit()
+        elif self._journal.batch.generation:
+            self.force_commit()
         if self.degraded is not None or self.has_replaced:
             return 0
 
-        stored, last_key = self._committed_page(self._sweep_cursor, limit)
-        if self._sweep_cursor is None:  # A round begins.
-            self._next_sweep_at = math.inf
-            self.names.begin_collection()
-        if self.names.unmarked_count:
-            self.names.mark(name_numbers_in(value for _, value in stored))
-        result = find_expired(stored, prolongs=self._try_prolong_tombstone, now=now)
-        self._next_sweep_at = min(self._next_sweep_at, result.next_sweep_at)
-        self._sweep_cursor = last_key if result.stopped_after is None else result.stopped_after
+        stored, last_key = self._database.committed_page(
+            self._journal.batch, self._sweep.cursor, limit
+        )
+        result = self._sweep.examine(stored, last_key, now)
 
         # Unmarked names can be freed only after a full round, and if no other table uses names.
-        if self._sweep_cursor is None and self._table_sets() == [self._tables]:
+        if self._sweep.cursor is None and self._incoming is None and not self.has_replaced:
             has_enough_unused = self.names.unmarked_count >= (
                 1 if self._is_out_of_name_numbers else UNUSED_NAMES_MAX
             )
             should_free_names = has_enough_unused and not self.is_disk_busy()
             if should_free_names:
                 # Write the batch first: old records in LMDB that it replaces may use those names.
-                self._commit(to_tables=True)
-            if not self._batch.generation or (should_free_names and not self.degraded):
+                self.force_commit(to_tables=True)
+            if not self._journal.batch.generation or (should_free_names and not self.degraded):
                 self._free_names()
 
         for key in result.provisional:
@@ -1349,14 +907,18 @@ class LmdbPins:
         """Commit a sweep's removals and expired flags; restore counts and checksums on failure."""
         rows: PinRows = dict.fromkeys(expired.removed)
         rows.update(expired.newly_flagged)
-        removed_pins = [(key, self._unpack(value)) for key, value in expired.removed.items()]
+        removed_pins = [
+            (key, self._database.unpack(value)) for key, value in expired.removed.items()
+        ]
         no_longer_counted = [
-            pin for value in expired.no_longer_counted if (pin := self._unpack(value)) is not None
+            pin
+            for value in expired.no_longer_counted
+            if (pin := self._database.unpack(value)) is not None
         ]
 
         def update_counts_and_checksums(by: int) -> None:
             for pin in no_longer_counted:
-                self._tables.counts.change(pin, by)
+                self._database.tables.counts.change(pin, by)
             for key, removed in removed_pins:
                 self.buckets.toggle(key, removed)  # This is an XOR, so a second call undoes it.
 
@@ -1379,137 +941,12 @@ class LmdbPins:
             self._is_open = False
             self._writer.finish()
             self._retry_at = 0.0  # A degraded store makes a last attempt to write.
-            if self._batch.generation or self._unsaved_metadata:
-                self._commit(ends_journal=True)
+            if self._journal.batch.generation or self._database.unsaved_metadata:
+                self.force_commit(ends_journal=True)
             self.commit()
             self._write_pins_beyond_quota()
             with contextlib.suppress(StoreError):
                 self.sync()
-                # If the batch has not reached LMDB, the next start needs the journal.
-                for journal in () if self._batch.generation else self._journals.values():
-                    journal.clear()
-            for journal in self._journals.values():
-                journal.close()
+                self._journal.clear()
+            self._journal.close()
             self.environment.close()
-
-
-def _continue_after(page: list[StoredRecord], limit: int) -> SessionKey | None:
-    """Return the last key of a full page; None for a shorter one, which ends the table."""
-    return SessionKey(page[-1][0]) if len(page) == limit else None
-
-
-class IncomingTable:
-    """A copy of a peer's table that is being received.
-
-    `add` each of its runs (batches of records), and then `activate` or `abandon` the copy.
-    """
-
-    tables: tables.TableSet
-    """The table set to which the copy is written."""
-
-    def __init__(self, store: LmdbPins) -> None:
-        """Begin a copy in `store`, and drop the remains of an earlier one.
-
-        Raises:
-            StoreError: the disk is full or fails.
-        """
-        self._store = store
-        # The translator converts a peer's records to this node's name numbers and clock, and
-        # collects their counts and checksums.
-        self._translator = RunTranslator(store.names)
-        self._uncommitted: list[StoredRecord] = []
-        """The received records that are not committed yet."""
-        self._record_count = 0
-        self._last_key = b""
-        self._failure: StoreError | None = None
-
-        def create(transaction: Any) -> None:
-            self.tables = tables.create_inactive(store.environment.lmdb, transaction, store._tables)
-
-        def on_committed(outcome: bool | StoreError) -> None:
-            if outcome is not True:
-                # False means that LMDB's memory map was full.
-                self._failure = outcome or StoreError("the store had to grow first")
-
-        store._writer.commit(create, on_committed)
-        if self._failure is not None:
-            raise self._failure
-
-    def add(self, run: TableRun, now: float) -> None:
-        """Append the records of a run; `now` is table time, the clock by which pins expire.
-
-        Appending fills every page. That takes half the time and two thirds of the space of the same
-        records in any other order.
-
-        Raises:
-            WireError: the run is invalid; nothing of it is stored.
-            StoreError: the disk is full or fails; the copy has to be abandoned.
-        """
-        records = self._translator.translate(run, now)
-        keys = [self._last_key, *(key for key, _ in records)]
-        if any(previous_key >= key for previous_key, key in pairwise(keys)):
-            raise WireError("packed records are not in ascending order of keys")
-        if self._record_count + len(records) > self._store.quota.records_max:
-            raise StoreError("the table has more pins than the disk has room for")
-
-        self._record_count += len(records)
-        self._last_key = keys[-1]
-        self._uncommitted += records
-        # Give up on a slow disk before the backlog takes too much memory.
-        if len(self._uncommitted) >= UNCOMMITTED_PINS_MAX:
-            self._store._refuse_if_busy()
-        self._start_commit(timeout_s=0)
-
-    def _start_commit(self, *, timeout_s: float | None) -> None:
-        """Start to commit the waiting records, unless the previous commit is still running.
-
-        `timeout_s` is how long to wait for that commit: 0 for not at all, None for no limit.
-        """
-        writer = self._store._writer
-
-        def append(transaction: Any) -> None:
-            transaction.cursor(self.tables.pins).putmulti(self._uncommitted, append=True)
-
-        def on_committed(count: int, outcome: bool | StoreError) -> None:
-            if isinstance(outcome, StoreError):
-                self._failure = outcome
-            elif outcome:  # After False, the records stay, and are written again.
-                del self._uncommitted[:count]
-
-        if writer.finish(timeout_s) and self._uncommitted and self._failure is None:
-            writer.commit(append, partial(on_committed, len(self._uncommitted)))
-        if self._failure is not None:
-            raise self._failure
-
-    def write_all(self) -> None:
-        """Wait until the disk has all records so far; may raise StoreError."""
-        self._start_commit(timeout_s=None)
-        while self._uncommitted:
-            self._start_commit(timeout_s=None)
-
-    def activate(self) -> None:
-        """Replace the table in use with the copy; `replaced` reads the old one from now on.
-
-        Raises:
-            StoreError: the table in use cannot be written; nothing has changed.
-        """
-        self._store._refuse_if_busy()
-        self.write_all()
-        self.tables.counts.add_by_name_numbers(self._translator.counts, self._store.names)
-        self._store._activate_copy(self.tables, self._translator.checksums)
-
-    def abandon(self) -> None:
-        """Drop the copy; if the disk fails or is busy, the next copy or start does it."""
-        store = self._store
-        store._incoming = None
-
-        def on_committed(outcome: bool | StoreError) -> None:
-            if isinstance(outcome, StoreError):
-                _log.warning(
-                    "cannot remove an unfinished copy of a peer's table from the disk",
-                    reason=str(outcome),
-                )
-
-        if store._writer.finish(BUSY_S_MAX):
-            drop = partial(tables.drop, store.environment.lmdb, number=self.tables.number)
-            store._writer.commit(drop, on_committed)

@@ -20,6 +20,10 @@ ends at that gap. It is damaged only if a later entry says that the missing one 
 Decision: docs/adr/0086-pins-go-to-a-journal.md.
 """
 
+import contextlib
+import math
+import threading
+import time
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
@@ -28,12 +32,16 @@ from typing import Final, Self
 import msgpack
 from sortedcontainers import SortedList
 
+from meshlb.errors import StoreError
 from meshlb.store.integrity import PINS
 from meshlb.store.journal import (
+    BRIDGE_FILE,
+    JOURNAL_FILE,
     Journal,
     check_end_mark,
     gap_error,
     journal_file_of,
+    new_generation,
     numbered_entries,
 )
 
@@ -47,10 +55,15 @@ JOURNAL_BYTES_PER_PIN: Final = 400
 FILL_RATIO_MAX: Final = 0.3
 """How full the journal gets before a checkpoint; the rest is for commits during the checkpoint."""
 
+JOURNAL_RETRY_S = 1.0
+"""How long commits go directly to LMDB after the journal has failed."""
+
 Rows = dict[bytes, bytes]
 """Rows of an LMDB table, by key."""
 PinRows = dict[bytes, bytes | None]
 """Packed pins by session key; None stands for a record that was removed."""
+EntryRows = tuple[PinRows, Rows, Rows, Rows]
+"""The changed pins, names, counts and metadata of one entry."""
 
 _packer = msgpack.Packer()
 
@@ -126,13 +139,8 @@ class PinBatch:
                 raise gap_error(number, directory, contents=PINS)
         return batch, all_checksums
 
-    def append(
-        self, journal: Journal, rows: tuple[PinRows, Rows, Rows, Rows], checksums: dict[int, int]
-    ) -> bool:
-        """Write one entry to `journal`, and add it to this batch; return False on failure.
-
-        `rows` has the changed pins, names, counts and metadata.
-        """
+    def append(self, journal: Journal, rows: EntryRows, checksums: dict[int, int]) -> bool:
+        """Write one entry to `journal`, and add it to this batch; return False on failure."""
         payload = _packer.pack((*rows, checksums, self.flushed_count))
         if not journal.has_space_for(len(payload)) or journal.write(payload) is not None:
             return False
@@ -163,3 +171,137 @@ class PinBatch:
                 del self.pins[key]
                 self._sorted_keys.remove(key)
         self.checkpointed_upto = next(reversed(rows))
+
+
+class PinJournal:
+    """The two files of the journal, and the generation that commits go to.
+
+    Attributes:
+        batch: the rows of the present generation.
+        next_batch: that of the next generation, while the commit that switches to it is under way.
+    """
+
+    def __init__(
+        self, directory: Path, batch: PinBatch, records_max: int, sync_lock: threading.Lock
+    ) -> None:
+        """Open the files; `sync_lock` is held around `flush`, and no file is resized meanwhile."""
+        self.batch = batch
+        self.next_batch: PinBatch | None = None
+        self._batch_pins_max = batch_size(0, records_max)
+        self._sync_lock = sync_lock
+        self._allowed_at = math.inf
+        """The monotonic time from which a journal may begin; infinite until `allow`."""
+        self._files: dict[str, Journal] = {}
+        # The files have to exist even if unused, because workers open them when they start.
+        with contextlib.suppress(StoreError):
+            for name in (JOURNAL_FILE, BRIDGE_FILE):
+                self._files[name] = Journal(directory, name, flushes_name=False)
+
+    @property
+    def file(self) -> Journal | None:
+        """The journal file of the present generation; None if it could not be opened."""
+        return self._files.get(journal_file_of(self.batch.generation))
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether the present file can take commits."""
+        return self.file is not None and self.file.is_writable
+
+    def size_batches(self, live_pins: int, records_max: int) -> None:
+        """Adapt the size of a batch to the table and the disk; see `batch_size`."""
+        self._batch_pins_max = batch_size(live_pins, records_max)
+
+    def allow(self) -> bool:
+        """Let a journal begin from now on; return whether this is the first call."""
+        is_first_call = self._allowed_at == math.inf
+        self._allowed_at = -math.inf
+        return is_first_call
+
+    def postpone(self) -> None:
+        """Let no journal begin for `JOURNAL_RETRY_S`, after a failure."""
+        self._allowed_at = time.monotonic() + JOURNAL_RETRY_S
+
+    @property
+    def may_begin(self) -> bool:
+        """Whether no journal is in use, and one is allowed."""
+        return not self.batch.generation and time.monotonic() >= self._allowed_at
+
+    def prepare_file(self, name: str) -> bool:
+        """Size the journal file `name` for one batch; return whether that has succeeded."""
+        with self._sync_lock:
+            journal = self._files.get(name)
+            return journal is not None and journal.resize(
+                self._batch_pins_max * JOURNAL_BYTES_PER_PIN
+            )
+
+    def begin(self, generation: bytes) -> None:
+        """Start `generation` in the present file, with an empty batch; b"" ends the journal."""
+        file = self.file
+        self.batch = PinBatch(generation)
+        if file is not None:
+            file.begin_generation(generation)
+
+    def append(self, rows: EntryRows, checksums: dict[int, int]) -> bool:
+        """Write one entry; return False if the journal cannot take it, or writing has failed."""
+        file = self._files.get(journal_file_of(self.batch.generation))
+        if file is None or not self.batch.append(file, rows, checksums):
+            return False
+        next_batch = self.next_batch
+        if next_batch is None:
+            return True
+        # During a switch, each commit goes to both files.
+        next_file = self._files[journal_file_of(next_batch.generation)]
+        return next_batch.append(next_file, rows, checksums)
+
+    def needs_checkpoint(self) -> bool:
+        """Return whether a checkpoint, which writes the batch to LMDB, is under way or due."""
+        batch = self.batch
+        journal = self.file
+        return bool(batch.generation) and (
+            batch.checkpointed_upto is not None  # The checkpoint has begun.
+            or self.next_batch is not None  # Its last slice is being committed.
+            or len(batch.pins) >= self._batch_pins_max
+            or journal is not self._files.get(JOURNAL_FILE)  # The bridge file is due at once.
+            or journal is None
+            or journal.fill_ratio > FILL_RATIO_MAX
+            or journal.has_failed
+        )
+
+    def begin_switch(self, spare_file: str) -> bytes:
+        """Begin the next generation in `spare_file`, next to the present one, and return it."""
+        self.next_batch = PinBatch(new_generation(spare_file))
+        self._files[spare_file].begin_generation(self.next_batch.generation)
+        return self.next_batch.generation
+
+    def end_switch(self, *, is_committed: bool) -> None:
+        """Use only the next generation if LMDB names it now, or else only the present one."""
+        if is_committed and self.next_batch is not None:
+            self.batch = self.next_batch
+        self.next_batch = None
+
+    def unflushed_batches(self) -> list[PinBatch]:
+        """Return the batches that have journal entries which are not flushed yet."""
+        return [
+            batch
+            for batch in (self.next_batch, self.batch)
+            if batch is not None and batch.flushed_count < batch.entry_count
+        ]
+
+    def flush(self) -> None:
+        """Make every entry so far survive a power cut; may raise StoreError."""
+        for batch in self.unflushed_batches():
+            # Read the count first: entries that are appended during the flush may not be covered.
+            entry_count = batch.entry_count
+            self._files[journal_file_of(batch.generation)].flush()
+            batch.flushed_count = entry_count
+
+    def clear(self) -> None:
+        """Empty the files, unless the next start needs them because LMDB lacks the batch."""
+        if not self.batch.generation:
+            for file in self._files.values():
+                file.clear()
+
+    def close(self) -> None:
+        """Close the files."""
+        for file in self._files.values():
+            file.close()

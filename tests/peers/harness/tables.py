@@ -43,7 +43,7 @@ def fill(
         store.put(key, pin)
         if number % BATCH_PINS == BATCH_PINS - 1:
             store.commit()
-    store.note_contact(time.time())
+    store.contact.note_contact(time.time())
     store.close()
 
 

@@ -11,7 +11,7 @@ FATAL = {
     # No other frame may follow: a handler that the loop calls is not part of it.
     "reactor": rf"net/reactor\.py:run( {_IN_LOOP})*$|net/alarms\.py:run( {_IN_LOOP})*$",
     "member loop": r"cluster/member_loop\.py:(run|run_round|run_woken|run_due|on_flushed)\b",
-    "commit of a store": r"store/\S+:(_|begin_|end_)?commit\b",
+    "commit of a store": r"store/\S+:(_|force_|begin_|end_)?commit\b",
     # A node prints only the cause, whose traceback begins in the wrapper of `@fatal`.
     "FatalError": r"^FatalError|net/containment\.py:call\b",
 }

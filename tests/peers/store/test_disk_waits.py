@@ -41,7 +41,7 @@ ALLOWED = {
     # The stores' unflushed commits, which have to precede the messages that tell of them.
     "store/journal.py:write": "pwrite*",
     # Once for each copy of a peer's table, which is adopted only if the disk has just been fast.
-    "pins/lmdb_pins.py:_adopt": "pwrite* writev fdatasync",
+    "pins/lmdb_pins.py:activate_copy": "pwrite* writev fdatasync",
     "pins/lmdb_pins.py:drop_replaced": "pwrite* writev fdatasync",
     # A worker reads what the main process has just written, so the kernel has it in its cache.
     "store/journal.py:read": "pread*",

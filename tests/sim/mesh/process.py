@@ -200,11 +200,11 @@ class Process:
     def _note_absence(self) -> None:
         """Read the last contact with the majority, as `Mesh` and `maintain_pin_store` do."""
         self.pins.replication.absence.begin(
-            self.store.last_contact(),
+            self.store.contact.last_contact(),
             self.table_now(),
-            has_served_in_minority=self.store.has_served_in_minority(),
+            has_served_in_minority=self.store.contact.has_served_in_minority(),
         )
-        self._contact = ContactRecorder(self.store, self.table_now())
+        self._contact = ContactRecorder(self.store.contact, self.table_now())
 
     def _take_part_in_votes(self) -> None:
         """Agree on the voters, without any values; as `NodeValues` and `Mesh.attach_values`."""

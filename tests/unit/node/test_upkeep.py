@@ -27,7 +27,7 @@ class Store:
         self.has_served_in_minority = False
         self.flushed = 0
         self.fails = False
-        self.environment = self
+        self.environment = self.contact = self
         self.needs_sync = True
         self.wants_journal = False
 

@@ -14,7 +14,7 @@ from meshlb.core.pins.digest import live_hash
 from meshlb.errors import StoreError
 from meshlb.store import LmdbPins, environment
 from meshlb.store.background import BackgroundWriter
-from meshlb.store.pins import lmdb_pins, pin_journal
+from meshlb.store.pins import checkpoints, lmdb_pins, pin_journal
 from tests.fakes.pin_journal import killed
 from tests.fakes.pins import NOW, a_key, a_pin
 from tests.unit.store.pins.other_process import OtherProcess
@@ -26,7 +26,7 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     works, commit = threading.Event(), environment._commit
     monkeypatch.setattr(environment, "_commit", lambda it: works.wait() and commit(it))
     monkeypatch.setattr(pin_journal, "BATCH_PINS_MIN", 64)
-    monkeypatch.setattr(lmdb_pins, "SLICE_PINS", 8)
+    monkeypatch.setattr(checkpoints, "SLICE_PINS", 8)
     return works
 
 
@@ -50,7 +50,9 @@ def test_a_kill_before_or_after_any_commit_of_the_tables_loses_no_pin(
             assert worker.get(key) == f"{pin.backend} {pin.epoch}"
         store.sync()
         assert all(
-            it.flushed_count == it.entry_count for it in (store._batch, store._next_batch) if it
+            it.flushed_count == it.entry_count
+            for it in (store._journal.batch, store._journal.next_batch)
+            if it
         )
         with closing(LmdbPins(killed(store, tmp_path / name))) as again:
             for each in (store, again):
@@ -69,7 +71,7 @@ def test_a_kill_before_or_after_any_commit_of_the_tables_loses_no_pin(
         store._writer.finish()
         disk.clear()
         check(f"after-{step}")
-        generations.add(store._batch.generation)
+        generations.add(store._journal.batch.generation)
         if len(generations) == 3:
             break
     assert len(generations) == 3, "the journal went to the bridge, and back"
@@ -117,7 +119,7 @@ def test_a_store_without_a_bridge_still_has_a_journal(tmp_path, disk):
     disk.set()
     with closing(LmdbPins(tmp_path)) as store:
         store.allow_journal()
-        assert store._batch.generation
+        assert store._journal.batch.generation
         for number in range(200):
             store.put(a_key(number), a_pin())
             store.commit()

@@ -45,7 +45,7 @@ def test_many_changes_become_a_new_base(tmp_path: Path, monkeypatch: pytest.Monk
     for number in range(30):
         put(store, number, number + 1)
         with store.environment.lmdb.begin() as transaction:
-            rows.append(transaction.stat(store._tables._checksums_table)["entries"])
+            rows.append(transaction.stat(store._database.tables._checksums_table)["entries"])
     assert max(rows) == 11, "a base, and ten commits of one change"
     store = reopened(store, tmp_path)
     assert store.buckets.checksums() == counted(store).checksums()

@@ -35,14 +35,14 @@ def test_a_restart_costs_pins_only_the_time_that_has_passed(
     with closing(LmdbPins(tmp_path)) as store:
         for key in keys:
             store.put(key, a_pin(expires_at=NOW + 600, ends_at=NOW + 900))
-        store.note_wall_clock(NOW, NOW + step_s)
-        store.note_contact(NOW)
+        store.contact.note_wall_clock(NOW, NOW + step_s)
+        store.contact.note_contact(NOW)
     expected = a_pin(expires_at=wall_s + 600 - off_s, ends_at=wall_s + 900 - off_s)
     for _ in range(2):
         with closing(LmdbPins(tmp_path)) as store:
             store.shift_to_wall_clock(wall_s)
             assert all(store.get(key) == expected for key in keys)
-            assert store.last_contact() == wall_s - off_s
+            assert store.contact.last_contact() == wall_s - off_s
 
 
 @pytest.mark.parametrize(("behind_ms", "by_ms"), [(2_000, 0), (2_001, -2_001)])
@@ -63,10 +63,10 @@ def test_a_step_moves_a_replaced_table_too_and_only_once(tmp_path: Path) -> None
     with closing(LmdbPins(tmp_path)) as store:
         store.put(a_key(), a_pin(expires_at=NOW + 600))
         store.incoming().activate()
-        store.note_wall_clock(NOW, NOW + 100)
+        store.contact.note_wall_clock(NOW, NOW + 100)
     for expected in ([100], []):
         with closing(LmdbPins(tmp_path)) as store, capture_logs() as logs:
             store.shift_to_wall_clock(NOW + 100)
             assert store.replaced(None, 9) == ([(a_key(), a_pin(expires_at=NOW + 700))], None)
-            assert store.last_contact() is None
+            assert store.contact.last_contact() is None
             assert [line["by_s"] for line in logs] == expected

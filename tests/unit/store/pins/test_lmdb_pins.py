@@ -23,6 +23,7 @@ from meshlb.errors import StoreError, WireError
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.store import LmdbPins
 from meshlb.store.environment import Environment
+from meshlb.store.pins import checkpoints, incoming_table
 from meshlb.store.pins import expiry as sweep
 from meshlb.store.pins import lmdb_pins as pins_module
 from meshlb.store.pins.expiry import SWEEP_PINS_MAX
@@ -107,22 +108,22 @@ def test_service_in_a_minority_outlives_the_process_until_the_next_contact(tmp_p
     for is_in_majority in (True, False, True):
         store = LmdbPins(tmp_path)
         if is_in_majority:
-            store.note_contact(NOW)
+            store.contact.note_contact(NOW)
         else:
-            store.note_minority()
+            store.contact.note_minority()
         store.close()
         again = LmdbPins(tmp_path)
-        assert again.has_served_in_minority() != is_in_majority
+        assert again.contact.has_served_in_minority() != is_in_majority
         again.close()
 
 
 def test_the_last_contact_outlives_the_process(tmp_path: Path) -> None:
     store = LmdbPins(tmp_path)
-    assert store.last_contact() is None
-    store.note_contact(NOW)
+    assert store.contact.last_contact() is None
+    store.contact.note_contact(NOW)
     store.close()
     again = LmdbPins(tmp_path)
-    assert again.last_contact() == NOW
+    assert again.contact.last_contact() == NOW
     again.close()
 
 
@@ -218,16 +219,16 @@ def test_a_node_without_new_pins_notices_too_that_the_disk_has_room_again(
 ) -> None:
     with monkeypatch.context() as patch:
         refuse_writes(patch)
-        store.note_contact(NOW)
+        store.contact.note_contact(NOW)
         assert store.degraded is not None
         store.put(a_key(1), a_pin())
         store.commit()
         assert store.uncommitted_count == 1
-    store.note_contact(NOW)
+    store.contact.note_contact(NOW)
     assert store.degraded is not None, "a pin still waits"
     monkeypatch.setattr(pins_module, "RETRY_S", 0.0)
     store._retry_at = 0.0
-    store.note_contact(NOW)
+    store.contact.note_contact(NOW)
     assert (store.degraded, store.uncommitted_count) == (None, 0)
 
 
@@ -239,7 +240,7 @@ def test_names_that_could_not_be_written_are_written_before_the_pins_that_use_th
         refuse_writes(patch)
         store.put(a_key(1), a_pin("new"))
         store.commit()
-    store.note_contact(NOW)
+    store.contact.note_contact(NOW)
     monkeypatch.setattr(pins_module, "RETRY_S", 0.0)
     store._retry_at = 0.0
     store.commit()
@@ -516,7 +517,7 @@ def transactions(store: LmdbPins) -> int:
 
 def uses_journal(store: LmdbPins) -> bool:
     before = transactions(store)
-    store.note_contact(NOW, members=store.last_member_count() + 1)
+    store.contact.note_contact(NOW, members=store.contact.last_member_count() + 1)
     return transactions(store) == before and store.degraded is None
 
 
@@ -586,25 +587,25 @@ def test_unwritten_pins_stay_in_order_through_each_change() -> None:
 
 
 def test_a_stop_saves_the_latest_contact_and_frees_the_journal(either, tmp_path) -> None:
-    either.note_contact(NOW, members=300)
-    either.note_contact(NOW + 1, members=300)
+    either.contact.note_contact(NOW, members=300)
+    either.contact.note_contact(NOW + 1, members=300)
     either.close()
     assert open_files(tmp_path) == []
     assert (tmp_path / "journal").stat().st_size == 0
     with closing(LmdbPins(tmp_path)) as again:
-        assert (again.last_contact(), again.last_member_count()) == (NOW + 1, 300)
+        assert (again.contact.last_contact(), again.contact.last_member_count()) == (NOW + 1, 300)
 
 
 def test_a_step_of_the_wall_clock_is_written_once_and_drift_never(store: LmdbPins) -> None:
     for ahead_s, writes in [(2, 0), (-2, 0), (100, 1), (101, 0), (0, 1)]:
         before = transactions(store)
-        store.note_wall_clock(NOW, NOW + ahead_s)
+        store.contact.note_wall_clock(NOW, NOW + ahead_s)
         assert transactions(store) - before == writes
 
 
 def test_a_start_on_a_full_disk_reports_it_and_keeps_the_pins(either: LmdbPins) -> None:
     records = commit(either, some_pins([1]))
-    either.note_wall_clock(NOW, NOW + 100)
+    either.contact.note_wall_clock(NOW, NOW + 100)
     with full_disk() as logs:
         either.shift_to_wall_clock(NOW + 100)
     assert [line["why"] for line in logs] == [either.degraded]
@@ -786,7 +787,7 @@ def test_a_stop_saves_the_newest_pins_up_to_half_beyond_the_bound(either, bound,
 
 def test_a_full_batch_goes_to_the_tables_and_a_kill_meanwhile_loses_nothing(journaled) -> None:
     journaled.sweep(NOW)
-    journaled.note_contact(NOW, members=3)
+    journaled.contact.note_contact(NOW, members=3)
     records = commit(journaled, some_pins(range(BATCH_PINS - 1)))
     assert not journaled.needs_sweep(NOW)
     records |= commit(journaled, some_pins([BATCH_PINS]))
@@ -795,7 +796,7 @@ def test_a_full_batch_goes_to_the_tables_and_a_kill_meanwhile_loses_nothing(jour
         records |= commit(journaled, some_pins([number], f"new-{number}"))
         with after_a_kill(journaled) as again:
             assert_holds(again, records)
-            assert again.last_member_count() == 3
+            assert again.contact.last_member_count() == 3
     assert not journaled.needs_sweep(NOW)
     assert journaled.quota.records == BATCH_PINS
     assert uses_journal(journaled)
@@ -829,7 +830,7 @@ def test_a_journal_that_has_failed_is_begun_again_later(journaled, clock, step) 
         elif step == "begin":
             store.begin_journal()
         else:
-            store.note_contact(NOW)
+            store.contact.note_contact(NOW)
     assert bool(store.degraded) == (step != "prepare")
     if step == "append":
         clock.now += RETRY_S
@@ -873,7 +874,7 @@ def test_a_batch_goes_to_the_tables_even_if_the_bridge_was_removed(journaled, tm
 
 
 def test_only_the_last_slice_of_a_batch_is_announced(journaled, monkeypatch) -> None:
-    monkeypatch.setattr(pins_module, "SLICE_PINS", 1)
+    monkeypatch.setattr(checkpoints, "SLICE_PINS", 1)
     commit(journaled, some_pins(range(20)))
     reports: list[bool] = []
     journaled.environment.on_write = reports.append
@@ -1027,7 +1028,7 @@ def hanging_disk(store: LmdbPins) -> Iterator[None]:
 
 
 def test_a_bounded_part_of_a_copy_waits_for_a_hanging_disk(durable, clock, monkeypatch) -> None:
-    monkeypatch.setattr(pins_module, "UNCOMMITTED_PINS_MAX", 3)
+    monkeypatch.setattr(incoming_table, "COPY_BACKLOG_MAX", 3)
     with hanging_disk(durable):
         copy = durable.incoming()
         clock.now += 2

@@ -16,13 +16,14 @@ from meshlb.errors import StoreError, UnusableStoreError
 from meshlb.model import SessionKey
 from meshlb.store import LmdbPins
 from meshlb.store.journal import BRIDGE_FILE, JOURNAL_FILE, journal_file_of
-from meshlb.store.pins.lmdb_pins import CONTACT_SAVE_INTERVAL_S, UNUSED_NAMES_MAX
+from meshlb.store.pins.lmdb_pins import UNUSED_NAMES_MAX
 from meshlb.store.pins.pin_journal import (
     BATCH_PINS_MIN,
     JOURNAL_BYTES_PER_PIN,
     PinBatch,
     batch_size,
 )
+from meshlb.store.pins.stored_contact import CONTACT_SAVE_INTERVAL_S
 from tests.fakes.pin_journal import begin_journal, killed
 from tests.fakes.pins import NOW, a_key, a_pin
 from tests.peers.harness.history import RELEASES, extract
@@ -75,7 +76,7 @@ def test_the_tables_get_pins_only_in_batches(store: LmdbPins, tmp_path: Path) ->
     for _ in range(12):
         store.sweep(NOW)
     assert (
-        store.environment.read_transaction().stat(store._tables.pins)["entries"]
+        store.environment.read_transaction().stat(store._database.tables.pins)["entries"]
         == BATCH_PINS_MIN + 2
     )
     before = transactions(store)
@@ -179,7 +180,7 @@ def test_unused_names_are_freed_once_there_are_many(store: LmdbPins, tmp_path: P
 def test_an_idle_store_rarely_saves_its_contact(store: LmdbPins, tmp_path: Path) -> None:
     def is_saved(after_s: float, members: int = 3) -> bool:
         store.sync()
-        store.note_contact(NOW + after_s, members=members)
+        store.contact.note_contact(NOW + after_s, members=members)
         return store.needs_sync
 
     assert [is_saved(0), is_saved(10), is_saved(20, 2), is_saved(30)] == [True, False, True, True]
@@ -190,7 +191,7 @@ def test_an_idle_store_rarely_saves_its_contact(store: LmdbPins, tmp_path: Path)
         True,
     ]
     with closing(LmdbPins(killed(store, tmp_path / "killed"))) as again:
-        assert (again.last_contact(), again.last_member_count()) == (
+        assert (again.contact.last_contact(), again.contact.last_member_count()) == (
             NOW + 40 + CONTACT_SAVE_INTERVAL_S,
             3,
         )
@@ -198,7 +199,7 @@ def test_an_idle_store_rarely_saves_its_contact(store: LmdbPins, tmp_path: Path)
 
 def test_a_step_of_the_clock_moves_the_pins_in_the_journal(store, tmp_path) -> None:
     store.put(a_key(), a_pin(expires_at=NOW + 100))
-    store.note_wall_clock(NOW, NOW + 5_000)
+    store.contact.note_wall_clock(NOW, NOW + 5_000)
     with closing(LmdbPins(killed(store, tmp_path / "killed"))) as again:
         again.shift_to_wall_clock(NOW + 5_000)
         assert again.get(a_key()) == a_pin(expires_at=NOW + 5_100)
@@ -229,7 +230,7 @@ def test_an_earlier_release_refuses_a_journal_and_sets_nothing_aside(store, tmp_
 def test_a_release_without_the_bridge_refuses_it_but_reads_the_journal(store, tmp_path) -> None:
     commit_each(store, range(10))
     store.checkpoint_next_slice(5)
-    while journal_file_of(store._batch.generation) != BRIDGE_FILE:
+    while journal_file_of(store._journal.batch.generation) != BRIDGE_FILE:
         store.sweep(NOW)
     commit_each(store, range(10, 11))
     folder = killed(store, tmp_path / "bridge")
