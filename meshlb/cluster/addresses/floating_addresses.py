@@ -27,13 +27,17 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from ipaddress import ip_address
-from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 import structlog
 import trio
 
+from meshlb.cluster.addresses.announcements import AddressAnnouncements
+from meshlb.cluster.addresses.history_reports import ACQUIRED_TOPIC, HistoryReports
+from meshlb.cluster.addresses.lease_grants import LEASE_REQUEST_TOPIC, AddressCleanup, LeaseGrants
+from meshlb.cluster.addresses.local_addresses import LocalAddresses
 from meshlb.cluster.addresses.neighbour_probes import NeighbourProbes, ProbeReply, TakeoverWarnings
+from meshlb.cluster.addresses.peer_probes import PeerProbes
 from meshlb.cluster.addresses.permanent_addresses import PermanentAddresses
 from meshlb.cluster.addresses.site_reports import SiteReports
 from meshlb.cluster.mesh import Mesh
@@ -47,7 +51,7 @@ from meshlb.core.addresses.holder import (
     Holding,
     Step,
 )
-from meshlb.core.addresses.leases import LEASE_S, AddressLeases, LeaseRequest, read_snapshot
+from meshlb.core.addresses.leases import LEASE_S, LeaseRequest
 from meshlb.core.addresses.network_vote import TWO_VOTERS
 from meshlb.core.consensus.value import VotersList
 from meshlb.core.fitness.checks import Duty
@@ -57,18 +61,10 @@ from meshlb.net.addresses.interfaces import (
     InterfaceAddress,
     InterfaceError,
     Interfaces,
-    interfaces_for,
-    networks_of,
-    removal_request,
 )
 from meshlb.net.addresses.neighbours import Neighbours
 from meshlb.net.containment import Contained, keep_running, run_once
-from meshlb.net.crash_cleanup import CrashCleanup
-from meshlb.net.sockets.tcp import family_of
-from meshlb.store.handoff_file import HandoffFile
 from meshlb.wire.topics import Topic
-
-LEASES_FILE: Final = "address-leases"
 
 
 class LeaseReply(NamedTuple):
@@ -80,23 +76,8 @@ class LeaseReply(NamedTuple):
     """The addresses that the voter leases to the sender of the request."""
 
 
-# `in_lockdown`: these messages pass even while stolen secrets are being replaced.
-LEASE_REQUEST_TOPIC: Final = Topic("addresses", LeaseRequest, in_lockdown=True)
+# `in_lockdown`: this message passes even while stolen secrets are being replaced.
 LEASE_REPLY_TOPIC: Final = Topic("addresses-leased", LeaseReply, in_lockdown=True)
-ACQUIRED_TOPIC: Final = Topic("addresses-taken", dict[str, tuple[float, str]], in_lockdown=True)
-"""The topic on which a member maps each address that it holds to (seconds since it acquired the
-address, reason).
-"""
-
-REPORT_ACQUIRED_EVERY_S: Final = 10.0
-"""How often a member repeats since when it has held its addresses, as other members may have
-started meanwhile. Changes are sent at once."""
-
-SURVEY_NEIGHBOURS_EVERY_S: Final = 10.0
-"""How often this member records which neighbours answer probes in normal times. It needs to know
-that later, if the network has to vote in place of a silent member.
-"""
-
 READY_POLL_S: Final = 0.02
 """How often a starting node checks whether it has begun to serve clients."""
 
@@ -106,21 +87,10 @@ new clients wait. It may spend 3.5 s looking for an absent member. After this ti
 move to other members.
 """
 
-INTERFACES_POLL_S: Final = 2.0
-"""How often this member checks the networks of its interfaces."""
-
 ERROR_BACKOFF_S: Final = 10.0
 """How long this member leaves its addresses to others after the kernel has refused to add one,
 because the interface may be down.
 """
-
-ANNOUNCE_AFTER_S: Final = (0.0, 0.2, 1.0, 3.0, 8.0, 20.0)
-"""The times after acquiring an address at which it is announced by gratuitous ARP or NDP. There are
-several, because announcements get lost, and switches learn late.
-"""
-
-ANNOUNCE_ALONE_EVERY_S: Final = 1.0
-"""How often the series of announcements restarts while the other one of two voters is silent."""
 
 REQUEST_ADDRESSES_MAX: Final = 1_024
 """The most addresses in each list of a lease request; a longer list is malformed."""
@@ -162,67 +132,6 @@ class AddressClients(Protocol):
         """Close the connections and flows at addresses that another member has taken."""
 
 
-class AddressCleanup:
-    """Removes this process's addresses if it is killed, and saves its leases for the next one.
-
-    Attributes:
-        previous_leases: the packed snapshot of the leases that the previous process had granted;
-            empty if there is none.
-    """
-
-    def __init__(self, mesh: Mesh, folder: Path) -> None:
-        """Read the previous process's leases from `folder`; no clean-up is prepared yet."""
-        self._mesh = mesh
-        self._file = HandoffFile(folder / LEASES_FILE)
-        self.previous_leases = self._file.inherited
-        self._crash_cleanup = CrashCleanup(self._file.fd)
-        self._has_warned = False
-
-    def prepare(
-        self,
-        held: Sequence[tuple[IpInterface, int]],
-        release_request: LeaseRequest,
-        lease_snapshot: bytes,
-    ) -> None:
-        """Prepare the clean-up for the case that this process is killed.
-
-        Args:
-            held: the addresses to remove, each with the index of its interface.
-            release_request: the request that releases the leases. It is sent to all members, but
-                only after the addresses are removed.
-            lease_snapshot: a snapshot of the leases that this voter has granted, for the next
-                process.
-        """
-        peer_addresses = [member.address for member in self._mesh.members()[1:]]
-        destinations = [
-            (int(family_of(peer.host)), (peer.host, peer.port)) for peer in peer_addresses
-        ]
-        removals = [removal_request(address, index) for address, index in held]
-        try:
-            self._crash_cleanup.write(
-                removals,
-                self._mesh.seal_datagram(LEASE_REQUEST_TOPIC, release_request),
-                destinations,
-                lease_snapshot,
-            )
-        except OSError as error:
-            if not self._has_warned:
-                self._has_warned = True
-                _log.warning(
-                    "cannot set up crash clean-up: floating addresses will move more slowly if"
-                    " this node is killed",
-                    reason=str(error),
-                )
-
-    def revoke(self) -> None:
-        """Cancel the clean-up."""
-        self._crash_cleanup.revoke()
-
-    def save_leases(self, lease_snapshot: bytes) -> None:
-        """Save the snapshot of granted leases for the next process, as this one ends normally."""
-        self._file.write_and_close(lease_snapshot)
-
-
 class FloatingAddresses:
     """Acquires, renews and releases this member's floating addresses, and votes on others'.
 
@@ -230,7 +139,7 @@ class FloatingAddresses:
         addresses: the configured floating addresses, by their IP address as text.
         blocker: why this process may not hold addresses; empty if it may.
         takeover_count: how often this member has taken over an address.
-        networks: this machine's own address on each network that has floating addresses.
+        local: the addresses on this machine's interfaces.
         on_taken: called with each address that this member takes over.
     """
 
@@ -271,51 +180,54 @@ class FloatingAddresses:
         self._neighbours = neighbours
         self._warnings = TakeoverWarnings()
         """Explains why the probes of the network do not let this member take an address."""
-        self._probes = NeighbourProbes(
-            interfaces, neighbours, [str(address.ip) for address in addresses]
-        )
-        self._neighbours_surveyed_at = -SURVEY_NEIGHBOURS_EVERY_S
-        self._peer_ips = tuple[str, ...]()
-        """The latest known IP addresses of the other voter, or of the site's other members."""
+        probes = NeighbourProbes(interfaces, neighbours, [str(address.ip) for address in addresses])
         self.blocker = blocker
         self._voters = voters
         self._may_serve = may_serve
         self._clients = clients
-        self._cleanup = cleanup
         self._permanent = permanent
         self.addresses = {str(address.ip): address for address in addresses}
         self._ahead_s = time.monotonic() - trio.current_time()
         """How far the machine's monotonic clock is ahead of trio's."""
-        self._granted_leases = AddressLeases(
-            netns, read_snapshot(cleanup.previous_leases), now=self._now()
-        )
-        """The leases that this member grants as a voter."""
-        self._last_request: LeaseRequest | None = None
-        """The latest request of this member; None while no clean-up is prepared."""
-        self._interface_indices: dict[str, int] = {}
-        """Maps each floating address to the index of the interface in whose network it lies."""
-        self._interfaces_read_at = -INTERFACES_POLL_S
-        """When the interfaces were last read."""
-        self._saved_grants = self._granted_leases.granted_count
-        """How many leases had been granted when their snapshot was last saved."""
         self._fails_since = math.inf
         """Since when renewals have been raising unexpected errors; infinity if they work."""
         self._last_error = ""
         """The kernel's latest error when interfaces were read or changed."""
         self._backoff_until = 0.0
         """Until when this member holds no addresses because of that error."""
-        self._installed_on = self._find_interfaces(self._now())
-        """The index of the interface that has each address now, as far as this process knows."""
+        self.local = LocalAddresses(
+            self.addresses,
+            interfaces,
+            probes=probes,
+            sites=sites,
+            permanent=permanent,
+            on_unreadable=self._back_off,
+            now=self._now(),
+        )
+        self._grants = LeaseGrants(
+            mesh.name, netns, self.addresses, local=self.local, cleanup=cleanup, clock=self._now
+        )
         self._holder = Holder(
-            mesh.name, netns, _random_up_to, present=self._installed_on, now=self._now()
+            mesh.name, netns, _random_up_to, present=self.local.installed_on, now=self._now()
         )
         """Decides which addresses this member holds; they are the keys of its `history`."""
-        self._reported_history = dict[str, Acquired]()
-        """What this member last reported on the topic `ACQUIRED_TOPIC`."""
-        self._history_reported_at = 0.0
-        self._announcements: dict[str, tuple[float, int]] = {}
-        """For each address held, when its series of announcements began, and how many were sent."""
+        self._probes = PeerProbes(
+            mesh,
+            probes,
+            local=self.local,
+            holder=self._holder,
+            sites=sites,
+            voters=voters,
+            clock=self._now,
+        )
+        self._history = HistoryReports(mesh, self._holder, self._now)
+        self._announcements = AddressAnnouncements(self.addresses, self.local, neighbours)
         self.takeover_count = 0
+        self._init_move_state()
+        self._subscribe(mesh)
+
+    def _init_move_state(self) -> None:
+        """Create the state for addresses that pass to another member or process."""
         self._has_stopped_renewing = False
         """Whether this process has stopped renewing, and leaves the addresses to the next one."""
         self._is_away = False
@@ -324,11 +236,6 @@ class FloatingAddresses:
         """Why this member last released each address, if that was its own decision."""
         self._in_use = set[str]()
         """The addresses at which this node may have connections."""
-        self._init_move_state()
-        self._subscribe(mesh)
-
-    def _init_move_state(self) -> None:
-        """Create the state for addresses that pass to another member or process."""
         self._move_lock = trio.Lock()
         self._due_to_move: tuple[str, ...] = ()
         """The addresses that should move to another member, as of the last step."""
@@ -345,7 +252,7 @@ class FloatingAddresses:
         """Register for the address topics, and offer to take over a sick member's addresses."""
         mesh.broadcasts.handle(LEASE_REQUEST_TOPIC, self.receive_request)
         mesh.broadcasts.handle(LEASE_REPLY_TOPIC, self.receive_answer)
-        mesh.broadcasts.handle(ACQUIRED_TOPIC, self._receive_history)
+        mesh.broadcasts.handle(ACQUIRED_TOPIC, self._history.receive)
         mesh.best_effort.watch(opened=self._on_peer_connected)
         mesh.fitness.offer(
             Duty.ADDRESS, lambda: bool(self._holdable_addresses(may_serve=self._may_serve()))
@@ -397,7 +304,7 @@ class FloatingAddresses:
             return self.blocker
         if self._now() < self._backoff_until:
             return self._last_error
-        if address not in self._interface_indices:
+        if address not in self.local.indices:
             return f"no interface of this machine has a network with {address}"
         has_holder = address in self._holder.holders(self._now())
         # If nobody holds the address, the network probes may explain why this member does not.
@@ -428,7 +335,7 @@ class FloatingAddresses:
         on_its_network = self._sites.sites.members_on_network(address).intersection(
             member.name for member in alive
         )
-        if on_its_network and on_its_network <= silent and address not in self._interface_indices:
+        if on_its_network and on_its_network <= silent and address not in self.local.indices:
             return True
 
         responsive = {self._mesh.name, *(member.name for member in alive)} - silent
@@ -486,27 +393,6 @@ class FloatingAddresses:
             {address: Acquired(*since_and_why) for address, since_and_why in held_history.items()}
         )
 
-    def _report_history(self) -> None:
-        """Send since when and why this member holds its addresses, if others may not know."""
-        now = self._now()
-        history = dict(self._holder.history)
-        if history != self._reported_history or (
-            history and now >= self._history_reported_at + REPORT_ACQUIRED_EVERY_S
-        ):
-            self._reported_history = history
-            self._history_reported_at = now
-            # Send ages rather than times, because the members' clocks are unrelated.
-            ages = {
-                address: (now - acquired.since, acquired.why)
-                for address, acquired in history.items()
-            }
-            self._mesh.best_effort.post(ACQUIRED_TOPIC, ages)
-
-    def _receive_history(self, sender: NodeName, ages: Mapping[str, tuple[float, str]]) -> None:
-        now = self._now()
-        history = {address: Acquired(now - age_s, why) for address, (age_s, why) in ages.items()}
-        self._holder.on_peer_history(sender, history)
-
     # Requests and leases -----------------------------------------------------------------
 
     def receive_request(self, sender: NodeName, request: LeaseRequest) -> None:
@@ -524,24 +410,11 @@ class FloatingAddresses:
         voters = self._voters()
         is_at_site = self._sites.site.rivals and sender in self._sites.sites.reports
         if self._mesh.name in voters.names or is_at_site:
-            leased = self._grant_leases(request, voters, now)
+            leased = self._grants.grant(request, voters, now)
             if leased:
                 self._mesh.best_effort.post(
                     LEASE_REPLY_TOPIC, LeaseReply(request.number, leased), to=sender
                 )
-
-    def _grant_leases(
-        self, request: LeaseRequest, voters: VotersList, now: float
-    ) -> tuple[str, ...]:
-        """Grant the leases that are possible, and return their addresses."""
-        if self._mesh.name not in voters.names:  # Only the members of its site count this lease.
-            voters = voters._replace(may_lease=True)
-        leased = self._granted_leases.grant(request, voters, now)
-        # Save each new lease before it is sent, so that the next process knows it after a crash.
-        if self._granted_leases.granted_count > self._saved_grants:
-            self._prepare_cleanup()
-            self._saved_grants = self._granted_leases.granted_count
-        return leased
 
     def receive_answer(self, voter: NodeName, reply: LeaseReply) -> None:
         """Use the leases that a voter has granted to this member."""
@@ -558,49 +431,6 @@ class FloatingAddresses:
             if self._now() >= self._fails_since + ADDRESS_LIFETIME_S:
                 self._back_off("an internal error keeps this node from using its leases")
 
-    async def _survey_neighbours(self) -> None:
-        """Record which neighbours answer probes in normal times, for comparison after a failure."""
-        now = self._now()
-        self._neighbours_surveyed_at = now
-        for interface_index in {*self._interface_indices.values()}:
-            with contextlib.suppress(OSError, KeyError):  # The interface is being removed.
-                await self._probes.survey_neighbours(interface_index, self._ips_of_peers(), now)
-
-    def _is_survey_due(self) -> bool:
-        """Return whether it is time to call `_survey_neighbours`.
-
-        That is only needed where the network may have to vote, with two voters or at a site. And it
-        is only done while another member that could hold an address is reachable.
-        """
-        now = self._now()
-        return (
-            now >= self._neighbours_surveyed_at + SURVEY_NEIGHBOURS_EVERY_S
-            and (len(self._voters().names) == TWO_VOTERS or bool(self._sites.site.rivals))
-            and any(
-                self._holder.peers_able_to_hold(address, now) for address in self._interface_indices
-            )
-        )
-
-    def _ips_of_peers(self) -> tuple[str, ...]:
-        """Return the IP addresses that belong to the peers whose silence the network may vote on.
-
-        Those peers are the other one of two voters, or the other members of the site. The floating
-        addresses that this member does not hold are included.
-        """
-        names: Collection[NodeName] = self._voters().names
-        if site_addresses := self._sites.site.rivals:
-            names = {
-                name
-                for address in site_addresses
-                for name in self._sites.sites.members_on_network(address)
-            }
-        # A voter that has been gone for long is no longer a member; then keep its last address.
-        hosts = [
-            str(member.address.host) for member in self._mesh.members()[1:] if member.name in names
-        ]
-        self._peer_ips = tuple(hosts) or self._peer_ips
-        return *self._peer_ips, *(self._interface_indices.keys() - self._holder.history.keys())
-
     async def _probe(
         self, addresses: Collection[str], interface_index: int, request_number: int
     ) -> None:
@@ -609,9 +439,7 @@ class FloatingAddresses:
         `request_number` identifies the lease request that these probes belong to.
         """
         try:
-            replies = await self._probes.probe(
-                addresses, interface_index, self._ips_of_peers(), self._now()
-            )
+            replies = await self._probes.probe(addresses, interface_index)
         except KeyError:
             return  # The interface is gone.
         for address, reply in replies.items():
@@ -654,7 +482,7 @@ class FloatingAddresses:
                     if other_machine.has_address:
                         # Clients may have cached the other machine's MAC address. So announce the
                         # address again, once that machine has released it.
-                        self._announcements[renewed] = now, 0
+                        self._announcements.begin(renewed, now)
         elif not reply.error:
             # Nobody answered. That proves something only if a known neighbour did answer its own
             # probe, which shows that this machine is not the one that is cut off.
@@ -664,20 +492,17 @@ class FloatingAddresses:
             ):
                 self._renew(renewed, request_number)
             if is_proven:
-                self._announce_alone(address, now)
+                self._announcements.send_alone(address, now)
 
     def _renew(self, address: str, request_number: int) -> None:
         """Put the address on its interface for another second; announce it if it is new there."""
-        if address not in self._interface_indices:
+        if address not in self.local.indices:
             return  # The interface is no longer in that network.
-        ip_interface = self.addresses[address]
-        index = self._interface_indices[address]
         try:
-            self._installed_on[address] = index
-            self._interfaces.add(ip_interface, index, valid_s=ADDRESS_LIFETIME_S)
+            self.local.add(address)
             if not self._holder.is_request_fresh(request_number, self._now()):
                 # This process was suspended meanwhile, so the lease may have ended.
-                self._remove(address)
+                self.local.remove(address)
                 return
         except InterfaceError as error:
             _log.error(
@@ -686,59 +511,25 @@ class FloatingAddresses:
             self._back_off(str(error))
             return
 
-        if address not in self._announcements:  # This member has only just acquired the address.
+        if (
+            address not in self._announcements.addresses
+        ):  # This member has only just acquired the address.
             self.takeover_count += 1
-            self._announcements[address] = self._now(), 0
+            self._announcements.begin(address, self._now())
             reason = self._holder.history[address].why
             _log.info("this node acquired a floating address", address=address, reason=reason)
-            self._announce_if_due(self._now(), (address,))
+            self._announcements.send_if_due(self._now(), (address,))
             self.on_taken(address)
-            self._remove_copies(address, index)
-
-    def _remove_copies(self, address: str, index: int) -> None:
-        """Remove other copies of an address that this member holds, such as one left by keepalived.
-
-        An operator may have added one too. Such a copy never expires, and would count as the
-        machine's permanent address if the machine lost its own.
-        """
-        with contextlib.suppress(InterfaceError, OSError):  # `_remove` tries again.
-            if not self._permanent.is_permanent_now(address):
-                self._interfaces.remove_copies(self.addresses[address], index)
+            self.local.remove_copies(address)
 
     def _remove_lost_copies(self, now: float) -> None:
         """Remove addresses found on the interfaces at the start, once another member holds them."""
-        for address in self._installed_on.keys() - self._holder.history.keys():
+        for address in self.local.installed_on.keys() - self._holder.history.keys():
             holding = self.holdings()[address]
             # A member that has just started reports the addresses that it found as held, without
             # any lease. So trust the report only after the duration of a lease.
-            if holding is None or now < holding.since + LEASE_S:
-                continue
-
-            index = self._installed_on.pop(address)
-            ip = self.addresses[address].ip
-            # A copy on another interface, such as `lo`, may serve direct server return. In IPv6, a
-            # copy cannot be told from the machine's own address.
-            if index != self._interface_indices.get(address) or ip.version == 6:
-                continue
-            with contextlib.suppress(InterfaceError, OSError):
-                copies = [
-                    assigned
-                    for assigned in self._interfaces.addresses()
-                    if assigned.address.ip == ip
-                ]
-                # Another node on this machine may hold a leased copy.
-                is_leased = any(assigned.is_leased for assigned in copies)
-                if not is_leased and not self._permanent.is_permanent_now(address):
-                    self._interfaces.remove(self.addresses[address], index)
-
-    def _remove(self, address: str) -> None:
-        """Remove an address from its interface, unless it has become the machine's own."""
-        index = self._installed_on.pop(address, None)
-        # The machine may have been renumbered since this member acquired the address.
-        if index is not None and not self._permanent.is_permanent_now(address):
-            # If the interface is gone, so is the address.
-            with contextlib.suppress(InterfaceError):
-                self._interfaces.remove(self.addresses[address], index)
+            if holding is not None and now >= holding.since + LEASE_S:
+                self.local.remove_lost_copy(address)
 
     def _back_off(self, reason: str) -> None:
         """Leave all addresses to other members for `ERROR_BACKOFF_S`, and remember why."""
@@ -769,13 +560,13 @@ class FloatingAddresses:
             if not self._has_stopped_renewing and not self._inherited:
                 with Contained(_COMPONENT):
                     self.give_up()
-            self._revoke_cleanup()
+            self._grants.revoke_cleanup()
             self._neighbours.close()
             self._interfaces.close()
 
     def close(self) -> None:
         """Save the leases that this voter has granted for its next process, at a normal end."""
-        self._cleanup.save_leases(self._granted_leases.snapshot(self._now()))
+        self._grants.save()
 
     async def _run_steps(self, nursery: trio.Nursery) -> None:
         """Run steps, and start the moves and probes that they call for, until `stop_renewing`."""
@@ -787,15 +578,15 @@ class FloatingAddresses:
                 nursery.start_soon(run_once, _COMPONENT, self._clients.close_stranded, stranded)
 
             # Probe for the addresses that lack a majority, in one task for each interface.
-            for index in {self._interface_indices[address] for address in step.probed}:
+            for index in {self.local.indices[address] for address in step.probed}:
                 probed = [
-                    address for address in step.probed if self._interface_indices[address] == index
+                    address for address in step.probed if self.local.indices[address] == index
                 ]
                 nursery.start_soon(
                     run_once, _COMPONENT, self._probe, probed, index, step.request.number
                 )
-            if self._is_survey_due():
-                nursery.start_soon(run_once, _COMPONENT, self._survey_neighbours)
+            if self._probes.is_survey_due():
+                nursery.start_soon(run_once, _COMPONENT, self._probes.survey_neighbours)
 
             # During an upgrade, renew more often, so that the addresses outlast the handover.
             self._step_now = trio.Event()
@@ -859,7 +650,7 @@ class FloatingAddresses:
     def stop_renewing(self) -> None:
         """Stop renewing the addresses, but leave them on the interfaces for the next process."""
         self._has_stopped_renewing = True
-        self._revoke_cleanup()
+        self._grants.revoke_cleanup()
 
     def give_up(self) -> None:
         """Release the addresses of this member at once."""
@@ -963,7 +754,7 @@ class FloatingAddresses:
 
     def _release(self, addresses: Collection[str], reason: str) -> None:
         for address in addresses:
-            self._remove(address)
+            self.local.remove(address)
         self._release_reasons |= dict.fromkeys(addresses, reason)
         self._holder.release(addresses, self._now())
 
@@ -971,7 +762,7 @@ class FloatingAddresses:
         """Return the addresses that this member could hold, regardless of its own health checks."""
         if self._is_away or self.blocker or self._now() < self._backoff_until:
             return ()
-        movable = self._interface_indices.keys() - self.permanent_owners().keys()
+        movable = self.local.indices.keys() - self.permanent_owners().keys()
         if self._inherited:  # These are kept even before this process serves.
             return self._inherited.intersection(movable)
         return movable if may_serve else ()
@@ -979,8 +770,7 @@ class FloatingAddresses:
     def _step(self, *, may_serve: bool) -> Step:
         """Decide which addresses to hold, report them to all members, and request their leases."""
         now = self._now()
-        if now >= self._interfaces_read_at + INTERFACES_POLL_S:
-            self._find_interfaces(now)
+        self.local.read_if_due(now)
 
         # Collect what the decision depends on.
         holdable = self._holdable_addresses(may_serve=may_serve)
@@ -1001,34 +791,32 @@ class FloatingAddresses:
 
         # Addresses have to leave the interfaces before the request reports them as released.
         for address in step.given_up:
-            self._remove(address)
+            self.local.remove(address)
             if address in holdable:
                 self._release_reasons[address] = "another node took it during a partition"
         self._remove_lost_copies(now)
-        for address in self._announcements.keys() - self._holder.history.keys():
-            del self._announcements[address]
+        for address in self._announcements.addresses - self._holder.history.keys():
+            self._announcements.end(address)
             reason = self._why_given_up(address, may_serve=may_serve)
             _log.info("this node released a floating address", address=address, reason=reason)
 
         self._warnings.forget_all_but(step.probed)
-        # Addresses that are being probed wait for the result; see `_announce_alone`.
-        self._announce_if_due(now, self._announcements.keys() - {*step.probed})
+        # Addresses that are being probed wait for the result; see `send_alone`.
+        self._announcements.send_if_due(now, self._announcements.addresses - {*step.probed})
 
         # Prepare no clean-up of inherited addresses: if the upgrade fails, the previous process
         # needs them.
-        if not self._inherited:
-            self._last_request = step.request
-        self._prepare_cleanup()
+        self._grants.prepare_cleanup(None if self._inherited else step.request)
 
         # Report this machine's permanent addresses as held too, because releases up to 0.8.0 leave
         # an address alone only while another member reports that.
         request = step.request._replace(held=(*step.request.held, *self._permanent.here))
         self._mesh.best_effort.post(LEASE_REQUEST_TOPIC, request)
-        self._report_history()
+        self._history.send_if_due()
 
         # If this member grants leases, it answers its own request as well.
         if self._mesh.name in voters.names or site.rivals:
-            leased = self._grant_leases(request, voters, now)
+            leased = self._grants.grant(request, voters, now)
             self.receive_answer(self._mesh.name, LeaseReply(step.request.number, leased))
         return step
 
@@ -1042,110 +830,7 @@ class FloatingAddresses:
             return "this node does not serve clients"
         return self._release_reasons.pop(address, "most voters do not answer")
 
-    def _prepare_cleanup(self) -> None:
-        """Arrange for the addresses and their leases to be released if this process is killed."""
-        request = self._last_request
-        if request is not None:
-            requested = [
-                ip for ip in (*request.held, *request.sought) if ip in self._interface_indices
-            ]
-            # A later request that lists no addresses releases all leases.
-            release_request = request._replace(
-                number=request.number + 1, held=(), sought=(), able=()
-            )
-            self._cleanup.prepare(
-                [
-                    (self.addresses[address], self._interface_indices[address])
-                    for address in requested
-                ],
-                release_request,
-                self._granted_leases.snapshot(self._now()),
-            )
-
-    def _revoke_cleanup(self) -> None:
-        self._last_request = None
-        self._cleanup.revoke()
-
-    def _find_interfaces(self, now: float) -> dict[str, int]:
-        """Read the interfaces, and assign each floating address to the one that is in its network.
-
-        Return the floating addresses that are on an interface already, each with that interface's
-        index. Permanent addresses of this machine are left out.
-        """
-        self._interfaces_read_at = now
-        try:
-            own_addresses = self._interfaces.addresses() if self.addresses else []
-            if self.addresses:
-                self._update_permanent(own_addresses)
-            self._interface_indices = interfaces_for([*self.addresses.values()], own_addresses)
-            self._probes.set_interfaces({*self._interface_indices.values()}, own_addresses, now)
-        except OSError as error:
-            self._back_off(f"cannot read the network interfaces: {error}")
-            own_addresses = []
-            self._interface_indices = {}
-
-        # Tell the other members which floating addresses lie in this machine's networks.
-        self.networks = networks_of([*self.addresses.values()], own_addresses)
-        own_networks = [own.address.network for own in self.networks.values()]
-        self._sites.add_local_addresses(
-            [
-                address
-                for address, floating in self.addresses.items()
-                if any(floating.ip in network for network in own_networks)
-            ]
-        )
-
-        interface_of = {str(own.address.ip): own.interface for own in own_addresses}
-        movable = (address for address in self.addresses if address not in self._permanent.here)
-        return {address: interface_of[address] for address in movable if address in interface_of}
-
-    def _update_permanent(self, own_addresses: Sequence[InterfaceAddress]) -> None:
-        """Update which floating addresses are permanent addresses of this machine.
-
-        An address that is no longer permanent is removed, because another member may take it now.
-        """
-        was_permanent = self._permanent.here
-        self._permanent.update(own_addresses)
-        freed = {*was_permanent}.difference(self._permanent.here)
-        for own in own_addresses:
-            if (address := str(own.address.ip)) in freed:
-                # `_remove` only removes an address whose interface is recorded here.
-                self._installed_on[address] = own.interface
-                self._remove(address)
-
     def announce(self, address: str) -> None:
         """Restart the announcements of an address, if this member holds it."""
-        if address in self._announcements:
-            self._announcements[address] = self._now(), 0
-
-    def _announce_alone(self, address: str, now: float) -> None:
-        """Keep announcing an address that this member holds without the other voter's lease.
-
-        The other voter may have announced it too, behind a partition, and releases it once the
-        partition has healed.
-        """
-        if address in self._announcements:
-            series_began_at, _ = self._announcements[address]
-            if now >= series_began_at + ANNOUNCE_ALONE_EVERY_S:
-                self._announcements[address] = now, 0
-            self._announce_if_due(now, (address,))
-
-    def _announce_if_due(self, now: float, addresses: Iterable[str]) -> None:
-        """Send the next ARP or NDP announcement of each address, if it is due."""
-        for address in addresses:
-            series_began_at, sent_count = self._announcements[address]
-            if (
-                sent_count < len(ANNOUNCE_AFTER_S)
-                and now >= series_began_at + ANNOUNCE_AFTER_S[sent_count]
-            ):
-                self._announcements[address] = series_began_at, sent_count + 1
-                try:
-                    self._neighbours.announce(
-                        self.addresses[address].ip, self._interface_indices[address]
-                    )
-                except (OSError, KeyError) as error:
-                    _log.warning(
-                        "cannot announce a floating address to the network",
-                        address=address,
-                        reason=str(error),
-                    )
+        if address in self._announcements.addresses:
+            self._announcements.begin(address, self._now())

@@ -17,7 +17,8 @@ from typing import Final
 
 import trio
 
-from meshlb.cluster.addresses.floating_addresses import AddressCleanup, FloatingAddresses
+from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
+from meshlb.cluster.addresses.lease_grants import AddressCleanup
 from meshlb.cluster.addresses.permanent_addresses import PermanentAddresses
 from meshlb.cluster.addresses.site_reports import SiteReports
 from meshlb.cluster.mesh import Mesh

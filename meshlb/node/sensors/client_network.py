@@ -130,7 +130,7 @@ class ClientNetworkSensor:
 
     def _own_addresses(self) -> dict[str, InterfaceAddress]:
         """Return this machine's own address in each network that is measured."""
-        return dict(sorted(self._floating.networks.items())[:NETWORKS_MAX])
+        return dict(sorted(self._floating.local.networks.items())[:NETWORKS_MAX])
 
     def _partners(
         self, network: str, own_address: InterfaceAddress

@@ -144,7 +144,7 @@ class ServingSensors:
     def _client_hosts(self) -> list[str]:
         """Return the addresses from which this node answers clients."""
         if self._floating.addresses:
-            own_ips = (str(entry.address.ip) for entry in self._floating.networks.values())
+            own_ips = (str(entry.address.ip) for entry in self._floating.local.networks.values())
             return [*own_ips, *self._floating.addresses]
         return [
             address.host

@@ -156,7 +156,7 @@ def test_a_damaged_copy_of_kubernetes_objects_is_logged(tmp_path: Path, damage: 
 WRITERS = {
     "node/config/reloading.py": 1,
     "monitoring/history_files.py": 1,
-    "cluster/addresses/floating_addresses.py": 1,
+    "cluster/addresses/lease_grants.py": 1,
     "cluster/addresses/permanent_addresses.py": 1,
     "cluster/addresses/site_reports.py": 1,
     "cluster/values/shared_clock.py": 1,

@@ -16,16 +16,15 @@ import trio
 from structlog.testing import capture_logs
 
 from meshlb.cluster.addresses.floating_addresses import (
-    ACQUIRED_TOPIC,
     ERROR_BACKOFF_S,
     LEASE_REPLY_TOPIC,
-    LEASE_REQUEST_TOPIC,
-    REPORT_ACQUIRED_EVERY_S,
     REQUEST_ADDRESSES_MAX,
     UPGRADE_S_MAX,
     FloatingAddresses,
     LeaseReply,
 )
+from meshlb.cluster.addresses.history_reports import ACQUIRED_TOPIC, REPORT_ACQUIRED_EVERY_S
+from meshlb.cluster.addresses.lease_grants import LEASE_REQUEST_TOPIC
 from meshlb.cluster.addresses.permanent_addresses import PERMANENT_TOPIC, PermanentAddresses
 from meshlb.cluster.addresses.site_reports import SITE_TOPIC, SiteReports
 from meshlb.core.addresses.holder import (
@@ -663,10 +662,10 @@ async def test_address_history_is_broadcast_once_and_then_periodically(
     sender, receiver = LeasingMember(present=PRESENT), LeasingMember()
     began_at = receiver.floating._now()
     for _ in range(3):
-        sender.floating._report_history()
+        sender.floating._history.send_if_due()
     assert len(sender.histories) == 1
     await trio.sleep(REPORT_ACQUIRED_EVERY_S)
-    sender.floating._report_history()
+    sender.floating._history.send_if_due()
     receiver.mesh.hear("b", REQUEST, msgpack.packb([1, [1, 7], 2, [VIP], [], [VIP]]))
     receiver.mesh.hear("b", HISTORY, HISTORY.pack(sender.histories[1]))
     assert receiver.floating.holdings()[VIP] == (
@@ -686,7 +685,7 @@ async def test_the_next_process_keeps_the_time_an_address_was_acquired(autojump_
 
 async def test_a_member_that_gives_up_its_addresses_broadcasts_an_empty_history(autojump_clock):
     member = LeasingMember(present=PRESENT)
-    member.floating._report_history()
+    member.floating._history.send_if_due()
     member.floating.give_up()
     assert member.histories[-1] == {}
 

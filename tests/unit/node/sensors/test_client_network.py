@@ -28,7 +28,7 @@ def sensor(report, *, other=GOOD, gateway=GOOD, worked=()) -> ClientNetworkSenso
     mesh, own = FakeMesh("a", "b"), InterfaceAddress(1, ip_interface("10.0.0.1/24"))
     floating = SimpleNamespace(
         addresses=["10.0.0.9"],
-        networks={LAN: own},
+        local=SimpleNamespace(networks={LAN: own}),
         gateways_or_neighbours=lambda _, **__: [GATEWAY],
     )
     pings = SimpleNamespace(state={OTHER: other, GATEWAY: gateway}.get, ever_worked=worked)
