@@ -212,13 +212,7 @@ class FloatingAddresses:
         )
         """Decides which addresses this member holds; they are the keys of its `history`."""
         self._probes = PeerProbes(
-            mesh,
-            probes,
-            local=self.local,
-            holder=self._holder,
-            sites=sites,
-            voters=voters,
-            clock=self._now,
+            mesh, probes, self.local, self._holder, sites, voters=voters, clock=self._now
         )
         self._history = HistoryReports(mesh, self._holder, self._now)
         self._announcements = AddressAnnouncements(self.addresses, self.local, neighbours)

@@ -31,10 +31,10 @@ class PeerProbes:
         self,
         mesh: Mesh,
         probes: NeighbourProbes,
-        *,
         local: LocalAddresses,
         holder: Holder,
         sites: SiteReports,
+        *,
         voters: Callable[[], VotersList],
         clock: Callable[[], float],
     ) -> None:
