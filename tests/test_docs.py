@@ -105,9 +105,9 @@ TIMES = {
     "have another second": ("net.deadlines.GRACE_S", 1),
     "a tenth of such a time-out": ("net.own_time.STEPS", 10),
     "Up to seven members": ("core.consensus.electorate.VOTERS_MAX", 7),
-    "after half a minute": ("core.consensus.electorate.LONG_ABSENCE_S", 30),
-    "no majority for 15 s": ("core.consensus.electorate.ABANDON_CLUSTER_AFTER_S", 15),
-    "have waited four seconds": ("core.consensus.electorate.WAIT_FOR_FOUNDERS_S", 4),
+    "after half a minute": ("core.consensus.list_planner.LONG_ABSENCE_S", 30),
+    "no majority for 15 s": ("core.consensus.majority_watch.ABANDON_CLUSTER_AFTER_S", 15),
+    "have waited four seconds": ("core.consensus.list_planner.WAIT_FOR_FOUNDERS_S", 4),
 }
 """What the guarantees say of times, and the constant that each of them is."""
 

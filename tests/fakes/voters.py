@@ -7,7 +7,6 @@ from itertools import permutations
 from typing import Any, Literal, TypeVar
 
 from meshlb.core.consensus.agreement import Agreement
-from meshlb.core.consensus.electorate import CHECK_EVERY_S, MINORITY_AFTER_S
 from meshlb.core.consensus.events import (
     ChangeDone,
     ChangeFailed,
@@ -23,6 +22,8 @@ from meshlb.core.consensus.events import (
     VotersChanged,
     WallClock,
 )
+from meshlb.core.consensus.list_planner import CHECK_EVERY_S
+from meshlb.core.consensus.majority_watch import MINORITY_AFTER_S
 from meshlb.core.consensus.value import Change, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import ValuesMessage

@@ -10,7 +10,7 @@ from meshlb.cluster.backends import lookup
 from meshlb.cluster.pins import anti_entropy, initial_sync, replication
 from meshlb.cluster.transport import broadcasts, link, links
 from meshlb.core.affinity import backend_chooser, version_pins
-from meshlb.core.consensus import electorate, leases, proposer, upkeep
+from meshlb.core.consensus import leases, majority_watch, proposer, upkeep
 from meshlb.core.membership import majority
 from meshlb.core.membership.timings import PROFILES
 from meshlb.core.pins import backup, claimer, local_pins, primary, replica, slots, unconfirmed
@@ -154,7 +154,7 @@ for name, timings in PROFILES.items():
             timings.contact_max_s + DIAL_S,
         ),
         f"{name}: a member dials again before it gives up its cluster": (
-            electorate.ABANDON_CLUSTER_AFTER_S,
+            majority_watch.ABANDON_CLUSTER_AFTER_S,
             timings.contact_max_s + links.CONNECT_TIMEOUT_S,
         ),
     }

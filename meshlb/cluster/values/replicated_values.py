@@ -813,7 +813,7 @@ class ReplicatedValues(Machine[Effect]):
         reason = ""  # An empty reason means that this member votes.
         if self.degraded is not None:
             reason = f"this node cannot write to its disk: {self.degraded}"
-        elif machine.should_abstain(is_disk_hung=is_hung):
+        elif machine.abstentions.should_abstain(is_disk_hung=is_hung):
             reason = "this node is too slow to vote"
         if reason == machine.abstains:
             return []

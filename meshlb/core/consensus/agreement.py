@@ -5,7 +5,9 @@ voter, and `ChangeDone` follows once a majority has stored it. `Agreement` dispa
 these parts, and saves their state before it returns effects; `events` describes how to drive it.
 The other parts are:
 
-* `electorate` changes the list of voters, and `restores` detects disks restored from snapshots.
+* `electorate` keeps the list of voters, and `list_planner` decides how it changes.
+* `majority_watch` says when to act as a minority, and `abstentions` when to stop voting.
+* `restores` detects disks restored from snapshots.
 * `copying` catches up with other voters, and `Listing` does so for keys that a client lists.
 * `record_check` finds out on which values of a key the connected voters may build.
 * `leases` allow local reads, and `Delegate` makes changes for members that abstain.
@@ -30,6 +32,7 @@ from collections.abc import Iterable
 from typing import Any, Final, Literal
 
 from meshlb.core.clock.expiries import ClockStep, StoredTime, TimeFrame
+from meshlb.core.consensus.abstentions import Abstentions
 from meshlb.core.consensus.acceptor import VOTER_LIST_KEYS, Acceptor
 from meshlb.core.consensus.ballots import ZERO, BallotGenerator
 from meshlb.core.consensus.copying import FIRST_LISTING_REQUEST, Copying, Listing
@@ -60,6 +63,8 @@ from meshlb.core.consensus.events import (
 )
 from meshlb.core.consensus.guesses import ClockGuesses
 from meshlb.core.consensus.leases import ReadLeases
+from meshlb.core.consensus.list_planner import ListPlanner
+from meshlb.core.consensus.majority_watch import MajorityWatch
 from meshlb.core.consensus.proposer import AbstentionMode, Proposer, WallClockEstimate
 from meshlb.core.consensus.record_check import FIRST_CHECK_REQUEST, RecordChecks
 from meshlb.core.consensus.restores import RestoreCheck
@@ -108,14 +113,13 @@ _ROUTINE_MESSAGES: Final = frozenset(
     (Prepare, Accept, Look, Agreed, RecordAnswer, LeaseAsk, Lease, LeaseEnd, VotersState)
 )
 """The messages that reads and writes cause; they end idleness only if they concern the voters."""
-_NOT_ABSTAINING: Final = Abstention(abstains=False, takes_records=True)
-"""`takes_records` says that this member stores the changes that others make in a minority."""
 
 
 class Agreement:
     """This member's part in the consensus on all values.
 
     Attributes:
+        abstentions: says whether this member should stop voting; `abstain` does that.
         cluster_change_count: grows whenever `related_peers` or `has_former_clock` may have changed.
         is_disk_behind: whether this disk may lack acknowledged changes, as last reported by
             `DiskBehind`.
@@ -134,8 +138,6 @@ class Agreement:
     """Whether a stream to a voter has opened since this member last caught up with a majority; it
     may have missed messages before that.
     """
-    _abstention = _NOT_ABSTAINING
-    """Whether this member abstains, as it has last announced to its peers."""
 
     def __init__(
         self,
@@ -177,7 +179,7 @@ class Agreement:
             is_strict=self._is_strict,
         )
         self._restore_check = RestoreCheck(member, is_flushed_late=is_flushed_late)
-        self._electorate = Electorate(member, self._acceptor, self._restore_check)
+        self._init_voters()
         self._copying = Copying(member, self._acceptor)
         self._listing = Listing(member, self._acceptor)
         self._record_checks = RecordChecks(member, self._acceptor)
@@ -190,8 +192,7 @@ class Agreement:
             self._start_internal_change,
         )
         self._delegate = Delegate(member, records, self._proposer, self._clock)
-        self._peers_with_abstention_feature: set[NodeName] = set()
-        """The connected members that understand `_ABSTENTION_MESSAGES` (feature ABSTENTION)."""
+        self.abstentions = Abstentions(member, self._electorate, is_strict=self._is_strict)
         self._last_event_at = 0.0
         """When the last event came, apart from reads, writes and periodic ones."""
         self._assemblers: dict[NodeName, MessageAssembler] = {}
@@ -210,6 +211,20 @@ class Agreement:
         """The tokens (ids) of the last internal change, and of the last proposed list of voters.
         Internal tokens are negative, unlike those of clients.
         """
+
+    def _init_voters(self) -> None:
+        """Create the parts that keep the list of voters; the planner needs both of the others."""
+        self._majority = MajorityWatch(
+            self._member, self._acceptor, on_paused=lambda: self._planner.forget_unresponsive()
+        )
+        self._electorate = Electorate(
+            self._member,
+            self._acceptor,
+            self._restore_check,
+            self._majority,
+            on_adopted=lambda: self._planner.forget_plan(),
+        )
+        self._planner: ListPlanner = ListPlanner(self._member, self._electorate, self._majority)
 
     @property
     def is_in_sync(self) -> bool:
@@ -315,30 +330,6 @@ class Agreement:
         """Whether this member's list of voters, and its own status as a voter, are on disk."""
         return self._member.is_voter_status_on_disk
 
-    def should_abstain(self, *, is_disk_hung: bool) -> bool:
-        """Return whether clients fare better if this member abstains, although it could vote."""
-        member = self._member
-        electorate = self._electorate
-        if self._name not in member.unfit_members:
-            return False
-        # Another voter has to act for this member's clients, and do so faster than it could itself.
-        good_delegates = set(self._delegates()) - member.unfit_members - electorate.witnesses
-        if not good_delegates:
-            return False
-        if len(electorate.voting_peers) >= member.quorum.majority:
-            # The others are a majority by themselves, so a merely slow disk delays nobody.
-            return is_disk_hung or bool(member.abstains)
-        if not (is_disk_hung or electorate.has_all_voters):
-            return False  # This side of a partition has to remain the majority.
-
-        # Without this vote, the others have to continue as a minority, which strict mode forbids.
-        # A newcomer needs this member's vote to get its own, and a member of 0.4 would just wait.
-        all_peers_can_cope = (
-            electorate.peer_states.keys()
-            <= self._peers_with_abstention_feature & electorate.proven.proven
-        )
-        return all_peers_can_cope and not self._is_strict
-
     def abstain(self, reason: str, now: float, *, takes_records: bool = True) -> list[Effect]:
         """Stop voting on changes for a `reason` that clients may see; vote again if it is empty.
 
@@ -348,14 +339,10 @@ class Agreement:
         except `LeaseEnd`. While it abstains, no message or answer waits for the disk.
         """
         member = self._member
-        abstention = Abstention(bool(reason), takes_records)
         member.abstains = reason
         self._last_event_at = now
-        if abstention == self._abstention:
+        if not self.abstentions.announce(Abstention(bool(reason), takes_records)):
             return []
-        self._abstention = abstention
-        for peer in sorted(self._peers_with_abstention_feature):
-            member.send(peer, abstention, before_commit=True)
 
         # A member misses changes while it abstains, so it has to compare its records again.
         self._copying.store_received()
@@ -453,7 +440,7 @@ class Agreement:
     def give_up_voter(self, name: NodeName, now: float) -> None:
         """Record that an operator has declared the member `name` permanently lost."""
         self._last_event_at = now
-        self._electorate.give_up_voter(name, now)
+        self._planner.give_up_voter(name, now)
 
     def before_flush(self) -> DiskFlushed:
         """Return the event to pass once a flush of the stores, which begins now, has succeeded."""
@@ -543,9 +530,7 @@ class Agreement:
             # An abstention is announced again on each new stream, in both directions.
             self._forget_abstention(event.peer)
             if event.supports_abstention:
-                self._peers_with_abstention_feature.add(event.peer)
-                if self._member.abstains:
-                    self._member.send(event.peer, self._abstention, before_commit=True)
+                self.abstentions.on_peer_connected(event.peer)
 
             self._electorate.on_peer_connected(event.peer)
             self._update_reachability(now)
@@ -569,19 +554,19 @@ class Agreement:
             self._clock.offset_ms = event.wall_ms - event.at * 1000
             self._restart_if_clock_changed(now)
         elif isinstance(event, ProcessPaused):
-            self._electorate.on_process_paused(now)
+            self._majority.on_process_paused(now)
             self._proposer.on_process_paused(event.for_s, now)
         elif isinstance(event, ProcessLagged):
-            self._electorate.postpone(event.for_s)
+            self._majority.postpone(event.for_s)
             self._proposer.postpone(event.for_s)
         else:  # `MembersChanged`
             self._restore_check.live_members = event.live
-            self._electorate.on_members_changed(event, now)
+            self._electorate.on_members_changed(event)
+            self._planner.check_soon(now)
             self._update_reachability(now)
 
     def _forget_abstention(self, peer: NodeName) -> None:
-        self._peers_with_abstention_feature.discard(peer)
-        self._member.abstainers.pop(peer, None)
+        self.abstentions.forget(peer)
         self._delegate.on_peer_lost(peer)
 
     def _restart_if_clock_changed(self, now: float) -> None:
@@ -595,7 +580,7 @@ class Agreement:
         """Return when `handle_timer` has something to do."""
         return min(
             self._proposer.timers.due_at,
-            self._electorate.due_at,
+            self._planner.due_at,
             self._upkeep.due_at,
             self._copying.due_at,
             self._leases.due_at,
@@ -613,8 +598,8 @@ class Agreement:
             self._restart_if_clock_changed(now)
         self._proposer.handle_timer(now)
         if now >= self._leases.due_at:
-            self._leases.renew(self._proposer.reachable_voters, now)
-        if now >= self._electorate.due_at:
+            self._leases.renew(self._proposer.voters.reachable, now)
+        if now >= self._planner.due_at:
             self._check_voter_list(now)
         if now >= self._upkeep.due_at:
             self._run_upkeep(now)
@@ -655,7 +640,7 @@ class Agreement:
 
         # Add the effects that were collected during the step.
         if self._member.abstains:  # It holds back its state until its voter status is on disk.
-            self._electorate.send_postponed_state(self._peers_with_abstention_feature)
+            self._electorate.send_postponed_state(self.abstentions.peers_with_feature)
         for (peer, before_commit), requests in self._agreed_requests.items():
             for start in range(0, len(requests), MESSAGES_PER_FRAME_MAX):
                 batch = tuple(requests[start : start + MESSAGES_PER_FRAME_MAX])
@@ -696,9 +681,9 @@ class Agreement:
             self._listing.cancel(event.token)
         elif self._member.abstains:
             if self._proposer.can_read_without_votes:
-                self._listing.request_range(event, self._proposer.reachable_voters)
+                self._listing.request_range(event, self._proposer.voters.reachable)
         elif not self._proposer.is_in_minority or self._proposer.abstention_mode.must_read_first:
-            self._listing.request_range(event, self._proposer.reachable_voters)
+            self._listing.request_range(event, self._proposer.voters.reachable)
         elif not self._proposer.refuses_in_minority:
             # In a minority, this member already has all that its clients can get.
             self._member.effects.append(ChangeDone(event.token, None))
@@ -715,7 +700,7 @@ class Agreement:
         if sender in self._restore_check.held_messages and not isinstance(message, _NEVER_HELD):
             # The check for a restored disk has not ended yet.
             self._restore_check.held_messages[sender].append(message)
-        elif self._member.abstains and self._needs_disk(message):
+        elif self._member.abstains and self.abstentions.needs_disk(message):
             pass
         elif (
             self._clock_guesses.is_clock_unsettled
@@ -752,18 +737,6 @@ class Agreement:
         elif message.voters == self._electorate.list_number and self._acceptor.is_voter:
             # The remaining requests are only for a voter that has the same list as their sender.
             self._answer_request(sender, message, now)
-
-    def _needs_disk(self, message: ValuesMessage) -> bool:
-        """Return whether this member has to ignore `message` while it abstains."""
-        if isinstance(message, Records):
-            # With a request number this is an answer; without one, it has the changes of a
-            # minority.
-            return not (message.request or self._abstention.takes_records)
-        if isinstance(message, RecordsPull):
-            return not self._member.is_voter_status_on_disk
-        return isinstance(
-            message, (Prepare, Accept, LeaseAsk, DeletionsCheck, DeletionsKnown, Forget)
-        )
 
     def _on_abstention_message(
         self, sender: NodeName, message: Abstention | DelegateAsk | DelegateAnswer, now: float
@@ -958,31 +931,23 @@ class Agreement:
 
     def _update_reachability(self, now: float) -> None:
         """Tell the proposer which voters it can reach, and how to work without a majority."""
+        member = self._member
         if self.has_relay != self._electorate.has_relay:
             self.has_relay = not self.has_relay
             self.epoch += 1
 
         reachable = self._electorate.connected_voters()
-        # If the same voters are reachable, keep the order that the proposer has measured.
-        if set(reachable) != set(self._proposer.reachable_voters):
-            # Begin after this member's own name, so that not all members ask the same voter first.
-            reachable.sort(key=lambda name: (name < self._name, name))
-            self._proposer.reachable_voters = reachable
-        member = self._member
-        if member.unfit_members or member.abstainers:
-            self._proposer.reachable_voters = sorted(
-                self._proposer.reachable_voters, key=self._health_rank
-            )
+        self._proposer.voters.set_reachable(reachable)
 
         self._may_lack_keys |= self._electorate.may_miss_records
         # `lacks_votes`: abstentions leave too few reachable voters for a majority.
-        lacks_votes = self._electorate.is_short_of_votes(now)
-        is_in_minority = self._electorate.is_in_minority(now) or (
-            lacks_votes and not self._is_strict
-        )
+        lacks_votes = self._majority.is_short_of_votes(len(self.voting_peers), now)
+        is_in_minority = self._majority.is_in_minority(now) or (lacks_votes and not self._is_strict)
         # A member that abstains gets only the changes of a minority, and only while connected.
         gets_all_changes = (
-            lacks_votes and self._abstention.takes_records and not self._has_new_voter_stream
+            lacks_votes
+            and self.abstentions.announced.takes_records
+            and not self._has_new_voter_stream
         )
         if self._misses_writes and not (gets_all_changes or member.is_behind):
             member.is_behind = True
@@ -995,7 +960,9 @@ class Agreement:
         member.due_keys.set_isolated(is_isolated=is_isolated)
 
         if member.abstains:
-            mode = AbstentionMode(lacks_votes, is_read_only=True, delegates=self._delegates())
+            mode = AbstentionMode(
+                lacks_votes, is_read_only=True, delegates=self.abstentions.delegates()
+            )
         elif is_in_minority:
             has_compared = self._copying.has_compared(member.abstainers.keys() & reachable)
             # If a majority is connected but cannot vote, its records may still be newer than ours.
@@ -1010,27 +977,9 @@ class Agreement:
             mode = AbstentionMode(lacks_votes, is_read_only=lacks_votes)
         self._proposer.set_mode(mode, is_in_minority=is_in_minority, now=now)
 
-    def _health_rank(self, name: NodeName) -> tuple[bool, bool]:
-        """Return a sort key: healthy members first, then unfit ones, then those that abstain."""
-        return name in self._member.abstainers, name in self._member.unfit_members
-
-    def _delegates(self) -> tuple[NodeName, ...]:
-        """Return the voters that could act for this member while it abstains, the best first.
-
-        Witnesses, which only vote and are often far away, rank lower.
-        """
-        electorate = self._electorate
-        candidates = electorate.voting_peers & self._peers_with_abstention_feature
-        return tuple(
-            sorted(
-                candidates,
-                key=lambda name: (self._health_rank(name), name in electorate.witnesses, name),
-            )
-        )
-
     def _check_voter_list(self, now: float) -> None:
         """Check whether the list of voters ought to change, and if so propose the next one."""
-        if now >= self._last_event_at + IDLE_AFTER_S and self._electorate.go_idle(now):
+        if now >= self._last_event_at + IDLE_AFTER_S and self._planner.go_idle(now):
             return
         self._update_reachability(now)
         if self._electorate.join_other_cluster():
@@ -1038,15 +987,15 @@ class Agreement:
         self._electorate.report_proven()
         # Tombstones are no longer kept for a long-absent voter once they exceed their quota.
         tombstones_fit = self._member.due_keys.tombstones_fit_quota
-        self._electorate.track_unresponsive(
+        self._planner.track_unresponsive(
             self._upkeep.tombstones.unresponsive, now, tombstones_fit=tombstones_fit
         )
-        next_voters = self._electorate.list_to_propose(now)
+        next_voters = self._planner.list_to_propose(now)
         if self._member.abstains:
             return  # It can use no ballot, and so cannot propose.
         if next_voters is not None and not self._proposer.is_busy(next_voters.key):
-            self._proposer.founding_quorum = self._electorate.founding_quorum()
-            change = self._electorate.change_for(next_voters)
+            self._proposer.founding_quorum = self._planner.founding_quorum()
+            change = self._planner.change_for(next_voters)
             self._list_token = self._start_internal_change(now, next_voters.key, change)
 
     def _start_internal_change(
@@ -1065,11 +1014,11 @@ class Agreement:
         lacks_votes = self._proposer.abstention_mode.lacks_votes
         # A member that abstains can keep up only while the others have too few votes: they then
         # act as a minority, and send it their changes.
-        may_catch_up = member.is_behind and lacks_votes and self._abstention.takes_records
+        may_catch_up = member.is_behind and lacks_votes and self.abstentions.announced.takes_records
         if not self._acceptor.is_voter or (member.abstains and not may_catch_up):
             return
         self._copying.pull_next(
-            sorted(self._electorate.connected_voters(), key=self._health_rank), now
+            sorted(self._electorate.connected_voters(), key=self._member.health_rank), now
         )
         if not self._copying.is_caught_up():
             return

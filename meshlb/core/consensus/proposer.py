@@ -48,7 +48,7 @@ import enum
 import math
 import random
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import field
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -80,6 +80,7 @@ from meshlb.core.consensus.events import (
 )
 from meshlb.core.consensus.guesses import ClockGuesses
 from meshlb.core.consensus.leases import ReadLeases
+from meshlb.core.consensus.nearest_voters import NearestVoters
 from meshlb.core.consensus.send_window import (
     MEDIUM_VALUE_BYTES_MAX,
     SLOW_LINK_BYTES_PER_S,
@@ -126,15 +127,6 @@ STRAGGLER_TIMEOUT_S: Final = 0.02
 
 LOOK_TIMEOUT_S: Final = 0.1
 """How long a read waits for the few voters that it has asked before it asks the others as well."""
-
-SLOW_LOOK_S: Final = 0.002
-"""After a read that took longer than this, another one asks all voters, to find nearer ones."""
-
-LOOK_AT_ALL_EVERY_S: Final = 1.0
-"""The least time between two reads that ask all voters, since all may be far away or busy."""
-
-PREPARE_AT_ALL_FOR_S: Final = 1.0
-"""How long Prepares for new keys go to all voters, once the usually quickest ones were late."""
 
 LOOKS_MAX: Final = 2
 """How many Looks a read sends while a write is under way, before it sends a Prepare itself."""
@@ -361,17 +353,7 @@ class Proposer:
         self._large_window = SendWindow()
         self.founding_quorum = NO_QUORUM
         """The members that decide on the next list of voters when the voters cannot."""
-        self.reachable_voters: list[NodeName] = []
-        """The other voters that can be reached, the nearest first; a read asks the first ones."""
-        self._was_look_slow = False
-        self._looked_at_all_at = -math.inf
-        self._quickest_voters: Iterable[NodeName] = ()
-        """The voters that accepted the latest value, in the order of their answers."""
-        self._last_accept_took_s = 0.0
-        """How long a majority took to accept the latest value."""
-        self._prepares_all_until = -math.inf
-        """Until when even the Prepare for a new key goes to all voters; see `PREPARE_AT_ALL_FOR_S`.
-        """
+        self.voters = NearestVoters(member)
         self.is_in_minority = False
         """Whether too few voters can be reached."""
         self.abstention_mode = AbstentionMode()
@@ -487,7 +469,7 @@ class Proposer:
                 attempt.batch_size = attempt.computed_reads
                 self._finish_batch(attempt, record.accepted, now)
             else:
-                self._leases.request_if_useful(record, self.reachable_voters, now)
+                self._leases.request_if_useful(record, self.voters.reachable, now)
                 self._look(attempt, now)
         elif self._last_written.get(attempt.key) == record.accepted and self._is_of_current_list(
             attempt, record
@@ -631,10 +613,11 @@ class Proposer:
             # slow, so that nobody should wait for it).
             is_slow = self._name in self._member.unfit_members
             others_needed = attempt.quorum.majority - (has_vote and not is_slow)
-            attempt.recipients = self._first_voters_for_look(others_needed, now)
+            attempt.recipients = self.voters.first_for_look(others_needed, now)
         elif phase is PREPARE and has_vote and attempt.local_record is NO_RECORD:
-            attempt.recipients = self._first_voters_for_prepare(attempt, now)
-            wait_s = min(wait_s, STRAGGLER_TIMEOUT_S + 2 * self._last_accept_took_s)
+            if attempt.key not in VOTER_LIST_KEYS:
+                attempt.recipients = self.voters.first_for_prepare(attempt.quorum.majority - 1, now)
+            wait_s = min(wait_s, STRAGGLER_TIMEOUT_S + 2 * self.voters.last_accept_took_s)
         attempt.resend_at = now + (wait_s if attempt.recipients else RESEND_S)
         self.timers.set(attempt.key, min(attempt.resend_at, attempt.queue[0].deadline))
 
@@ -644,32 +627,6 @@ class Proposer:
         # This member accepts last (see `_vote_locally`), unless it is a majority by itself.
         if has_vote and (phase is not ACCEPT or attempt.quorum.majority == 1):
             self._vote_locally(attempt, message, now)
-
-    def _first_voters_for_look(self, count: int, now: float) -> Sequence[NodeName]:
-        """Return the `count` voters that a read asks first; empty if it is to ask all."""
-        if self._was_look_slow and now >= self._looked_at_all_at + LOOK_AT_ALL_EVERY_S:
-            self._looked_at_all_at = now
-            return ()
-        return self.reachable_voters[:count] if count <= len(self.reachable_voters) else ()
-
-    def _rank_voters(self, attempt: _Attempt, now: float) -> None:
-        """Learn from the first majority that has answered a Look which voters are the nearest."""
-        self._was_look_slow = bool(attempt.recipients) and now - attempt.sent_at > SLOW_LOOK_S
-        if not attempt.recipients:  # All were asked, so those that have answered are the nearest.
-            sick = self._member.unfit_members.union(self._member.abstainers)
-            self.reachable_voters.sort(key=lambda name: name in sick or name not in attempt.answers)
-
-    def _first_voters_for_prepare(self, attempt: _Attempt, now: float) -> Sequence[NodeName]:
-        """Return the voters that the Prepare for a new key goes to first; empty for all."""
-        member = self._member
-        others_needed = attempt.quorum.majority - 1
-        some_may_be_slow = (
-            member.unfit_members or member.abstainers or now < self._prepares_all_until
-        )
-        if some_may_be_slow or attempt.key in VOTER_LIST_KEYS:
-            return ()
-        quickest = [name for name in self._quickest_voters if name in self.reachable_voters]
-        return quickest[:others_needed] if others_needed <= len(quickest) else ()
 
     def _prepare_at_others(self, attempt: _Attempt, now: float) -> None:
         """Send the Prepare to the remaining voters, after only a few were asked first."""
@@ -813,7 +770,9 @@ class Proposer:
         if len(yes_votes) >= quorum.majority:
             if attempt.phase is LOOK:
                 if len(yes_votes) == quorum.majority:
-                    self._rank_voters(attempt, now)
+                    self.voters.on_look_answered(
+                        attempt.recipients, attempt.answers, now - attempt.sent_at
+                    )
                 self._on_look_majority(attempt, yes_votes, now)
             elif attempt.phase is PREPARE:
                 self._on_promise_majority(attempt, yes_votes, now)
@@ -959,7 +918,7 @@ class Proposer:
             names = {self._name} if self._acceptor.is_voter else set()
             attempt.extra_promises_until = min(attempt.extra_promises_until, now + RESEND_S / 2)
             if now < attempt.extra_promises_until:
-                names |= set(self.reachable_voters) - self._member.unfit_members
+                names |= set(self.voters.reachable) - self._member.unfit_members
         else:
             return set()
         promised = (name for name, answer in attempt.answers.items() if answer.vote is DONE)
@@ -971,8 +930,7 @@ class Proposer:
         self._last_written[attempt.key] = attempt.proposed.accepted
         if len(self._last_written) > LAST_WRITTEN_MAX:
             self._last_written.popitem(last=False)
-        self._quickest_voters = attempt.answers
-        self._last_accept_took_s = now - attempt.sent_at
+        self.voters.on_accepted(attempt.answers, now - attempt.sent_at)
         self._allow_local_reads(attempt, attempt.proposed, now)
         self._finish_batch(attempt, attempt.proposed.accepted, now)
 
@@ -1018,7 +976,7 @@ class Proposer:
     def can_read_without_votes(self) -> bool:
         """Whether enough voters are connected to find the latest value without their votes."""
         quorum = self._member.quorum
-        reachable_count = len(self.reachable_voters)
+        reachable_count = len(self.voters.reachable)
         if self._acceptor.is_voter:
             reachable_count += 1
         return reachable_count >= max(
@@ -1066,7 +1024,7 @@ class Proposer:
         """
         quorum = attempt.quorum
         accepted = newest.accepted
-        all_have_answered = attempt.answers.keys() >= set(self.reachable_voters)
+        all_have_answered = attempt.answers.keys() >= set(self.voters.reachable)
         if self.abstention_mode.must_read_first:
             # This member acts as a minority, but on top of the newest record that it can reach.
             if all_have_answered:
@@ -1242,10 +1200,10 @@ class Proposer:
         if (
             self._is_strict
             or not self._member.is_behind
-            or len(self.reachable_voters) + 1 >= quorum.majority
+            or len(self.voters.reachable) + 1 >= quorum.majority
         ):
             return []
-        return sorted(set(quorum.names) - {self._name, *self.reachable_voters})
+        return sorted(set(quorum.names) - {self._name, *self.voters.reachable})
 
     @property
     def refuses_in_minority(self) -> bool:
@@ -1257,7 +1215,7 @@ class Proposer:
         """
         if self._member.state.has_restored_records or self.awaited_voters:
             return True
-        return self._is_strict or (bool(self.reachable_voters) and not self._acceptor.is_voter)
+        return self._is_strict or (bool(self.voters.reachable) and not self._acceptor.is_voter)
 
     def _run_in_minority(self, attempt: _Attempt, now: float) -> None:
         """Change this member's own records provisionally, without a majority, or refuse."""
@@ -1293,7 +1251,7 @@ class Proposer:
                 # If a peer gets a record that rests on a guessed clock, a later correction has to
                 # outrank that copy.
                 self._member.state.has_shared_guess |= bool(
-                    self.reachable_voters and self._clock_guesses.undo_note_count
+                    self.voters.reachable and self._clock_guesses.undo_note_count
                 )
                 for name in self._member.quorum.names:
                     # A voter that abstains may have said that it takes no records.
@@ -1407,8 +1365,7 @@ class Proposer:
                 else:
                     self._prepare(attempt, now)
             elif attempt.phase is PREPARE and attempt.recipients:
-                # The usually quickest voters are late, so stop relying on them for a while.
-                self._prepares_all_until = now + PREPARE_AT_ALL_FOR_S
+                self.voters.on_prepare_late(now)
                 self._prepare_at_others(attempt, now)
             elif now >= attempt.resend_at:
                 self._resend(attempt, now)
@@ -1456,11 +1413,8 @@ class Proposer:
         unanswered = [name for name in attempt.quorum.names if name not in attempt.answers]
         self._member.send_to_each(unanswered, attempt.message, before_commit=True)
         silent = [name for name in attempt.recipients if name not in attempt.answers]
-        if silent:  # The next reads ask others first.
-            self.reachable_voters = [
-                *(name for name in self.reachable_voters if name not in silent),
-                *silent,
-            ]
+        if silent:
+            self.voters.demote(silent)
         self._wait_for_all(attempt, now)
 
     def ask_again(self, peer: NodeName) -> None:

@@ -334,6 +334,10 @@ class LocalMember:
             self._saved_voter_status = _voter_status_of(self.state)
             self._store.save_state(msgpack.packb(self.state.fields()))
 
+    def health_rank(self, name: NodeName) -> tuple[bool, bool]:
+        """Return a sort key: healthy members first, then unfit ones, then those that abstain."""
+        return name in self.abstainers, name in self.unfit_members
+
     def send(self, peer: NodeName, message: ValuesMessage, before_commit: bool = False) -> None:
         """Queue `message` for `peer`, in parts if it does not fit a frame.
 

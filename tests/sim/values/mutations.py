@@ -252,7 +252,7 @@ def strays_keep_their_records(put: Patch) -> None:
 @mutation
 def lists_follow_before_records_are_copied(put: Patch) -> None:
     """Nobody waits until a majority has caught up."""
-    put(Electorate, "_caught_up_members", lambda self: {*self._states_under_this_list()})
+    put(Electorate, "caught_up_members", lambda self: {*self.states_under_this_list()})
 
 
 # Deletions --------------------------------------------------------------------------------

@@ -1,13 +1,24 @@
 """What a minority changes counts once the cut ends, unless the majority has changed it too."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
 
-from meshlb.core.consensus import electorate, proposer
+from meshlb.core.consensus import electorate, list_planner, proposer
 from meshlb.core.consensus.value import Value
 from meshlb.wire.values import Accept, Agreed, Look, Prepare, RecordAnswer, Records
 from tests.sim.values.scene import Cluster, restart
+
+
+@contextmanager
+def voters_max(count: int) -> Iterator[None]:
+    with (
+        patch.object(electorate, "VOTERS_MAX", count),
+        patch.object(list_planner, "VOTERS_MAX", count),
+    ):
+        yield
 
 
 def test_a_minority_goes_on_with_what_it_has_and_both_sides_agree_after_the_cut() -> None:
@@ -96,7 +107,7 @@ def test_the_later_change_counts_within_a_minority() -> None:
 
 
 def test_a_member_without_a_vote_offers_what_it_has_changed_alone() -> None:
-    with patch.object(electorate, "VOTERS_MAX", 1):
+    with voters_max(1):
         cluster = Cluster(2)
         assert cluster.put(0, b"both", b"old") is True
         cluster.cut([1], 4.0)
@@ -129,7 +140,7 @@ def test_a_member_that_was_replaced_offers_what_it_has_changed() -> None:
 
 @pytest.mark.parametrize("later", [None, b"later"])
 def test_an_offer_does_not_undo_a_later_change_of_a_minority(later: bytes | None) -> None:
-    with patch.object(electorate, "VOTERS_MAX", 2):
+    with voters_max(2):
         cluster = Cluster(3)
         cluster.world.cut_off([cluster.hosts[2]], 4.0)
         cluster.cut([0], 4.0)
@@ -150,7 +161,7 @@ def test_an_offer_does_not_undo_a_later_change_of_a_minority(later: bytes | None
 
 @pytest.mark.parametrize("writer", [1, 3], ids=["voter", "no voter"])
 def test_the_later_deletion_of_a_minority_wins_although_its_voter_is_slow(writer: int) -> None:
-    with patch.object(electorate, "VOTERS_MAX", 3):
+    with voters_max(3):
         cluster = Cluster(4)
         world, late_s = cluster.world, proposer.RESEND_S / 4
         world.cut_off([cluster.hosts[writer]], 6.0)

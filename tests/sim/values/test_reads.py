@@ -2,7 +2,8 @@
 
 import pytest
 
-from meshlb.core.consensus.proposer import LOOK_AT_ALL_EVERY_S, LOOK_TIMEOUT_S
+from meshlb.core.consensus.nearest_voters import LOOK_AT_ALL_EVERY_S
+from meshlb.core.consensus.proposer import LOOK_TIMEOUT_S
 from meshlb.model import NodeName
 from meshlb.wire.values import LeaseAsk, Look, Prepare, ValuesMessage
 from tests.sim.values.lease_scenes import a_cluster_with_a_lease

@@ -5,7 +5,7 @@ import copy
 import pytest
 
 from meshlb.cluster.values.replicated_values import ValueSizeLimits
-from meshlb.core.consensus import electorate
+from meshlb.core.consensus import list_planner
 from meshlb.core.consensus.ballots import COUNT_BITS
 from meshlb.core.consensus.value import Ballot, Record
 from meshlb.errors import NoMajorityError
@@ -381,8 +381,8 @@ def test_a_list_that_most_founders_have_accepted_wins_over_a_later_proposal() ->
     cluster = Cluster(3, mode="strict")
     states = [host.machine._member.state for host in cluster.hosts]
     early, late = (Ballot(1 << COUNT_BITS | count, 7) for count in (90, 99))
-    chosen = electorate._encode_list(electorate.REFOUNDING_STEP, 5, states[0].voters)
+    chosen = list_planner._encode_list(list_planner.REFOUNDING_STEP, 5, states[0].voters)
     states[0].founding = states[2].founding = Record(late, early, chosen)
-    states[1].following = Record(late, late, electorate._encode_list(2, 5, states[0].voters))
+    states[1].following = Record(late, late, list_planner._encode_list(2, 5, states[0].voters))
     cluster.run(20.0)
-    assert {state.number for state in states} == {electorate.REFOUNDING_STEP}
+    assert {state.number for state in states} == {list_planner.REFOUNDING_STEP}

@@ -13,7 +13,16 @@ from unittest.mock import patch
 
 from meshlb.cluster.values import replicated_values as values_module
 from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
-from meshlb.core.consensus import delegate, electorate, leases, proposer, restores, upkeep
+from meshlb.core.consensus import (
+    delegate,
+    electorate,
+    leases,
+    list_planner,
+    majority_watch,
+    proposer,
+    restores,
+    upkeep,
+)
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.events import (
     ChangeDone,
@@ -48,13 +57,15 @@ ROOM = ValueSizeLimits(total_bytes=1 << 30, value_bytes=1 << 20)
 
 QUICK = {
     delegate: {"REQUEST_AGE_MS_MAX": 1_000},
-    electorate: {
+    list_planner: {
         "REPLACED_AFTER_S": 0.3,
         "LONG_ABSENCE_S": 0.3,
         "OUTDATED_AFTER_S": 0.2,
-        "PAUSE_THRESHOLD_S": 0.6,
         "CHECK_EVERY_S": 0.2,
         "PROPOSAL_STAGGER_S": 0.05,
+    },
+    majority_watch: {
+        "PAUSE_THRESHOLD_S": 0.6,
         "MINORITY_AFTER_S": 0.3,
         "MINORITY_AT_START_S": 0.8,
         "ABANDON_CLUSTER_AFTER_S": 2.0,

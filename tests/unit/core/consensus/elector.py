@@ -12,6 +12,8 @@ import msgpack
 from meshlb.core.consensus.acceptor import NEXT_LIST_KEY, Acceptor
 from meshlb.core.consensus.electorate import Electorate
 from meshlb.core.consensus.events import MembersChanged, Send
+from meshlb.core.consensus.list_planner import ListPlanner
+from meshlb.core.consensus.majority_watch import MajorityWatch
 from meshlb.core.consensus.restores import RestoreCheck
 from meshlb.core.consensus.state import OUTDATED, LocalMember, VoteState
 from meshlb.model import NodeName
@@ -59,7 +61,17 @@ class Elector:
         self.state = self.member.state = replace(usual, **state)
         self.acceptor = Acceptor(self.disk, self.member)
         restores = RestoreCheck(self.member, is_flushed_late=False)
-        self.electorate = Electorate(self.member, self.acceptor, restores)
+        self.majority = MajorityWatch(
+            self.member, self.acceptor, on_paused=lambda: self.planner.forget_unresponsive()
+        )
+        self.electorate = Electorate(
+            self.member,
+            self.acceptor,
+            restores,
+            self.majority,
+            on_adopted=lambda: self.planner.forget_plan(),
+        )
+        self.planner: ListPlanner = ListPlanner(self.member, self.electorate, self.majority)
         self._members = MembersChanged(frozenset("a"), 3, may_found=False, has_majority=True)
         self.see()
         self.meet(peers)
@@ -67,7 +79,8 @@ class Elector:
     def see(self, **changes: Any) -> None:
         """Change what membership reports."""
         self._members = replace(self._members, **changes)
-        self.electorate.on_members_changed(self._members, self.now)
+        self.electorate.on_members_changed(self._members)
+        self.planner.check_soon(self.now)
 
     def state_of(self, peer: str, **changes: Any) -> VotersState:
         """Return the state of a whole peer with this member's list, apart from `changes`."""
@@ -98,9 +111,9 @@ class Elector:
     def is_alone(self, after_s: float = 0.0) -> bool:
         """Let time pass without a pause of the process."""
         for _ in range(round(after_s / STEP_S)):
-            self.electorate.is_in_minority(self.now)
+            self.majority.is_in_minority(self.now)
             self.now += STEP_S
-        return self.electorate.is_in_minority(self.now)
+        return self.majority.is_in_minority(self.now)
 
     def lose_majority(self, for_s: float) -> None:
         self.see(has_majority=False)
@@ -108,11 +121,11 @@ class Elector:
 
     def is_short(self, after_s: float = 0.0) -> bool:
         self.now += after_s
-        return self.electorate.is_short_of_votes(self.now)
+        return self.majority.is_short_of_votes(len(self.electorate.voting_peers), self.now)
 
     def proposal(self, after_s: float = 0.0) -> Proposal | None:
         self.now += after_s
-        wanted = self.electorate.list_to_propose(self.now)
+        wanted = self.planner.list_to_propose(self.now)
         if wanted is None:
             return None
         number, origin, voters, marks = msgpack.unpackb(wanted.encoded_list.data, use_list=False)

@@ -6,7 +6,6 @@ from typing import Any, TypeVar
 
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO
-from meshlb.core.consensus.electorate import CHECK_EVERY_S, MINORITY_AT_START_S
 from meshlb.core.consensus.events import (
     ChangeRequested,
     Effect,
@@ -20,6 +19,8 @@ from meshlb.core.consensus.events import (
     Send,
     WallClock,
 )
+from meshlb.core.consensus.list_planner import CHECK_EVERY_S
+from meshlb.core.consensus.majority_watch import MINORITY_AT_START_S
 from meshlb.core.consensus.state import LocalMember
 from meshlb.core.consensus.value import Ballot, Value
 from meshlb.model import NodeName

@@ -68,7 +68,7 @@ class Node:
         self.proposer = Proposer(
             member, acceptor, ballots, clock, self.guesses, leases, rng, is_strict=is_strict
         )
-        self.proposer.reachable_voters = [name for name in voters if name != "a"]
+        self.proposer.voters.reachable = [name for name in voters if name != "a"]
         self.proposer.founding_quorum = member.quorum
         self.last: Any = None
         """The last message to a peer, which the test's answers refer to."""

@@ -9,11 +9,6 @@ from meshlb.core.consensus.acceptor import NEXT_LIST_KEY
 from meshlb.core.consensus.agreement import IDLE_AFTER_S, Agreement
 from meshlb.core.consensus.ballots import COUNT_BITS, LISTS_MAX, ZERO, next_ballot
 from meshlb.core.consensus.copying import APPLY_DELAY_S
-from meshlb.core.consensus.electorate import (
-    ABANDON_CLUSTER_AFTER_S,
-    CHECK_EVERY_S,
-    OUTDATED_AFTER_S,
-)
 from meshlb.core.consensus.events import (
     ChangeDone,
     ChangeFailed,
@@ -36,6 +31,8 @@ from meshlb.core.consensus.events import (
     WallClock,
 )
 from meshlb.core.consensus.leases import LEASE_S, RENEW_AFTER_S
+from meshlb.core.consensus.list_planner import CHECK_EVERY_S, OUTDATED_AFTER_S
+from meshlb.core.consensus.majority_watch import ABANDON_CLUSTER_AFTER_S
 from meshlb.core.consensus.proposer import (
     BACKOFF_S,
     CHANGE_TIMEOUT_S,
@@ -454,8 +451,8 @@ def test_an_unfit_member_abstains_only_if_clients_gain(voters, mode, happens, if
     member = ScriptedMember(voters, mode=mode)
     member.unfit("a")
     happens(member)
-    assert member.agreement.should_abstain(is_disk_hung=False) == if_slow
-    assert member.agreement.should_abstain(is_disk_hung=True) == if_hung
+    assert member.agreement.abstentions.should_abstain(is_disk_hung=False) == if_slow
+    assert member.agreement.abstentions.should_abstain(is_disk_hung=True) == if_hung
 
 
 def test_a_member_knows_which_members_are_sick(member) -> None:

@@ -7,24 +7,7 @@ import pytest
 from meshlb.core.clock.expiries import StoredTime
 from meshlb.core.consensus.acceptor import FOUNDING_KEY, NEXT_LIST_KEY
 from meshlb.core.consensus.ballots import LISTS_MAX
-from meshlb.core.consensus.electorate import (
-    ABANDON_CLUSTER_AFTER_S,
-    ANCESTORS_MAX,
-    CHECK_EVERY_S,
-    IDLE_CHECK_S_MAX,
-    LONG_ABSENCE_S,
-    LOSS_POSSIBLE,
-    MINORITY_AFTER_S,
-    MINORITY_AT_START_S,
-    PROPOSAL_STAGGER_S,
-    REFOUNDING_STEP,
-    RENAMED,
-    REPLACED_AFTER_S,
-    VOTERS_MAX,
-    WAIT_FOR_CANDIDATES_S,
-    NextVoters,
-    are_unrelated,
-)
+from meshlb.core.consensus.electorate import LOSS_POSSIBLE, RENAMED, VOTERS_MAX, are_unrelated
 from meshlb.core.consensus.events import (
     MembersChanged,
     PeerMessages,
@@ -33,7 +16,22 @@ from meshlb.core.consensus.events import (
     VotersChanged,
     VotersProven,
 )
-from meshlb.core.consensus.state import Quorum, StoreHistory, StrayState
+from meshlb.core.consensus.list_planner import (
+    CHECK_EVERY_S,
+    IDLE_CHECK_S_MAX,
+    LONG_ABSENCE_S,
+    PROPOSAL_STAGGER_S,
+    REFOUNDING_STEP,
+    REPLACED_AFTER_S,
+    WAIT_FOR_CANDIDATES_S,
+    NextVoters,
+)
+from meshlb.core.consensus.majority_watch import (
+    ABANDON_CLUSTER_AFTER_S,
+    MINORITY_AFTER_S,
+    MINORITY_AT_START_S,
+)
+from meshlb.core.consensus.state import ANCESTORS_MAX, Quorum, StoreHistory, StrayState
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import NO_PROGRESS, Voter, VotersState
@@ -509,7 +507,7 @@ def test_a_gap_between_calls_counts_as_a_pause_and_no_lag_ends_being_alone(
     a.see(has_majority=False)
     assert not a.is_alone(after_s=patience_s - 0.25)
     assert a.is_alone(after_s=0.25)
-    a.electorate.postpone(1.0)
+    a.majority.postpone(1.0)
     assert a.is_alone()
 
 
@@ -544,7 +542,7 @@ def test_each_shortage_of_votes_has_its_own_wait_which_is_longer_after_a_pause()
         assert not a.is_short()
         a.electorate.on_peer_lost("c")
         assert [a.is_short(after_s) for after_s in (0, 0.75, 0.25)] == [False, False, True]
-    a.electorate.on_process_paused(a.now)
+    a.majority.on_process_paused(a.now)
     assert [a.is_short(after_s) for after_s in (0, 3.75, 0.25)] == [False, False, True]
 
 
@@ -552,9 +550,9 @@ def test_an_idle_member_rests_for_a_limited_time() -> None:
     a = Elector()
     a.proposal()
     a.is_alone(after_s=IDLE_CHECK_S_MAX - CHECK_EVERY_S)
-    assert a.electorate.go_idle(a.now)
-    assert a.electorate.due_at == a.now + CHECK_EVERY_S
-    assert not a.electorate.go_idle(a.electorate.due_at)
+    assert a.planner.go_idle(a.now)
+    assert a.planner.due_at == a.now + CHECK_EVERY_S
+    assert not a.planner.go_idle(a.planner.due_at)
 
 
 @pytest.mark.parametrize(
@@ -563,10 +561,10 @@ def test_an_idle_member_rests_for_a_limited_time() -> None:
         pytest.param(lambda a: a.see(live=frozenset("ab")), id="away"),
         pytest.param(lambda a: a.meet("d"), id="newcomer"),
         pytest.param(lambda a: a.see(has_majority=False), id="minority"),
-        pytest.param(lambda a: a.electorate.on_process_paused(a.now), id="paused"),
+        pytest.param(lambda a: a.majority.on_process_paused(a.now), id="paused"),
         pytest.param(lambda a: a.member.abstainers.update(b=False, c=False), id="short"),
         pytest.param(
-            lambda a: a.electorate.track_unresponsive({"c"}, a.now, tombstones_fit=True),
+            lambda a: a.planner.track_unresponsive({"c"}, a.now, tombstones_fit=True),
             id="silent",
         ),
     ],
@@ -577,7 +575,7 @@ def test_a_member_does_not_rest_while_it_waits_for_a_timeout(disturb) -> None:
     disturb(a)
     a.is_short()
     a.proposal()
-    assert not a.electorate.go_idle(a.now)
+    assert not a.planner.go_idle(a.now)
 
 
 # What it proposes --------------------------------------------------------------------------
@@ -635,8 +633,8 @@ def test_the_first_list_waits_4_s_for_a_missing_founder(peers, after_s) -> None:
 def test_a_choice_keeps_a_decided_list_and_drops_a_founding_that_is_no_longer_due() -> None:
     a = Elector(voters="")
     mine, decided = Value(b"mine"), Value(b"decided")
-    found = a.electorate.change_for(NextVoters(FOUNDING_KEY, mine))
-    follow = a.electorate.change_for(NextVoters(NEXT_LIST_KEY, mine))
+    found = a.planner.change_for(NextVoters(FOUNDING_KEY, mine))
+    follow = a.planner.change_for(NextVoters(NEXT_LIST_KEY, mine))
     assert (found(None), follow(None)) == ((None, b""), (mine, b"mine"))
     a.see(may_found=True)
     assert found(None) == (mine, b"mine")
@@ -665,7 +663,7 @@ def test_no_newcomer_gets_a_vote_if_it_abstains_or_the_numbers_are_used_up() -> 
 def test_a_voter_is_given_up_only_until_it_is_back() -> None:
     a = Elector(peers="b")
     assert a.proposal() is None
-    a.electorate.give_up_voter("c", a.now)
+    a.planner.give_up_voter("c", a.now)
     assert a.proposal() == next_list("ab")
     a.meet("c")
     assert a.proposal() is None
@@ -700,9 +698,9 @@ def test_a_voter_is_outdated_after_10_s_if_its_deletions_have_no_room(
     a.see(live=frozenset(live))
     a.proposal()
     for after_s, expected in ((0.5, None), (9.5, None), (0.5, next_list(proposed))):
-        a.electorate.track_unresponsive(set(silent), a.now + after_s, tombstones_fit=has_room)
+        a.planner.track_unresponsive(set(silent), a.now + after_s, tombstones_fit=has_room)
         assert a.proposal(after_s) == expected
-    a.electorate.on_process_paused(a.now)
+    a.majority.on_process_paused(a.now)
     assert a.proposal(CHECK_EVERY_S) is None, "this member may have been the absent one"
 
 
@@ -729,11 +727,11 @@ def test_a_new_start_that_has_begun_is_finished_with_the_list_that_was_accepted(
 
 def test_a_member_with_a_store_takes_over_if_all_voters_are_given_up() -> None:
     a = Elector("b", peers="", stray=StrayState.STALE)
-    a.electorate.give_up_voter("b", a.now)
+    a.planner.give_up_voter("b", a.now)
     assert a.proposal() is None
     a.electorate.on_strays_cleared()
     assert a.proposal(CHECK_EVERY_S) == new_start(voters_of("a"), LOSS_POSSIBLE)
-    assert a.electorate.founding_quorum() == Quorum(NUMBER, ("a",), 1)
+    assert a.planner.founding_quorum() == Quorum(NUMBER, ("a",), 1)
 
 
 @pytest.mark.parametrize(
@@ -759,20 +757,20 @@ def test_a_renamed_voter_is_counted_after_4_s_unless_the_original_is_there() -> 
     a = Elector("ab", peers="")
     for copy in "xy":
         a.meet(copy, store=0, former=ord("b"), successor=ord(copy))
-    assert a.electorate.founding_quorum().names == ("a", "b")
+    assert a.planner.founding_quorum().names == ("a", "b")
     a.lose_majority(for_s=3.5)
     assert a.proposal() is None
     a.is_alone(after_s=0.5)
     assert a.proposal() == new_start(voters_of("ax"), RENAMED)
     a.meet("b")
-    assert a.electorate.founding_quorum().names == ("a", "b")
+    assert a.planner.founding_quorum().names == ("a", "b")
     a.meet("b", store=1)
-    assert a.electorate.founding_quorum().names == ("a", "x")
+    assert a.planner.founding_quorum().names == ("a", "x")
 
 
 def test_of_two_voters_one_may_be_given_up_only_by_a_new_start() -> None:
     a = Elector("ab", peers="")
-    a.electorate.give_up_voter("b", a.now)
+    a.planner.give_up_voter("b", a.now)
     assert a.proposal() == new_start(voters_of("a"), marks=0)
 
 

@@ -20,16 +20,18 @@ from meshlb.core.consensus.events import (
     RangeRequested,
 )
 from meshlb.core.consensus.leases import LEASE_S
+from meshlb.core.consensus.nearest_voters import (
+    LOOK_AT_ALL_EVERY_S,
+    PREPARE_AT_ALL_FOR_S,
+    SLOW_LOOK_S,
+)
 from meshlb.core.consensus.proposer import (
     ATTEMPTS_MAX,
     BACKOFF_S,
     BACKOFF_S_MAX,
     CHANGE_TIMEOUT_S,
-    LOOK_AT_ALL_EVERY_S,
     LOOK_TIMEOUT_S,
-    PREPARE_AT_ALL_FOR_S,
     RESEND_S,
-    SLOW_LOOK_S,
     STAMP_RANDOM_BITS,
     STRAGGLER_TIMEOUT_S,
     WAITING_PER_KEY_MAX,
@@ -931,7 +933,7 @@ def test_a_member_notes_the_expiries_that_it_guesses_on_its_own(
     voters: str, near: str, expiry_ms: int, notes: int, is_shared: bool
 ) -> None:
     node = Node(OLD, voters)
-    node.proposer.reachable_voters = list(near)
+    node.proposer.voters.reachable = list(near)
     node.guesses.set_time(TimeFrame(is_guess=True))
     node.become(is_alone=len(voters) > 1)
     node.ask(lambda _: (Value(b"1", expiry_ms), None))
@@ -1084,14 +1086,14 @@ def test_a_read_takes_the_newest_record_of_all_if_voters_may_be_alone(voters: st
     assert node.agree(voters[1:-1]) == []
     assert node.answer(voters[-1], STAMPED) == [TWO]
     node.ask(look)
-    node.proposer.on_peer_lost(node.proposer.reachable_voters.pop(), node.now)
+    node.proposer.on_peer_lost(node.proposer.voters.reachable.pop(), node.now)
     assert node.output() == ["MISCONF, unchanged"]
 
 
 def test_a_member_that_is_alone_first_takes_over_the_newest_record_that_it_can_reach() -> None:
     """E59."""
     node = Node(OLD, "abcde")
-    node.proposer.reachable_voters.remove("e")
+    node.proposer.voters.reachable.remove("e")
     node.member.abstainers = {B: True, C: False}
     node.become(is_alone=True, lacks_votes=True, must_read_first=True)
     assert node.ask(append) == ["Look to bcde"]
@@ -1107,7 +1109,7 @@ def test_a_member_that_is_behind_awaits_voters_until_it_reaches_a_majority(
 ) -> None:
     node = Node(voters="abcde", is_strict=is_strict)
     node.member.is_behind = True
-    node.proposer.reachable_voters = list(near)
+    node.proposer.voters.reachable = list(near)
     assert node.proposer.awaited_voters == list(awaited)
 
 
@@ -1117,14 +1119,14 @@ def test_a_minority_refuses_if_it_knows_that_its_values_are_outdated() -> None:
     restored.member.state.is_restored = True
     restored.member.state.stray = StrayState.RESTORED
     for node in (behind, restored):
-        node.proposer.reachable_voters = []
+        node.proposer.voters.reachable = []
         node.become(is_alone=True)
         assert node.ask(look) == ["NOREPLICAS, unchanged"]
 
 
 def test_an_isolated_member_without_a_vote_serves_clients_but_takes_no_offer() -> None:
     node = Node(OLD, "bcd")
-    node.proposer.reachable_voters = []
+    node.proposer.voters.reachable = []
     node.become(is_alone=True)
     assert node.ask(look) == [ONE]
     assert node.ask(append, offered=ballot(10)) == ["NOREPLICAS, unchanged"]
