@@ -453,7 +453,7 @@ def test_the_unit_for_systemd_is_good() -> None:
         ("128 more per second", "proxy.http2.flood_limits.CANCELLED_PER_S", 128),
         ("once a minute", "cluster.transport.links.REFUSAL_LOG_EVERY_S", 60),
         ("once a minute", "proxy.logs.failure_log.LOG_EVERY_S", 60),
-        ("after ten seconds", "redis.clients.connection.LOGIN_TIMEOUT_S", 10),
+        ("after ten seconds", "redis.clients.login_deadline.LOGIN_TIMEOUT_S", 10),
     ],
 )
 def test_the_limits_on_strangers_are_those_of_the_code(words: str, path: str, said: int) -> None:

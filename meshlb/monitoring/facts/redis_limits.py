@@ -14,7 +14,7 @@ from meshlb.core.consensus.proposer import WAITING_PER_KEY_MAX
 from meshlb.core.consensus.send_window import TURN_WAIT_S_MAX
 from meshlb.core.consensus.value import VALUE_BYTES_MAX
 from meshlb.errors import RedisLimit
-from meshlb.redis.clients import connection, server
+from meshlb.redis.clients import blocked_client, connection, server
 from meshlb.redis.commands import keys, scripting
 from meshlb.redis.commands.types.elements import DRAWN_MAX, PATTERN_BYTES_MAX
 from meshlb.redis.keys.document import ELEMENTS_MAX
@@ -123,7 +123,7 @@ _ROWS: Final = {
     ),
     RedisLimit.BLOCKED_INPUT: (
         "bytes that a blocked Redis client has sent",
-        connection.BLOCKED_INPUT_BYTES_MAX,
+        blocked_client.BLOCKED_INPUT_BYTES_MAX,
         "the client is disconnected",
     ),
     RedisLimit.CLIENTS: ("Redis clients", server.CLIENTS_MAX, "further ones are refused"),

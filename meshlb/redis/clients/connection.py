@@ -23,13 +23,15 @@ replies gets no further ones. Neither delays other clients.
 The first two are named tuples, so `isinstance(request, tuple)` means "can start without the task".
 
 The `Outbox` writes the replies, the `ConnectionDrain` chooses when to disconnect the client
-gracefully, and the `ConnectionTally` counts for the access log. In a hot upgrade, a client is
-parked: its open socket and its state are set aside for the node's next process to take over.
+gracefully, and the `ConnectionTally` counts for the access log. The `LoginDeadline` ends the wait
+for a password, and the `BlockedClient` watches the socket during a blocking command.
+
+In a hot upgrade, a client is parked: its open socket and its state are set aside for the node's
+next process to take over.
 """
 
 import contextlib
 import itertools
-import math
 import os
 import socket
 import time
@@ -48,10 +50,12 @@ from meshlb.net.containment import abort_after_bug
 from meshlb.net.reactor import READ, Reactor
 from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import disconnect, local_host, unacked_bytes
+from meshlb.redis.clients.blocked_client import READ_BYTES, BlockedClient
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.clients.connection_drain import ConnectionDrain
 from meshlb.redis.clients.liveness import ClientLiveness, StallDetector, TlsClientLiveness
 from meshlb.redis.clients.locks import LOCK_REQUEST_LENGTHS
+from meshlb.redis.clients.login_deadline import LoginDeadline
 from meshlb.redis.clients.outbox import UNSENT_BYTES_MAX, Outbox
 from meshlb.redis.clients.pipeline import PendingReply, Pipeline, Work
 from meshlb.redis.clients.tally import ConnectionTally
@@ -107,12 +111,6 @@ REQUEST_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 64 * 1024
 UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024
 """The maximum size of a request before the login; a larger request ends the connection."""
 
-LOGIN_TIMEOUT_S: Final = 10.0
-"""How long a client may take to give the password before it is disconnected.
-
-Requests that it has sent by then may take as long again to be answered.
-"""
-
 REQUEST_LIMITS: Final = RequestLimits(ARGUMENTS_MAX, REQUEST_BYTES_MAX)
 UNAUTHENTICATED_LIMITS: Final = RequestLimits(16, UNAUTHENTICATED_BYTES_MAX)
 
@@ -135,26 +133,6 @@ ORPHANED_S_MAX: Final = 2.0
 
 A request that ran later could undo what the client has since written on a new connection.
 """
-
-POLL_BLOCKED_CLIENT_S: Final = 5.0
-"""How often to check if a client with TLS has closed during a blocking command."""
-
-BLOCKED_INPUT_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The most bytes of requests behind a blocking command that waits; more end the connection.
-
-If the node stopped reading instead, it could not notice that the client has exited, and the next
-item would be lost. Redis has such a limit too.
-"""
-
-BLOCKED_UNREAD_BYTES: Final = 1024 * 1024
-"""The most bytes of requests behind a blocking command that are left in the kernel's buffer.
-
-An upgrade hands over the socket with that buffer, but only `STATE_BYTES_MAX` of what was read. The
-receive window of a connection that has carried little closes earlier, at about 64 KiB.
-"""
-
-READ_BYTES: Final = 16 * 1024
-"""The size of one socket read, which may hold thousands of arguments to parse without yielding."""
 
 UNAUTHENTICATED_READ_BYTES: Final = 64 * 1024
 """The size of one socket read before the login, which is more than such a client may send.
@@ -216,8 +194,6 @@ class Connection:
         self._stream = stream
         self._reactor = reactor
         self._counters = counters
-        self._unauthenticated = unauthenticated
-        """The connections that have not logged in; at its limit, a new one evicts the oldest."""
         self._init_socket(stall_detector)
         self.client = ClientState(
             hub,
@@ -234,17 +210,17 @@ class Connection:
         )
         self.address = address
         self.tally = ConnectionTally(self.client, address)
-        self.is_finished = False
-        self.parked: ParkedClient | None = None
         self._scope = trio.CancelScope()
         """The scope in which the whole connection runs; cancelling it disconnects the client."""
-        self._blocking_scope = trio.CancelScope()
-        """The scope in which a blocking command, such as BLPOP, waits."""
-        self._auth_timeout = trio.CancelScope()
-        """The scope that `check_deadline` cancels if the client has not logged in in time."""
-        self._auth_deadline = 0.0
-        """The time by which the client has to give the password."""
         self._init_request_state()
+        self._login = LoginDeadline(
+            self.client,
+            self.tally,
+            unauthenticated,
+            disconnect=self._scope.cancel,
+            is_answering=lambda: self._is_task_active,
+        )
+        self._blocked = BlockedClient(self._sock, self.tls, self._reader, self.tally, counters)
         self._outbox = Outbox(
             self,
             stream,
@@ -282,6 +258,8 @@ class Connection:
                 lambda: stream.earliest_arrival_at,
             )
         self._descriptor = self._sock.fileno()
+        self.is_finished = False
+        self.parked: ParkedClient | None = None
 
     def _has_abandoned(self) -> bool:
         return self._liveness.has_abandoned(is_pipelined=not self._reader.is_between_requests)
@@ -296,8 +274,6 @@ class Connection:
         """Whether the last socket read filled its buffer, so that the kernel probably has more."""
         self._read_ahead_bytes = 0
         """The bytes that were read since all requests were last answered."""
-        self._has_sent_too_much = False
-        """Whether the client has exceeded `BLOCKED_INPUT_BYTES_MAX`."""
         self._next_request: CommandPlan | Call | Work | None = None
         """The next request in executable form, if it has been parsed but not yet started."""
         self._is_submitting = False
@@ -404,11 +380,11 @@ class Connection:
         """Let the requests of a client that has closed its connection run for a short time."""
         self.tally.note_end(EndedBy.CLIENT)
         self._scope.deadline = trio.current_time() + ORPHANED_S_MAX - self._liveness.silent_s()
-        self._blocking_scope.cancel()
+        self._blocked.interrupt()
 
     async def close(self) -> None:
         """Release the socket and the subscriptions, also in a cancelled task; `run` does so too."""
-        self._unauthenticated.discard(self._scope.cancel)
+        self._login.end()
         # Unsubscribing yields after every few hundred names, and must not be cancelled halfway.
         with trio.CancelScope(shield=True):
             try:
@@ -419,48 +395,12 @@ class Connection:
 
     async def _wait_until_gone(self) -> None:
         """Wait, during a blocking command, until the client disconnects or the node drains it."""
-        with trio.CancelScope() as self._blocking_scope, contextlib.suppress(OSError):
-            if self.client.is_draining or self._outbox.is_broken:
-                return
-
-            if self.tls is None:
-                await self._wait_for_close_or_much_input()
-
-            # The close comes behind all further requests. If these filled the kernel's buffer, it
-            # would never arrive, so they are read now, and run later.
-            while chunk := await self._read_while_blocked():
-                self.tally.received_bytes += len(chunk)
-                self._reader.add(chunk)
-                if self._reader.unparsed_bytes > BLOCKED_INPUT_BYTES_MAX:
-                    self._has_sent_too_much = True
-                    self._counters.beyond_limits[RedisLimit.BLOCKED_INPUT] += 1
-                    self.tally.note_end(EndedBy.NODE, Cause.BAD_REQUEST)
-                    return
-
-    async def _wait_for_close_or_much_input(self) -> None:
-        """Leave further requests in the kernel, where they outlast an upgrade, while they fit."""
-        await trio.lowlevel.wait_readable(self._descriptor)  # Most clients send nothing.
-        # Linux ignores this mark at the end of the stream, and if the receive window closes.
-        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, BLOCKED_UNREAD_BYTES)
-        try:
-            await trio.lowlevel.wait_readable(self._descriptor)
-        finally:
-            with contextlib.suppress(OSError):  # The socket may be closed.
-                self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-
-    async def _read_while_blocked(self) -> bytes:
-        """Wait for the client's next bytes, and return them; none at the end of the stream."""
-        await trio.lowlevel.checkpoint()
-        while True:
-            with contextlib.suppress(BlockingIOError):
-                return self.tls.read() if self.tls else os.read(self._descriptor, READ_BYTES)
-            # With TLS, `ClientLiveness` may read the next records first, which wakes nobody.
-            with trio.move_on_after(POLL_BLOCKED_CLIENT_S if self.tls else math.inf):
-                await trio.lowlevel.wait_readable(self._descriptor)
+        if not (self.client.is_draining or self._outbox.is_broken):
+            await self._blocked.wait_until_gone()
 
     def _may_get_reply(self) -> bool:
         """Return whether a blocking command's reply would be sent, and may reach the client."""
-        return not self._has_sent_too_much and self._liveness.is_reachable()
+        return not self._blocked.has_sent_too_much and self._liveness.is_reachable()
 
     # Called by the `ConnectionDrain` -----------------------------------------------------
 
@@ -471,7 +411,7 @@ class Connection:
 
     def interrupt_blocking_command(self) -> None:
         """End the wait of a command such as BLPOP, if there is one."""
-        self._blocking_scope.cancel()
+        self._blocked.interrupt()
 
     def park(self, unparsed: bytes) -> None:
         """Stop serving the client, and keep its socket and state for the next process in `parked`.
@@ -501,12 +441,9 @@ class Connection:
     async def _serve(self) -> None:
         """Run the requests that need this task, until the client leaves or closes its side."""
         if not self.client.is_authenticated:
-            self._auth_deadline = trio.current_time() + LOGIN_TIMEOUT_S
-            self._reactor.schedule(self, self._auth_deadline)  # It will call `check_deadline`.
-            if self._unauthenticated.add(self._scope.cancel):
-                self._counters.beyond_limits[RedisLimit.LOGINS] += 1
+            self._login.begin(self._reactor, self._counters)
 
-        with self._auth_timeout:
+        with self._login.scope:
             while not self.client.is_leaving:
                 self._lift_limits_after_login()
                 work = await self._wait_for_task_work()
@@ -538,22 +475,7 @@ class Connection:
         """Lift the limits for unauthenticated clients, once the client has given the password."""
         if self.client.is_authenticated and self._reader.limits is not REQUEST_LIMITS:
             self._reader.limits = REQUEST_LIMITS
-            self._unauthenticated.discard(self._scope.cancel)
-
-    def check_deadline(self, now: float) -> float | None:
-        """Disconnect a client that has not logged in by the deadline; the reactor calls this.
-
-        Returns:
-            When to check again, or None if no further check is needed.
-        """
-        if self.client.is_authenticated:
-            return None
-        # A request that came in time may still be unanswered, and may be the login.
-        if self._is_task_active and now < self._auth_deadline + LOGIN_TIMEOUT_S:
-            return now
-        self.tally.note_end(EndedBy.TIMEOUT)
-        self._auth_timeout.cancel()
-        return None
+            self._login.end()
 
     async def _wait_for_task_work(self) -> Work:
         """Let the reactor answer requests until one needs this task, and return that work."""

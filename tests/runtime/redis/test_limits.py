@@ -8,7 +8,7 @@ import pytest
 from meshlb.core.consensus.value import VALUE_BYTES_MAX
 from meshlb.counters import RedisCounters
 from meshlb.errors import RedisLimit
-from meshlb.redis.clients import connection, server
+from meshlb.redis.clients import blocked_client, connection, server
 from meshlb.redis.commands import keys, scripting
 from meshlb.redis.commands.types.elements import DRAWN_MAX, PATTERN_BYTES_MAX
 from meshlb.redis.keys import attempts
@@ -171,7 +171,7 @@ async def test_a_request_that_ends_the_connection_is_counted_if_it_is_too_large(
 
 
 async def test_a_blocked_client_that_sends_too_much_is_disconnected(monkeypatch) -> None:
-    monkeypatch.setattr(connection, "BLOCKED_INPUT_BYTES_MAX", 100)
+    monkeypatch.setattr(blocked_client, "BLOCKED_INPUT_BYTES_MAX", 100)
     async with counted() as (client, counters):
         await client.stream.send_all(request("BLPOP", "jobs", "0") + 10_000 * request("PING"))
         assert await client.read_to_the_end() == b""

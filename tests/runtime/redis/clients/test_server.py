@@ -14,7 +14,7 @@ import trio
 from meshlb.model import NodeName
 from meshlb.net.sockets.tcp import address_of, bind_tcp
 from meshlb.node.redis_service import RedisService
-from meshlb.redis.clients import connection, server
+from meshlb.redis.clients import connection, login_deadline, server
 from meshlb.redis.clients.connection import ARGUMENTS_MAX, UNAUTHENTICATED_BYTES_MAX
 from meshlb.redis.protocol.resp import array, bulk
 from meshlb.redis.pubsub.hub import Hub
@@ -233,7 +233,7 @@ async def test_a_client_without_the_password_may_send_little_and_stay_for_a_mome
         async with connected(address) as client:
             await client.stream.send_all(request("AUTH", "x" * 20_000))
             assert b"at most" in await client.read_to_the_end()
-        monkeypatch.setattr(connection, "LOGIN_TIMEOUT_S", 0.01)
+        monkeypatch.setattr(login_deadline, "LOGIN_TIMEOUT_S", 0.01)
         async with connected(address) as client:
             assert await client.read_to_the_end() == b""
 
@@ -244,7 +244,7 @@ async def test_a_password_that_has_come_in_time_counts_though_the_node_reads_it_
     async with serving(password="x") as address, connected(address) as client:
         await trio.testing.wait_all_tasks_blocked(0.01)
         client.stream.socket._sock.send(request("AUTH", "x"))
-        mock_clock.jump(1.5 * connection.LOGIN_TIMEOUT_S)
+        mock_clock.jump(1.5 * login_deadline.LOGIN_TIMEOUT_S)
         assert await client.read_until(b"+OK\r\n") == b"+OK\r\n"
         assert await client.ask("PING") == b"+PONG\r\n"
 
