@@ -55,7 +55,7 @@ PATHS := $(wildcard $(subst ::, ,$(subst ', ,$(subst ", ,$(filter-out -%,$(PYTES
 STANDARD_TIMEOUT := $(if $(PATHS),,--override-ini=faulthandler_timeout=420)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone cases costs coverage mutants gate check fmt demo bench sim beside twins outages sick protocols spellings runbooks guest kubelet bugs soak model fuzz lock deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone costs coverage mutants gate check fmt demo bench sim beside twins outages sick protocols spellings runbooks guest kubelet bugs soak model fuzz lock deb image chart archive dist clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -131,9 +131,9 @@ test-extended: $(STAMP)
 test-alone: $(STAMP)
 	@$(BIN)/python -m pytest --tier=alone --numprocesses 1 $(PYTEST_ARGS)
 
-test-all cases: $(STAMP)
+test-all: $(STAMP)
 	$(if $(PYTEST_ARGS),$(error $@ takes no PYTEST_ARGS; give them to `make test`))
-	@exec $(BIN)/python -m tests.ci $(@:test-%=%) --only='$(ONLY)' --since='$(SINCE)' $(if $(STATUS),--status)
+	@exec $(BIN)/python -m tests.ci all --only='$(ONLY)' --since='$(SINCE)' $(if $(STATUS),--status)
 
 costs: $(STAMP)
 	@$(BIN)/python -m tests.ci costs $(JOURNAL)
@@ -281,7 +281,7 @@ spellings: $(STAMP)
 # Type the manual's runbooks on three machines under traffic, as root: SEED=7, or SEEDS=5;
 # ONLY='theft Replace'. BY_HAND=1: type them yourself.
 runbooks: $(STAMP)
-	@find dist/meshlb_*.deb -newer requirements-dev.lock 2>/dev/null | grep -q . || $(MAKE) deb
+	@find dist/meshlb_*.deb -newer docker/locks/requirements.txt 2>/dev/null | grep -q . || $(MAKE) deb
 	$(BIN)/python -m tests.peers.runbooks $(ONLY) --seed $(or $(SEED),0) --seeds $(or $(SEEDS),1) $(if $(BY_HAND),--by-hand)
 
 # Boot Debian under QEMU, then install, upgrade and reset it, as root: ONLY='boot transfers'.
@@ -317,12 +317,9 @@ fuzz: $(STAMP)
 		| xargs --max-procs=$$(nproc) -I{} sh -c '$(BIN)/python -m tests.fuzz {} --seconds $(or $(SECONDS),600) \
 			|| { echo "fuzz: found a fault in {}; its input is in tests/fuzz/found" >&2; exit 1; }'
 
-# Update the pinned dependencies (versions only: no hashes, no addresses).
-lock: $(STAMP)
-	$(BIN)/pip install --quiet --disable-pip-version-check pip-tools
-	$(BIN)/pip-compile --quiet --upgrade --extra dev --strip-extras --no-header --no-annotate \
-		--no-emit-index-url --no-emit-trusted-host --no-emit-find-links \
-		--output-file requirements-dev.lock pyproject.toml
+# Upgrade the libraries in requirements-dev.lock, and in the locks of the packages in docker/locks.
+lock:
+	PYTHON="$(PYTHON)" docker/locks/update --upgrade
 
 # Build a package for this Debian release: dist/meshlb_*.deb.
 deb:

@@ -9,8 +9,8 @@ from importlib.metadata import requires
 from pathlib import Path
 
 import pytest
-from packaging.requirements import Requirement  # deptry: ignore[DEP003]
-from packaging.utils import canonicalize_name  # deptry: ignore[DEP003]
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[1]
 LOCKS = ROOT / "docker" / "locks"

@@ -1,4 +1,4 @@
-"""The program behind `.ci/run`, `make test-all`, `make cases` and `make costs`.
+"""The program behind `.ci/run`, `make test-all` and `make costs`.
 
 It imports only the standard library, because CI starts it before `make demo` installs anything.
 """
@@ -30,11 +30,10 @@ def main() -> bool:
     tasks = parser.add_subparsers(dest="task", required=True)
     task = tasks.add_parser("submission", help="Run what one submission needs.")
     task.add_argument("--elapsed", type=int, default=0, help="The seconds that CI has used.")
-    for name, subject in {"all": "all turns", "cases": "the reported faults"}.items():
-        task = tasks.add_parser(name, help=f"Run or continue {subject}.")
-        task.add_argument("--only", default="", help="Run the parts whose names begin with this.")
-        task.add_argument("--since", default="", help="Accept results from this commit on.")
-        task.add_argument("--status", action="store_true", help="Only show the results so far.")
+    task = tasks.add_parser("all", help="Run or continue all turns.")
+    task.add_argument("--only", default="", help="Run the parts whose names begin with this.")
+    task.add_argument("--since", default="", help="Accept results from this commit on.")
+    task.add_argument("--status", action="store_true", help="Only show the results so far.")
     task = tasks.add_parser("costs", help="Show the costs, after recording those in the journals.")
     task.add_argument("journals", type=Path, nargs="*")
     given = parser.parse_args()
@@ -47,7 +46,7 @@ def main() -> bool:
             signal.signal(number, lambda *_: commands.interrupted.set())
     if given.task == "submission":
         return submission.run(results_folder(), given.elapsed)
-    full_run = FullRun(results_folder(), given.since, of_cases=given.task == "cases")
+    full_run = FullRun(results_folder(), given.since)
     return full_run.run(given.only, is_dry=given.status)
 
 

@@ -1,7 +1,7 @@
-"""Runs all turns, or all cases, as a release needs, and continues where an earlier run stopped.
+"""Runs all turns, as a release needs, and continues where an earlier run stopped.
 
-Each revision of the checkout has a journal. Parts, tests and cases that have passed there do not
-run again.
+Each revision of the checkout has a journal. Parts and tests that have passed there do not run
+again.
 """
 
 from collections.abc import Callable
@@ -10,11 +10,11 @@ from pathlib import Path
 
 from tests.ci import changes, commands, costs, journal, turns
 from tests.ci.commands import show
-from tests.ci.parts import CASES, CannotRunError, Runner
+from tests.ci.parts import CannotRunError, Runner
 
 
 class FullRun:
-    def __init__(self, results: Path, since: str, *, of_cases: bool) -> None:
+    def __init__(self, results: Path, since: str) -> None:
         """Accept the results of this revision, and of the commits from `since` on."""
         self._results, self._revision = results, changes.revision()
         if not self._revision:
@@ -29,8 +29,7 @@ class FullRun:
         self._journals = [results / f"all-{revision}.jsonl" for revision in accepted]
         runner = self._runner = Runner(self._journals[-1])
         self._download, self._packages = cache(runner.download), cache(runner.packages)
-        self._command = "make cases" if of_cases else "make test-all"
-        self._parts = self._case_parts() if of_cases else self._test_parts()
+        self._parts = self._test_parts()
 
     def _test_parts(self) -> dict[str, Callable[[], None]]:
         runner = self._runner
@@ -49,12 +48,6 @@ class FullRun:
             "other Debian": runner.other_debian,
             "fuzzers": runner.fuzz,
         }
-
-    def _case_parts(self) -> dict[str, Callable[[], None]]:
-        folders = sorted({case.parent.name for case in CASES.glob("*/[0-9]*.*")})
-        if not folders:
-            raise SystemExit(f"ci: there are no cases in {CASES}; they are not part of a clone")
-        return {folder: partial(self._cases, folder) for folder in folders}
 
     def run(self, only: str, *, is_dry: bool) -> bool:
         """Run the parts whose names begin with `only`, and return whether all have passed."""
@@ -93,9 +86,6 @@ class FullRun:
             raise
         self._runner.tests("test-extended", "test-alone", without=without)
 
-    def _cases(self, folder: str) -> None:
-        self._runner.cases(folder, without=self._passed("case"))
-
     def _report(self) -> None:
         passes = sorted(
             (line["at"], line["part"], file.stem.removeprefix("all-"))
@@ -113,7 +103,5 @@ class FullRun:
             show(f"Skipped tests: {skipped}. The output of pytest has the reasons.")
         left = sum(now.get(name) != "passed" for name in self._parts)
         show(
-            f"Parts left: {left}. `{self._command}` continues."
-            if left
-            else "All parts have passed."
+            f"Parts left: {left}. `make test-all` continues." if left else "All parts have passed."
         )

@@ -1,7 +1,7 @@
 """A file with one line of JSON for each result, written at once, so an interruption loses none.
 
-A line has one of the keys `test`, `case` or `part`, and an `outcome`. A line with the key `planned`
-lists the tests that a run of pytest is about to run.
+A line has the key `test` or `part`, and an `outcome`. A line with the key `planned` lists the
+tests that a run of pytest is about to run.
 """
 
 import json
@@ -30,5 +30,5 @@ def read(*journals: Path) -> list[Line]:
 
 
 def outcomes(lines: list[Line], kind: str) -> dict[str, str]:
-    """Return the latest outcome of each test, case or part."""
+    """Return the latest outcome of each test or part."""
     return {line[kind]: line["outcome"] for line in lines if kind in line}

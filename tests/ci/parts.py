@@ -2,7 +2,6 @@
 
 import math
 import os
-import re
 import shlex
 import shutil
 import subprocess
@@ -14,11 +13,9 @@ from pathlib import Path
 
 from tests.ci import commands, journal
 from tests.ci.commands import OutOfTimeError, show
-from tests.ci.turns import SETTINGS
 from tests.tiers import file_of
 
 PYTHON = ".venv/bin/python"
-CASES = Path("../shared/cases")
 CANNOT_RUN = 77
 """The exit status of a script for which this machine lacks something."""
 
@@ -244,24 +241,3 @@ class Runner:
             if outcomes[test] == "passed":
                 self.note_gap(f"passed only in the second run: {test}")
         return [test for test in tests if outcomes[test] != "passed"]
-
-    def cases(self, folder: str, *, without: set[str]) -> None:
-        """Try the reported faults of one folder of `CASES`, except the named ones."""
-        names = {f"{folder}/{file.name}" for file in (CASES / folder).glob("[0-9]*.*")} - without
-        holding = set()
-
-        def on_line(line: str) -> None:
-            show(line)
-            if result := re.match(r"(holds|WRONG)  (\S+):", line):
-                outcome = "passed" if result[1] == "holds" else "failed"
-                journal.append(self.journal_file, case=result[2], outcome=outcome)
-                if outcome == "passed":
-                    holding.add(result[2])
-
-        if names:
-            self.status_of(str(CASES / "run"), *sorted(names), on_line=on_line, limit_s=math.inf)
-        known = {name for name in names if name.startswith(tuple(SETTINGS["known_faults"]))}
-        for name in sorted(known & holding):
-            self.note(f"{name} holds; remove it from `known_faults` in tests/ci/turns.toml")
-        if wrong := names - holding - known:
-            raise PartFailedError(", ".join(sorted(wrong)))

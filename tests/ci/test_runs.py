@@ -308,7 +308,6 @@ def test_a_command_is_ended_with_children_that_have_left_its_group() -> None:
 
 
 ALL = "python3 -m tests.ci all"
-CASES = "python3 -m tests.ci cases"
 
 
 def rows(output: str) -> dict[str, list[str]]:
@@ -354,23 +353,6 @@ def test_a_command_that_hangs_fails_its_part(tmp_path: Path) -> None:
 def test_no_result_is_kept_of_a_checkout_that_changed_meanwhile(project: Project) -> None:
     project.add_test("a", "os.system('touch new.py')", place="unit")
     assert rows(project.run(ALL, status=1))["make test-standard"] == ["not run", "never"]
-
-
-def test_the_cases_have_their_own_command_and_all_but_known_faults_must_hold(
-    project: Project,
-) -> None:
-    assert "there are no cases" in project.run(CASES, status=1)
-    runner = 'for each; do echo $each >> build/ran; echo "$(cat ${0%/*}/$each)  $each: so"; done'
-    project.write("../shared/cases/run", f"#!/bin/sh\n{runner}")
-    for name, result in {"01": "holds", "02": "WRONG", "03": "", "09": "WRONG"}.items():
-        project.write(f"../shared/cases/stores/{name}.py", result)
-    project.run(ALL)
-    assert "FAILED: stores/02.py, stores/03.py (" in project.run(CASES, status=1)
-    project.take("ran")
-    for name in ("02", "03"):
-        project.write(f"../shared/cases/stores/{name}.py", "holds")
-    project.run(CASES)
-    assert project.take("ran") == ["stores/02.py", "stores/03.py", "stores/09.py"]
 
 
 def test_actionlint_accepts_the_workflow() -> None:

@@ -34,7 +34,9 @@ async def reactor(nursery: trio.Nursery) -> AsyncIterator[Reactor]:
     with closing(Reactor()) as leader:
         nursery.start_soon(leader.run)
         await trio.sleep(0.01)
+        gives_up_at = trio.current_time() + 30
         while not current_alarms().are_fired_by_reactor:
+            assert trio.current_time() < gives_up_at, "no direct polling; has trio changed?"
             await trio.lowlevel.checkpoint()
         yield leader
         nursery.cancel_scope.cancel()
