@@ -13,6 +13,7 @@ from meshlb.foreign_config.routing.expressions import (
     host_regex_condition,
     path_regex_condition,
 )
+from tests.unit.migration.importing import http_answer, served
 from tests.unit.migration.importing import (
     HAPROXY,
     ends,
@@ -90,7 +91,8 @@ def test_expressions_of_haproxy_keep_their_meaning():
     answers = ends(imported(HAPROXY % lines), "/v1/a.BAK", "/v1/a", "/a.bak", "/v0/a.bak")
     assert answers == ["403", "app", "app", "app"]
     moved = imported(HAPROXY % r"http-request replace-path ^/([0-9]+)/(.*) /\2/\1")
-    assert ends(moved, "/1/a?b", "/a/b") == ["app:/a/1?b", "app"]
+    answers = [http_answer(served(moved), "x", path) for path in ("/1/a?b", "/a/b")]
+    assert answers == ["app:/a/1?b", "app"]
 
 
 def test_expressions_for_hosts_and_fields_are_written_as_they_are():
