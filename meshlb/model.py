@@ -175,7 +175,7 @@ class KeySource(enum.StrEnum):
 class StickyBy(enum.StrEnum):
     """The `by` of a sticky rule in the configuration: what identifies a session.
 
-    Each has a row in `core.affinity.key_kinds`.
+    Each has a row in `core.affinity.keys.key_kinds`.
     """
 
     COOKIE = "cookie"

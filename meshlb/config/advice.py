@@ -30,7 +30,7 @@ from meshlb.config.schema.pool import StickySettings
 from meshlb.config.values.kinds import BackendSource
 from meshlb.config.values.log_destinations import is_unlikely_file_name
 from meshlb.core.access.destinations import ANY
-from meshlb.core.affinity.key_kinds import KeyCarrier
+from meshlb.core.affinity.keys.key_kinds import KeyCarrier
 from meshlb.core.expressions import expression_of
 from meshlb.core.protocols.tls.certificate_patterns import (
     pattern_correction,

@@ -28,7 +28,7 @@ from meshlb.config.schema.declarations import (
 )
 from meshlb.config.schema.probes import status_ranges
 from meshlb.config.schema.route import ACTIONS, FURTHER_CONDITIONS, POOL_SPLIT_OR_FILES
-from meshlb.core.affinity.key_kinds import KINDS, kinds_with
+from meshlb.core.affinity.keys.key_kinds import KINDS, kinds_with
 from meshlb.core.expressions import ExpressionError, path_expression_of
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.core.protocols.http.placeholders import USER

@@ -15,7 +15,7 @@ from meshlb.config.schema import HeaderSettings, ListenerSettings, RouteSettings
 from meshlb.config.schema.cors import ANY_ORIGIN
 from meshlb.config.schema.declarations import OnOtherProtocols, declarations, keys_in_use
 from meshlb.config.schema.route import UnlessSettings
-from meshlb.core.affinity.key_kinds import KeyCarrier
+from meshlb.core.affinity.keys.key_kinds import KeyCarrier
 from meshlb.core.protocols.http.placeholders import IN_FIELDS, LOGIN_URL_PLACEHOLDERS, USER
 
 Mistakes = Iterator[tuple[OptionPath, str]]

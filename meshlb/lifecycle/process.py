@@ -40,7 +40,7 @@ from meshlb.net.memory import manage_memory
 from meshlb.net.reactor import Reactor
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
-from meshlb.node.redis_service import disconnect_subscribers
+from meshlb.node.redis.redis_service import disconnect_subscribers
 from meshlb.node.serving import workers_wanted
 from meshlb.node.supervision.sd_notify import turn_watchdog_off
 from meshlb.node.supervision.signals import SuccessorProcess, Supervision
@@ -207,7 +207,7 @@ async def _wait_for_usable_stores(settings: Settings) -> bool:
     on_wait = partial(try_to_copy_program, kept_program.complete)
     if settings.cluster is None or node.data_dir is None or node.on_unusable_store is not None:
         return True
-    from meshlb.node.damaged_stores import replace_damaged_stores
+    from meshlb.node.disk.damaged_stores import replace_damaged_stores
 
     cluster = ClusterOptions.of(settings.cluster)
     return await replace_damaged_stores(node.name, cluster, node.data_dir, on_wait)
@@ -229,7 +229,7 @@ def _preload_modules(settings: Settings) -> None:
     if cluster is not None:
         import meshlb.node.values
     if settings.redis_or_pubsub is not None:
-        import meshlb.node.pubsub_wiring
+        import meshlb.node.redis.pubsub_wiring
         import meshlb.redis.clients.server
     if cluster is not None and not cluster.witness:
         import meshlb.node.config.pushing
@@ -286,7 +286,7 @@ async def _run_nodes(
         )
         try:
             if settings.node.on_unusable_store == "empty":
-                from meshlb.node.damaged_files import set_damaged_files_aside
+                from meshlb.node.disk.damaged_files import set_damaged_files_aside
 
                 set_damaged_files_aside(parts.directory.path, cluster.name if cluster else None)
             node = Node(settings, store, parts)

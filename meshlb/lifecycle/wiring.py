@@ -68,25 +68,25 @@ from meshlb.net.reactor import Reactor
 from meshlb.node.acme.certificates import NodeCertificates
 from meshlb.node.addresses.delegated_names import DelegatedNames
 from meshlb.node.addresses.floating_addresses import client_ports, floating_addresses
-from meshlb.node.backend_usage import BackendUsage
-from meshlb.node.busy_backends import BusyBackends
+from meshlb.node.backends.backend_usage import BackendUsage
+from meshlb.node.backends.busy_backends import BusyBackends
+from meshlb.node.backends.overrides import AppliedOverrides
+from meshlb.node.backends.peer_health import PeerHealthChecks
 from meshlb.node.config.acquired_dates import DynamicCertificateDates
 from meshlb.node.config.certificate_watch import CertificateWatch
 from meshlb.node.config.reloading import Reloader, ReloadFailure
 from meshlb.node.config.warnings import log_setting_warnings, watch_dates
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import AbsentAddresses, ListeningSockets
-from meshlb.node.overrides import AppliedOverrides
-from meshlb.node.peer_health import PeerHealthChecks
-from meshlb.node.rate_limits import ClusterLimits
+from meshlb.node.load.rate_limits import ClusterLimits
+from meshlb.node.load.rebalancing import close_surplus, count_kinds
 from meshlb.node.readiness import Readiness, why_closed, why_unfit
-from meshlb.node.rebalancing import close_surplus, count_kinds
-from meshlb.node.redis_gate import RedisGate
-from meshlb.node.redis_service import RedisService
+from meshlb.node.redis.redis_gate import RedisGate
+from meshlb.node.redis.redis_service import RedisService
 from meshlb.node.sensors.serving_sensors import ServingSensors
 from meshlb.node.serving import Serving, workers_wanted
-from meshlb.node.session_balancing import SessionBalancer
-from meshlb.node.shared_keys import SharedKeys
+from meshlb.node.sessions.session_balancing import SessionBalancer
+from meshlb.node.sessions.shared_keys import SharedKeys
 from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState

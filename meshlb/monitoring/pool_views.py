@@ -22,7 +22,7 @@ from meshlb.monitoring.pool_filter import first_pools, matching_pools
 from meshlb.monitoring.rules.unserved import protocols_by_pool, unserved_pool_finding
 from meshlb.monitoring.split_views import find_pools_with_fallback
 from meshlb.net.dns.host_names import ResolvedAddress
-from meshlb.node.backend_usage import BackendUsage
+from meshlb.node.backends.backend_usage import BackendUsage
 from meshlb.node.serving import Serving
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.store import LmdbPins

@@ -17,7 +17,7 @@ import structlog
 import trio
 
 from meshlb.config.schema import Settings
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.counters import ListenerCounters, WorkerCounters, total
@@ -25,12 +25,12 @@ from meshlb.model import BackendId, BackendName, BackendState, PoolName, StickyB
 from meshlb.net.containment import call_each, keep_running, run_once
 from meshlb.net.loop_lag import LoopLag, own_lag
 from meshlb.node.addresses.address_drain import AddressDrain
-from meshlb.node.backend_counts import BackendCounts
+from meshlb.node.backends.backend_counts import BackendCounts
 from meshlb.node.cores import usable_cores
 from meshlb.node.data_planes import DataPlanes
-from meshlb.node.process_limits import ProcessLimits
-from meshlb.node.rooms import Rooms
-from meshlb.node.tunnel_closing import TunnelClosing
+from meshlb.node.load.process_limits import ProcessLimits
+from meshlb.node.load.tunnel_closing import TunnelClosing
+from meshlb.node.sessions.rooms import Rooms
 from meshlb.node.upgrade.earlier_processes import EarlierProcesses
 from meshlb.node.upgrade.serving_handover import ServingHandover
 from meshlb.proxy.data_plane.reload_preparation import PreparedChange

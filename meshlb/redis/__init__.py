@@ -3,6 +3,6 @@
 `clients` handles the connections, and `protocol` parses requests and encodes replies. `commands`
 answers the requests, using `keys`, `transactions`, `scripts` and `pubsub`.
 
-`meshlb.node.redis_service` wires all this into a node, and `meshlb.cluster` carries the messages
-and keys between the members of the cluster.
+`meshlb.node.redis.redis_service` wires all this into a node, and `meshlb.cluster` carries the
+messages and keys between the members of the cluster.
 """

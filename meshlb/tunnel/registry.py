@@ -21,8 +21,8 @@ from weakref import WeakValueDictionary
 import trio
 
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.pin_keeper import renew_pins
-from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.pins.pin_keeper import renew_pins
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.pins.pin import LIFETIME_S_MAX, advance_s
 from meshlb.counters import ProxyCounters
 from meshlb.model import PoolName, SessionKey

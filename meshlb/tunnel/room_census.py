@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.clock.ticks import next_tick
 from meshlb.model import SessionKey, StickyBy
 from meshlb.tunnel.registry import Tunnels

@@ -3,7 +3,7 @@
 A room is a session key that many clients share, such as the id of a chat. When its pin moves, its
 connections have to be found without looking at all others. So each process groups them by
 `RoomBackend` (room and backend), and reports their numbers to the node's main process, which
-compares them with the pins (`node.rooms`).
+compares them with the pins (`node.sessions.rooms`).
 
 For sticky rules with the option `shared`, the register has all tunnels, streams and unanswered
 requests. For other rules it has only the tunnels that `room_census` has found at another backend
@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.pool import Pool

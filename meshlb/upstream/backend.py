@@ -40,7 +40,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from meshlb.config.schema import BackendHealthSettings, BackendSettings
-from meshlb.core.affinity.address_pins import code_of
+from meshlb.core.affinity.pins.address_pins import code_of
 from meshlb.core.load.rate_limits import LimitSharing
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
 from meshlb.model import Address, BackendName, BackendState, PoolName

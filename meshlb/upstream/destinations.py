@@ -18,8 +18,8 @@ import trio
 from meshlb.config.schema import BackendSettings, ListenerSettings, PoolSettings
 from meshlb.core.access.destinations import AllowList
 from meshlb.core.access.forward_access import AllowedAddresses
-from meshlb.core.affinity.address_pins import FORWARD_POOL
 from meshlb.core.affinity.decision import Decision
+from meshlb.core.affinity.pins.address_pins import FORWARD_POOL
 from meshlb.errors import DownstreamError, UpstreamError
 from meshlb.model import Address, BackendName, PoolName, SessionKey
 from meshlb.net import own_time

@@ -24,11 +24,11 @@ from meshlb.config.schema import BackendSettings, PoolSettings, PoolTlsSettings
 from meshlb.config.schema.pool import DEFAULT_FINISH_TIME_S, PersistenceSettings, RemotePoolSettings
 from meshlb.config.values.kinds import ServicePort
 from meshlb.core.affinity.backend_chooser import BackendChooser
-from meshlb.core.affinity.cookie import CookieSealer
-from meshlb.core.affinity.old_proxy import OldCookie, OldHash, OldServer
+from meshlb.core.affinity.cookies.cookie import CookieSealer
+from meshlb.core.affinity.keys.room_names import RoomNames
+from meshlb.core.affinity.keys.session_key import CookieOptions, KeyRule
+from meshlb.core.affinity.migration.old_proxy import OldCookie, OldHash, OldServer
 from meshlb.core.affinity.room_gate import RoomGate
-from meshlb.core.affinity.room_names import RoomNames
-from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.core.load.rate_limits import LimitSharing
 from meshlb.core.upstream.balancing import RENDEZVOUS_BACKENDS_MAX, FindOffset, Policy, policy_named
 from meshlb.counters import QueueCounters

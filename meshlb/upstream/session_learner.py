@@ -14,16 +14,16 @@ from collections.abc import Callable, Mapping
 import structlog
 
 from meshlb.core.affinity.backend_chooser import BackendChooser
-from meshlb.core.affinity.issued_session_ids import (
+from meshlb.core.affinity.keys.session_key import NO_IDS
+from meshlb.core.affinity.learning.issued_session_ids import (
     EVENT_STREAM,
     event_stream_scanner,
     has_id_field,
     protocol_opened_by,
     session_id_scanner,
 )
-from meshlb.core.affinity.json_ids import CREATING_STATUSES, IdOutcome, JsonIdReader
-from meshlb.core.affinity.session_key import NO_IDS
-from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.learning.json_ids import CREATING_STATUSES, IdOutcome, JsonIdReader
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.pins.pin import INQUIRY_BACKEND, Pin, Proposal, inquiry_key
 from meshlb.core.protocols.http.body_scanner import BodyScanner, is_searchable
 from meshlb.core.protocols.http.request import RequestHead

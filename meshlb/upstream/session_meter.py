@@ -10,8 +10,8 @@ from collections import Counter, deque
 from typing import Final
 
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.json_ids import IdOutcome
-from meshlb.core.affinity.samples import SessionSample
+from meshlb.core.affinity.diagnosis.samples import SessionSample
+from meshlb.core.affinity.learning.json_ids import IdOutcome
 from meshlb.model import BackendState
 from meshlb.native import c_struct
 from meshlb.net.deferred import DeferredCalls

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, get_args
 
 import msgpack
 
-from meshlb.core.affinity.samples import SessionSample
+from meshlb.core.affinity.diagnosis.samples import SessionSample
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.pins.pin import Pin, Proposal

@@ -29,7 +29,7 @@ import trio
 from meshlb.config.changes import SitesChange
 from meshlb.config.kept_files import contents_of
 from meshlb.config.schema import BackendSettings, ListenerSettings, Settings
-from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.configuration.acme_schedule import NOTHING_ISSUED
 from meshlb.counters import WorkerCounters, total
 from meshlb.errors import WorkerError

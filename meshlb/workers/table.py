@@ -2,7 +2,7 @@
 
 A known session costs only a read of its pin. For a new session, the worker sends the main process a
 claim: a request to agree on the pin with the cluster. Implements
-`meshlb.core.affinity.table.StickTable`.
+`meshlb.core.affinity.pins.table.StickTable`.
 
 This table is as accurate as the main process's own, for these reasons:
 

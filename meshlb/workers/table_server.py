@@ -10,8 +10,8 @@ committed to the store before the worker learns of it; see `meshlb.cluster.membe
 from collections.abc import Callable
 from functools import partial
 
-from meshlb.core.affinity.address_pins import renew_address
-from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.pins.address_pins import renew_address
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.pins.pin import EPOCH_MAX, LIFETIME_S_MAX, Pin, Proposal
 from meshlb.errors import NoQuorumError, WorkerError
 from meshlb.workers.messages import Claim, ClaimResult, CreateUnclaimed, Touch

@@ -13,7 +13,7 @@ from typing import Final
 import structlog
 import trio
 
-from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.counters import WorkerCounters
 from meshlb.errors import WorkerError, WorkerGoneError
 from meshlb.files.disk_waits import waits_for_disk

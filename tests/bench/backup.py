@@ -25,7 +25,7 @@ from pathlib import Path
 from redis import RedisError
 
 from meshlb.cli.backup.archive import Section, read_frames, write_frames
-from meshlb.core.affinity.session_key import hash_key
+from meshlb.core.affinity.keys.session_key import hash_key
 from meshlb.model import BackendName, HashKey, KeySource, PoolName
 from meshlb.wire import backup
 from meshlb.wire.codec import encode

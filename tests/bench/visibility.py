@@ -19,7 +19,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from meshlb.core.affinity.session_key import hash_key
+from meshlb.core.affinity.keys.session_key import hash_key
 from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.model import ClusterSecret, KeySource, PoolName
 from meshlb.store.pins.reading import PinReader

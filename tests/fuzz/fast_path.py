@@ -12,8 +12,8 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from meshlb.core.affinity.cookie import drop_conflicting_line
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.cookies.cookie import drop_conflicting_line
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.protocols.http.fields import find_head_end, find_response_end
 from meshlb.core.protocols.http.framing import BodyKind, ChunkedReader
 from meshlb.core.protocols.http.request import RequestHead, RequestParser

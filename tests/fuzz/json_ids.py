@@ -6,9 +6,9 @@ Input: a byte with the size of the pieces, and the body.
 import json
 from collections.abc import Iterator
 
-from meshlb.core.affinity.issued_session_ids import SCANNED_BYTES_MAX
-from meshlb.core.affinity.json_ids import ID_BYTES_MAX, IdOutcome, JsonIdReader
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.core.affinity.learning.issued_session_ids import SCANNED_BYTES_MAX
+from meshlb.core.affinity.learning.json_ids import ID_BYTES_MAX, IdOutcome, JsonIdReader
 from meshlb.model import StickyBy
 
 WORDS = (*'{}[]",:\\ \r\n', '"a":', '"id":', '"x"', "\\u0069", "\\ud800", "null", "1e5", "data:")

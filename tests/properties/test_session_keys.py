@@ -6,8 +6,8 @@ from string import ascii_letters, digits
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.core.affinity.cookie import CookieSealer, LbCookie
-from meshlb.core.affinity.session_key import KeyRule, extract_key
+from meshlb.core.affinity.cookies.cookie import CookieSealer, LbCookie
+from meshlb.core.affinity.keys.session_key import KeyRule, extract_key
 from meshlb.core.protocols.http.request import RequestParser, find_cookie, split_lb_cookies
 from meshlb.model import BackendName, PoolName, SessionKey, StickyBy
 from tests.examples import examples

@@ -14,7 +14,7 @@ from typing import Any
 import msgpack
 
 from meshlb.model import NodeName
-from meshlb.node.pubsub_wiring import HANDLERS
+from meshlb.node.redis.pubsub_wiring import HANDLERS
 from meshlb.redis.protocol.resp import RESP2
 from meshlb.redis.pubsub import payloads
 from meshlb.redis.pubsub.hub import UPKEEP_EVERY_S, Hub

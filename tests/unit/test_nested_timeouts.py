@@ -9,7 +9,8 @@ from meshlb.cluster import asking, mesh
 from meshlb.cluster.backends import lookup
 from meshlb.cluster.pins import anti_entropy, initial_sync, replication
 from meshlb.cluster.transport import broadcasts, link, links
-from meshlb.core.affinity import backend_chooser, version_pins
+from meshlb.core.affinity import backend_chooser
+from meshlb.core.affinity.pins import version_pins
 from meshlb.core.consensus import leases, majority_watch, proposer, upkeep
 from meshlb.core.membership import majority
 from meshlb.core.membership.timings import PROFILES

@@ -10,7 +10,7 @@ from meshlb.core.pins.digest import bucket_of, record_hash
 from meshlb.core.pins.pin import NEVER, Pin
 from meshlb.errors import WireError
 from meshlb.model import Address, BackendName, BootId, KeySource, NodeName, PoolName, SessionKey
-from meshlb.node.rate_limits import TOTALS
+from meshlb.node.load.rate_limits import TOTALS
 from meshlb.store import LmdbPins
 from meshlb.wire import handshake
 from meshlb.wire.codec import decode, encode

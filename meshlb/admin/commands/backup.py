@@ -23,7 +23,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.config.credential_files import digest_of
 from meshlb.config.kept_files import NODE_SECTIONS, contents_of, proof_of_reading
 from meshlb.config.loader import read_content
-from meshlb.core.affinity.key_kinds import KeyCarrier
+from meshlb.core.affinity.keys.key_kinds import KeyCarrier
 from meshlb.core.pins.pin import EPOCH_MAX, GRACE_S_MAX, LIFETIME_S_MAX, MS_PER_S, NEVER, Proposal
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.errors import AdminError, StoreError

@@ -30,9 +30,9 @@ from meshlb.admin.commands.pin_moves import (
 )
 from meshlb.cluster.backends.survey import BackendSurvey, BackendUse
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.core.affinity.pins.version_pins import NEW_SESSION_TTL_S, version_name
 from meshlb.core.affinity.split import Split
-from meshlb.core.affinity.version_pins import NEW_SESSION_TTL_S, version_name
 from meshlb.core.pins.pin import MS_PER_S, Pin, touch_interval_s
 from meshlb.core.upstream.balancing import score, shares_of, weights_that_fit
 from meshlb.errors import AdminError, too_old

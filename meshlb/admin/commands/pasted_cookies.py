@@ -8,8 +8,8 @@ import re
 from collections.abc import Iterable, Iterator
 from urllib.parse import quote, unquote
 
-from meshlb.core.affinity.key_kinds import KeyCarrier
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.key_kinds import KeyCarrier
+from meshlb.core.affinity.keys.session_key import KeyRule
 
 _FIELD_NAME = re.compile(r"\A\s*(?:set-)?cookie\s*:", re.IGNORECASE)
 

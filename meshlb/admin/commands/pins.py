@@ -21,9 +21,9 @@ from meshlb.admin.commands.forward_lookup import forward_keys
 from meshlb.admin.commands.pasted_cookies import cookie_values
 from meshlb.admin.refusals import pool_named
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.affinity.address_pins import FORWARD_POOL, code_of, pinned_address
-from meshlb.core.affinity.cookie import LbCookie
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.cookies.cookie import LbCookie
+from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.core.affinity.pins.address_pins import FORWARD_POOL, code_of, pinned_address
 from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
 from meshlb.errors import AdminError, StoreError
 from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey

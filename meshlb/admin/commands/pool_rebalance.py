@@ -32,7 +32,7 @@ from meshlb.core.pins.pin import ANY_IF_UNPINNED, Pin, Proposal
 from meshlb.errors import AdminError
 from meshlb.logs.recent_moves import REBALANCED, recent_moves
 from meshlb.model import BackendName, SessionKey, position_of
-from meshlb.node.backend_usage import BackendUsage
+from meshlb.node.backends.backend_usage import BackendUsage
 from meshlb.store import LmdbPins
 from meshlb.upstream.pool import Pool
 from meshlb.views import PoolBalanceView, PoolStepView

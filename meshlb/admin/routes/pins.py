@@ -13,7 +13,7 @@ from meshlb.admin.call import LIMIT_DEFAULT, Call
 from meshlb.admin.confirming import BY_ALL_NODES, ChangeQuery
 from meshlb.admin.refusals import backend_named, bad_request, pool_named
 from meshlb.admin.route import LIMIT_RANGE, READ, STEER, Parameter, route
-from meshlb.core.affinity.address_pins import FORWARD_POOL
+from meshlb.core.affinity.pins.address_pins import FORWARD_POOL
 from meshlb.errors import AdminError
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.net.sockets.tcp import is_ip

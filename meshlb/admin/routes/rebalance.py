@@ -15,7 +15,7 @@ from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.config.schema.cluster import RebalanceSettings
 from meshlb.core.load.rebalancing import RATE_MAX, ConnectionKind
 from meshlb.model import SessionKey
-from meshlb.node.moved_sessions import KEYS_MAX
+from meshlb.node.sessions.moved_sessions import KEYS_MAX
 from meshlb.views import (
     PoolBalanceView,
     PoolStepView,

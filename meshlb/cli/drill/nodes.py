@@ -28,7 +28,7 @@ from meshlb.cli.drill.timeline import TimelineRecorder, states_reported
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.queries import fetch_status
 from meshlb.cli.rollout.journal import is_running, process_name
-from meshlb.core.affinity.version_pins import pool_named_by
+from meshlb.core.affinity.pins.version_pins import pool_named_by
 from meshlb.model import Address, BackendName
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.facts.rollout_record import DRILL, RENEW_S, unpack_progress

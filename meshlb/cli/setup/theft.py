@@ -29,7 +29,7 @@ from meshlb.config.credential_files import credential_paths
 from meshlb.config.drafts import NewFile, drafts, recover
 from meshlb.config.schema import ClusterSettings, Table
 from meshlb.config.secrets_file import Theft, theft_note_in, with_secrets
-from meshlb.core.affinity.cookie import cookie_key_of
+from meshlb.core.affinity.cookies.cookie import cookie_key_of
 from meshlb.errors import ConfigError, ListenError
 from meshlb.model import CLUSTER_SECRET_BYTES, Address
 from meshlb.net.sockets.tcp import bind_udp

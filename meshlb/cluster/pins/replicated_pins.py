@@ -37,7 +37,7 @@ from meshlb.cluster.pins.history import HealedPartitions, History
 from meshlb.cluster.pins.interfaces import LocalTable, TableStore
 from meshlb.cluster.pins.replication import Replication
 from meshlb.cluster.pins.table_transfer import PullServer
-from meshlb.core.affinity.version_pins import pool_named_by, version_name
+from meshlb.core.affinity.pins.version_pins import pool_named_by, version_name
 from meshlb.core.pins.claim_machine import ClaimMachine
 from meshlb.core.pins.events import (
     AppendToLog,

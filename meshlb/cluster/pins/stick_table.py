@@ -41,7 +41,7 @@ OnClaimed = Callable[[Pin | NoQuorumError], None]
 
 
 class MemberTable:
-    """Implements `meshlb.core.affinity.table.StickTable` in the node's main process."""
+    """Implements `meshlb.core.affinity.pins.table.StickTable` in the node's main process."""
 
     def __init__(
         self,

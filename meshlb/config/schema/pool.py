@@ -40,8 +40,8 @@ from meshlb.config.values.kinds import (
     public_text,
     whole_number,
 )
-from meshlb.core.affinity.key_form import check_expression
-from meshlb.core.affinity.key_kinds import KINDS, KeyKind
+from meshlb.core.affinity.keys.key_form import check_expression
+from meshlb.core.affinity.keys.key_kinds import KINDS, KeyKind
 from meshlb.core.protocols.proxy_protocol import ProxyTlv, ProxyVersion
 from meshlb.model import WEIGHT_MAX, Address, BackendName, PoolName, StickyBy
 

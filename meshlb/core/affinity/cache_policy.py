@@ -9,10 +9,10 @@ import math
 from collections.abc import Sequence
 from typing import Final, Generic, TypeVar
 
-from meshlb.core.affinity.cookie_writer import COOKIE_FRESH_S
+from meshlb.core.affinity.cookies.cookie_writer import COOKIE_FRESH_S
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.session_key import KeyRule
-from meshlb.core.affinity.table import StickTable, change_count_of, counter_index_of
+from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.core.affinity.pins.table import StickTable, change_count_of, counter_index_of
 from meshlb.core.pins.pin import same_pin
 from meshlb.core.upstream.balancing import Routable
 from meshlb.model import SessionKey, StickyBy

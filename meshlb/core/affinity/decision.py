@@ -23,9 +23,9 @@ no backend if this pool may not move the key; see `BackendChooser.redispatch`,
 
 from typing import Generic, TypeVar
 
-from meshlb.core.affinity.cookie import LbCookie
-from meshlb.core.affinity.session_key import KeyRule
-from meshlb.core.affinity.version_pins import pool_named_by
+from meshlb.core.affinity.cookies.cookie import LbCookie
+from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.core.affinity.pins.version_pins import pool_named_by
 from meshlb.core.pins.pin import ANY_BACKEND, MS_PER_S, NO_BACKEND, Pin, Proposal
 from meshlb.core.upstream.balancing import Routable
 from meshlb.model import BackendName, PoolName, SessionKey

@@ -3,7 +3,8 @@
 A room is a session that many clients share, such as a document. Its old server saves the document
 some time after the last client has left, and the new server must not load it before that.
 
-Only the node's main process knows whether the old server has had time to save (`node.room_waits`).
+Only the node's main process knows whether the old server has had time to save; see
+`node.sessions.room_waits`.
 So before a process follows a pin that has moved, it claims the pin once more, as if to agree on it
 with the cluster. The answer is held back until the wait is over.
 

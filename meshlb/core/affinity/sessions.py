@@ -18,18 +18,18 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from meshlb.core.affinity.cookie import CookieSealer, LbCookie
-from meshlb.core.affinity.issued_session_ids import has_id_parameter, looks_issued
-from meshlb.core.affinity.key_kinds import KeyCarrier
-from meshlb.core.affinity.lockout import pin_until_grace_ends
-from meshlb.core.affinity.rule_order import (
+from meshlb.core.affinity.cookies.cookie import CookieSealer, LbCookie
+from meshlb.core.affinity.keys.key_kinds import KeyCarrier
+from meshlb.core.affinity.keys.rule_order import (
     http_routing_rules,
     rules_for_issued_ids,
     rules_of_first_visits,
     rules_outranking_cookies,
 )
-from meshlb.core.affinity.session_key import KeyRule, extract_key, key_in_target
-from meshlb.core.affinity.table import StickTable, change_count_of
+from meshlb.core.affinity.keys.session_key import KeyRule, extract_key, key_in_target
+from meshlb.core.affinity.learning.issued_session_ids import has_id_parameter, looks_issued
+from meshlb.core.affinity.pins.lockout import pin_until_grace_ends
+from meshlb.core.affinity.pins.table import StickTable, change_count_of
 from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_further_cookies

@@ -32,9 +32,9 @@ from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from meshlb.core.affinity.backend_chooser import UNKNOWN_ID_TTL_S, BackendChooser
 from meshlb.core.affinity.decision import pinned_at
+from meshlb.core.affinity.pins.table import StickTable
+from meshlb.core.affinity.pins.version_pins import first_version_pin, pool_named_by, version_name
 from meshlb.core.affinity.sessions import FoundSession, has_expired
-from meshlb.core.affinity.table import StickTable
-from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by, version_name
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.upstream.balancing import FindOffset, no_offset, score

@@ -22,7 +22,7 @@ from dataclasses import field, replace
 from itertools import islice, takewhile
 from typing import Final, Self
 
-from meshlb.core.affinity.cookie import COOKIE_KEY_BYTES, cookie_key_of, replaced_secret
+from meshlb.core.affinity.cookies.cookie import COOKIE_KEY_BYTES, cookie_key_of, replaced_secret
 from meshlb.model import HASH_KEY_BYTES, ClusterSecret, HashKey, KeyId, NodeName
 from meshlb.records import dataclass
 from meshlb.wire.limits import KEY_OVERRIDES_MAX, KEYRING_SECRETS_MAX

@@ -8,8 +8,8 @@ moves.
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from meshlb.core.affinity.rule_order import rules_for_issued_ids
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.rule_order import rules_for_issued_ids
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.pins.pin import Pin, advance_s
 from meshlb.model import BackendName, KeySource, StickyBy
 

@@ -24,7 +24,7 @@ from array import array
 from collections.abc import Callable, Iterable
 from typing import cast
 
-from meshlb.core.affinity.table import CHANGE_COUNTERS, counter_index_of
+from meshlb.core.affinity.pins.table import CHANGE_COUNTERS, counter_index_of
 from meshlb.core.pins.pin import Pin, same_pin
 from meshlb.model import SESSION_KEY_BYTES, SessionKey
 from meshlb.wire.limits import BUCKETS

@@ -20,8 +20,8 @@ from typing import Final
 from meshlb.config.schema import PoolSettings
 from meshlb.config.schema.pool import StickySettings
 from meshlb.config.values.kinds import show_duration
-from meshlb.core.affinity.issued_session_ids import ID_SOURCES
-from meshlb.core.affinity.key_kinds import KINDS
+from meshlb.core.affinity.keys.key_kinds import KINDS
+from meshlb.core.affinity.learning.issued_session_ids import ID_SOURCES
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.gateway.objects import Fault, Lookup, PolicyFindings
 from meshlb.kubernetes.gateway.policies import conflict_findings, policies_for

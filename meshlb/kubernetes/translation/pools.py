@@ -5,7 +5,7 @@ from typing import Final
 
 from meshlb.config.schema import PoolSettings
 from meshlb.config.values.kinds import show_duration
-from meshlb.core.affinity.key_kinds import KINDS
+from meshlb.core.affinity.keys.key_kinds import KINDS
 from meshlb.foreign_config.draft import HASHED_TTL_S
 from meshlb.foreign_config.nginx.key_variables import RequestVariables
 from meshlb.foreign_config.notes import NOT_STICKY

@@ -9,7 +9,7 @@ import tomllib
 from typing import Final
 
 from meshlb.config.schema import PoolSettings
-from meshlb.core.affinity.key_kinds import KINDS
+from meshlb.core.affinity.keys.key_kinds import KINDS
 from meshlb.kubernetes.translation.annotations import SHARED_KEY, Annotations
 from meshlb.kubernetes.translation.objects import Options, schema_error
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from meshlb.counters import ListenerCounters, OutcomeRow, ProxyCounters
 from meshlb.node.addresses.delegated_names import DelegatedNames
-from meshlb.node.redis_service import RedisService
+from meshlb.node.redis.redis_service import RedisService
 from meshlb.outcomes import NAME_SERVER, REDIS_PORT, Reason
 from meshlb.records import dataclass
 

@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.reports import BackendReports, Until
-from meshlb.core.affinity.json_ids import IdOutcome
-from meshlb.core.affinity.rule_check import NO_EVIDENCE_S, RuleCheck, RuleFault
-from meshlb.core.affinity.rule_order import first_bytes_readers
-from meshlb.core.affinity.samples import RuleFlaw, SessionSample
+from meshlb.core.affinity.diagnosis.rule_check import NO_EVIDENCE_S, RuleCheck, RuleFault
+from meshlb.core.affinity.diagnosis.samples import RuleFlaw, SessionSample
+from meshlb.core.affinity.keys.rule_order import first_bytes_readers
+from meshlb.core.affinity.learning.json_ids import IdOutcome
 from meshlb.model import BackendName, NodeName, PoolName
 from meshlb.monitoring.facts.response_statistics import WINDOW_S
 from meshlb.upstream.pool import Pool

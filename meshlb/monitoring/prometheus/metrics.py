@@ -20,7 +20,7 @@ from meshlb import __version__
 from meshlb.cluster import rebalancing
 from meshlb.cluster.addresses.lost_clients import LostClients
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.affinity.json_ids import IdOutcome
+from meshlb.core.affinity.learning.json_ids import IdOutcome
 from meshlb.core.configuration.acme_schedule import SECOND_MS, next_order_ms
 from meshlb.core.fitness.checks import Duty
 from meshlb.counters import ProxyCounters, WorkerCounters

@@ -7,9 +7,9 @@ are at several backends.
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
-from meshlb.core.affinity.rule_check import RuleCheck
-from meshlb.core.affinity.samples import RuleFlaw
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.diagnosis.rule_check import RuleCheck
+from meshlb.core.affinity.diagnosis.samples import RuleFlaw
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 
 if TYPE_CHECKING:  # A witness loads the rules, but has no pools.

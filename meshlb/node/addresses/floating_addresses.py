@@ -35,7 +35,7 @@ from meshlb.net.addresses.neighbours import Neighbours
 from meshlb.net.sockets.syn_filter import new_clients_delayed
 from meshlb.net.sockets.tcp import address_of
 from meshlb.net.sockets.tcp_connections import has_unacked_fin
-from meshlb.node.redis_service import RedisService
+from meshlb.node.redis.redis_service import RedisService
 from meshlb.node.serving import Serving
 from meshlb.proxy.data_plane.address_draining import count_flows, end_flows
 from meshlb.records import dataclass

@@ -39,9 +39,9 @@ from meshlb.errors import ConfigError, ListenError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.logs.bugs import report_bug
 from meshlb.net.containment import Contained
+from meshlb.node.backends.overrides import AppliedOverrides
 from meshlb.node.config.warnings import CertificateDates, log_setting_warnings
 from meshlb.node.credentials import NodeSecrets
-from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.serving import Serving
 from meshlb.proxy.data_plane.reload_preparation import PreparedChange
 from meshlb.proxy.logs import access_log

@@ -28,7 +28,7 @@ import trio
 
 from meshlb.core.fitness.checks import Check, Diagnosis
 from meshlb.net.sockets.tcp_connections import TcpActivity
-from meshlb.node.redis_service import RedisService
+from meshlb.node.redis.redis_service import RedisService
 from meshlb.node.sensors.client_network import ClientNetworkSensor
 from meshlb.node.sensors.gateways import GatewaySensor
 from meshlb.node.serving import Serving

@@ -26,7 +26,7 @@ from meshlb.net.addresses.interfaces import Interfaces
 from meshlb.net.containment import keep_running
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.net.sockets.tcp_connections import TcpActivity, activity_at
-from meshlb.node.redis_service import RedisService
+from meshlb.node.redis.redis_service import RedisService
 from meshlb.node.sensors.arrivals import ClientArrivals
 from meshlb.node.sensors.backend_network import BackendNetworkSensor
 from meshlb.node.sensors.client_network import ClientNetworkSensor

@@ -20,7 +20,7 @@ from meshlb.cluster.secrets import ClusterKeys
 from meshlb.config import Settings, load
 from meshlb.config.changes import Difference, differences
 from meshlb.config.releases import UNKNOWN_TO, unknown_options
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.errors import ConfigError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.node.listening import unusable_new_ports

@@ -17,11 +17,11 @@ from socket import socket
 
 import trio
 
-from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.counters import WorkerCounters, total
 from meshlb.net.fd_passing import FdChannel
 from meshlb.node.data_planes import DataPlanes
-from meshlb.node.rooms import Rooms
+from meshlb.node.sessions.rooms import Rooms
 from meshlb.node.upgrade.earlier_processes import EarlierProcesses
 from meshlb.proxy.upgrade import handover
 from meshlb.store import LmdbPins

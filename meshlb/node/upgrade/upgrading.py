@@ -52,7 +52,7 @@ from meshlb.net.containment import run_once
 from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.net.start_progress import has_supervisor
 from meshlb.node.listening import ListeningSockets
-from meshlb.node.redis_service import ABILITIES, RedisService
+from meshlb.node.redis.redis_service import ABILITIES, RedisService
 from meshlb.node.serving import Serving
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.container import ends_its_container

@@ -17,7 +17,7 @@ from typing import Final, Protocol, TypeVar
 
 import trio
 
-from meshlb.core.affinity.address_pins import FORWARD_POOL
+from meshlb.core.affinity.pins.address_pins import FORWARD_POOL
 from meshlb.counters import ListenerCounters
 from meshlb.native import c_struct
 from meshlb.net.containment import Abortable, abort_after_bug

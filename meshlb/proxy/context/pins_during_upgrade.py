@@ -23,8 +23,8 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import trio
 
-from meshlb.core.affinity.pin_keeper import renew_pins
-from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.pins.pin_keeper import renew_pins
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.pins.pin import Pin, Proposal, new_pin
 from meshlb.errors import NoQuorumError
 from meshlb.model import NodeName, SessionKey

@@ -11,7 +11,10 @@ from meshlb.net.reactor import Reactor
 from meshlb.proxy.admission.client_register import ClientRegister
 from meshlb.proxy.context.pins_during_upgrade import PinsDuringUpgrade
 from meshlb.proxy.exchange.exchange import Exchange
-from meshlb.proxy.exchange.room_streams import end_after_room_move, register_existing_streams
+from meshlb.proxy.exchange.streams.room_streams import (
+    end_after_room_move,
+    register_existing_streams,
+)
 from meshlb.tunnel.backend_closing import BackendClosing
 from meshlb.tunnel.registry import as_python_tunnel
 from meshlb.tunnel.room_census import RoomCensus

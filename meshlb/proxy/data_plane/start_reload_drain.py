@@ -36,9 +36,9 @@ import trio
 from meshlb.config.changes import SitesChange, may_be_absent
 from meshlb.config.schema import BackendSettings, ListenerSettings, Settings
 from meshlb.config.values.pool_weights import PoolWeights
+from meshlb.core.affinity.pins.table import StickTable
+from meshlb.core.affinity.pins.version_pins import pool_named_by
 from meshlb.core.affinity.split import Split, SplitOverride, SplitRegistry
-from meshlb.core.affinity.table import StickTable
-from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.load.rate_limits import Limits
 from meshlb.core.pins.pin import Proposal
@@ -67,7 +67,7 @@ from meshlb.proxy.data_plane.room_changes import close_room_gates
 from meshlb.proxy.data_plane.room_connections import RoomConnections
 from meshlb.proxy.data_plane.route_building import RouteBuilder
 from meshlb.proxy.data_plane.stats import PlaneStats
-from meshlb.proxy.exchange.event_stream_draining import end_streams
+from meshlb.proxy.exchange.streams.event_stream_draining import end_streams
 from meshlb.proxy.fast_path.loading import enable_fast_path, enable_fast_path_for_tls
 from meshlb.proxy.listeners.listener import DRAIN_GRACE_S, StreamListener
 from meshlb.proxy.listeners.listener_set import Listener, ListenerSet

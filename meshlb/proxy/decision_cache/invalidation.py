@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Final
 
 from meshlb.config.schema import ListenerSettings
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.affinity.split import Split
-from meshlb.core.affinity.table import StickTable
 from meshlb.native import c_struct
 from meshlb.proxy.decision_cache.decisions import Decisions
 from meshlb.proxy.decision_cache.prepared_picks import PreparedPicks

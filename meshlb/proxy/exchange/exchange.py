@@ -61,15 +61,19 @@ from typing import Final
 
 import trio
 
-from meshlb.core.affinity.cookie import drop_conflicting_line
+from meshlb.core.affinity.cookies.cookie import drop_conflicting_line
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import (
     CHOOSE,
     START_OVER,
     Dispatch,
 )
-from meshlb.core.affinity.issued_session_ids import may_ask_for_id, may_carry_id, rule_out_id
-from meshlb.core.affinity.session_key import NO_IDS
+from meshlb.core.affinity.keys.session_key import NO_IDS
+from meshlb.core.affinity.learning.issued_session_ids import (
+    may_ask_for_id,
+    may_carry_id,
+    rule_out_id,
+)
 from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead
 from meshlb.core.protocols.http.response import CUT_STATUS, ResponseHead
@@ -81,14 +85,16 @@ from meshlb.net.containment import run_or_abort
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import Decisions, KnownSession
-from meshlb.proxy.exchange import reporting, response_editing, session_samples, timeouts
-from meshlb.proxy.exchange.backend_search import BackendSearch
-from meshlb.proxy.exchange.buffered_response import BufferedResponse
+from meshlb.proxy.exchange import response_editing, timeouts
+from meshlb.proxy.exchange.backends.backend_search import BackendSearch
+from meshlb.proxy.exchange.backends.connection_search import ConnectionSearch, find_connection
+from meshlb.proxy.exchange.backends.private_backend_connection import PrivateBackendConnection
+from meshlb.proxy.exchange.backends.retries import Retries
+from meshlb.proxy.exchange.bodies.buffered_response import BufferedResponse
+from meshlb.proxy.exchange.bodies.expect_continue import ExpectContinue
 from meshlb.proxy.exchange.client_connection import ClientConnection
-from meshlb.proxy.exchange.connection_search import ConnectionSearch, find_connection
-from meshlb.proxy.exchange.expect_continue import ExpectContinue
 from meshlb.proxy.exchange.own_answers import send_own_response, send_route_response
-from meshlb.proxy.exchange.private_backend_connection import PrivateBackendConnection
+from meshlb.proxy.exchange.records import reporting, session_samples
 from meshlb.proxy.exchange.request_admission import RequestAdmission
 from meshlb.proxy.exchange.request_state import (
     AWAITING_BODY,
@@ -99,8 +105,7 @@ from meshlb.proxy.exchange.request_state import (
     RequestPhase,
     RequestState,
 )
-from meshlb.proxy.exchange.retries import Retries
-from meshlb.proxy.exchange.room_streams import register_if_in_room, unregister_from_room
+from meshlb.proxy.exchange.streams.room_streams import register_if_in_room, unregister_from_room
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.rewriting.body_changes import BodyEditor
 from meshlb.proxy.route_parts.local_response import LocalResponse

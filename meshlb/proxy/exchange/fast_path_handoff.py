@@ -15,16 +15,16 @@ own part from that, and calls `resume`, which puts its `Exchange` into the match
 
 from typing import NamedTuple
 
-from meshlb.core.affinity.issued_session_ids import rest_of_event_stream
+from meshlb.core.affinity.learning.issued_session_ids import rest_of_event_stream
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.decision_cache.decisions import KnownSession
-from meshlb.proxy.exchange.backend_search import BackendSearch
+from meshlb.proxy.exchange.backends.backend_search import BackendSearch
+from meshlb.proxy.exchange.backends.connection_search import ConnectionSearch
+from meshlb.proxy.exchange.backends.retries import Retries
 from meshlb.proxy.exchange.claims_in_c import AwaitedClaim
-from meshlb.proxy.exchange.connection_search import ConnectionSearch
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.request_state import AWAITING_RESPONSE
-from meshlb.proxy.exchange.retries import Retries
-from meshlb.proxy.exchange.room_streams import register_if_in_room
+from meshlb.proxy.exchange.streams.room_streams import register_if_in_room
 from meshlb.proxy.rewriting.body_changes import BodyEditor
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.connections.http1 import FastPathResponse, Upstream

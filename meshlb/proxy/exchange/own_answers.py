@@ -6,8 +6,8 @@ sends it. The `Exchange` must have dropped its backend connection first.
 
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.client_connection import ClientConnection
+from meshlb.proxy.exchange.records import reporting
 from meshlb.proxy.exchange.request_state import IDLE, RequestState
 from meshlb.proxy.route_parts.local_response import LocalResponse
 from meshlb.upstream.backend import Backend

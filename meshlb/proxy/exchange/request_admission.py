@@ -13,10 +13,10 @@ from meshlb.core.protocols.http.framing import NONE
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import Cause, DownstreamError
 from meshlb.outcomes import Reason
-from meshlb.proxy.exchange import reporting
-from meshlb.proxy.exchange.buffered_request import BufferedRequest
+from meshlb.proxy.exchange.bodies.buffered_request import BufferedRequest
 from meshlb.proxy.exchange.interface import RunningExchange
 from meshlb.proxy.exchange.own_answers import send_own_response
+from meshlb.proxy.exchange.records import reporting
 from meshlb.proxy.exchange.request_state import (
     AWAITING_BODY,
     AWAITING_FILE,

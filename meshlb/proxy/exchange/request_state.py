@@ -41,8 +41,8 @@ from meshlb.outcomes import Reason
 from meshlb.proxy.buffers.never_buffered import is_full_duplex
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import KnownSession
-from meshlb.proxy.exchange.buffered_request import BufferedRequest
-from meshlb.proxy.exchange.retries import Retries
+from meshlb.proxy.exchange.backends.retries import Retries
+from meshlb.proxy.exchange.bodies.buffered_request import BufferedRequest
 from meshlb.proxy.logins.route_login import LoginProof
 from meshlb.proxy.logs import reasons
 from meshlb.proxy.logs.access_line import AccessLine

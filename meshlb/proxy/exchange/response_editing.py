@@ -6,7 +6,7 @@ migration, it can also maintain the sticky cookie of the proxy that meshlb has r
 
 import time
 
-from meshlb.core.affinity.cookie import drop_conflicting_line
+from meshlb.core.affinity.cookies.cookie import drop_conflicting_line
 from meshlb.core.protocols.http.response import ResponseHead, date_line
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.proxy.exchange.request_state import RequestState

@@ -18,9 +18,9 @@ from meshlb.outcomes import GAVE_UP_AFTER_S, STILL_WAITING_AFTER_S, Reason
 from meshlb.proxy.buffers.never_buffered import expects_stream
 from meshlb.proxy.context.listener_context import ListenerContext, pool_check_interval_s
 from meshlb.proxy.decision_cache.decisions import KnownSession
-from meshlb.proxy.exchange import reporting
-from meshlb.proxy.exchange.buffered_response import BufferedResponse
+from meshlb.proxy.exchange.bodies.buffered_response import BufferedResponse
 from meshlb.proxy.exchange.interface import RunningExchange
+from meshlb.proxy.exchange.records import reporting
 from meshlb.proxy.exchange.request_state import (
     AWAITING_BODY,
     AWAITING_CONNECTION,

@@ -33,7 +33,8 @@ from meshlb.proxy.decision_cache.prerendered_responses import (
     contains_request_id,
     render_template,
 )
-from meshlb.proxy.exchange import reporting, response_editing, session_samples
+from meshlb.proxy.exchange import response_editing
+from meshlb.proxy.exchange.records import reporting, session_samples
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.proxy.logs.request_counts import PendingCounts
 from meshlb.proxy.plans.facts import (

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from meshlb.config.schema.declarations import options_in_python
 from meshlb.config.schema.route import CONDITIONS
-from meshlb.core.affinity.issued_session_ids import ISSUING_STATUS, PROTOCOLS
+from meshlb.core.affinity.learning.issued_session_ids import ISSUING_STATUS, PROTOCOLS
 from meshlb.core.protocols.http.body_scanner import SEARCHABLE_CODINGS
 from meshlb.model import StickyBy
 from meshlb.proxy.context.listener_context import (
@@ -34,7 +34,7 @@ from meshlb.proxy.context.listener_context import (
     ListenerContext,
     pool_check_interval_s,
 )
-from meshlb.proxy.exchange.room_streams import FAST_PATH_AGE_S_MAX
+from meshlb.proxy.exchange.streams.room_streams import FAST_PATH_AGE_S_MAX
 from meshlb.proxy.fast_path import callbacks
 from meshlb.proxy.filters.cors import PREFLIGHT_FIELDS
 from meshlb.proxy.logs.access_line import TEMPLATES

@@ -13,8 +13,12 @@ from typing import Any, Final, Literal
 
 from meshlb.bounded import Memo
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.issued_session_ids import EVENT_STREAM, may_ask_for_id, session_id_scanner
-from meshlb.core.affinity.session_key import NO_IDS
+from meshlb.core.affinity.keys.session_key import NO_IDS
+from meshlb.core.affinity.learning.issued_session_ids import (
+    EVENT_STREAM,
+    may_ask_for_id,
+    session_id_scanner,
+)
 from meshlb.core.protocols.http.fields import field_value
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.protocols.http.response import ResponseHead

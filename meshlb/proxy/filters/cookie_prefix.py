@@ -7,7 +7,7 @@ clients still send them, but the backends expect the values that they have set.
 from typing import Self
 
 from meshlb.config.schema import RouteSettings
-from meshlb.core.affinity.old_proxy import without_prefix
+from meshlb.core.affinity.migration.old_proxy import without_prefix
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.filters.filter import Filter
 from meshlb.proxy.plans.steps import Do, Step

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final, Self
 
 from meshlb.config.schema import RouteSettings
-from meshlb.core.affinity.session_key import KeyRule, extract_key
+from meshlb.core.affinity.keys.session_key import KeyRule, extract_key
 from meshlb.core.affinity.split import Split
 from meshlb.core.load.rate_limits import LimitPlan, Limits
 from meshlb.core.protocols.http.request import RequestHead

@@ -73,15 +73,16 @@ from meshlb.proxy.admission.access_policy import (
     credentials_of,
 )
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange import fast_path_handoff, reporting
+from meshlb.proxy.exchange import fast_path_handoff
+from meshlb.proxy.exchange.bodies.soap_header import HeldSoapRequest, soap_scanner_if_needed
+from meshlb.proxy.exchange.bodies.unread_body_limits import DISCONNECT_WAIT_S, UnreadBodyLimits
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderResponse
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.fast_path_handoff import FastPathExchange
+from meshlb.proxy.exchange.records import reporting
 from meshlb.proxy.exchange.request_state import AWAITING_UPLOAD, DECIDING_PHASES
-from meshlb.proxy.exchange.room_streams import end_if_rerouted
-from meshlb.proxy.exchange.soap_header import HeldSoapRequest, soap_scanner_if_needed
+from meshlb.proxy.exchange.streams.room_streams import end_if_rerouted
 from meshlb.proxy.exchange.timeouts import deadline_of, do_periodic_work, on_client_left, time_out
-from meshlb.proxy.exchange.unread_body_limits import DISCONNECT_WAIT_S, UnreadBodyLimits
 from meshlb.proxy.http1.websocket_in_c import OpenedWebSocket
 from meshlb.proxy.http2.connection import Http2Connection
 from meshlb.upstream.backend import Backend

@@ -16,7 +16,7 @@ from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.to_clients import tls_proof_of
 from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange import reporting
+from meshlb.proxy.exchange.records import reporting
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.proxy.routing.route import Route

@@ -33,14 +33,16 @@ from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
 from meshlb.proxy.admission.access_policy import AccessPolicy, ClientCredentials
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange import fast_path_handoff, reporting, soap_header
+from meshlb.proxy.exchange import fast_path_handoff
+from meshlb.proxy.exchange.bodies import soap_header
+from meshlb.proxy.exchange.bodies.unread_body_limits import UnreadBodyLimits
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderResponse
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.fast_path_handoff import FastPathExchange
+from meshlb.proxy.exchange.records import reporting
 from meshlb.proxy.exchange.request_state import DECIDING_PHASES, RequestState
-from meshlb.proxy.exchange.room_streams import end_if_rerouted
+from meshlb.proxy.exchange.streams.room_streams import end_if_rerouted
 from meshlb.proxy.exchange.timeouts import deadline_of, on_client_left, time_out
-from meshlb.proxy.exchange.unread_body_limits import UnreadBodyLimits
 from meshlb.proxy.http2.websocket_stream import StreamPipe, pipe_to_tunnel
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream

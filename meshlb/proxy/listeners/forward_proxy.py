@@ -42,10 +42,11 @@ from meshlb.net.stream import SocketChannel
 from meshlb.outcomes import Blame, Reason
 from meshlb.proxy.actions.pool import ToPool
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange import reporting, timeouts
-from meshlb.proxy.exchange.connection_search import ConnectionSearch, find_connection
+from meshlb.proxy.exchange import timeouts
+from meshlb.proxy.exchange.backends.connection_search import ConnectionSearch, find_connection
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.own_answers import send_own_response
+from meshlb.proxy.exchange.records import reporting
 from meshlb.proxy.exchange.request_state import (
     AWAITING_CONNECTION,
     AWAITING_LOGIN,

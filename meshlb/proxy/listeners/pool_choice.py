@@ -13,7 +13,7 @@ from meshlb.core.affinity.dispatch import (
 )
 from meshlb.core.affinity.split import Split
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange.backend_search import confirm_pool
+from meshlb.proxy.exchange.backends.backend_search import confirm_pool
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 

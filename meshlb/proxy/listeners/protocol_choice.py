@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from meshlb.config.schema import ListenerSettings
-from meshlb.core.affinity.rule_order import first_bytes_readers
+from meshlb.core.affinity.keys.rule_order import first_bytes_readers
 from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.first_bytes import FoundKey, KeyReader
 from meshlb.core.protocols.proxy_protocol import AddressPair, ProxyTlv

@@ -13,7 +13,7 @@ from dataclasses import field
 from operator import sub
 from typing import Final, TypeVar
 
-from meshlb.core.affinity.address_pins import FORWARD_POOL
+from meshlb.core.affinity.pins.address_pins import FORWARD_POOL
 from meshlb.counters import BUCKETS_S, ListenerCounters, RequestCounters
 from meshlb.model import BackendName, PoolName
 from meshlb.native import c_struct

@@ -25,11 +25,11 @@
     LIMIT(long, IDLE_CONNECTIONS_MAX, "upstream.connections.reuse") \
     LIMIT(double, ASSUMED_IDLE_TIMEOUT_S, "upstream.connections.reuse") \
     LIMIT(long, SEND_WINDOW_BYTES_MIN, "upstream.connections.http2") \
-    LIMIT(long, RETRY_BODY_BYTES_MAX, "proxy.exchange.retries") \
+    LIMIT(long, RETRY_BODY_BYTES_MAX, "proxy.exchange.backends.retries") \
     LIMIT(long, FAILURE_STATUS_MIN, "upstream.backend") \
     LIMIT(double, IDLE_MARGIN_S, "core.protocols.http.response") \
-    LIMIT(int, STATUS_CREATED, "core.affinity.room_names") \
-    LIMIT(int, STATUS_ACCEPTED, "core.affinity.room_names") \
+    LIMIT(int, STATUS_CREATED, "core.affinity.keys.room_names") \
+    LIMIT(int, STATUS_ACCEPTED, "core.affinity.keys.room_names") \
     LIMIT(int, SWITCHING_PROTOCOLS, "core.protocols.http.response") \
     /* TLS session tickets. */ \
     LIMIT(long, EXTENSIONS_MAX, "core.protocols.tls.names_and_tickets") \
@@ -165,9 +165,9 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(PARENT_FIELD, "core.protocols.http.trace_context") \
     OBJECT(TRACE_FIELDS, "core.protocols.http.trace_context") \
     OBJECT(NOTE, "proxy.logs.access_log") \
-    OBJECT(EVENT_STREAM, "core.affinity.issued_session_ids") \
+    OBJECT(EVENT_STREAM, "core.affinity.learning.issued_session_ids") \
     OBJECT(CONTINUE_RESPONSE, "core.protocols.http.soap") \
-    OBJECT(may_issue_id, "core.affinity.issued_session_ids") \
+    OBJECT(may_issue_id, "core.affinity.learning.issued_session_ids") \
     OBJECT(ADMIT, "core.load.rate_limits") \
     OBJECT(TAKE_BACK, "core.load.rate_limits") \
     OBJECT(IDENTITY, "proxy.plans.facts") \

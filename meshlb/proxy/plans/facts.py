@@ -15,8 +15,8 @@ from enum import IntEnum, auto
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from meshlb.core.affinity.key_kinds import KeyCarrier
-from meshlb.core.affinity.session_key import KeyRule, extract_key, key_in_target
+from meshlb.core.affinity.keys.key_kinds import KeyCarrier
+from meshlb.core.affinity.keys.session_key import KeyRule, extract_key, key_in_target
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
 from meshlb.model import StickyBy

@@ -30,8 +30,8 @@ from meshlb.config.schema.route import SplitHeaderSettings, UnlessSettings
 from meshlb.config.schema.sites import NO_SITES, Site, Sites
 from meshlb.config.schema.tls import SniSettings
 from meshlb.config.values.pool_weights import FixedShares, PoolWeights
+from meshlb.core.affinity.pins.table import ClosedTable
 from meshlb.core.affinity.split import Split, SplitRegistry
-from meshlb.core.affinity.table import ClosedTable
 from meshlb.core.configuration.acme_schedule import ChallengeResponse
 from meshlb.core.load.rate_limits import Limit, LimitPlan, Limits
 from meshlb.core.protocols.http.request import SHARED_MARK

@@ -55,7 +55,7 @@ from typing import Final
 import structlog
 
 from meshlb.bounded import RecentCache, cache_key
-from meshlb.core.affinity.version_pins import pool_named_by, version_name
+from meshlb.core.affinity.pins.version_pins import pool_named_by, version_name
 from meshlb.core.pins.digest import bucket_of
 from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.core.pins.quota import PinQuota, records_max

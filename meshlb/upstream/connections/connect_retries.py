@@ -23,7 +23,7 @@ import trio
 
 from meshlb.bounded import keep_newest
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.lockout import is_just_made
+from meshlb.core.affinity.pins.lockout import is_just_made
 from meshlb.core.pins.pin import ANY_BACKEND, Pin
 from meshlb.errors import UpstreamError
 from meshlb.model import SessionKey

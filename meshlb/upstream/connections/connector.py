@@ -47,10 +47,10 @@ import trio
 
 from meshlb.config.schema import PoolSettings
 from meshlb.core.affinity.backend_chooser import BackendChooser
-from meshlb.core.affinity.cookie import CookieClock
+from meshlb.core.affinity.cookies.cookie import CookieClock
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import ATTEMPTS_MAX, CLAIM, Dispatch
-from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.core.protocols.http.response import ResponseParser
 from meshlb.core.protocols.proxy_protocol import (

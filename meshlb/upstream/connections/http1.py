@@ -35,7 +35,7 @@ from abc import ABC, abstractmethod
 from typing import ClassVar, Final, NamedTuple
 
 from meshlb.bounded import MEMO_KEY_BYTES_MAX
-from meshlb.core.affinity.issued_session_ids import EVENT_STREAM
+from meshlb.core.affinity.learning.issued_session_ids import EVENT_STREAM
 from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.fields import find_response_end
 from meshlb.core.protocols.http.framing import (

@@ -4,7 +4,7 @@ Suppose a site keeps sessions per server, and its DNS gives each node a differen
 addresses. A DNS answer therefore only decides where new clients go. After that, the client's pin
 keeps it at its address, until the address fails or leaves DNS. One pin is too small for an IP
 address, so it holds a short code, and a chain of further pins holds the remaining pieces of the
-address (see `core.affinity.address_pins`).
+address (see `core.affinity.pins.address_pins`).
 
 The first node that misses a pinned address in a DNS answer marks the address as absent. The mark is
 a special pin, so all nodes see it, and any node that gets the address from DNS again withdraws it.
@@ -23,7 +23,9 @@ from typing import Final
 import structlog
 import trio
 
-from meshlb.core.affinity.address_pins import (
+from meshlb.core.affinity.decision import Decision
+from meshlb.core.affinity.keys.session_key import KeyRule, hash_key
+from meshlb.core.affinity.pins.address_pins import (
     ADDRESSES_POOL,
     FORWARD_POOL,
     PIECE_TTL_S,
@@ -32,8 +34,6 @@ from meshlb.core.affinity.address_pins import (
     pinned_address,
     renew_address,
 )
-from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.session_key import KeyRule, hash_key
 from meshlb.core.load.rate_limits import Limit
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal, endpoint_key
 from meshlb.core.upstream.balancing import score

@@ -20,12 +20,12 @@ import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from meshlb.core.affinity.cookie import LbCookie
+from meshlb.core.affinity.cookies.cookie import LbCookie
 from meshlb.core.affinity.decision import Decision, pinned_at
-from meshlb.core.affinity.lockout import pin_until_grace_ends
+from meshlb.core.affinity.pins.lockout import pin_until_grace_ends
+from meshlb.core.affinity.pins.table import StickTable
+from meshlb.core.affinity.pins.version_pins import pool_named_by
 from meshlb.core.affinity.room_gate import RoomGate
-from meshlb.core.affinity.table import StickTable
-from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key
 from meshlb.core.pins.quota import is_trial_pin
 from meshlb.core.upstream.balancing import FindOffset, no_offset, score

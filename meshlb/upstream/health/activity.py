@@ -82,7 +82,7 @@ class Activity:
         self.cells[ACCEPTED] += 1
 
     def note_reported(self) -> None:
-        """Count another node's report; see `meshlb.node.busy_backends`."""
+        """Count another node's report; see `meshlb.node.backends.busy_backends`."""
         self.cells[_REPORTED] += 1
 
     def note_timeout(self, waited_s: float, accepted_count: float) -> None:

@@ -9,7 +9,7 @@ advance. No connections are made, and none are accepted.
 import trio
 
 from meshlb.config.schema import Settings
-from meshlb.core.affinity.table import ClosedTable
+from meshlb.core.affinity.pins.table import ClosedTable
 from meshlb.net.containment import run_once
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.data_plane.reload_preparation import ProcessRole

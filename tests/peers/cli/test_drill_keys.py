@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from meshlb.core.affinity.key_kinds import KINDS, KeyCarrier
+from meshlb.core.affinity.keys.key_kinds import KINDS, KeyCarrier
 from tests.fakes.certificates import Authority
 from tests.fakes.soap import GROUP_ID, element, envelope
 from tests.peers.cli.drill_keys import KEYS

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from meshlb.core.affinity.session_key import hash_key
+from meshlb.core.affinity.keys.session_key import hash_key
 from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.core.pins.pin import Pin
 from meshlb.model import BackendName, KeySource, NodeName, PoolName, SessionKey

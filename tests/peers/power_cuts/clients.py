@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from redis import Redis, RedisError
 
-from meshlb.core.affinity.session_key import hash_key
+from meshlb.core.affinity.keys.session_key import hash_key
 from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.model import KeySource
 from meshlb.wire.backup import PINS_CODEC

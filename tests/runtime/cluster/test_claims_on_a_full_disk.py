@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.affinity.version_pins import version_name
+from meshlb.core.affinity.pins.version_pins import version_name
 from meshlb.core.pins.pin import INQUIRY_BACKEND, inquiry_key
 from meshlb.model import KeySource, NodeName, PoolName
 from meshlb.net.reactor import Reactor

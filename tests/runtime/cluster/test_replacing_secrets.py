@@ -17,7 +17,7 @@ from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.setup.theft import TheftCode, replace_stolen
 from meshlb.config.loader import read_secrets
 from meshlb.config.secrets_file import Theft, theft_note_in, with_secrets
-from meshlb.core.affinity.cookie import CookieSealer
+from meshlb.core.affinity.cookies.cookie import CookieSealer
 from meshlb.core.protocols.tls.names_and_tickets import TicketKeys
 from meshlb.errors import AdminError
 from meshlb.model import BackendName, ClusterSecret, NodeName, PoolName, SessionKey

@@ -7,12 +7,12 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from meshlb.config.loader import load
-from meshlb.core.affinity.version_pins import version_name
+from meshlb.core.affinity.pins.version_pins import version_name
 from meshlb.core.pins.pin import Proposal
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.errors import NoQuorumError
 from meshlb.model import KeySource
-from meshlb.node.room_waits import REVIEW_EVERY_S, RoomWaits
+from meshlb.node.sessions.room_waits import REVIEW_EVERY_S, RoomWaits
 from meshlb.tunnel.room_register import REROUTED
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.patience import NEVER_S
@@ -39,7 +39,7 @@ async def test_rooms_wait_at_a_process_that_merges_their_names_as_it_starts(tmp_
 async def test_a_room_waits_unless_its_old_server_has_crashed_or_gets_it_back(
     tmp_path, has_crashed, monkeypatch
 ):
-    monkeypatch.setattr("meshlb.node.room_waits.HELD_CLAIMS_MAX", 1)
+    monkeypatch.setattr("meshlb.node.sessions.room_waits.HELD_CLAIMS_MAX", 1)
     async with scripted(tmp_path, "s1", "s2", sticky=ROOMS) as rig, trio.open_nursery() as nursery:
         waits, answers = RoomWaits(rig.plane), []
         rig.plane.pools["app"].chooser.room_gate.wait_s = NEVER_S

@@ -2,7 +2,7 @@
 
 import time
 
-from meshlb.core.affinity.cookie import CookieSealer, LbCookie
+from meshlb.core.affinity.cookies.cookie import CookieSealer, LbCookie
 from meshlb.model import BackendName, KeySource, PoolName, SessionKey
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import COOKIE_SECRET, Rig, eventually

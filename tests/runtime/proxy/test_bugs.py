@@ -6,7 +6,8 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from meshlb.proxy.exchange import reporting, response_editing
+from meshlb.proxy.exchange import response_editing
+from meshlb.proxy.exchange.records import reporting
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.tunnel.tunnel import Tunnel
 from tests.runtime.proxy.messages import get, head, ok

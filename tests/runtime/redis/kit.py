@@ -9,7 +9,7 @@ from meshlb.core.consensus.value import SharedValues
 from meshlb.model import Address
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of, bind_tcp
-from meshlb.node.pubsub_wiring import hub_on
+from meshlb.node.redis.pubsub_wiring import hub_on
 from meshlb.redis.clients.server import RedisServer
 from meshlb.redis.clients.tls import RedisTls
 from meshlb.redis.protocol import resp as replies

@@ -6,7 +6,7 @@ import bcrypt
 import pytest
 import trio
 
-from meshlb.core.affinity.address_pins import ADDRESSES_POOL, FORWARD_POOL, code_of
+from meshlb.core.affinity.pins.address_pins import ADDRESSES_POOL, FORWARD_POOL, code_of
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.upstream.discovery.destination_affinity import (
     ADDRESSES_MAX,

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.protocols.first_bytes import FoundKey, KeyedClient
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, TlsClient

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 from typing import Any, Protocol, TypeVar
 
 from meshlb.core.affinity.backend_chooser import BackendChooser
-from meshlb.core.affinity.cookie import CookieSealer
+from meshlb.core.affinity.cookies.cookie import CookieSealer
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.pins.pin import Pin
 from meshlb.model import (
     BackendName,

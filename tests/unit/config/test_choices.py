@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from meshlb.config.certificates.tls_policy import TLS_VERSIONS
 from meshlb.config.schema import Settings
-from meshlb.core.affinity.key_kinds import KINDS
+from meshlb.core.affinity.keys.key_kinds import KINDS
 from meshlb.core.membership.timings import PROFILES
 from meshlb.core.upstream.balancing import _POLICIES
 from meshlb.model import StickyBy
@@ -77,4 +77,6 @@ def test_the_code_handles_each_choice_of_each_option() -> None:
 
 def test_each_source_of_session_keys_has_its_rules() -> None:
     missing = [by.value for by in StickyBy if by not in KINDS]
-    assert not missing, f"add a row for {missing} to `KINDS` in meshlb/core/affinity/key_kinds.py"
+    assert not missing, (
+        f"add a row for {missing} to `KINDS` in meshlb/core/affinity/keys/key_kinds.py"
+    )

@@ -7,7 +7,7 @@ from typing import Any
 
 from meshlb.config import parse
 from meshlb.config.schema import ListenerSettings, PoolSettings
-from meshlb.core.affinity.session_key import KeyRule, extract_key
+from meshlb.core.affinity.keys.session_key import KeyRule, extract_key
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.migration.convert import Conversion, convert_text
 from meshlb.proxy.actions.redirect import Redirect

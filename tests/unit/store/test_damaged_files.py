@@ -19,7 +19,7 @@ from meshlb.errors import StoreError
 from meshlb.kubernetes.saved_copy import SavedCopy
 from meshlb.model import ClusterSecret, NodeName
 from meshlb.node.config.common_file import push_record_file
-from meshlb.node.damaged_files import set_damaged_files_aside
+from meshlb.node.disk.damaged_files import set_damaged_files_aside
 from meshlb.store.damaged_files import set_file_aside, unused_suffix
 from meshlb.store.directory import OnUnusable, open_pins
 from meshlb.store.files import (

@@ -17,7 +17,7 @@ from meshlb.cluster.backends import overrides
 from meshlb.cluster.transport.link import OUTBOX_BYTES_MAX
 from meshlb.config.schema.table import LABEL_CHARACTERS_MAX
 from meshlb.config.values.pool_weights import split_name
-from meshlb.core.affinity.version_pins import pool_named_by, version_name
+from meshlb.core.affinity.pins.version_pins import pool_named_by, version_name
 from meshlb.core.consensus.changes import EARLIER_MAX
 from meshlb.core.consensus.electorate import VOTERS_MAX
 from meshlb.core.consensus.proposer import ATTEMPTS_MAX
@@ -27,9 +27,9 @@ from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME_BYTES_MAX
 from meshlb.errors import UnsendableError, WireError
 from meshlb.model import Address, KeySource, PoolName
 from meshlb.monitoring.facts import recent_clients
-from meshlb.node import moved_sessions
 from meshlb.node.acme import orders
 from meshlb.node.config import push_effects
+from meshlb.node.sessions import moved_sessions
 from meshlb.redis.keys.keyspace import USER_KEY_BYTES_MAX
 from meshlb.redis.pubsub import payloads, subscriptions
 from meshlb.store.files import NO_CLUSTER, overrides_file

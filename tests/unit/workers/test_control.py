@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from meshlb.config.schema import Settings
-from meshlb.core.affinity.table import ClosedTable
+from meshlb.core.affinity.pins.table import ClosedTable
 from meshlb.core.load.rate_limits import Limits
 from meshlb.counters import WorkerCounters
 from meshlb.errors import WorkerError

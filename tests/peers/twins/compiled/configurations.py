@@ -23,7 +23,7 @@ from meshlb.config.loader import parse
 from meshlb.config.schema import ListenerSettings, PoolSettings, Table
 from meshlb.config.schema.route import ACTIONS, POOL_SPLIT_OR_FILES
 from meshlb.config.values.kinds import ValueKind, show_duration, show_size
-from meshlb.core.affinity.key_kinds import KINDS
+from meshlb.core.affinity.keys.key_kinds import KINDS
 from meshlb.errors import ConfigError
 from tests.peers.twins.origins import PROBE_PATH
 

@@ -25,8 +25,8 @@ from meshlb.model import BackendName, BackendState, NodeName, PoolName
 from meshlb.monitoring.rules.left_behind import ROLLOUT
 from meshlb.monitoring.rules.reloads import config_change_findings
 from meshlb.net.reactor import Reactor
+from meshlb.node.backends.overrides import AppliedOverrides
 from meshlb.node.config.reloading import WAITING_MAX, Reloader
-from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.serving import Serving
 from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane

@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from meshlb.errors import ConfigError
 from meshlb.proxy.buffers.memory_and_disk_limits import BODY_LIMIT, NODE_LIMIT
-from meshlb.proxy.exchange.retries import REFUSALS_MAX
+from meshlb.proxy.exchange.backends.retries import REFUSALS_MAX
 from tests.runtime.proxy.buffers.bodies import BOTH, LARGE, MEDIUM, MIB, freed, limit
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import chunked, get, head, ok, post, post_chunked

@@ -5,7 +5,7 @@ import trio
 
 from meshlb.core.protocols.http.request import LINE_START_BYTES, may_begin_request
 from meshlb.net.stream import READ_BYTES
-from meshlb.proxy.exchange.unasked_body import CONTINUE_TIMEOUT_S, HELD_BYTES_MAX
+from meshlb.proxy.exchange.bodies.unasked_body import CONTINUE_TIMEOUT_S, HELD_BYTES_MAX
 from tests.runtime.proxy.http2_client import Http2Client, asks
 from tests.runtime.proxy.messages import get, head, post
 from tests.runtime.proxy.rig import Rig, scripted

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshlb.core.affinity import cache_policy, cookie_writer
+from meshlb.core.affinity import cache_policy
+from meshlb.core.affinity.cookies import cookie_writer
 from meshlb.model import BackendName, BackendState
 from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor

@@ -21,7 +21,7 @@ from meshlb.core.protocols.http2.frames import FRAME_HEAD_BYTES
 from meshlb.native import is_compiled
 from meshlb.net.sockets.tcp import unacked_bytes
 from meshlb.net.tls.channel import direct_openssl
-from meshlb.proxy.exchange.retries import RETRY_BODY_BYTES_MAX
+from meshlb.proxy.exchange.backends.retries import RETRY_BODY_BYTES_MAX
 from meshlb.upstream.connections.http2 import (
     SPARE_WINDOW_BYTES,
     STREAM_BYTES_PER_S,

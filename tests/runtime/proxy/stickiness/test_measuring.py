@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.core.affinity.rule_check import APP_SESSION_TTL_S, RECOVERY_S, RuleCheck
+from meshlb.core.affinity.diagnosis.rule_check import APP_SESSION_TTL_S, RECOVERY_S, RuleCheck
 from meshlb.monitoring.rules.stickiness import stickiness_findings
 from meshlb.upstream.session_meter import QUICK_BURSTS, SAMPLES_PER_BURST
 from meshlb.workers import control

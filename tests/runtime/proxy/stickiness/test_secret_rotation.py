@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.core.affinity.cookie import CookieSealer, cookie_key_of, replaced_secret
+from meshlb.core.affinity.cookies.cookie import CookieSealer, cookie_key_of, replaced_secret
 from meshlb.model import PoolName, SessionKey
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, Rig, scripted

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshlb.core.affinity.cookie import CookieSealer, LbCookie
+from meshlb.core.affinity.cookies.cookie import CookieSealer, LbCookie
 from meshlb.model import BackendName, BackendState, PoolName
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import COOKIE_SECRET, scripted

@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.config.schema import BackendSettings
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.pins.pin import Pin, touched
 from meshlb.model import SessionKey, StickyBy
 from meshlb.net.stream import ReactorStream

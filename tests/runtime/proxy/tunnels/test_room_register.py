@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from meshlb.model import POSITIONS
-from meshlb.proxy.exchange import room_streams
-from meshlb.proxy.exchange.room_streams import UNARY_S_MIN
+from meshlb.proxy.exchange.streams import room_streams
+from meshlb.proxy.exchange.streams.room_streams import UNARY_S_MIN
 from meshlb.tunnel import backend_closing
 from tests.runtime.proxy.messages import (
     CHUNKS,

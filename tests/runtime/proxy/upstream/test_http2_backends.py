@@ -13,7 +13,7 @@ from h2.settings import SettingCodes
 from hyperframe.frame import DataFrame
 
 from meshlb.core.protocols.http.fields import RESPONSE_HEAD_BYTES_MAX
-from meshlb.proxy.exchange.retries import REFUSALS_MAX, RETRY_BODY_BYTES_MAX, Retries
+from meshlb.proxy.exchange.backends.retries import REFUSALS_MAX, RETRY_BODY_BYTES_MAX, Retries
 from meshlb.upstream.connections.http2 import (
     SEND_WINDOW_BYTES_MIN,
     STREAMS_MAX,

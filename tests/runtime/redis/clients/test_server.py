@@ -13,7 +13,7 @@ import trio
 
 from meshlb.model import NodeName
 from meshlb.net.sockets.tcp import address_of, bind_tcp
-from meshlb.node.redis_service import RedisService
+from meshlb.node.redis.redis_service import RedisService
 from meshlb.redis.clients import connection, login_deadline, server
 from meshlb.redis.clients.connection import ARGUMENTS_MAX, UNAUTHENTICATED_BYTES_MAX
 from meshlb.redis.protocol.resp import array, bulk

@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.admin.commands.draining import DrainCommands
 from meshlb.cluster.backends.survey import BackendUse, ClusterUse
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.pins.pin import Pin
 from meshlb.model import BackendState, StickyBy
 from meshlb.wire.messages import Rank

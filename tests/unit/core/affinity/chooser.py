@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from meshlb.core.affinity.backend_chooser import BackendChooser
-from meshlb.core.affinity.cookie import CookieSealer
+from meshlb.core.affinity.cookies.cookie import CookieSealer
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.old_proxy import OldHash
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.core.affinity.migration.old_proxy import OldHash
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.upstream.balancing import policy_named

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.affinity.decision import pinned_at
-from meshlb.core.affinity.pin_keeper import WITHOUT_PIN_S_MAX
+from meshlb.core.affinity.pins.pin_keeper import WITHOUT_PIN_S_MAX
 from meshlb.core.protocols.http.request import RequestParser
 from tests.unit.core.affinity.chooser import (
     ADDRESS,

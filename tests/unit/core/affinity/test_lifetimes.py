@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.affinity.backend_chooser import UNKNOWN_ID_TTL_S
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.pins.pin import Pin, Proposal, is_in_grace, new_pin, renewed
 from meshlb.model import NodeName, StickyBy
 from meshlb.wire.messages import Rank

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
 from tests.unit.core.affinity.chooser import (
     ADDRESS,
     COOKIE,

@@ -5,8 +5,8 @@ import re
 from dataclasses import replace
 
 from meshlb.core.affinity.backend_chooser import BackendChooser
-from meshlb.core.affinity.cookie import CookieSealer
-from meshlb.core.affinity.session_key import CookieOptions, KeyRule
+from meshlb.core.affinity.cookies.cookie import CookieSealer
+from meshlb.core.affinity.keys.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.sessions import COOKIES_TRIED_MAX
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.core.upstream.balancing import policy_named

@@ -4,8 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from meshlb.core.affinity.cookie import CookieSealer, LbCookie, cookie_key_of, replaced_secret
-from meshlb.core.affinity.session_key import CookieOptions, KeyRule
+from meshlb.core.affinity.cookies.cookie import (
+    CookieSealer,
+    LbCookie,
+    cookie_key_of,
+    replaced_secret,
+)
+from meshlb.core.affinity.keys.session_key import CookieOptions, KeyRule
 from meshlb.model import BackendName, PoolName, SessionKey
 from tests.unit.core.affinity.chooser import (
     COOKIE,

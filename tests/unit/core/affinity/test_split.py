@@ -7,11 +7,11 @@ from random import Random
 import pytest
 
 from meshlb.core.affinity.backend_chooser import BackendChooser
-from meshlb.core.affinity.cookie import CookieSealer, cookie_key_of, replaced_secret
+from meshlb.core.affinity.cookies.cookie import CookieSealer, cookie_key_of, replaced_secret
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.affinity.session_key import CookieOptions, KeyRule
+from meshlb.core.affinity.keys.session_key import CookieOptions, KeyRule
+from meshlb.core.affinity.pins.version_pins import NEW_SESSION_TTL_S
 from meshlb.core.affinity.split import Split, SplitOverride, SplitRegistry
-from meshlb.core.affinity.version_pins import NEW_SESSION_TTL_S
 from meshlb.core.pins.pin import Pin, Proposal, new_pin
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.upstream.balancing import policy_named

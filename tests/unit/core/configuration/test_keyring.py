@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshlb.core.affinity.cookie import cookie_key_of
+from meshlb.core.affinity.cookies.cookie import cookie_key_of
 from meshlb.core.configuration.keyring import REMOVALS_MAX, STAMP_MS_MAX, KeyBook, first_hash_key
 from meshlb.model import ClusterSecret, HashKey, NodeName
 from meshlb.wire.limits import KEY_OVERRIDES_MAX, KEYRING_SECRETS_MAX

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.load.pool_rebalancing import IssuedIds, session_changes_for, take_move
 from meshlb.model import StickyBy
 from tests.fakes.pins import a_pin

@@ -13,7 +13,6 @@ from meshlb.foreign_config.routing.expressions import (
     host_regex_condition,
     path_regex_condition,
 )
-from tests.unit.migration.importing import http_answer, served
 from tests.unit.migration.importing import (
     HAPROXY,
     ends,

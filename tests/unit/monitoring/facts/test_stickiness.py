@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import msgpack
 import pytest
 
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.model import StickyBy
 from meshlb.monitoring.facts.response_statistics import WINDOW_S
 from meshlb.monitoring.facts.stickiness import SESSIONS, RuleChecks, SessionStatistics

@@ -1,8 +1,8 @@
 """The finding about a sticky rule names its cause, and keeps its id when that changes."""
 
-from meshlb.core.affinity.rule_check import RuleCheck, RuleFault
-from meshlb.core.affinity.samples import RuleFlaw
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.diagnosis.rule_check import RuleCheck, RuleFault
+from meshlb.core.affinity.diagnosis.samples import RuleFlaw
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.model import StickyBy
 from meshlb.monitoring.rules.stickiness import stickiness_findings
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from meshlb.model import NodeName
-from meshlb.node.pubsub_wiring import HANDLERS
+from meshlb.node.redis.pubsub_wiring import HANDLERS
 from meshlb.redis.protocol.patterns import compile_glob
 from meshlb.redis.protocol.resp import RESP3
 from meshlb.redis.pubsub.hub import Hub

@@ -16,7 +16,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from meshlb.bounded import RecentCache
-from meshlb.core.affinity.version_pins import version_name
+from meshlb.core.affinity.pins.version_pins import version_name
 from meshlb.core.pins.digest import record_hash
 from meshlb.core.pins.pin import GRACE_S_MAX, TOMBSTONE_EXTEND_BELOW_S, Pin
 from meshlb.errors import StoreError, WireError

@@ -8,7 +8,7 @@ import trio
 
 from meshlb.config.schema import PoolSettings
 from meshlb.config.values.kinds import BackendSource
-from meshlb.core.affinity.table import ClosedTable
+from meshlb.core.affinity.pins.table import ClosedTable
 from meshlb.counters import ProxyCounters
 from meshlb.errors import NameServerError
 from meshlb.model import Address, BackendName, PoolName

@@ -8,8 +8,8 @@ import trio
 
 from meshlb.config.schema import BackendSettings
 from meshlb.core.affinity.decision import Decision
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.affinity.room_gate import RoomGate
-from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.errors import LockedOutError, SharedKeyError
 from meshlb.model import BackendState, PoolName, SessionKey, StickyBy

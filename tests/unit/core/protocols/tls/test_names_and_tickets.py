@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.core.affinity.cookie import cookie_key_of, replaced_secret
+from meshlb.core.affinity.cookies.cookie import cookie_key_of, replaced_secret
 from meshlb.core.protocols.tls.names_and_tickets import (
     DNS_NAME_BYTES_MAX,
     DNS_PATTERN,

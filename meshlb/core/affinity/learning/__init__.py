@@ -1,0 +1,1 @@
+"""Finds the session keys and ids that a backend issues in its responses."""

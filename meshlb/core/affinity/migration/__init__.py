@@ -1,0 +1,1 @@
+"""Keeps the sessions of the proxy that meshlb replaces at their backends."""

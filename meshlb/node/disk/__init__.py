@@ -1,0 +1,1 @@
+"""Looks after the node's files on disk, and sets damaged ones aside."""

@@ -1,0 +1,1 @@
+"""Spreads load over processes and nodes: rate limits, and closing connections to rebalance them."""

@@ -1,0 +1,1 @@
+"""Connects the Redis port to the cluster, and to the node's access rules."""

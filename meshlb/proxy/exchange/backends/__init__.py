@@ -1,0 +1,1 @@
+"""Gets a request its backend and a connection to it, and tries again after a failure."""

@@ -1,0 +1,1 @@
+"""Holds, buffers and limits the bodies of requests and responses."""

@@ -1,0 +1,1 @@
+"""Counts, logs and samples requests."""
