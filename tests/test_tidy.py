@@ -42,7 +42,7 @@ MACHINE = re.compile(
     r"|index-" r"url|--find-" r"links=?\s*\S*/"
 )  # fmt: skip
 MACHINE_ALLOWED = {
-    "Makefile": "tells pip-compile to write none of them",
+    "tests/kubelet/cluster": "writes into the home of root in the guest that it builds",
 }
 
 # `noqa: CODE - reason`, `type: ignore[code]  # reason`
