@@ -8,11 +8,13 @@ The most specific route wins, and the host counts first. So this refusal does no
 """
 
 from collections.abc import Iterator, Sequence
+from ipaddress import ip_network
 from typing import Final
 
 from meshlb.config.schema import RouteSettings, Settings
 from meshlb.config.schema.declarations import keys_in_use
 from meshlb.config.schema.route import FURTHER_CONDITIONS
+from meshlb.core.access.networks import Networks
 from meshlb.core.protocols.http import path_patterns
 
 _PATTERN_FOR_ALL_PATHS: Final = "/**"
@@ -68,23 +70,43 @@ def _is_more_specific(host: str | None, host_regex: str | None, *, than: RouteSe
     if host is None or host == than.host or not host.endswith(f".{domain}"):
         return False
     labels = host.removesuffix(f".{domain}")
-    return stars == "**" or not ("." in labels or "*" in labels)
+    if stars == "**":  # Hosts with a `*` anywhere but in their first label come later.
+        return "*" not in labels.removeprefix("**").removeprefix("*")
+    return not ("." in labels or "*" in labels)
 
 
 def _has_open_route(routes: _NumberedRoutes, refusal: RouteSettings) -> bool:
     """Return whether one of a host's `routes` serves the addresses that `refusal` is meant for."""
     copies = [(index, route) for index, route in routes if _refuses_as_many(route, refusal)]
     return any(
-        not _refuses(route)
+        not (_refuses(route) or _leaves_out(route, refusal))
         and not any(_comes_first(copy, route, is_above=at < index) for at, copy in copies)
         for index, route in routes
     )
 
 
 def _refuses_as_many(route: RouteSettings, refusal: RouteSettings) -> bool:
-    """Return whether `route` refuses at least the networks that `refusal` does."""
-    has_all_listed = not route.from_ or (bool(refusal.from_) and {*refusal.from_} <= {*route.from_})
-    return _refuses(route) and has_all_listed and {*route.not_from} <= {*refusal.not_from}
+    """Return whether `route` refuses at least the clients that `refusal` does."""
+    conditions = _CONDITIONS_ON_CLIENTS & keys_in_use(route) - {"from", "not_from"}
+    return (
+        _refuses(route)
+        and conditions <= keys_in_use(refusal)
+        and (not route.from_ or _covers(route.from_, refusal.from_))
+        and (not route.not_from or _covers(refusal.not_from, route.not_from))
+    )
+
+
+def _leaves_out(route: RouteSettings, refusal: RouteSettings) -> bool:
+    """Return whether the networks of `route` exclude all clients that `refusal` is meant for."""
+    return _covers(refusal.not_from, route.from_) or _covers(route.not_from, refusal.from_)
+
+
+def _covers(outer: Sequence[str], inner: Sequence[str]) -> bool:
+    """Return whether there are `inner` networks, and all of them begin and end in `outer`."""
+    if not (outer and inner):
+        return False
+    networks = Networks.of(outer)
+    return all(networks.has(each[0]) and networks.has(each[-1]) for each in map(ip_network, inner))
 
 
 def _comes_first(copy: RouteSettings, route: RouteSettings, *, is_above: bool) -> bool:

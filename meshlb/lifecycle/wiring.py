@@ -823,6 +823,7 @@ class Node:
         log.info(
             "node started",
             node=self.settings.node.name,
+            version=__version__,
             admin=str(admin_address),
             cluster=str(self.mesh.membership.me.address)
             if self.settings.cluster is not None

@@ -305,8 +305,9 @@ def own_report(
     forgotten_times = (entry.forgotten_at for entry in logged if entry.forgotten_at <= now)
     return EventReport(
         events=tuple(worded[-wanted.limit :]),
-        moves=tuple(sums[-wanted.limit :]),
-        has_earlier=max(len(worded), len(sums)) > wanted.limit,
+        # A sum that is not among this node's latest may belong to the cluster's latest total.
+        moves=tuple(sums[-EVENTS_MAX:]),
+        has_earlier=len(worded) > wanted.limit or len(sums) > EVENTS_MAX,
         made_at=now,
         oldest_at=logged[0].at if logged else now,
         forgotten_until=max(forgotten_times, default=0.0) if wants_events else 0.0,

@@ -99,14 +99,16 @@ def restore_moves(
     moves: RecentMoves = recent_moves,
 ) -> None:
     """Take over the sums of moves from the previous process, once its events are restored."""
+    starts = [entry for entry in events.all() if entry.event == "node started"]
     try:
         moves.inherit(handed_over or HistoryFile(data_dir / MOVES_FILE).load())
     except (TypeError, ValueError):
         # The file is missing or damaged. Releases up to 0.9.1 keep events, but count no moves.
-        lacks_moves = any(entry.event == "node started" for entry in events.all())
+        lacks_moves = bool(starts)
     else:
-        lacks_moves = False
-    # After a downgrade to such a release, the file lacks the moves since then.
+        # After a downgrade to such a release, which starts without naming its version, the file
+        # lacks the moves since then.
+        lacks_moves = bool(starts) and not handed_over and "version" not in starts[-1].fields
     if lacks_moves or (is_upgrade and not handed_over):
         moves.incomplete_until = time.time()
 

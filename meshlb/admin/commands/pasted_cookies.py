@@ -10,6 +10,7 @@ from urllib.parse import quote, unquote
 
 from meshlb.core.affinity.keys.key_kinds import KeyCarrier
 from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.core.protocols.http.request import SUFFIX_SEPARATOR, without_secure_prefix
 
 _FIELD_NAME = re.compile(r"\A\s*(?:set-)?cookie\s*:", re.IGNORECASE)
 
@@ -20,8 +21,17 @@ def cookie_values(text: str, rules: Iterable[KeyRule]) -> Iterator[str]:
     for rule in rules:
         if rule.kind.carrier in (KeyCarrier.COOKIE, KeyCarrier.LB_COOKIE):
             for name, _, value in pairs:
-                if name.strip() == rule.name:
+                if _is_name_of(rule, name.strip()):
                     yield from filter(None, _spellings(value.strip()))
+
+
+def _is_name_of(rule: KeyRule, name: str) -> bool:
+    """Return whether `name` is the rule's cookie; that of meshlb may be `NAME+POOL+http`."""
+    if name == rule.name or rule.name is None or rule.kind.carrier is not KeyCarrier.LB_COOKIE:
+        return name == rule.name
+    own_name = rule.name.encode()
+    beginnings = (each + SUFFIX_SEPARATOR for each in (own_name, without_secure_prefix(own_name)))
+    return name.encode(errors="surrogateescape").startswith(tuple(beginnings))
 
 
 def _spellings(value: str) -> Iterable[str]:

@@ -194,7 +194,9 @@ def _explain_http_route(
     except DownstreamError as error:
         raise ValueError(str(error)) from None
 
-    route = context.routes.select_route(request, client=client, secure=secure)
+    # Without an address, the caller wants to know where the listener's clients go.
+    select = context.routes.select_route if client else context.routes.select_if_admitted
+    route = select(request, client=client, secure=secure)
     skipped_routes = context.routes.skipped_routes(request, route, client=client, secure=secure)
     plan = plan_of(context, route)  # The route as it is compiled for the C fast path.
     request_line = head.partition(b"\r\n")[0]

@@ -495,7 +495,8 @@ class RouteSettings(DeclaredTable):
     matched, `{2}` that of the second, and so on. Each `*` but the last matches as little as
     possible. With `path_regex`, `{1}` is the text of the first group. The inserted text keeps the
     client's percent-encoding, and cannot form a `..` segment. But it is taken from the normalised
-    path, in which repeated slashes are merged and `.` and `..` resolved; `strip_prefix` keeps them.
+    path, in which repeated slashes are merged and `.` and `..` resolved. `strip_prefix` keeps
+    repeated slashes.
 
     The client's query is kept. If the new path has a query too, as in `"/index.php?page={1}"`, the
     client's is appended to it. End the value with `?` to drop the client's query.

@@ -288,7 +288,7 @@ class RouteTable:
             client: the client's address.
             secure: the client uses TLS, with this node or with the proxy in front.
         """
-        route = self._select_by_conditions(request, client, secure=secure)
+        route = self.select_if_admitted(request, client=client, secure=secure)
         rules = self.address_rules
         if rules is None or route.is_for_any_address or rules.admit(client):
             return route
@@ -298,7 +298,8 @@ class RouteTable:
         """Return whether `route` is the one with which the `address_rules` refuse a request."""
         return self.address_rules is not None and route is self.address_rules.refusal
 
-    def _select_by_conditions(self, request: RequestHead, client: bytes, *, secure: bool) -> Route:
+    def select_if_admitted(self, request: RequestHead, *, client: bytes, secure: bool) -> Route:
+        """Return what `select_route` would, if the `address_rules` admitted the client."""
         route = self.sole_route or self.find(request)
         if route.is_unconditional:
             return route

@@ -36,6 +36,8 @@ def test_the_name_of_a_sticky_cookie_is_stripped_unless_the_whole_text_has_a_pin
         "SID=a%3Ab": "a:b",
         "cookie: theme=dark; SID=unknown; SID=YQ==; x=1": "YQ==",
         f"MESHLB={own_value}": own_value,
+        f"MESHLB+app={own_value}": own_value,
+        f"Cookie: a=b; MESHLB+app+http={own_value}": own_value,
         f"Set-Cookie: {own_cookie}": own_value,
     }.items():
         assert pin_of(pasted) == pin_of(sent) is not None, pasted

@@ -124,6 +124,7 @@ def test_only_staff_get_past_the_maintenance_page(tmp_path: Path) -> None:
             assert office.get("/").text == "`shop` gets `/`"
         explained = meshlb(node, "explain", "--url", "http://blog.example/", "--from", BLOCKED)
         assert "refused, because of `from` or `not_from`" in explained.stdout
+        assert "pool blog" in meshlb(node, "explain", "--url", "http://blog.example/").stdout
 
 
 def test_the_node_answers_for_a_closed_path(client: httpx.Client) -> None:

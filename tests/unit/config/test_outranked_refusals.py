@@ -42,6 +42,7 @@ def warnings_for(*routes: str, more: str = "") -> list[str]:
         [BLOCK, f'{SHOP}, method = ["GET"], {SERVE}', f"{SHOP}, {BLOCK}"],
         [BLOCK, f"{SHOP}, {BLOCK.replace('.9', '.8')}", f"{SHOP}, {SERVE}"],
         [BLOCK, f'host = "blog.example", {BLOCK}', f"{SHOP}, {SERVE}"],
+        [BLOCK, f'{SHOP}, {BLOCK}, method = ["POST"]', f"{SHOP}, {SERVE}"],
     ],
 )
 def test_a_refusal_that_a_host_escapes_gets_a_warning_that_names_the_host(routes):
@@ -58,6 +59,9 @@ def test_a_refusal_that_a_host_escapes_gets_a_warning_that_names_the_host(routes
         [f'{BLOCK}, path = "/admin"', f"{SHOP}, {SERVE}"],
         ["refuse = 404", f"{SHOP}, {SERVE}"],
         [BLOCK, f"{SHOP}, refuse = 410"],
+        [ALLOW, f'{SHOP}, from = ["10.1.0.0/16"], {SERVE}'],
+        [BLOCK, f"{SHOP}, {BLOCK.replace('.9', '.0/24')}", f"{SHOP}, {SERVE}"],
+        [f'{BLOCK}, host = "**.example"', f'host = "shop*.example", {SERVE}'],
         [f"{SHOP}, {BLOCK}", f'host = "blog.example", {SERVE}'],
         [f'{BLOCK}, host = "*.example"', f'host = "a.shop.example", {SERVE}'],
         [BLOCK, f"{SHOP}, {BLOCK}", f"{SHOP}, {SERVE}"],

@@ -50,6 +50,15 @@ def test_the_moves_of_an_incident_are_added_up_over_minutes_and_nodes() -> None:
     assert listed(*nodes, match="s2").events == listed(*nodes, subject="member").events == ()
 
 
+def test_a_limit_cuts_the_list_but_not_a_total() -> None:
+    first = moves_at(100, 101)
+    first.add("app", "s2", "down", MIDNIGHT + 102)
+    second = moves_at(103, backend="s1")
+    second.add("app", "s2", "down", MIDNIGHT + 1)
+    (latest,) = listed((RecentEvents(), first), (RecentEvents(), second), limit=1).events
+    assert (latest.fields["backend"], latest.fields["sessions"]) == ("s1", 3)
+
+
 def test_an_event_that_several_nodes_have_seen_is_listed_once_for_each_time() -> None:
     nodes = (RecentEvents(), RecentMoves()), (RecentEvents(), RecentMoves())
     for (events, _), times in zip(nodes, ((1, 2), (1.5, 60)), strict=True):

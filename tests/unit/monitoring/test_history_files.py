@@ -16,26 +16,29 @@ from meshlb.monitoring.history_files import (
 )
 
 SAVED = [0.0, [60.0, 61.0, "app", "s1", "down", 7, "a column of a later release"]]
+OWN = {"version": "0.10.0"}
+"""The fields of `node started` in a release that counts moves."""
 
 
 @pytest.mark.parametrize(
-    ("saved", "handed_over", "is_upgrade", "has_run_before", "sessions", "is_complete"),
+    ("saved", "handed_over", "is_upgrade", "last_start", "sessions", "is_complete"),
     [
-        pytest.param(None, (), False, False, [], True, id="first start"),
-        pytest.param(SAVED, (), False, True, [7], True, id="restart"),
-        pytest.param(None, SAVED, True, True, [7], True, id="upgrade"),
-        pytest.param(None, (), False, True, [], False, id="restart after 0.9.1"),
-        pytest.param(SAVED, (), True, True, [7], False, id="upgrade after a downgrade"),
-        pytest.param([0.0, [1, 2]], (), False, True, [], False, id="rows of another form"),
-        pytest.param([0.0, [1, None, 3, 4, 5, 6]], (), False, True, [], False, id="other types"),
+        pytest.param(None, (), False, None, [], True, id="first start"),
+        pytest.param(SAVED, (), False, OWN, [7], True, id="restart"),
+        pytest.param(None, SAVED, True, OWN, [7], True, id="upgrade"),
+        pytest.param(None, (), False, {}, [], False, id="restart after 0.9.1"),
+        pytest.param(SAVED, (), False, {}, [7], False, id="restart after a downgrade"),
+        pytest.param(SAVED, (), True, {}, [7], False, id="upgrade after a downgrade"),
+        pytest.param([0.0, [1, 2]], (), False, OWN, [], False, id="rows of another form"),
+        pytest.param([0.0, [1, None, 3, 4, 5, 6]], (), False, OWN, [], False, id="other types"),
     ],
 )
 def test_a_node_knows_whether_it_has_all_moves(
-    tmp_path: Path, saved, handed_over, is_upgrade, has_run_before, sessions, is_complete
+    tmp_path: Path, saved, handed_over, is_upgrade, last_start, sessions, is_complete
 ) -> None:
     events, moves = RecentEvents(), RecentMoves()
-    if has_run_before:
-        events.add("info", "node started", {})
+    if last_start is not None:
+        events.add("info", "node started", last_start)
     if saved:
         HistoryFile(tmp_path / MOVES_FILE).write(saved)
     restore_moves(tmp_path, handed_over, is_upgrade=is_upgrade, events=events, moves=moves)
