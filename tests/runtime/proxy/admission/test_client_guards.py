@@ -8,6 +8,7 @@ import hashlib
 import shutil
 import ssl
 import subprocess
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
@@ -526,8 +527,13 @@ async def test_a_client_cannot_evade_its_check_by_changing_its_protocol(tmp_path
         path.write_text(path.read_text().replace("tls = {", rule))
         stricter = await rig.plane.prepare(load(path))
         context = rig.plane.stream_listeners[0].context
-        for _ in range(50_000):  # The last client waits for its check, as it would in a crowd.
-            context.reactor.scheduler.enqueue(lambda: None, Stage.IN_PROGRESS)
+        # The last client waits for its check, as it would in a crowd. The steps take time, or one
+        # long round would run them all before the client has sent anything.
+        step_s = 0.001
+        for _ in range(50_000):
+            context.reactor.scheduler.enqueue(
+                lambda: step_s and time.sleep(step_s), Stage.IN_PROGRESS
+            )
         rig.plane.commit(stricter)
         opening = get(b"/", *WEBSOCKET)
         for client in clients:
@@ -536,5 +542,6 @@ async def test_a_client_cannot_evade_its_check_by_changing_its_protocol(tmp_path
             backend = await rig.accept_request()
             await backend.say(switching())
             await backend.gone()
+        step_s = 0
         await eventually(lambda: context.gate.rules_rechecked_at <= trio.current_time())
         assert not context.clients.total
