@@ -27,7 +27,7 @@ def cookie_values(text: str, rules: Iterable[KeyRule]) -> Iterator[str]:
 
 def _is_name_of(rule: KeyRule, name: str) -> bool:
     """Return whether `name` is the rule's cookie; that of meshlb may be `NAME+POOL+http`."""
-    if name == rule.name or rule.name is None or rule.kind.carrier is not KeyCarrier.LB_COOKIE:
+    if name == rule.name or rule.kind.carrier is not KeyCarrier.LB_COOKIE:
         return name == rule.name
     own_name = rule.name.encode()
     beginnings = (each + SUFFIX_SEPARATOR for each in (own_name, without_secure_prefix(own_name)))
