@@ -4,9 +4,11 @@ import asyncio
 import re
 import signal
 import socket
+import time
 from collections import Counter
 from uuid import uuid4
 
+from meshlb.node.backends.peer_health import COMPLETE_ROLL_S_PER_MEMBER
 from tests.peers.harness import backends
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.live import Tunnel
@@ -73,6 +75,7 @@ def test_both_sides_of_a_partition_choose_alike_and_follow_a_crash(site):
     wait_until(is_balanced, "rooms are not hashed while both nodes answer")
     before = set(one.pins())
     site.network.cut([one.place], [other.place])
+    time.sleep(COMPLETE_ROLL_S_PER_MEMBER)  # For so long, the last roll call still counts.
     homes = {room: get(one, room) for room in range(24)}
     assert {room: get(other, room) for room in reversed(homes)} == homes
 
