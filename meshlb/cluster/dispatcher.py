@@ -39,7 +39,7 @@ from meshlb.cluster.secrets import ClusterKeys, members_needing_secret
 from meshlb.cluster.transport.broadcasts import BestEffortBroadcasts, Broadcasts
 from meshlb.cluster.transport.datagrams import DatagramPort, Reachability
 from meshlb.cluster.transport.link import Link
-from meshlb.cluster.transport.links import DialFailure, LinkRekeying, Links, RefusalLog
+from meshlb.cluster.transport.links import DialFailure, LinkEvents, LinkRekeying, Links, RefusalLog
 from meshlb.cluster.values.peers import VALUES_MESSAGES, ValuePeers
 from meshlb.core.consensus.electorate import are_unrelated
 from meshlb.core.consensus.events import VotersProven
@@ -49,6 +49,7 @@ from meshlb.core.fitness.reports import FITNESS
 from meshlb.core.membership import events as swim
 from meshlb.core.membership.membership import Membership
 from meshlb.core.membership.ties import UNREACHED, TieReport
+from meshlb.core.pins.slots import TieWatch
 from meshlb.counters import MeshCounters
 from meshlb.logs.bugs import report_bug
 from meshlb.model import Address, BootId, NodeName
@@ -129,8 +130,8 @@ class MembershipTimers(Machine[swim.Effect]):
         return ()
 
 
-class Dispatcher:
-    """Connects the components of a member. Implements `meshlb.cluster.transport.links.LinkEvents`.
+class Dispatcher(LinkEvents, TieWatch):
+    """Connects the components of a member.
 
     Attributes:
         on_view_changed: called after a member, or the view as a whole, has changed.
@@ -210,6 +211,7 @@ class Dispatcher:
         self.clusters: Callable[[], tuple[int, ...]] = lambda: ()
         """A getter for the ids of this cluster and its predecessors; empty if it may join any."""
         self._is_leaving = False
+        pins.claims.ties.bind(self)
 
     def _new_table_sync(self) -> TableSync:
         return TableSync(
@@ -237,6 +239,10 @@ class Dispatcher:
         assert self._links is not None
         return self._links
 
+    def may_lose_tie(self) -> bool:
+        """Return whether members out of reach may win a quorum without this node."""
+        return self._membership.may_lose_tie(self._now())
+
     # Called by the member's tasks, or by the simulator -----------------------------------
 
     def begin(self, links: Links, loop: MemberLoop) -> None:
@@ -245,9 +251,6 @@ class Dispatcher:
         self._timers = MembershipTimers(self._membership, loop, self._perform)
         self._pins.on_pulled = self._check_sync
         self.fitness.watch(self._resign_if_sick)
-        # In strict mode, agree on no pin while unreachable members may win a majority without this
-        # node: they would not learn of the pin.
-        self._pins.claims.watch_ties(lambda: self._membership.may_lose_tie(self._now()))
         self.broadcasts.handle(UNREACHED, self._receive_tie_report)
         self._keys.begin(self._on_keys_changed, lambda: self.send_to_all(self._keys.state))
 

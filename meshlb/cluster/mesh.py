@@ -46,7 +46,7 @@ from meshlb.cluster.membership.known_members import KnownMembers
 from meshlb.cluster.membership.retirements import Retirements
 from meshlb.cluster.membership.seeds import JoinAttempts, SeedResolver, Seeds
 from meshlb.cluster.options import ClusterOptions
-from meshlb.cluster.pins.interfaces import LocalTable, TableStore
+from meshlb.cluster.pins.interfaces import ClaimPolicy, LocalTable, TableStore
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.cluster.pins.stick_table import MemberTable, TableClock
 from meshlb.cluster.secrets import ClusterKeys
@@ -68,6 +68,7 @@ from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin
 from meshlb.core.pins.slots import SlotMap
 from meshlb.counters import MeshCounters
+from meshlb.hooks import LateBound
 from meshlb.model import (
     Address,
     BackendName,
@@ -116,6 +117,7 @@ class Mesh:
             node without a cluster, they reach nobody.
         fitness: which degraded members have given up duties, such as floating addresses, and why.
         table, clock: the stick table as the proxy uses it, and the clock by which pins expire.
+        claim_policy: the data plane needs `table`, so the node binds this once it has both.
         loop: runs the state machines of membership, pins and values.
         pins: claims, replicates and repairs pins.
         disk: writes the small files in `data_dir`; the node runs it once the table is in sync.
@@ -175,10 +177,8 @@ class Mesh:
         self.value_streams = LinkStreams()
         self.loop = RealTimeLoop(reactor)
         is_strict = cluster is not None and cluster.is_strict
+        self.claim_policy: LateBound[ClaimPolicy] = LateBound()
         self.pins = self._new_pins(store, last_contact, is_strict=is_strict)
-        self.table = MemberTable(
-            self.pins, self.clock, is_strict=is_strict, is_quorate=lambda: self.is_quorate
-        )
         self._member: ClusterMember | None = None
         self.keys: ClusterKeys | None = None
         if cluster is None:
@@ -201,6 +201,9 @@ class Mesh:
             self.best_effort = member.dispatcher.best_effort
             self.fitness = member.dispatcher.fitness
             self._streams.links = self.value_streams.links = member.links
+        self.table = MemberTable(
+            self.pins, self.clock, self.membership, self.claim_policy, is_strict=is_strict
+        )
 
     def _new_pins(
         self, store: TableStore, last_contact: float | None, *, is_strict: bool
@@ -209,6 +212,7 @@ class Mesh:
             LocalTable(self.name, store, self._streams, self.counters),
             log=ReplicationLog(self.boot_id),
             loop=self.loop,
+            policy=self.claim_policy,
             now=self.clock.now,
             ahead_s=self.clock.ahead_s,
             is_strict=is_strict,

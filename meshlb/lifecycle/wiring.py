@@ -52,7 +52,7 @@ from meshlb.core.fitness.checks import Duty
 from meshlb.errors import ConfigError, UpgradeError
 from meshlb.logs.recent_events import recent
 from meshlb.logs.recent_moves import recent_moves
-from meshlb.model import Address, BackendName, BackendState, HashKey, MemberState, PoolName
+from meshlb.model import Address, BackendName, HashKey, MemberState, PoolName
 from meshlb.monitoring.event_survey import EventSurvey
 from meshlb.monitoring.facts.client_outcomes import (
     BuiltinServices,
@@ -85,8 +85,7 @@ from meshlb.node.redis.redis_gate import RedisGate
 from meshlb.node.redis.redis_service import RedisService
 from meshlb.node.sensors.serving_sensors import ServingSensors
 from meshlb.node.serving import Serving, workers_wanted
-from meshlb.node.sessions.session_balancing import SessionBalancer
-from meshlb.node.sessions.shared_keys import SharedKeys
+from meshlb.node.sessions.claim_policy import NodeClaimPolicy
 from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
@@ -333,8 +332,6 @@ class Node:
         # This reports those moves and all other events. It cannot wait for the monitoring, which a
         # witness loads only when it needs it.
         self.event_survey = EventSurvey(self.mesh)
-        # If two nodes may pin a key independently, both choose by hash, so that they choose alike.
-        self.mesh.pins.choose_by_hash = self.serving.plane.choose_by_hash
         self.serving.rooms.watch_store(self.store)
         # Equal names under different sticky rules become one room (shared session) only once the
         # releases of all members do that.
@@ -343,8 +340,6 @@ class Node:
                 merges=not self.mesh.members_lacking(Feature.ROOM_NAMES, or_dead=True)
             )
         )
-        # This supplies the reason that is given when a session leaves a backend.
-        self.mesh.table.why_unusable = self._why_unusable
 
         # Before a session moves away from a backend, peers are asked whether they can reach it.
         plane = self.serving.plane
@@ -355,17 +350,8 @@ class Node:
             is_in_use=self.serving.backend_counts.is_in_use,
         )
         self._busy_backends = BusyBackends(self.mesh, lambda: plane.pools, plane.backend_watch)
-        table = self.mesh.table
-        table.check_move = self._peer_health.check_move
-        # These hooks may delay the claim of a new pin, or change the backend that it proposes.
-        shared_keys = SharedKeys(self.mesh, lambda: plane.pools, self._peer_health)
-        table.claim_shared = partial(self.serving.rooms.waits.claim, shared_keys.claim)
-        table.claim_balanced = SessionBalancer(
-            self.mesh,
-            lambda: plane.pools,
-            sessions_at=self.store.count_at,
-            may_be_partitioned=self._peer_health.may_be_partitioned,
-        ).claim
+        policy = NodeClaimPolicy(self.mesh, self.serving, self.store, self._peer_health)
+        self.mesh.claim_policy.bind(policy)
         with Contained("monitoring"):
             self.parts.monitoring.restore_faults(self.parts.state)
 
@@ -1140,21 +1126,3 @@ class Node:
         assert keys is not None
         self.serving.use_secrets(cookie_secrets=keys.cookie_secrets, key_secret=keys.hash_key)
         self.certificates.on_secrets_changed()
-
-    def _why_unusable(self, pool: PoolName, backend: BackendName) -> str:
-        """Return why sessions leave a backend, as this node sees it now."""
-        running_backend = self.serving.backend(pool, backend)
-        if running_backend is None:
-            discovery = self.serving.plane.backend_watch.discoverer.state_of(pool)
-            if discovery is not None:
-                return f"{discovery.source} no longer resolves to {backend}"
-            return f"{backend} is not configured any more"
-        if running_backend.state is BackendState.MAINTENANCE:
-            return f"{backend} is in maintenance"
-        if running_backend.state is BackendState.DOWN:
-            return f"{backend} is down" + (
-                f", {running_backend.reason}" if running_backend.reason else ""
-            )
-        if running_backend.state is BackendState.DRAINING:
-            return f"{backend} is draining, and was emptied by an operator or could not be reached"
-        return f"{backend} could not be reached"

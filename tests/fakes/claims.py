@@ -28,6 +28,7 @@ from meshlb.wire.messages import (
     ViewMarker,
 )
 from tests.failures import the_only
+from tests.fakes.collaborators import FixedTies
 from tests.fakes.pins import NOW, DictStore, a_key
 
 ME, B, C = NodeName("me"), NodeName("node-b"), NodeName("node-c")
@@ -65,6 +66,7 @@ class Stage:
         self.now = NOW
         self.store = DictStore()
         self.machine = ClaimMachine(name, self.store, is_strict=is_strict)
+        self.machine.ties.bind(FixedTies(may_lose=False))
         for peer in peers:
             self.connect(peer)
         self.enter(owners, has_markers=has_markers)

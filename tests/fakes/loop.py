@@ -6,7 +6,9 @@ from meshlb.cluster.member_loop import MemberLoop
 from meshlb.cluster.pins.interfaces import LocalTable
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.core.pins.log import ReplicationLog
+from meshlb.hooks import LateBound
 from meshlb.model import BootId
+from tests.fakes.collaborators import AsProposed
 
 
 class ManualLoop(MemberLoop):
@@ -31,7 +33,10 @@ class ManualPins(ReplicatedPins):
     """The pins of a member, alone in such a loop."""
 
     def __init__(self, table: LocalTable, boot_id: int, now: Callable[[], float]) -> None:
-        super().__init__(table, log=ReplicationLog(BootId(boot_id)), loop=ManualLoop(now), now=now)
+        policy = LateBound(stand_in=AsProposed(None))
+        super().__init__(
+            table, log=ReplicationLog(BootId(boot_id)), policy=policy, loop=ManualLoop(now), now=now
+        )
 
     def run_once(self) -> None:
         """Run a round, which is on time."""

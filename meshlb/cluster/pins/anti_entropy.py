@@ -150,7 +150,14 @@ class OwnComparison:
 class RepairSchedule:
     """Schedules digests and comparisons, and tracks how each peer's table relates to this one."""
 
-    def __init__(self, table: LocalTable, replication: Replication, ahead_s: float) -> None:
+    def __init__(
+        self,
+        table: LocalTable,
+        replication: Replication,
+        ahead_s: float,
+        *,
+        on_compared: Callable[[NodeName], None],
+    ) -> None:
         """Start without peers; `ahead_s` is how far table time is ahead of the loop's clock."""
         self._me = table.name
         self._ahead_s = ahead_s
@@ -184,7 +191,7 @@ class RepairSchedule:
         """The peer and the start of the last complete comparison that this node has started."""
         self._postponed_requests: dict[NodeName, BucketHashes] = {}
         """Comparisons that peers have started while this node was still receiving its table."""
-        self.on_compared: Callable[[NodeName], None] = lambda peer: None
+        self._on_compared = on_compared
         """Called with a peer after each complete comparison that this node has started."""
         self.on_peer_up_to_date: Callable[[NodeName], None] = lambda peer: None
         """Called with a peer once it has, or is being sent, everything in this node's table."""
@@ -381,7 +388,7 @@ class RepairSchedule:
             self._replication.mark_merged_up_to(comparison.peer, *comparison.peer_log_end)
             self._peers_with_missed_entries.discard(comparison.peer)
         self._mark_up_to_date(comparison.peer)
-        self.on_compared(comparison.peer)
+        self._on_compared(comparison.peer)
 
         # Only one comparison runs at a time, so an expedited peer may have been waiting for this
         # one to end. Of two nodes, the one with the lower name starts the comparison.

@@ -34,7 +34,7 @@ from typing import Any, Final, get_args
 from meshlb.cluster.member_loop import DONE, Commit, Machine, MemberLoop
 from meshlb.cluster.pins.anti_entropy import RepairMessage, RepairSchedule
 from meshlb.cluster.pins.history import HealedPartitions, History
-from meshlb.cluster.pins.interfaces import LocalTable, TableStore
+from meshlb.cluster.pins.interfaces import ClaimPolicy, LocalTable, TableStore
 from meshlb.cluster.pins.replication import Replication
 from meshlb.cluster.pins.table_transfer import PullServer
 from meshlb.core.affinity.pins.version_pins import pool_named_by, version_name
@@ -64,8 +64,9 @@ from meshlb.core.pins.pin import (
     with_lifetime,
 )
 from meshlb.core.pins.quota import TRIAL_S
+from meshlb.hooks import LateBound
 from meshlb.logs.bugs import report_bug
-from meshlb.model import BackendName, BootId, NodeName, SessionKey
+from meshlb.model import BootId, NodeName, SessionKey
 from meshlb.net.containment import Contained, abort_callback_owner
 from meshlb.wire.messages import (
     BucketHashes,
@@ -137,6 +138,7 @@ class ReplicatedPins(Machine[Effect]):
         *,
         log: ReplicationLog,
         loop: MemberLoop,
+        policy: LateBound[ClaimPolicy],
         now: Callable[[], float],
         ahead_s: float = 0.0,
         is_strict: bool = False,
@@ -147,6 +149,7 @@ class ReplicatedPins(Machine[Effect]):
             table: the pins of this node.
             log: this node's replication log, which is still empty.
             loop: the loop of the member.
+            policy: chooses a backend by hash, where two nodes may pin a key independently.
             now: reads table time, in seconds.
             ahead_s: how far table time is ahead of the loop's clock.
             is_strict: whether `mode = "strict"`.
@@ -154,12 +157,17 @@ class ReplicatedPins(Machine[Effect]):
         self.buckets = table.store.buckets
         self.claims = ClaimMachine(table.name, table.store, is_strict=is_strict)
         self.history = History()
-        self.replication = Replication(table, log, self.claims.stamps)
-        self.replication.on_stale = self.expire
-        self.replication.merge_old_record = self._merge_replaced
+        self.replication = Replication(
+            table,
+            log,
+            self.claims.stamps,
+            on_stale=self.expire,
+            merge_old_record=self._merge_replaced,
+        )
         self.pull_server = PullServer(table, self.claims.stamps)
-        self.repair = RepairSchedule(table, self.replication, ahead_s)
-        self.repair.on_compared = self._on_compared
+        self.repair = RepairSchedule(
+            table, self.replication, ahead_s, on_compared=self._on_compared
+        )
         self.healed_partitions = HealedPartitions()
         self.on_pulled: Callable[[], None] = lambda: None
         """Called when a pull of a peer's table ends in a round, rather than on a received frame."""
@@ -167,6 +175,7 @@ class ReplicatedPins(Machine[Effect]):
         self._name = table.name
         self._store = table.store
         self._streams = table.streams
+        self._policy = policy
         self._now = now
         self.counters = table.counters
         self.lane = loop.add(self, ahead_s=ahead_s)
@@ -179,8 +188,6 @@ class ReplicatedPins(Machine[Effect]):
         """The keys for which a claim of this node is under way that may move a live pin."""
         self.on_moved: Callable[[Proposal], None] = lambda proposal: None
         """Called with each claim of this node that has moved a live pin."""
-        self.choose_by_hash: Callable[[Proposal], BackendName] = lambda proposal: proposal.backend
-        """Returns the backend that hashing a proposal's key gives, in place of `ANY_BACKEND`."""
         self._last_token = 0
         """The token of the latest claim. Tokens are consecutive numbers."""
         self._was_replaying = False
@@ -220,7 +227,7 @@ class ReplicatedPins(Machine[Effect]):
             # A client must not undo `meshlb unpin`, for example with the old proxy's cookie.
             known = self._store.get(proposal.key)
             if known is not None and known.is_tombstone:
-                proposal = replace(proposal, backend=self.choose_by_hash(proposal))
+                proposal = replace(proposal, backend=self._policy.get().choose_by_hash(proposal))
         elif proposal.by_hash and self.claims.may_decide_alone(proposal.key, now):
             # Another node may pin this key independently; by hashing, both choose the same backend.
             proposal = self.with_hashed_backend(proposal)
@@ -244,7 +251,7 @@ class ReplicatedPins(Machine[Effect]):
         """
         hashed_choice = proposal.by_hash
         if hashed_choice == ANY_BACKEND:
-            return replace(proposal, backend=self.choose_by_hash(proposal))
+            return replace(proposal, backend=self._policy.get().choose_by_hash(proposal))
 
         # Otherwise this proposal chooses between the pools of a weighted split, and `hashed_choice`
         # stands for such a pool. For a new session, the pin that records the choice belongs to the

@@ -134,7 +134,15 @@ class _Pull:
 class Replication:
     """Sends this node's log to its peers, and receives their logs and tables."""
 
-    def __init__(self, table: LocalTable, log: ReplicationLog, stamps: StampClock) -> None:
+    def __init__(
+        self,
+        table: LocalTable,
+        log: ReplicationLog,
+        stamps: StampClock,
+        *,
+        on_stale: Callable[[SessionKey, Pin], None],
+        merge_old_record: Callable[[SessionKey, Pin], bool],
+    ) -> None:
         self._log = log
         self.append = log.append
         """Queues a pin for every peer, to be sent with the next `flush`."""
@@ -172,9 +180,9 @@ class Replication:
         """Whether the whole table of a member in sync has been pulled."""
         self.absence = Absence()
         """For how long this node was away, and whose table shows what was deleted meanwhile."""
-        self.on_stale: Callable[[SessionKey, Pin], None] = lambda key, pin: None
+        self._on_stale = on_stale
         """Called to drop each pin that the cluster deleted while this node was away."""
-        self.merge_old_record: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
+        self._merge_old_record = merge_old_record
         """Merges a record of the old table into the peer's copy; returns True if it wins."""
         self.stalls_by_peer: Counter[NodeName] = Counter()
         """How many pulls in a row have stalled with each peer, also on earlier streams."""
@@ -357,7 +365,7 @@ class Replication:
         # Skip a pin that has expired, or that the cluster deleted while this node was away.
         if not self._may_still_route(pin, now) or (copied is None and self._is_stale(pin, now)):
             return
-        is_news = self.merge_old_record(key, pin) or (
+        is_news = self._merge_old_record(key, pin) or (
             copied is not None
             and same_pin(copied, pin)
             and self._has_missed_use(pin, peer_expires_at=copied.expires_at)
@@ -388,7 +396,7 @@ class Replication:
                     return
                 record = peer_records.get(key)
                 if record is None and self._is_stale(pin, now):
-                    self.on_stale(key, pin)
+                    self._on_stale(key, pin)
                 elif self._may_still_route(pin, now) and (
                     record is None or self._adds_to(record, pin, now)
                 ):

@@ -18,12 +18,13 @@ Spec: protocol/spec/pins.md.
 """
 
 import time
-from collections.abc import Callable
 from functools import partial
 
 import trio
 
+from meshlb.cluster.pins.interfaces import ClaimPolicy, OnClaimed
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
+from meshlb.core.membership.membership import Membership
 from meshlb.core.pins.pin import (
     INQUIRY_BACKEND,
     Pin,
@@ -33,11 +34,10 @@ from meshlb.core.pins.pin import (
     touch_interval_s,
 )
 from meshlb.errors import NoQuorumError
-from meshlb.model import BackendName, KeySource, PoolName, SessionKey
+from meshlb.hooks import LateBound
+from meshlb.model import KeySource, SessionKey
 from meshlb.net.callbacks import answer_of
 from meshlb.wire.messages import Rank
-
-OnClaimed = Callable[[Pin | NoQuorumError], None]
 
 
 class MemberTable:
@@ -47,32 +47,19 @@ class MemberTable:
         self,
         pins: ReplicatedPins,
         clock: "TableClock",
+        membership: Membership,
+        policy: LateBound[ClaimPolicy],
         *,
         is_strict: bool = False,
-        is_quorate: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Store the dependencies; `is_quorate` returns whether this node has the majority."""
         self._pins = pins
         self._replica = pins.claims.replica
         self._now = clock.now
         self.change_counters = pins.buckets.change_counters
         """Counters that grow when a pin is replaced, so that a cache can tell that it is stale."""
         self.is_strict = is_strict
-        self._is_quorate = is_quorate
-        self.why_unusable: Callable[[PoolName, BackendName], str] = lambda pool, backend: ""
-        """Returns why a backend cannot be used now, for the history of the keys that leave it."""
-        self.check_move: Callable[[PoolName, BackendName, Callable[[bool], None]], None] = (
-            lambda pool, backend, on_checked: on_checked(True)
-        )
-        """A hook that calls back with whether sessions may fail over from a backend. They may not
-        if only this node is at fault, and others still reach the backend.
-        """
-        self.claim_balanced: Callable[[Proposal, OnClaimed], None] = self.claim_as_proposed
-        """A hook that may choose another backend, and then calls `claim_as_proposed`."""
-        self.claim_shared: Callable[[Proposal, OnClaimed], None] = self.claim_as_proposed
-        """A hook that may delay the claim of a key which many clients share, and then calls
-        `claim_balanced`.
-        """
+        self._membership = membership
+        self._policy = policy
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         """Return the pin of `key` in the local replica that is live at `now`."""
@@ -84,15 +71,15 @@ class MemberTable:
     def claim_soon(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Agree with the cluster on a pin for the proposal's key; `on_done` gets the outcome."""
         if proposal.is_shared:
-            self.claim_shared(proposal, on_done)
+            self._policy.get().claim_shared(proposal, on_done)
         elif proposal.backend == INQUIRY_BACKEND:
             self._answer_inquiry(proposal, on_done)
         elif proposal.is_failover and self.look_up(proposal.key, self._now()) is not None:
             # Before a live session is moved, find out whether other nodes still reach its backend.
             on_checked = partial(self._on_move_checked, proposal, on_done)
-            self.check_move(proposal.pool, proposal.moved_from, on_checked)
+            self._policy.get().check_move(proposal.pool, proposal.moved_from, on_checked)
         else:
-            self.claim_balanced(proposal, on_done)
+            self._policy.get().claim_balanced(proposal, on_done)
 
     def _answer_inquiry(self, inquiry: Proposal, on_done: OnClaimed) -> None:
         """Look up a pin for the caller, without creating one if there is none.
@@ -124,16 +111,16 @@ class MemberTable:
         """
         pin = None if may_move else self.look_up(proposal.key, self._now())
         if pin is None or pin.backend != proposal.moved_from:
-            self.claim_balanced(proposal, on_done)
+            self._policy.get().claim_balanced(proposal, on_done)
         elif self.is_strict:
             on_done(self._count_refusal("only other nodes reach the backend of this session"))
         else:
             on_done(pin)
 
     def claim_as_proposed(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        """Send a claim to the cluster without further hooks, unless strict mode refuses it."""
+        """Send a claim to the cluster as it is, unless strict mode refuses it."""
         if proposal.moved_from:
-            reason = self.why_unusable(proposal.pool, proposal.moved_from)
+            reason = self._policy.get().why_unusable(proposal.pool, proposal.moved_from)
             if not proposal.is_failover:
                 # This follows a move by the proxy that meshlb is replacing.
                 reason = "the old proxy has moved the session"
@@ -141,8 +128,8 @@ class MemberTable:
 
         if not self.is_strict:
             self._pins.claim_soon(proposal, on_done)
-        elif self._is_quorate():
-            self._pins.claim_soon(proposal, lambda pin: on_done(self._pin_if_agreed(pin)))
+        elif self._membership.ownership.quorate:
+            self._pins.claim_soon(proposal, partial(self._answer_if_agreed, on_done))
         else:
             # Without the majority, strict mode starts no session, but lets an existing one go on.
             pin = self._renew_if_in_grace(proposal)
@@ -167,10 +154,11 @@ class MemberTable:
         """Claim a pin from a task; see `claim_soon`."""
         return await answer_of(lambda on_done: self.claim_soon(proposal, on_done))
 
-    def _pin_if_agreed(self, pin: Pin) -> Pin | NoQuorumError:
-        if pin.rank is not Rank.QUORATE:
-            return self._count_refusal("the cluster did not agree on a backend in time")
-        return pin
+    def _answer_if_agreed(self, on_done: OnClaimed, pin: Pin) -> None:
+        if pin.rank is Rank.QUORATE:
+            on_done(pin)
+        else:
+            on_done(self._count_refusal("the cluster did not agree on a backend in time"))
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
         """Pin a key that no other node can be claiming, and replicate the pin.

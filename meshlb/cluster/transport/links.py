@@ -32,6 +32,7 @@ import structlog
 import trio
 
 from meshlb.bounded import keep_newest
+from meshlb.cluster.pins.interfaces import Streams
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.cluster.transport.datagrams import BACKLOG
 from meshlb.cluster.transport.link import CloseReason, Link
@@ -531,11 +532,8 @@ def _peer_address(stream: trio.SocketStream) -> Address:
     return Address(host, port)
 
 
-class LinkStreams:
-    """Buffers the messages of the pins' or the values' state machine until it calls `flush`.
-
-    Implements `pins.interfaces.Streams`.
-    """
+class LinkStreams(Streams):
+    """Buffers the messages of the pins' or the values' state machine until it calls `flush`."""
 
     def __init__(self) -> None:
         self.links: Links | None = None

@@ -83,6 +83,7 @@ class ClaimMachine:
         With `is_strict`, the node agrees on no pin while it is without a quorum.
         """
         self._node = node = LocalNode(name, is_strict)
+        self.ties = node.ties
         self.stamps = node.stamps
         self.counters = node.counters
         self.replica = replica = Replica(store, node)
@@ -152,13 +153,6 @@ class ClaimMachine:
             if holder is not None and not node.is_connected(holder):
                 return True
         return False
-
-    def watch_ties(self, may_lose_tie: Callable[[], bool]) -> None:
-        """Set the function that says whether members out of reach may win a quorum without us.
-
-        While it returns True, a strict node agrees on no pin: the winners would not learn of it.
-        """
-        self._node.may_lose_tie = may_lose_tie
 
     def add_provisional(self, key: SessionKey, now: float) -> None:
         """Seek agreement on a pin of `key` that was made without it before this process started."""

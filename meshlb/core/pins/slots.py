@@ -33,12 +33,13 @@ Spec: protocol/spec/pins.md, "Slots" and "Barrier".
 
 import hashlib
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import field
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from meshlb.core.pins.events import AppendToLog, Effect, PinMessage, Send
 from meshlb.core.pins.pin import Pin, StampClock
+from meshlb.hooks import LateBound
 from meshlb.model import BootId, NodeName, SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.messages import Rank
@@ -268,6 +269,16 @@ class ClaimCounters:
     """Records and claims that were refused as invalid."""
 
 
+class TieWatch(Protocol):
+    """Knows of partial partitions (see `membership.ties`); `cluster.dispatcher` implements it."""
+
+    def may_lose_tie(self) -> bool:
+        """Return whether live members out of reach may win a quorum without this node.
+
+        A strict node then agrees on no pin, because the winners would not learn of it.
+        """
+
+
 @dataclass(slots=True)
 class LocalNode:
     """The state of this node that all parts of the claim machine share.
@@ -287,10 +298,8 @@ class LocalNode:
     """
     quorate: bool = False
     """Whether this node is on the side of the majority."""
-    may_lose_tie: Callable[[], bool] = lambda: False
-    """A function that says whether live members which this node cannot reach may win a quorum
-    without it. Such a partial partition is a tie; see `membership.ties`.
-    """
+    ties: LateBound[TieWatch] = field(default_factory=LateBound)
+    """Asked only in strict mode."""
     excused: NodeName | None = None
     """The sick member that has given up its slots, if any."""
     resigned_owner: NodeName | None = None
@@ -315,7 +324,7 @@ class LocalNode:
     @property
     def may_agree(self) -> bool:
         """Whether a primary may agree with its backup on pins in the current view."""
-        return not self.is_strict or (self.quorate and not self.may_lose_tie())
+        return not self.is_strict or (self.quorate and not self.ties.get().may_lose_tie())
 
     def silence_timeout_s(self, peer: NodeName) -> float:
         """Return how long a claim waits for `peer` if that peer sends nothing."""

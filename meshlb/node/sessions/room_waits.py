@@ -13,13 +13,12 @@ Spec: protocol/spec/pins.md, "Shared keys".
 """
 
 import math
-from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
 import trio
 
-from meshlb.cluster.pins.stick_table import OnClaimed
+from meshlb.cluster.pins.interfaces import OnClaimed
 from meshlb.core.affinity.pins.version_pins import pool_named_by
 from meshlb.core.affinity.room_gate import Departure
 from meshlb.core.pins.pin import MS_PER_S, Pin, Proposal
@@ -27,6 +26,7 @@ from meshlb.errors import NoQuorumError
 from meshlb.model import Address, BackendName, KeySource, SessionKey
 from meshlb.net.containment import call_each, run_once
 from meshlb.node.backends.peer_health import refuses_connections
+from meshlb.node.sessions.shared_keys import SharedKeys
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import Backend, is_endpoint
 
@@ -108,17 +108,15 @@ class RoomWaits:
         )
         return max(0.0, max(deadlines, default=0.0) - self._table.now())
 
-    def claim(
-        self, agree: Callable[[Proposal, OnClaimed], None], proposal: Proposal, on_done: OnClaimed
-    ) -> None:
-        """Claim a room's pin, and call `on_done` once the room may open; `agree` sends a claim."""
+    def claim(self, shared_keys: SharedKeys, proposal: Proposal, on_done: OnClaimed) -> None:
+        """Claim a room's pin, and call `on_done` once the room may open."""
         # A claim that neither moves the room nor has a free choice of backend only asks whether the
         # wait is over. If the pin is known here, the cluster need not be asked.
         is_only_checking = not (proposal.moved_from or proposal.by_hash)
         if is_only_checking and (pin := self._renewed_pin(proposal)) is not None:
             self._answer_or_hold(proposal, on_done, pin)
         else:
-            agree(proposal, partial(self._answer_or_hold, proposal, on_done))
+            shared_keys.claim(proposal, partial(self._answer_or_hold, proposal, on_done))
 
     def _renewed_pin(self, proposal: Proposal) -> Pin | None:
         """Return the key's live pin, after postponing its expiry; None if it has none."""

@@ -14,18 +14,20 @@ A shared key (`Proposal.is_shared`) is a session key that many clients use, such
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
 from dataclasses import field, replace
 from functools import partial
 from typing import Final
 
 from meshlb.cluster.mesh import Mesh
-from meshlb.cluster.pins.stick_table import OnClaimed
+from meshlb.cluster.pins.interfaces import OnClaimed
 from meshlb.core.pins.pin import ANY_BACKEND, NO_BACKEND, Pin, Proposal
 from meshlb.core.upstream.balancing import least_loaded
 from meshlb.errors import NoQuorumError
-from meshlb.model import BackendId, BackendName, PoolName, SessionKey
+from meshlb.model import BackendName, PoolName, SessionKey
+from meshlb.node.backends.peer_health import PeerHealthChecks
+from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.records import dataclass
+from meshlb.store import LmdbPins
 from meshlb.upstream.pool import Pool
 
 WAVE_FRACTION: Final = 0.25
@@ -52,29 +54,18 @@ class SessionBalancer:
     """Carries out `least-sessions`, and `least-connections` for shared keys."""
 
     def __init__(
-        self,
-        mesh: Mesh,
-        pools: Callable[[], Mapping[PoolName, Pool]],
-        *,
-        sessions_at: Callable[[BackendId], int],
-        may_be_partitioned: Callable[[], bool],
+        self, mesh: Mesh, plane: DataPlane, store: LmdbPins, peer_health: PeerHealthChecks
     ) -> None:
-        """Store the dependencies.
-
-        Args:
-            sessions_at: returns the number of sessions that are pinned to a backend.
-            may_be_partitioned: returns whether a member may be serving behind a partition.
-        """
         self._mesh = mesh
-        self._pools = pools
-        self._sessions_at = sessions_at
-        self._may_be_partitioned = may_be_partitioned
+        self._plane = plane
+        self._store = store
+        self._peer_health = peer_health
         self._bursts: dict[PoolName, _Burst] = {}
 
     def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Claim a pin; choose the least loaded backend if the pool balances that way."""
         # `ANY_BACKEND` marks a claim for which any backend of the pool would do.
-        pool = self._pools().get(proposal.pool) if proposal.by_hash == ANY_BACKEND else None
+        pool = self._plane.pools.get(proposal.pool) if proposal.by_hash == ANY_BACKEND else None
         if pool is not None and (
             pool.settings.balance == "least-sessions"
             or (proposal.is_shared and pool.chooser.balancer.follows_load)
@@ -95,7 +86,7 @@ class SessionBalancer:
         # A minority normally chooses the backend by hash, so that both sides of a partition choose
         # alike. If no missing member may be serving, the proposed backend stays.
         if proposal.by_hash == ANY_BACKEND and not (
-            self._mesh.is_quorate or self._may_be_partitioned()
+            self._mesh.is_quorate or self._peer_health.may_be_partitioned()
         ):
             proposal = replace(proposal, by_hash=NO_BACKEND)
         self._mesh.table.claim_as_proposed(proposal, on_done)
@@ -113,7 +104,7 @@ class SessionBalancer:
                 wave_size = math.ceil(wave_size * WAVE_FRACTION)
             wave = [burst.waiting.popleft() for _ in range(wave_size)]
             chosen = self._choose_backends(
-                self._pools().get(pool), [proposal for proposal, _ in wave]
+                self._plane.pools.get(pool), [proposal for proposal, _ in wave]
             )
 
             # The extra 1 keeps claims that are answered at once from beginning the next wave
@@ -160,7 +151,9 @@ class SessionBalancer:
         sessions = Counter[BackendName]()
         # The pools of a `group` share their sessions.
         for pool_name in pool.group or (pool.name,):
-            sessions.update({name: self._sessions_at((pool_name, name)) for name in pool.backends})
+            sessions.update(
+                {name: self._store.count_at((pool_name, name)) for name in pool.backends}
+            )
         if pool.settings.balance == "least-sessions":
             return dict(sessions)
 

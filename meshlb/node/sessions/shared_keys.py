@@ -14,31 +14,28 @@ whether the proposed backend may be replaced, for example `ANY_BACKEND` if any w
 Spec: protocol/spec/pins.md, "Shared keys".
 """
 
-from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 
 from meshlb.cluster.mesh import Mesh
-from meshlb.cluster.pins.stick_table import OnClaimed
+from meshlb.cluster.pins.interfaces import OnClaimed
 from meshlb.core.affinity.pins.version_pins import pool_named_by, version_name
 from meshlb.core.pins.pin import ANY_BACKEND, ANY_IF_UNPINNED, NO_BACKEND, Pin, Proposal
 from meshlb.errors import NoQuorumError
-from meshlb.model import PoolName
 from meshlb.node.backends.peer_health import PeerHealthChecks
-from meshlb.upstream.pool import Pool
+from meshlb.node.sessions.session_balancing import SessionBalancer
+from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 
 
 class SharedKeys:
     """Delays or changes the claim of a shared key before it goes to the cluster."""
 
     def __init__(
-        self,
-        mesh: Mesh,
-        pools: Callable[[], Mapping[PoolName, Pool]],
-        peer_health: PeerHealthChecks,
+        self, mesh: Mesh, plane: DataPlane, peer_health: PeerHealthChecks, balancer: SessionBalancer
     ) -> None:
         self._mesh = mesh
-        self._pools = pools
+        self._plane = plane
+        self._balancer = balancer
         self._peer_health = peer_health
         self._stored_pin = mesh.pins.claims.replica.stored
         """Returns the stored record of a key, even an expired pin or a tombstone (left by an
@@ -72,10 +69,8 @@ class SharedKeys:
 
     def _claim_after_roll_call(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Send the claim; first make a roll call if a partition could split the room."""
-        table = self._mesh.table
-        if table.is_strict:  # In strict mode, only one side of a partition makes pins.
-            # `claim_balanced` sends the claim on, and may first choose the least loaded backend.
-            table.claim_balanced(proposal, on_done)
+        if self._mesh.table.is_strict:  # In strict mode, only one side of a partition makes pins.
+            self._balancer.claim(proposal, on_done)
         elif proposal.by_hash in (NO_BACKEND, ANY_IF_UNPINNED):  # The backend is already fixed.
             self._propose(proposal, on_done, is_complete=True)
         else:
@@ -100,7 +95,7 @@ class SharedKeys:
                 on_done(NoQuorumError("a minority of the cluster cannot move a shared key"))
                 return
             mesh.pins.expire(proposal.key, stored_pin)
-        mesh.table.claim_balanced(proposal, on_done)
+        self._balancer.claim(proposal, on_done)
 
     def _must_replace(self, known: Pin, proposal: Proposal) -> bool:
         """Return whether the record `known` has not expired, but the claim cannot use it."""
@@ -114,7 +109,7 @@ class SharedKeys:
         backend or pool. If that backend is unusable, the next claim is a move like any other. A
         room without an old pin gets its backend by hash.
         """
-        pool = self._pools().get(proposal.pool)
+        pool = self._plane.pools.get(proposal.pool)
         last_pin = self._stored_pin(proposal.key)
         is_new_room = proposal.by_hash == ANY_BACKEND and not proposal.moved_from
         if (

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import trio
 
-from meshlb.cluster.mesh import ClusterMember, Mesh
+from meshlb.cluster.mesh import ClusterMember
 from meshlb.cluster.options import ClusterOptions
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.cluster.transport.link_handshake import run_handshake
@@ -31,6 +31,7 @@ from meshlb.wire.codec import encode
 from meshlb.wire.handshake import EPHEMERAL_KEY_BYTES, Identity, Initiator, SecureStream
 from meshlb.wire.messages import BackendOverride, Message, Ping
 from meshlb.wire.seal import Keyring, cluster_label
+from tests.fakes.collaborators import bare_mesh
 from tests.fakes.pins import DictStore
 from tests.tasks import running_tasks
 
@@ -77,7 +78,7 @@ class Node:
             is_strict=is_strict,
             tls=tls,
         )
-        self.mesh = Mesh(
+        self.mesh = bare_mesh(
             NodeName(name),
             reactor=self._reactor,
             cluster=self.options,

@@ -9,6 +9,7 @@ from meshlb.core.affinity.pins.version_pins import version_name
 from meshlb.core.pins.pin import INQUIRY_BACKEND, inquiry_key
 from meshlb.model import KeySource, NodeName, PoolName
 from meshlb.net.reactor import Reactor
+from tests.fakes.collaborators import bare_mesh
 from tests.fakes.pins import DictStore, a_key, a_pin
 from tests.runtime.cluster.kit import proposal
 from tests.tasks import running_tasks
@@ -18,7 +19,7 @@ from tests.tasks import running_tasks
 async def node_with_pin(*, expires_in_s: float) -> AsyncIterator[Mesh]:
     store = DictStore()
     reactor = Reactor()
-    mesh = Mesh(NodeName("solo"), cluster=None, store=store, reactor=reactor)
+    mesh = bare_mesh(NodeName("solo"), cluster=None, store=store, reactor=reactor)
     async with running_tasks(reactor.run) as nursery:
         await nursery.start(mesh.run)
         expires_at = mesh.clock.now() + expires_in_s

@@ -23,6 +23,7 @@ from meshlb.model import (
 )
 from meshlb.net.reactor import Reactor
 from meshlb.wire.messages import Rank
+from tests.fakes.collaborators import bare_mesh
 from tests.fakes.pins import DictStore
 from tests.runtime.cluster.kit import Node, cluster, key_of, owners, proposal, until
 from tests.tasks import running_tasks
@@ -152,7 +153,7 @@ async def test_a_restarted_member_takes_its_name_and_table_again() -> None:
 
 async def test_nodes_that_start_with_pins_from_their_disks_end_with_the_union() -> None:
     store = DictStore()
-    alone = Mesh(NodeName("x"), cluster=None, store=store, reactor=Reactor())
+    alone = bare_mesh(NodeName("x"), cluster=None, store=store, reactor=Reactor())
     for number in range(30):
         alone.table.create_unclaimed(proposal(key_of(number), "s1"))
     pins = list(store.items())
@@ -185,7 +186,7 @@ async def test_an_order_for_which_a_member_has_no_room_is_an_error() -> None:
 )
 async def test_no_order_ends_while_a_member_cannot_vouch(monkeypatch, owner, fact, value) -> None:
     with closing(Reactor()) as reactor:
-        mesh = Mesh(NodeName("solo"), cluster=None, store=DictStore(), reactor=reactor)
+        mesh = bare_mesh(NodeName("solo"), cluster=None, store=DictStore(), reactor=reactor)
         mesh.overrides.locate = lambda _: None
         await mesh.set_backend_states("app", ["s1"], BackendState.MAINTENANCE)
         with monkeypatch.context() as patch:
@@ -217,7 +218,7 @@ async def test_an_operators_word_reaches_members_of_now_and_later() -> None:
 async def test_a_node_that_stands_alone_claims_at_itself_and_opens_no_socket() -> None:
     store = DictStore()
     reactor = Reactor()
-    mesh = Mesh(NodeName("solo"), cluster=None, store=store, reactor=reactor)
+    mesh = bare_mesh(NodeName("solo"), cluster=None, store=store, reactor=reactor)
     async with running_tasks(reactor.run) as nursery:
         await nursery.start(mesh.run)
         first = await mesh.table.claim(proposal(key_of(1), "s1"))

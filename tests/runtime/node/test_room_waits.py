@@ -1,6 +1,7 @@
 """When a node answers the claim of a room that has moved, and where its request goes then."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -42,14 +43,15 @@ async def test_a_room_waits_unless_its_old_server_has_crashed_or_gets_it_back(
     monkeypatch.setattr("meshlb.node.sessions.room_waits.HELD_CLAIMS_MAX", 1)
     async with scripted(tmp_path, "s1", "s2", sticky=ROOMS) as rig, trio.open_nursery() as nursery:
         waits, answers = RoomWaits(rig.plane), []
+        shared_keys = SimpleNamespace(claim=rig.table.claim_soon)
         rig.plane.pools["app"].chooser.room_gate.wait_s = NEVER_S
         nursery.start_soon(waits.run)
         await wait_all_tasks_blocked()
         await trio.sleep(0.002)  # A pin with an earlier stamp counts as moved before the start.
         moved = rig.table.pins[AT_S1.key] = rig.table.pin(AT_S2, 1)
         waits.note_move(AT_S1.key, rig.table.pin(AT_S1, 0), moved)
-        waits.claim(rig.table.claim_soon, AT_S2, answers.append)
-        waits.claim(rig.table.claim_soon, AT_S2, answers.append)
+        waits.claim(shared_keys, AT_S2, answers.append)
+        waits.claim(shared_keys, AT_S2, answers.append)
         assert isinstance(answers.pop(), NoQuorumError)
         if has_crashed:
             rig.origins["s1"].close()

@@ -113,7 +113,7 @@ class Proxy:
                 KeyRule(StickyBy.COOKIE, COOKIE, ttl_s),
             )
         )
-        process.pins.choose_by_hash = self.by_address.balancer.choose_by_hash
+        process.claim_policy.choose_by_hash = self.by_address.balancer.choose_by_hash
 
     def _override(self, override: BackendOverride) -> None:
         self.backends[override.backend].override = override.state

@@ -16,7 +16,7 @@ from meshlb.cluster.backends.overrides import Overrides
 from meshlb.cluster.dispatcher import Dispatcher
 from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
 from meshlb.cluster.mesh import UPKEEP_S
-from meshlb.cluster.pins.interfaces import LocalTable
+from meshlb.cluster.pins.interfaces import ClaimPolicy, LocalTable
 from meshlb.cluster.pins.last_contact import ContactRecorder
 from meshlb.cluster.pins.majority_streak import PAUSE_S_MAX
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
@@ -31,10 +31,12 @@ from meshlb.core.membership.timings import Timings
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.counters import MeshCounters
+from meshlb.hooks import LateBound
 from meshlb.model import CLUSTER_SECRET_BYTES, Address, BootId, NodeName, SessionKey
 from meshlb.wire.handshake import Identity
 from meshlb.wire.messages import BackendOverride, Message
 from meshlb.wire.versions import OUR_VERSIONS, Feature, Versions
+from tests.fakes.collaborators import AsProposed
 from tests.sim.loop import SimLoop
 from tests.sim.mesh.disk import Disk, Store
 from tests.sim.mesh.links import SimLinks, SimStreams
@@ -149,9 +151,11 @@ class Process:
         is_coded: bool,
     ) -> None:
         self.log = ReplicationLog(self.me.boot_id)
+        policy: LateBound[ClaimPolicy] = LateBound()
         self.pins = ReplicatedPins(
             LocalTable(self.name, self.store, self.streams, self.counters),
             log=self.log,
+            policy=policy,
             loop=self.loop,
             now=self.table_now,
             ahead_s=self._table_ahead_s,
@@ -162,7 +166,6 @@ class Process:
         watched.__class__ = WatchedClaims
         assert isinstance(watched, WatchedClaims)
         watched.process = self
-        self.table = MemberTable(self.pins, _TableClock(self))  # type: ignore[arg-type]  # alike
         self.membership = WatchedMembership(
             name=self.name,
             address=self.me.address,
@@ -178,6 +181,9 @@ class Process:
             is_strict=self._is_strict,
         )
         self.membership.process = self
+        self.table = MemberTable(self.pins, _TableClock(self), self.membership, policy)  # type: ignore[arg-type]  # alike
+        self.claim_policy = AsProposed(self.table)
+        policy.bind(self.claim_policy)
         self.dispatcher = Dispatcher(
             self.me,
             membership=self.membership,

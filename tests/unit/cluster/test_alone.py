@@ -7,13 +7,14 @@ from meshlb.model import BackendName, BackendState, NodeName, PoolName
 from meshlb.net.reactor import Reactor
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
+from tests.fakes.collaborators import bare_mesh
 from tests.fakes.pins import DictStore, a_key
 
 SOLO = NodeName("solo")
 
 
 def alone() -> Mesh:
-    return Mesh(SOLO, cluster=None, store=DictStore(), reactor=Reactor())
+    return bare_mesh(SOLO, cluster=None, store=DictStore(), reactor=Reactor())
 
 
 async def test_it_is_the_majority_and_the_only_member() -> None:

@@ -29,7 +29,6 @@ class CopyReceiver(Replicator):
         super().__init__(self.store)
         self.replication.on_stream_opened(A)
         self.replication.on_ack(A, DeltaAck(BootId(0), 0))
-        self.replication.merge_old_record = self._merge
 
     def _merge(self, key: SessionKey, pin: Pin) -> bool:
         copied = self.store.get(key)

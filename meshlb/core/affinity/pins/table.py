@@ -3,9 +3,9 @@
 The table maps each session key to a pin, the entry that names the session's backend. To claim a key
 is to have the cluster agree on its pin; two nodes, the key's primary and backup, decide.
 
-In a node's main process, the table is implemented by the local replica and the claim protocol. In a
-worker process, it is implemented by the shared store and a socket to the main process, and in a
-test by a dict. The proxy must not know which. `ClosedTable` is for a data plane that serves nobody.
+In a node's main process, `meshlb.cluster.pins.stick_table.MemberTable` implements the table. In a
+worker, `meshlb.workers.table.WorkerTable` reads the shared store, and sends claims to the main
+process. The proxy must not know which it has. `ClosedTable` is for a data plane that serves nobody.
 
 Spec: protocol/spec/pins.md.
 """

@@ -6,12 +6,12 @@ import pytest
 import trio
 
 from meshlb.admin.commands.keys import KeyCommands
-from meshlb.cluster.mesh import Mesh
 from meshlb.core.configuration.keyring import KeyBook
 from meshlb.errors import AdminError
 from meshlb.model import ClusterSecret, NodeName
 from meshlb.net.reactor import Reactor
 from meshlb.wire.seal import key_id_of
+from tests.fakes.collaborators import bare_mesh
 from tests.fakes.pins import DictStore
 from tests.runtime.cluster.kit import SECRET, cluster, until
 
@@ -80,7 +80,7 @@ async def test_refused_orders_say_why() -> None:
 
 async def test_a_node_that_stands_alone_has_no_secrets_to_rotate() -> None:
     commands = KeyCommands(
-        Mesh(NodeName("solo"), cluster=None, store=DictStore(), reactor=Reactor())
+        bare_mesh(NodeName("solo"), cluster=None, store=DictStore(), reactor=Reactor())
     )
     assert commands.all() == ()
     assert await refused(commands.install(NEW)) == (409, "alone")

@@ -14,7 +14,6 @@ from structlog.testing import capture_logs
 from meshlb.cluster.backends.mute_overrides import MUTE
 from meshlb.cluster.backends.overrides import ABSENT_S_MAX, WEIGHT, target_of
 from meshlb.cluster.backends.split_overrides import SPLIT
-from meshlb.cluster.mesh import Mesh
 from meshlb.config.advice import revoked_credentials
 from meshlb.config.loader import load
 from meshlb.core.affinity.split import SplitOverride
@@ -34,6 +33,7 @@ from meshlb.upstream.discovery.service_discovery import PodDiscovery
 from meshlb.workers.supervisor import Supervisor
 from meshlb.workers.worker_process import WorkerSpawner
 from tests.fakes.certificates import DAY, Authority
+from tests.fakes.collaborators import bare_mesh
 from tests.fakes.evidence import evidence_from
 from tests.fakes.pins import DictStore
 from tests.runtime.cluster.kit import until
@@ -69,7 +69,7 @@ class ReloadedNode:
         settings = load(self.path)
         self.reactor = Reactor()
         solo = NodeName("solo")
-        self.mesh = Mesh(solo, cluster=None, store=DictStore(), reactor=self.reactor)
+        self.mesh = bare_mesh(solo, cluster=None, store=DictStore(), reactor=self.reactor)
         self.plane = DataPlane(
             settings,
             self.mesh.table,

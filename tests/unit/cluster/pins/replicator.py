@@ -31,7 +31,17 @@ class Replicator:
         self.full: set[NodeName] = set()
         self.counters = MeshCounters()
         table = LocalTable(NodeName("me"), self if store is None else store, self, self.counters)
-        self.replication = Replication(table, ReplicationLog(OURS), StampClock())
+        self.stale: list[SessionKey] = []
+        self.replication = Replication(
+            table,
+            ReplicationLog(OURS),
+            StampClock(),
+            on_stale=lambda key, pin: self.stale.append(key),
+            merge_old_record=self._merge,
+        )
+
+    def _merge(self, key: SessionKey, pin: Pin) -> bool:
+        return False
 
     def come_back(self, *, left_at: float, now: float = 0.0, has_peer_run_on: bool = True) -> None:
         """Start at `now` after an absence, during which A has been in the majority, or off."""

@@ -297,8 +297,7 @@ def pull_in_chunks(
 ) -> tuple[list[SessionKey], list[SessionKey]]:
     """Pull the table of A, which is in sync; return the keys that are dropped, and those told."""
     rig.replication.on_ack(A, DeltaAck(BootId(0), 0))
-    stale: list[SessionKey] = []
-    rig.replication.on_stale = lambda key, pin: stale.append(key)
+    stale = rig.stale = []
     records = tuple(record_from_pin(key, pin, now=BACK_AT) for key, pin in theirs.items())
     rig.replication.pull(A, is_synced=True, now=BACK_AT)
     rig.said(A)

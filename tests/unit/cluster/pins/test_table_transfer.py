@@ -68,8 +68,13 @@ class Taken:
         self.merged: dict[SessionKey, Pin] = {}
         self.store = store
         table = LocalTable(NodeName("taker"), store, self, MeshCounters())
-        self.replication = Replication(table, ReplicationLog(BootId(1)), StampClock())
-        self.replication.merge_old_record = self._merge
+        self.replication = Replication(
+            table,
+            ReplicationLog(BootId(1)),
+            StampClock(),
+            on_stale=lambda key, pin: None,
+            merge_old_record=self._merge,
+        )
         if not self.replication.is_replaying:
             self.replication.pull(GIVER, is_synced=True, now=NOW, may_copy=True)
 

@@ -37,6 +37,7 @@ from tests.fakes.claims import (
     the_done,
     the_replicate,
 )
+from tests.fakes.collaborators import FixedTies
 from tests.fakes.pins import NOW, a_key, a_pin, a_proposal
 
 
@@ -206,7 +207,7 @@ def test_a_node_may_decide_alone_without_the_majority_or_a_holder(stage, event, 
 def test_in_a_tie_a_strict_node_neither_decides_alone_nor_asks_its_backup(is_strict: bool) -> None:
     stage = Stage(is_strict=is_strict)
     stage.machine.has_tie = True
-    stage.machine.watch_ties(lambda: True)
+    stage.machine.ties.bind(FixedTies(may_lose=True))
     assert stage.machine.may_decide_alone(KEY, NOW) is not is_strict
     assert bool(sent(stage.start(a_proposal(KEY)))) is not is_strict
 

@@ -4,6 +4,7 @@ import pytest
 
 from meshlb.core.pins.slots import MARKERS_MAX, SLOTS, Barrier, LocalNode, SlotMap, slot_of, weight
 from meshlb.model import NodeName, SessionKey
+from tests.fakes.collaborators import FixedTies
 from tests.fakes.pins import a_key
 
 FIVE = [NodeName(f"lb-{number}") for number in range(5)]
@@ -156,5 +157,6 @@ def test_a_node_reaches_itself_without_a_stream() -> None:
     [(True, False, True), (True, True, False), (False, False, False)],
 )
 def test_a_strict_node_agrees_only_in_a_safe_majority(quorate, may_lose, may_agree) -> None:
-    node = LocalNode(B, is_strict=True, quorate=quorate, may_lose_tie=lambda: may_lose)
+    node = LocalNode(B, is_strict=True, quorate=quorate)
+    node.ties.bind(FixedTies(may_lose=may_lose))
     assert node.may_agree is may_agree
