@@ -44,9 +44,9 @@ class Notification(Generic[*Ts]):
     __slots__ = ("notify",)
 
     def __init__(self) -> None:
-        self.notify: Callable[[*Ts], object] = _ignore
+        self.notify: Callable[[*Ts], None] = _ignore
 
-    def subscribe(self, subscriber: Callable[[*Ts], object]) -> None:
+    def subscribe(self, subscriber: Callable[[*Ts], None]) -> None:
         """Call `subscriber` for each event from now on."""
         self.notify = subscriber
 

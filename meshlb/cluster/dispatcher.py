@@ -51,6 +51,7 @@ from meshlb.core.membership.membership import Membership
 from meshlb.core.membership.ties import UNREACHED, TieReport
 from meshlb.core.pins.slots import TieWatch
 from meshlb.counters import MeshCounters
+from meshlb.hooks import Notification
 from meshlb.logs.bugs import report_bug
 from meshlb.model import Address, BootId, NodeName
 from meshlb.net.containment import Contained, FatalError, fatal
@@ -142,8 +143,6 @@ class Dispatcher(LinkEvents, TieWatch):
         exited_members: the members whose process is known to have exited.
     """
 
-    on_view_changed: Callable[[], None] = staticmethod(lambda: None)
-
     def __init__(
         self,
         me: Identity,
@@ -160,6 +159,7 @@ class Dispatcher(LinkEvents, TieWatch):
         keys: ClusterKeys,
     ) -> None:
         """Store the dependencies; `now` reads monotonic seconds."""
+        self.on_view_changed: Notification[()] = Notification()
         self._me, self._membership = me, membership
         self._is_witness = membership.me.is_witness
         self._pins, self._port = pins, port
@@ -249,7 +249,7 @@ class Dispatcher(LinkEvents, TieWatch):
         """Start the timers of the membership, and talk to peers over `links` from now on."""
         self._links = links
         self._timers = MembershipTimers(self._membership, loop, self._perform)
-        self._pins.on_pulled = self._check_sync
+        self._pins.on_pulled.subscribe(self._check_sync)
         self.fitness.watch(self._resign_if_sick)
         self.broadcasts.handle(UNREACHED, self._receive_tie_report)
         self._keys.begin(self._on_keys_changed, lambda: self.send_to_all(self._keys.state))
@@ -421,7 +421,7 @@ class Dispatcher(LinkEvents, TieWatch):
             with Contained("fitness checks"):
                 self.fitness.on_view_changed()
             with Contained("rooms"):
-                self.on_view_changed()
+                self.on_view_changed.notify()
 
     def _send(self, peer: NodeName, messages: Iterable[Message]) -> None:
         if (link := self.links.to(peer)) is not None:

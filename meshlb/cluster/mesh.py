@@ -68,7 +68,7 @@ from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin
 from meshlb.core.pins.slots import SlotMap
 from meshlb.counters import MeshCounters
-from meshlb.hooks import LateBound
+from meshlb.hooks import LateBound, Notification
 from meshlb.model import (
     Address,
     BackendName,
@@ -125,8 +125,6 @@ class Mesh:
         value_streams: the streams to the other members, for the agreement on values.
     """
 
-    on_forgotten: Callable[[NodeName], None] = staticmethod(lambda name: None)
-
     def __init__(
         self,
         name: NodeName,
@@ -162,6 +160,7 @@ class Mesh:
             ListenError: the cluster address cannot be bound.
             StoreError: the saved secrets or overrides cannot be read.
         """
+        self.on_forgotten: Notification[NodeName] = Notification()
         self.name = name
         self._on_override = on_override
         self._slots = SlotMap(())
@@ -324,7 +323,7 @@ class Mesh:
     def watch_view(self, on_view: Callable[[], None]) -> None:
         """Call `on_view` now, and whenever a member has changed."""
         if self._member is not None:
-            self._member.dispatcher.on_view_changed = on_view
+            self._member.dispatcher.on_view_changed.subscribe(on_view)
         on_view()
 
     def holders(self, key: SessionKey) -> tuple[NodeName | None, NodeName | None]:
@@ -362,14 +361,14 @@ class Mesh:
 
         Its voters also determine whether this node is in the majority for pins.
         """
-        self.on_forgotten = values.give_up_voter
+        self.on_forgotten.subscribe(values.give_up_voter)
         if self._member is None:
             # A node without a cluster is a majority by itself, and may become the first voter.
             me = frozenset({self.name})
             values.receive(MembersChanged(me, 1, may_found=True, has_majority=True))
         else:
             dispatcher = self._member.dispatcher
-            values.on_voters = dispatcher.on_voters_changed
+            values.on_voters.subscribe(dispatcher.on_voters_changed)
             # The ids of this cluster and its predecessors, by which a peer of a separate cluster is
             # refused.
             dispatcher.clusters = lambda: values.consensus.clusters
@@ -507,7 +506,7 @@ class Mesh:
         if self._member is None or name in live or name not in known:
             return False
         self._member.dispatcher.forget(name)
-        self.on_forgotten(name)
+        self.on_forgotten.notify(name)
         return True
 
     async def leave(self, *, for_good: bool = True) -> None:

@@ -176,7 +176,7 @@ class IngressController:
         """The sites that are held back because the data plane has failed on them."""
 
         mirror.listeners.append(self._on_object_changed)
-        mirror.on_unlisted = self._on_unlisted_changed
+        mirror.on_unlisted.subscribe(self._on_unlisted_changed)
         scopes = _watch_scopes(self._settings)
         if (service := self._settings.status_service) is not None:
             scopes.append((SERVICES, service.partition("/")[0]))

@@ -40,6 +40,7 @@ import trio
 
 from meshlb.errors import StoreError
 from meshlb.files.disk_threads import in_own_thread
+from meshlb.hooks import Notification
 from meshlb.kubernetes.api import WATCH_S, Api, ApiError, Object
 from meshlb.kubernetes.kinds import (
     BACKEND_TLS_POLICIES,
@@ -251,7 +252,7 @@ class Mirror:
         self.api = api
         self._folder = folder
         self.listeners: list[Listener] = []
-        self.on_unlisted: Callable[[], None] = lambda: None
+        self.on_unlisted: Notification[()] = Notification()
         self.permanent: set[WatchScope] = set()
         self.retained: set[tuple[Kind, Name]] = set()
         self.deleted: set[tuple[Kind, Name]] = set()
@@ -530,7 +531,7 @@ class Mirror:
         collection.synced_at = synced_at
         if is_unlisted != was_unlisted:
             self._mark_unsaved(collection)
-            self.on_unlisted()
+            self.on_unlisted.notify()
 
     async def _watch(self, collection: MirroredCollection) -> None:
         """Run one watch request after another, until one fails.

@@ -238,7 +238,7 @@ class Node:
         # which may still have the deleted pin.
         store.on_expiring_tombstone = self.mesh.prolong_tombstone
         # A provisional pin was made without agreement, so the cluster is asked to agree on it.
-        store.on_provisional = self.mesh.pins.add_provisional
+        store.on_provisional.subscribe(self.mesh.pins.add_provisional)
 
         self._is_first_in_process = parts.serving is None
         if parts.serving is None:
@@ -298,7 +298,7 @@ class Node:
         for override in self.mesh.overrides.all():
             with Contained("overrides"):
                 applied.apply(override)
-        self.serving.on_backends_discovered = applied.apply_to_discovered
+        self.serving.on_backends_discovered.subscribe(applied.apply_to_discovered)
         return applied
 
     def _new_reloader(self) -> Reloader:
@@ -316,10 +316,10 @@ class Node:
             ).facts,
             revoked=frozenset((kind, digest) for kind, digest in self.parts.state.revoked),
         )
-        reloader.on_change = self._on_settings_changed
+        reloader.on_change.subscribe(self._on_settings_changed)
         reloader.loaded_at = self.parts.loaded_at
         reloader.succeeded, reloader.failed = self.parts.state.reloads
-        reloader.on_credentials = self._on_credentials_changed
+        reloader.on_credentials.subscribe(self._on_credentials_changed)
         reloader.last_failure = self.parts.reload_failure
         self.redis.apply_settings(self.settings.redis_or_pubsub, reloader.credentials)
         return reloader
@@ -328,7 +328,7 @@ class Node:
         """Connect the stick table to the data plane: secrets, balancing, and moves of sessions."""
         cookie_secrets, key_secret = self._secrets()
         self.serving.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
-        self.mesh.pins.on_moved = self.serving.plane.count_move
+        self.mesh.pins.on_moved.subscribe(self.serving.plane.count_move)
         # This reports those moves and all other events. It cannot wait for the monitoring, which a
         # witness loads only when it needs it.
         self.event_survey = EventSurvey(self.mesh)
@@ -402,7 +402,7 @@ class Node:
             mesh, here=slow_start.observations, on_change=slow_start.on_peer_observations
         )
         slow_start.peer_observations = shared.elsewhere
-        slow_start.on_change = shared.send_changes
+        slow_start.on_change.subscribe(shared.send_changes)
 
     def _configured_address(self, pool: PoolName, backend: BackendName) -> Address | None:
         """Return a backend's address in the configuration in force; None if it is not there."""

@@ -10,7 +10,7 @@ plane is the part of a process that proxies traffic.
 """
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 import structlog
@@ -21,6 +21,7 @@ from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.counters import ListenerCounters, WorkerCounters, total
+from meshlb.hooks import Notification
 from meshlb.model import BackendId, BackendName, BackendState, PoolName, StickyBy
 from meshlb.net.containment import call_each, keep_running, run_once
 from meshlb.net.loop_lag import LoopLag, own_lag
@@ -85,9 +86,7 @@ class Serving:
         `plane` must have been created with the role that `workers` gives this process.
         """
         self.plane = plane
-        self.on_backends_discovered: Callable[[Pool, Sequence[Backend]], None] = lambda pool, new: (
-            None
-        )
+        self.on_backends_discovered: Notification[Pool, Sequence[Backend]] = Notification()
         self.accepting_processes = workers.worker_count or 1
         self.processes = workers.worker_count + 1
         self._workers = workers
@@ -97,8 +96,11 @@ class Serving:
 
         self.earlier = EarlierProcesses(plane)
         self.rooms = Rooms(plane)
-        workers.on_rooms = self.earlier.on_rooms = self.rooms.receive
-        self.earlier.on_connections = lambda counts: planes.notify(EarlierConnections(counts))
+        workers.on_rooms.subscribe(self.rooms.receive)
+        self.earlier.on_rooms.subscribe(self.rooms.receive)
+        self.earlier.on_connections.subscribe(
+            lambda counts: planes.notify(EarlierConnections(counts))
+        )
         # The health checks call this to wait until the other processes have applied their messages.
         plane.backend_watch.set_process_barrier(self._sync_processes)
         self.backend_counts = BackendCounts(
@@ -116,15 +118,15 @@ class Serving:
             planes, self.earlier, self.handover, find_backend=self.backend
         )
         self.address_drain = AddressDrain(planes, self.earlier)
-        plane.backend_watch.discoverer.on_found = self._on_backends_found
+        plane.backend_watch.discoverer.on_found.subscribe(self._on_backends_found)
 
     def _on_backends_found(self, pool: Pool, new_backends: Sequence[Backend]) -> None:
-        self.on_backends_discovered(pool, new_backends)
+        self.on_backends_discovered.notify(pool, new_backends)
         self._workers.update_backends(pool)
 
     def _forget_cluster(self) -> None:
         """Drop the callbacks into the cluster's parts, as this process only lingers from now on."""
-        self.on_backends_discovered = lambda pool, new: None
+        self.on_backends_discovered.unsubscribe()
         self.limits.stop_reporting()
 
     async def run(

@@ -129,8 +129,8 @@ class NodeValues:
         )
 
         self._on_clock = on_clock
-        self._clock.on_change = self._on_clock_changed
-        self.shared.on_cluster_changed = self._clock.on_cluster_changed
+        self._clock.on_change.subscribe(self._on_clock_changed)
+        self.shared.on_cluster_changed.subscribe(self._clock.on_cluster_changed)
         self.shared.on_behind = self._mark_behind
         self.shared.on_ahead = self._mark_ahead
         self._mark_behind(self._agreement.is_disk_behind)

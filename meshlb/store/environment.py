@@ -24,6 +24,7 @@ from typing import Any, TypeVar
 import lmdb
 
 from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
+from meshlb.hooks import Notification
 from meshlb.store import integrity, lock_file
 from meshlb.store.files import fsync_directory
 from meshlb.store.integrity import Owner
@@ -93,8 +94,8 @@ class Environment:
         """
         self.directory = data_dir
         self._contents = contents
-        self.on_write: Callable[[bool], None] = lambda committed: None
-        self.on_reopened: Callable[[], None] = lambda: None
+        self.on_write: Notification[bool] = Notification()
+        self.on_reopened: Notification[()] = Notification()
         self._shared_reader: Any = None
         """The read transaction that all reads share until the next write; None if none is open."""
         self.is_durable = is_durable
@@ -189,7 +190,7 @@ class Environment:
             self.needs_sync |= not self.is_durable
         finally:
             if is_reported:
-                self.on_write(committed)
+                self.on_write.notify(committed)
         return result
 
     def _write(self, action: Callable[[Any], T]) -> T:
@@ -256,7 +257,7 @@ class Environment:
                     f"the store has reached its limit of {MAP_BYTES_MAX} bytes"
                 ) from failure
             self.lmdb.set_mapsize(map_bytes)
-            self.on_reopened()
+            self.on_reopened.notify()
             return
 
         if isinstance(failure, lmdb.CorruptedError | lmdb.PageNotFoundError):
@@ -283,7 +284,7 @@ class Environment:
             map_bytes = self.lmdb.info()["map_size"]
             self.lmdb.close()
             self.lmdb = self._open(map_bytes)
-            self.on_reopened()
+            self.on_reopened.notify()
 
     def sync(self) -> None:
         """Flush every commit so far to the disk; this may take long, so call it in a thread.

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.hooks import Notification
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.pool import Pool
@@ -92,7 +93,7 @@ class RoomRegister:
         self.backend_of: dict[object, RoomBackend] = {}
         self.unanswered_writes: dict[object, float] = {}
         self.find_pool: Callable[[PoolName], Pool | None] = lambda name: None
-        self.on_reports_pending: Callable[[], None] = lambda: None
+        self.on_reports_pending: Notification[()] = Notification()
         self._connections: dict[RoomBackend, set[object]] = {}
         self._changed: dict[RoomBackend, bool] = {}
         """The room backends to report, each with whether its last report had any connections."""
@@ -163,14 +164,14 @@ class RoomRegister:
     def _note_change(self, room_backend: RoomBackend) -> None:
         """Queue `room_backend` for the next report; call this before its connections change."""
         if not self._changed:
-            self.on_reports_pending()
+            self.on_reports_pending.notify()
         self._changed.setdefault(room_backend, room_backend in self._connections)
 
     def start_over(self) -> None:
         """Report everything again, because another process gets the reports from now on."""
         self._changed = dict.fromkeys(self._connections, False)
         self._next_report_is_first = True
-        self.on_reports_pending()
+        self.on_reports_pending.notify()
 
     def take_reports(self) -> Iterator[RoomReport]:
         """Yield what has changed since the last call."""

@@ -43,6 +43,7 @@ from meshlb.config.schema import BackendHealthSettings, BackendSettings
 from meshlb.core.affinity.pins.address_pins import code_of
 from meshlb.core.load.rate_limits import LimitSharing
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
+from meshlb.hooks import Notification
 from meshlb.model import Address, BackendName, BackendState, PoolName
 from meshlb.net.dns.host_names import ResolvedAddress, SocketAddress, UnixSocketAddress
 from meshlb.net.reactor import Reactor
@@ -324,10 +325,10 @@ class Backend:
         self.outage = Outage()
         self.udp_port = UdpPort()
         # Callbacks; `on_change` is set last, so that it is not called for the initial state.
-        self.on_share_changed: Callable[[], None] = lambda: None
-        self.on_update: Callable[[Backend], None] = lambda backend: None
-        self.on_state = self.on_update
-        self.on_failure: Callable[[Backend], None] = lambda backend: None
+        self.on_share_changed: Notification[()] = Notification()
+        self.on_update: Notification[Backend] = Notification()
+        self.on_state: Notification[Backend] = Notification()
+        self.on_failure: Notification[Backend] = Notification()
         self._on_change: Callable[[], None] = lambda: None
         self._recompute_state()
         self._on_change = on_change
@@ -425,7 +426,7 @@ class Backend:
         precedence = settings.backup, is_in_other_zone
         if precedence != self.precedence:
             self.precedence = precedence
-            self.on_share_changed()
+            self.on_share_changed.notify()
         self.configured_weight = settings.weight
         self._recompute_state()
 
@@ -438,7 +439,7 @@ class Backend:
         """Give the backend this fraction of its full share of new sessions, for slow start."""
         if warmth != self.warmth:
             self.warmth = warmth
-            self.on_share_changed()
+            self.on_share_changed.notify()
             self._on_change()
 
     def retire(self) -> None:
@@ -454,7 +455,7 @@ class Backend:
         self._recompute_state()
         # If this is an endpoint, notify the pool through its backend: a pool sets no callbacks on
         # endpoints.
-        self.configured_backend.on_state(self.configured_backend)
+        self.configured_backend.on_state.notify(self.configured_backend)
 
     def set_cut_off(self, ips: tuple[str, ...]) -> None:
         """Set the IP addresses to which no connection may stay open; the caller closes them."""
@@ -528,13 +529,13 @@ class Backend:
             self.outage.give_up()
 
         if (self.accepts_new, self.accepts_pinned, self.weight) != before:
-            self.on_share_changed()
-        self.on_update(self)
+            self.on_share_changed.notify()
+        self.on_update.notify(self)
         if self.capacity is not None:
             # Queued requests may have to go to another backend now, or may be admitted here.
             self.capacity.wake_next()
         self._on_change()
-        self.on_state(self)
+        self.on_state.notify(self)
 
     # Load
 
@@ -641,7 +642,7 @@ class Backend:
             return  # The node has ended this use itself, so the backend is not to blame.
         self.failures += 1
         if signal is HealthSignal.UNREACHED or self.is_at_failure_threshold:
-            self.configured_backend.on_failure(self)
+            self.configured_backend.on_failure.notify(self)
 
     @property
     def is_at_failure_threshold(self) -> bool:
@@ -746,7 +747,7 @@ def set_addresses(backend: Backend, addresses: Sequence[tuple[str, int]]) -> Non
     # IPv6 ones only if there are no others.
     if not backend.has_many_endpoints and (ipv4_count or ipv6_count) > 1:
         backend.has_many_endpoints = True
-        backend.on_share_changed()
+        backend.on_share_changed.notify()
 
     for endpoint in old_endpoints:
         if endpoint not in backend.endpoints:

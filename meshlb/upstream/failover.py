@@ -34,9 +34,9 @@ def watch_failover(
         call_soon: schedules a call for later.
     """
     if pool.settings.close_when_down or pool.settings.close_backups:
-        pool.on_state = _Failover(pool, cut_off, call_soon).on_backend_state
+        pool.on_state.subscribe(_Failover(pool, cut_off, call_soon).on_backend_state)
         for backend in pool.backends.values():
-            pool.on_state(backend)
+            pool.on_state.notify(backend)
     else:
         # Neither option is set, so end any cut-off that remains from earlier settings.
         for backend in pool.backends.values():

@@ -32,6 +32,7 @@ from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.load.rate_limits import LimitSharing
 from meshlb.core.upstream.balancing import RENDEZVOUS_BACKENDS_MAX, FindOffset, Policy, policy_named
 from meshlb.counters import QueueCounters
+from meshlb.hooks import Notification
 from meshlb.model import BackendName, BackendState, PoolName, StickyBy
 from meshlb.net.tls.to_backends import UpstreamTls
 from meshlb.upstream.backend import Backend, DnsPresence
@@ -153,7 +154,7 @@ class Pool:
         self._on_failure = on_failure
         self.limit_sharing: Callable[[], LimitSharing] = LimitSharing
         self.unknown = UnknownBackends(partial(identify, self), context.table_now)
-        self.on_state: Callable[[Backend], None] | None = None
+        self.on_state: Notification[Backend] = Notification()
         self._has_early_backend_list = False
         """Whether `set_backends` has run before `replace`, which then keeps that list."""
         self._redispatchable = Queue()  # The queued requests that any backend may serve.
@@ -323,10 +324,10 @@ class Pool:
         for settings in self._backend_settings:
             backend = self.backends[settings.name]
             backend.proxy_protocol = settings.proxy_protocol or self.settings.proxy_protocol
-            backend.on_share_changed = self.chooser.balancer.backends_changed
+            backend.on_share_changed.subscribe(self.chooser.balancer.backends_changed)
             backend.pool = self.name
-            backend.on_state = self._on_backend_state
-            backend.on_failure = self._on_failure
+            backend.on_state.subscribe(self._on_backend_state)
+            backend.on_failure.subscribe(self._on_failure)
             backend.share_activity(self._activities.activity_at)
             # This many failures in a row trigger `on_failure`; 0 turns that off.
             backend.failure_threshold = self.settings.health.failures or 0
@@ -342,8 +343,7 @@ class Pool:
         self.chooser.balancer.is_notified_of_changes = True
 
     def _on_backend_state(self, backend: Backend) -> None:
-        if self.on_state is not None:
-            self.on_state(backend)
+        self.on_state.notify(backend)
 
     def _make_chooser(
         self, context: PoolContext, *, has_tls_clients: bool, has_l4_listener: bool
@@ -411,7 +411,7 @@ class Pool:
         if old_pool is self:
             return  # The reload has kept this pool; see `can_be_kept`.
         if old_pool is not None:
-            old_pool.on_state = None
+            old_pool.on_state.unsubscribe()
         if (
             old_pool is not None
             and self.settings.discover is not None
@@ -446,8 +446,8 @@ class Pool:
             backend.retire()
             # Drop the callbacks. Otherwise an old pool would, through its backends, keep all later
             # pools in memory.
-            backend.on_share_changed = lambda: None
-            backend.on_state = lambda backend: None
+            backend.on_share_changed.unsubscribe()
+            backend.on_state.unsubscribe()
 
     def retire(self) -> None:
         """Send no more requests to the pool's backends; exchanges in progress can finish."""

@@ -16,6 +16,7 @@ from typing import Any, Final
 import trio
 
 from meshlb.core.upstream.slow_start import Observation, warmth_at
+from meshlb.hooks import Notification
 from meshlb.model import Address, BackendId, PoolName
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import ChangedPools, Pool, select_changed_pools
@@ -40,12 +41,13 @@ class SlowStart:
         self._cold: set[BackendId] = set()
         self._has_begun = False
         self._changed = trio.Event()
+        self.on_change: Notification[()] = Notification()
         self.detach_from_cluster()
 
     def detach_from_cluster(self) -> None:
         """Stop using other nodes' observations, and drop the references to the cluster."""
         self.peer_observations: Callable[[BackendId], Iterable[Observation]] = lambda backend: ()
-        self.on_change: Callable[[], None] = lambda: None
+        self.on_change.unsubscribe()
 
     def begin(self, packed: Iterable[Any] | None = None) -> None:
         """Observe from now on; in an upgrade, `packed` is the previous process's `pack` result."""
@@ -96,7 +98,7 @@ class SlowStart:
             # A backend keeps its observation only if its address is unchanged.
             if backend_id in previous and previous[backend_id][0] == backend.address:
                 self._serving[backend_id] = previous[backend_id]
-            backend.on_update = partial(self._observe, backend_id)
+            backend.on_update.subscribe(partial(self._observe, backend_id))
             self._observe(backend_id, backend)
             self._update_warmth(backend_id)
         # `observations` may have changed, unless the changed pools had no serving backend before,
@@ -129,7 +131,7 @@ class SlowStart:
             with trio.move_on_after(STEP_S if self._cold else math.inf):
                 await self._changed.wait()
                 self._changed = trio.Event()
-                self.on_change()
+                self.on_change.notify()
             for backend_id in list(self._cold):
                 self._update_warmth(backend_id)
 

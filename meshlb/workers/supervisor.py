@@ -33,6 +33,7 @@ from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.configuration.acme_schedule import NOTHING_ISSUED
 from meshlb.counters import WorkerCounters, total
 from meshlb.errors import WorkerError
+from meshlb.hooks import Notification
 from meshlb.logs.bugs import bugs
 from meshlb.model import BackendId, PoolName
 from meshlb.net import alarms
@@ -129,8 +130,8 @@ class Supervisor:
         self._split_overrides = messages.OverrideSplits({})
         self._room_name_merging = messages.MergeRoomNames(merges=True)
 
-        self.on_admitted: Callable[[Payload], None] = lambda payload: None
-        self.on_rooms: Callable[[WorkerSlot, RoomReport], None] = lambda slot, report: None
+        self.on_admitted: Notification[Payload] = Notification()
+        self.on_rooms: Notification[WorkerSlot, RoomReport] = Notification()
         self.known_admitted: Callable[[], Sequence[Payload]] = tuple
         self._exited_counters = WorkerCounters()
         """The sum of the counters of the workers that have ended."""
@@ -172,12 +173,14 @@ class Supervisor:
         changed_indices = store.buckets.changed_counter_indices
         # Publish all counts of moved pins again: the scoreboard may have those of another store.
         changed_indices.update(range(1, len(change_counters)))
-        store.environment.on_write = lambda committed: self._scoreboard.publish_write(
-            committed, change_counters, changed_indices
+        store.environment.on_write.subscribe(
+            lambda committed: self._scoreboard.publish_write(
+                committed, change_counters, changed_indices
+            )
         )
         # A store is degraded while some pins are only in this process's memory.
-        store.on_degraded = self._scoreboard.set_degraded
-        store.on_degraded(store.degraded is not None)
+        store.on_degraded.subscribe(self._scoreboard.set_degraded)
+        store.on_degraded.notify(store.degraded is not None)
         self._scoreboard.set_reader_table(store.environment.reader_table_id)
 
     def _make_backend(self, pool: PoolName, settings: BackendSettings) -> Backend:
@@ -264,7 +267,7 @@ class Supervisor:
             case messages.SampleReport(sample) if self._plane is not None:
                 self._plane.samples.append(sample)
             case RoomReport():
-                self.on_rooms(sender, message)
+                self.on_rooms.notify(sender, message)
             case messages.ConnectFailed():
                 self._on_connect_failed(message)
             case messages.IdentifyBackend():
@@ -276,7 +279,7 @@ class Supervisor:
     def _relay_admitted(self, sender: WorkerSlot, report: messages.Admitted) -> None:
         """Pass one worker's rate-limit counts on to `on_admitted`, and to the other workers."""
         try:
-            self.on_admitted(report.payload)
+            self.on_admitted.notify(report.payload)
         except ValueError as error:
             raise WorkerError(f"Admitted: {error}") from error
         for slot in self.slots:
@@ -347,8 +350,8 @@ class Supervisor:
                 self.ready.set()
                 await keep_running("workers", self._spawner.maintain)
         finally:
-            self._store.environment.on_write = lambda committed: None
-            self._store.on_degraded = lambda is_degraded: None
+            self._store.environment.on_write.unsubscribe()
+            self._store.on_degraded.unsubscribe()
             plane.stand_down()  # Stop its UDP flows first: they are counted on the scoreboard.
             self._scoreboard.close()
             await self._spawner.reap()

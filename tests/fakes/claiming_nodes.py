@@ -90,7 +90,7 @@ class Node:
         self.done = 0
         self.commits = 0
         self._waiting = 0
-        store.environment.on_write = self._committed
+        store.environment.on_write.subscribe(self._committed)
         self.turns = ManualPins(
             LocalTable(self.name, store, self.wires, MeshCounters()), number + 1, time.time
         )

@@ -18,6 +18,7 @@ from meshlb.core.consensus.value import (
     Value,
     VersionedAnswer,
 )
+from meshlb.hooks import Notification
 
 
 def resolving(change: Change[T], resolve: Resolve | None) -> Change[T]:
@@ -33,7 +34,8 @@ class ValuesInMemory(SharedValues):
 
     def __init__(self) -> None:
         self._is_known = False
-        self.on_stored = self.on_expired = lambda key: None
+        self.on_stored = Notification()
+        self.on_expired = Notification()
         self.stored: dict[bytes, Value] = {}
         self._keys: list[bytes] = []
         self._versions: dict[bytes, Ballot] = {}
@@ -122,7 +124,7 @@ class ValuesInMemory(SharedValues):
             self.stored[key] = value
         if value is not present:
             self._versions[key] = Ballot(self._version(key).counter + 1, 1)
-            self.on_stored(key)
+            self.on_stored.notify(key)
         return answer
 
     async def sync_keys(self, after: bytes | None, limit: int) -> bytes | None:

@@ -56,6 +56,7 @@ from meshlb.core.addresses.network_vote import TWO_VOTERS
 from meshlb.core.consensus.value import VotersList
 from meshlb.core.fitness.checks import Duty
 from meshlb.core.majorities import majority_of
+from meshlb.hooks import Notification
 from meshlb.model import MemberState, NodeName
 from meshlb.net.addresses.interfaces import (
     InterfaceAddress,
@@ -143,8 +144,6 @@ class FloatingAddresses:
         on_taken: called with each address that this member takes over.
     """
 
-    on_taken: Callable[[str], None] = staticmethod(lambda address: None)
-
     def __init__(
         self,
         mesh: Mesh,
@@ -174,6 +173,7 @@ class FloatingAddresses:
             sites: knows which members are on the network of each address.
             permanent: knows which of the addresses belong to a machine, and must not move.
         """
+        self.on_taken: Notification[str] = Notification()
         self._mesh = mesh
         self._interfaces = interfaces
         self._sites = sites
@@ -513,7 +513,7 @@ class FloatingAddresses:
             reason = self._holder.history[address].why
             _log.info("this node acquired a floating address", address=address, reason=reason)
             self._announcements.send_if_due(self._now(), (address,))
-            self.on_taken(address)
+            self.on_taken.notify(address)
             self.local.remove_copies(address)
 
     def _remove_lost_copies(self, now: float) -> None:

@@ -109,7 +109,7 @@ class LostClients:
         """Makes the tasks of all addresses share one rate of tickles."""
         self._last_error = ""
         self.notified_count = 0
-        addresses.on_taken = self.on_address_taken
+        addresses.on_taken.subscribe(self.on_address_taken)
         mesh.broadcasts.handle(CLIENTS_TOPIC, self._receive)
         mesh.best_effort.watch(opened=self.on_stream_opened)
 

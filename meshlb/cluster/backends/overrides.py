@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import structlog
 
 from meshlb.errors import MeshlbError, StoreError
+from meshlb.hooks import Notification
 from meshlb.model import WEIGHT_MAX, BackendName, BackendState, NodeName, PoolName
 from meshlb.records import dataclass
 from meshlb.store.disk_queue import DiskQueue
@@ -236,7 +237,7 @@ class Overrides:
         """
         self.locate: Callable[[Override], LocalTarget | None] = lambda override: LocalTarget()
         self.is_undiscovered: Callable[[Override], bool] = lambda override: False
-        self.on_forgotten: Callable[[Sequence[Override]], None] = lambda overrides: None
+        self.on_forgotten: Notification[Sequence[Override]] = Notification()
         self._me = me
         self.disk = disk or DiskQueue()
         self._file = file
@@ -404,7 +405,7 @@ class Overrides:
     def _forget(self, targets: Iterable[OverrideTarget]) -> None:
         if forgotten := [self._entries.pop(target).override for target in targets]:
             self._is_saved = False
-            self.on_forgotten(forgotten)
+            self.on_forgotten.notify(forgotten)
 
     def review(self, elapsed_s: int, *, reaches_all_members: bool = True) -> list[Override]:
         """Expire overrides whose targets are long gone; return the overrides to refresh now.

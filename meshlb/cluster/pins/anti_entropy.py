@@ -46,6 +46,7 @@ from meshlb.core.pins.digest import (
 )
 from meshlb.core.pins.log import PEERS_MAX, VersionVector
 from meshlb.core.pins.pin import Pin, record_from_pin
+from meshlb.hooks import Notification
 from meshlb.model import BootId, NodeName, SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.limits import (
@@ -193,7 +194,7 @@ class RepairSchedule:
         """Comparisons that peers have started while this node was still receiving its table."""
         self._on_compared = on_compared
         """Called with a peer after each complete comparison that this node has started."""
-        self.on_peer_up_to_date: Callable[[NodeName], None] = lambda peer: None
+        self.on_peer_up_to_date: Notification[NodeName] = Notification()
         """Called with a peer once it has, or is being sent, everything in this node's table."""
         self._digest_at = math.inf
         """When digests are next sent. This and the next three deadlines are infinite if unset."""
@@ -331,7 +332,7 @@ class RepairSchedule:
 
     def _mark_up_to_date(self, peer: NodeName) -> None:
         self._expedited_peers.pop(peer, None)
-        self.on_peer_up_to_date(peer)
+        self.on_peer_up_to_date.notify(peer)
 
     def compare(self, peer: NodeName, now: float) -> bool:
         """Start a comparison with `peer`; return False during a table transfer or comparison."""

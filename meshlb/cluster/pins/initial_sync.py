@@ -396,7 +396,7 @@ class SyncedPeers:
         """Peers that have not reported yet whether they are in sync."""
         self._uncompared: set[NodeName] = set()
         """Peers that may lack pins of this node, and so must not get its `ViewMarker` yet."""
-        pins.repair.on_peer_up_to_date = self._on_peer_up_to_date
+        pins.repair.on_peer_up_to_date.subscribe(self._on_peer_up_to_date)
 
     def on_stream_opened(self, peer: NodeName, boot_id: BootId, *, am_synced: bool) -> None:
         """Decide whether tables must be compared first on a new stream to `peer`.

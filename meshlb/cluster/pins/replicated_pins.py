@@ -64,7 +64,7 @@ from meshlb.core.pins.pin import (
     with_lifetime,
 )
 from meshlb.core.pins.quota import TRIAL_S
-from meshlb.hooks import LateBound
+from meshlb.hooks import LateBound, Notification
 from meshlb.logs.bugs import report_bug
 from meshlb.model import BootId, NodeName, SessionKey
 from meshlb.net.containment import Contained, abort_callback_owner
@@ -169,7 +169,7 @@ class ReplicatedPins(Machine[Effect]):
             table, self.replication, ahead_s, on_compared=self._on_compared
         )
         self.healed_partitions = HealedPartitions()
-        self.on_pulled: Callable[[], None] = lambda: None
+        self.on_pulled: Notification[()] = Notification()
         """Called when a pull of a peer's table ends in a round, rather than on a received frame."""
         self.table_fetcher = TableFetcher(table.store, self.replication, self.repair)
         self._name = table.name
@@ -186,7 +186,7 @@ class ReplicatedPins(Machine[Effect]):
         """The callbacks of this node's claims that are under way, by the claim's token."""
         self._moving_keys: set[SessionKey] = set()
         """The keys for which a claim of this node is under way that may move a live pin."""
-        self.on_moved: Callable[[Proposal], None] = lambda proposal: None
+        self.on_moved: Notification[Proposal] = Notification()
         """Called with each claim of this node that has moved a live pin."""
         self._last_token = 0
         """The token of the latest claim. Tokens are consecutive numbers."""
@@ -298,7 +298,7 @@ class ReplicatedPins(Machine[Effect]):
         self._moving_keys.remove(proposal.key)
         if pin.claimer == self._name and pin.backend != proposal.moved_from:
             with Contained("history of pins"):
-                self.on_moved(proposal)
+                self.on_moved.notify(proposal)
         on_done(pin)
 
     # Events and commands -----------------------------------------------------------------
@@ -627,7 +627,7 @@ class ReplicatedPins(Machine[Effect]):
     def end_round(self, now: float) -> None:
         """Call `on_pulled` if this round has finished merging the old table into a peer's copy."""
         if self._was_replaying and not self.replication.is_replaying:
-            self.on_pulled()
+            self.on_pulled.notify()
 
 
 class TableFetcher:

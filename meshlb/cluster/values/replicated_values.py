@@ -85,6 +85,7 @@ from meshlb.errors import (
     StoreFullError,
     ValuesError,
 )
+from meshlb.hooks import Notification
 from meshlb.logs.bugs import report_bug
 from meshlb.model import NodeName
 from meshlb.net.callbacks import answer_of
@@ -302,10 +303,10 @@ class ReplicatedValues(Machine[Effect]):
         self.frame = TimeFrame()
         self.degraded: str | None = None
         self.disk_sensor = DiskSensor(self.clock)
-        self.on_stored: Callable[[bytes], None] = lambda key: None
-        self.on_expired: Callable[[bytes], None] = lambda key: None
-        self.on_voters: Callable[[VotersProven], None] = lambda voters: None
-        self.on_cluster_changed: Callable[[], None] = lambda: None
+        self.on_stored: Notification[bytes] = Notification()
+        self.on_expired: Notification[bytes] = Notification()
+        self.on_voters: Notification[VotersProven] = Notification()
+        self.on_cluster_changed: Notification[()] = Notification()
         self.on_behind: Callable[[bool], None] = lambda is_behind: None
         self.memory_restored = trio.Event()
         self._events: list[Event] = []
@@ -789,7 +790,7 @@ class ReplicatedValues(Machine[Effect]):
             self._was_ahead = machine.has_minority_changes
             self.on_ahead(machine.has_minority_changes)
         if machine.cluster_change_count != previous_clusters_seen:
-            self.on_cluster_changed()
+            self.on_cluster_changed.notify()
         if machine.abstains:
             effects = self._report_voters_without_commit(effects, now)
 
@@ -844,7 +845,7 @@ class ReplicatedValues(Machine[Effect]):
             self._last_without_majority_at = now
         if machine.voters is not self._reported_voters and machine.is_voter_status_on_disk:
             self._reported_voters = machine.voters
-            self.on_voters(machine.voters)
+            self.on_voters.notify(machine.voters)
         return [effect for effect in effects if not isinstance(effect, VotersProven)]
 
     def end_round(self, now: float) -> None:
@@ -947,7 +948,7 @@ class ReplicatedValues(Machine[Effect]):
             elif isinstance(effect, KeysStored):
                 for key in effect.keys:
                     try:
-                        self.on_stored(key)
+                        self.on_stored.notify(key)
                     except Exception:
                         report_bug("Redis clients")
             elif isinstance(effect, (ChangeDone, ChangeFailed)):  # A tuple is faster than a union.
@@ -958,9 +959,9 @@ class ReplicatedValues(Machine[Effect]):
                     self.receive(effect)
             elif isinstance(effect, KeyExpired):
                 with Contained("Redis clients"):
-                    self.on_expired(effect.key)
+                    self.on_expired.notify(effect.key)
             elif isinstance(effect, VotersProven):
-                self.on_voters(effect)
+                self.on_voters.notify(effect)
             elif isinstance(effect, VotersChanged):
                 self._on_voters_changed(effect)
             elif isinstance(effect, DiskBehind):

@@ -33,6 +33,7 @@ from meshlb.core.clock.restart import DRIFT_MS
 from meshlb.core.clock.ticks import next_tick
 from meshlb.errors import StoreError
 from meshlb.files.disk_threads import in_own_thread
+from meshlb.hooks import Notification
 from meshlb.model import NodeName
 from meshlb.net import alarms
 from meshlb.net.containment import fatal, keep_running
@@ -137,7 +138,7 @@ class SharedClock:
         """For each member, its state at its last change, and how many milliseconds its wall clock
         was then ahead of this node's monotonic clock.
         """
-        self.on_change: Callable[[TimeFrame, StoredTime, list[ClockStep]], None] = lambda *_: None
+        self.on_change: Notification[TimeFrame, StoredTime, list[ClockStep]] = Notification()
         mesh.broadcasts.handle(TIME_TOPIC, self._on_report)
         mesh.broadcasts.handle(LEGACY_CLOCK_TOPIC, self._on_legacy_report)
         mesh.best_effort.watch(opened=self._announce, closed=self._on_stream_closed)
@@ -180,7 +181,9 @@ class SharedClock:
     @fatal("the commits of the stores")
     def store(self) -> None:
         """Pass the present time to `on_change`, to be stored with the values."""
-        self.on_change(self.frame, self._clock.to_save(self._now()), self._clock.take_steps())
+        self.on_change.notify(
+            self.frame, self._clock.to_save(self._now()), self._clock.take_steps()
+        )
 
     def _tick(self) -> float:
         """Broadcast the clock when that is due; return the seconds until the next call.

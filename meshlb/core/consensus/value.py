@@ -15,6 +15,7 @@ from contextvars import ContextVar
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from meshlb.errors import MeshlbError
+from meshlb.hooks import Notification
 from meshlb.model import NodeName
 from meshlb.wire.values import Ballot as Ballot
 from meshlb.wire.values import PackedBallot
@@ -261,8 +262,8 @@ class SharedValues(Protocol):
     """
 
     clock_ms: Callable[[], int]
-    on_stored: Callable[[bytes], None]
-    on_expired: Callable[[bytes], None]
+    on_stored: Notification[bytes]
+    on_expired: Notification[bytes]
 
     @property
     def size_bytes(self) -> int:

@@ -26,6 +26,7 @@ from typing import cast
 
 from meshlb.core.affinity.pins.table import CHANGE_COUNTERS, counter_index_of
 from meshlb.core.pins.pin import Pin, same_pin
+from meshlb.hooks import Notification
 from meshlb.model import SESSION_KEY_BYTES, SessionKey
 from meshlb.wire.limits import BUCKETS
 from meshlb.wire.messages import BucketNumber, Hash64
@@ -113,14 +114,14 @@ class Buckets:
         self.unsaved_buckets: set[int] = set()
         self.change_counters = memoryview(array("Q", [0]) * CHANGE_COUNTERS)
         self.changed_counter_indices: set[int] = set()
-        self.on_moved: Callable[[SessionKey, Pin, Pin], None] = lambda key, old, new: None
-        self.on_reset: Callable[[], None] = lambda: None
+        self.on_moved: Notification[SessionKey, Pin, Pin] = Notification()
+        self.on_reset: Notification[()] = Notification()
         self.reset(checksums)
 
     def reset(self, checksums: Iterable[int]) -> None:
         """Switch to another table, which has these `checksums`."""
         self.change_counters[0] += 1  # This invalidates the cached look-ups of all keys.
-        self.on_reset()
+        self.on_reset.notify()
         self._checksums = array("Q", checksums)
         assert len(self._checksums) == BUCKETS
         self._total = functools.reduce(operator.xor, self._checksums, 0)
@@ -157,7 +158,7 @@ class Buckets:
             index = counter_index_of(self.change_counters, key)
             self.change_counters[index] += 1
             self.changed_counter_indices.add(index)
-            self.on_moved(key, old, new)
+            self.on_moved.notify(key, old, new)
         if old is not None:
             self.toggle(key, old)
         self.toggle(key, new)

@@ -42,7 +42,7 @@ class AppliedOverrides:
         self._split_names: frozenset[str] | None = None
         """The names of the configured splits; None until they are needed, and after a reload."""
         overrides.locate = self._locate_target
-        overrides.on_forgotten = self._on_overrides_ended
+        overrides.on_forgotten.subscribe(self._on_overrides_ended)
         overrides.is_undiscovered = self._is_undiscovered
 
     def _is_undiscovered(self, override: Override) -> bool:

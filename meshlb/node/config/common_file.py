@@ -44,6 +44,7 @@ from meshlb.core.consensus.value import Value
 from meshlb.core.majorities import majority_of
 from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
+from meshlb.hooks import Notification
 from meshlb.model import NodeName
 from meshlb.net.containment import keep_running, run_once
 from meshlb.node.config.comparison import REDIS_PASSWORD, Digests, TableComparison
@@ -281,16 +282,20 @@ class PushParticipant:
         self.peer_token_fingerprints: dict[NodeName, bytes] = {}
         self.tables = TableComparison(mesh, self._own_table_digests())
         self.ever_reported: set[NodeName] = set()
-        self.on_reply: Callable[[NodeName, ProposalReply], None] = lambda *reply: None
-        self.on_effects: Callable[[NodeName, PushEffects], None] = lambda *effects: None
-        self.on_running_config: Callable[[], None] = lambda: None
+        self.on_reply: Notification[NodeName, ProposalReply] = Notification()
+        self.on_effects: Notification[NodeName, PushEffects] = Notification()
+        self.on_running_config: Notification[()] = Notification()
         self.follow_rotations: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self.may_have_missed_rotation = False
         mesh.broadcasts.handle(RUNNING_CONFIG, self._receive_running)
         mesh.broadcasts.handle(TOKEN_FINGERPRINT, self.peer_token_fingerprints.__setitem__)
         mesh.broadcasts.handle(PROPOSAL, self._receive_proposal, on_refused=self._refuse_proposal)
-        mesh.broadcasts.handle(PROPOSAL_REPLY, lambda sender, reply: self.on_reply(sender, reply))
-        mesh.broadcasts.handle(EFFECTS, lambda sender, effects: self.on_effects(sender, effects))
+        mesh.broadcasts.handle(
+            PROPOSAL_REPLY, lambda sender, reply: self.on_reply.notify(sender, reply)
+        )
+        mesh.broadcasts.handle(
+            EFFECTS, lambda sender, effects: self.on_effects.notify(sender, effects)
+        )
         mesh.best_effort.watch(opened=self._broadcast_running, closed=self._forget_peer)
 
     @property
@@ -466,12 +471,12 @@ class PushParticipant:
     def _broadcast_running(self, to: NodeName | None = None) -> None:
         self.broadcast_token(to)
         self._mesh.best_effort.post(RUNNING_CONFIG, self.running_config, to=to)
-        self.on_running_config()
+        self.on_running_config.notify()
 
     def _receive_running(self, sender: NodeName, running: RunningConfig) -> None:
         self.peer_configs[sender] = running
         cache_key(self.ever_reported, sender, REPORTERS_MAX)  # Add to a bounded set.
-        self.on_running_config()
+        self.on_running_config.notify()
         if running.number > self._handled_push[0]:
             self.wake()  # This node has missed a push.
 
@@ -508,8 +513,8 @@ class PushParticipant:
 
     def _send_reply(self, coordinator: NodeName, reply: ProposalReply) -> None:
         if coordinator == self.name:
-            self.on_effects(coordinator, self._effects)
-            self.on_reply(coordinator, reply)
+            self.on_effects.notify(coordinator, self._effects)
+            self.on_reply.notify(coordinator, reply)
         else:
             if self._effects.ident == reply.ident:
                 self._mesh.best_effort.post(EFFECTS, self._effects, to=coordinator)

@@ -126,9 +126,9 @@ class ConfigPusher:
         member.
         """
         self.waiting_for: tuple[NodeName, ...] | None = None
-        participant.on_reply = self._on_reply
-        participant.on_running_config = self._waiter.wake
-        participant.on_effects = self._on_effects
+        participant.on_reply.subscribe(self._on_reply)
+        participant.on_running_config.subscribe(self._waiter.wake)
+        participant.on_effects.subscribe(self._on_effects)
 
     def _live_members(self) -> Mapping[NodeName, BootId]:
         """Return the live members with their boot ids, including this node."""

@@ -37,6 +37,7 @@ from meshlb.config.credential_files import REVOKED_FILE, pack_revoked, saved_rev
 from meshlb.config.kept_files import with_contents, with_snapshots_if_needed
 from meshlb.errors import ConfigError, ListenError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
+from meshlb.hooks import Notification
 from meshlb.logs.bugs import report_bug
 from meshlb.net.containment import Contained
 from meshlb.node.backends.overrides import AppliedOverrides
@@ -170,8 +171,8 @@ class Reloader:
         self.loaded_at = time.time()
         self.last_failure: ReloadFailure | None = None
         self.warnings: tuple[str, ...] = ()
-        self.on_change: Callable[[Settings], None] = lambda settings: None
-        self.on_credentials: Callable[[Settings], None] = lambda settings: None
+        self.on_change: Notification[Settings] = Notification()
+        self.on_credentials: Notification[Settings] = Notification()
         self.succeeded = self.failed = 0
         self._save_revoked()
 
@@ -420,7 +421,7 @@ class Reloader:
         # No other task runs until all changes are made.
         override_warnings = await self._commit_or_undo(change)
         self.warnings = (*override_warnings, *dropped_cookie_prefixes(self.settings, settings))
-        self._publish_settings(settings, cluster_options, credentials, self.on_change)
+        self._publish_settings(settings, cluster_options, credentials, self.on_change.notify)
         self.loaded_at = time.time()
         self.last_failure = None
         self.succeeded += 1
@@ -469,7 +470,7 @@ class Reloader:
         self.credentials = credentials
         with contain_bugs:
             self._save_revoked()
-        for callback in self.on_credentials, *callbacks:
+        for callback in self.on_credentials.notify, *callbacks:
             with contain_bugs:
                 callback(settings)
 

@@ -40,7 +40,7 @@ class ProcessLimits:
         self.share_limits(
             part=1.0, nodes=1, owed_s=0.0, offset=random.randrange(ROUND_ROBIN_OFFSETS)
         )
-        planes.workers.on_admitted = self._on_worker_admitted
+        planes.workers.on_admitted.subscribe(self._on_worker_admitted)
         # A worker that starts later gets these levels first.
         planes.workers.known_admitted = self.bucket_levels
 

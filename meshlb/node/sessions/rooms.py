@@ -92,14 +92,14 @@ class Rooms:
         self._recheck_at = math.inf
         self._next_log_at = -math.inf
         self._has_changes = trio.Event()
-        self._register.on_reports_pending = self._wake
+        self._register.on_reports_pending.subscribe(self._wake)
 
     def watch_store(self, store: LmdbPins | None) -> None:
         """Watch the pins in `store` for moves; with None, stop reading the store."""
         self._stored_pin = (lambda key: None) if store is None else store.get
         if store is not None:
-            store.buckets.on_moved = self._on_pin_moved
-            store.buckets.on_reset = self.review_all
+            store.buckets.on_moved.subscribe(self._on_pin_moved)
+            store.buckets.on_reset.subscribe(self.review_all)
 
     def connections_of(self, key: SessionKey) -> Counter[BackendName]:
         """Return how many connections of a room are at each backend."""

@@ -29,6 +29,7 @@ from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.core.pins.pin import LIFETIME_S_MAX
 from meshlb.counters import ListenerCounters, QueueCounters, WorkerCounters, total
 from meshlb.errors import HandOverError
+from meshlb.hooks import Notification
 from meshlb.model import POSITIONS, BackendName, PoolName, SessionKey, StreamAction
 from meshlb.net.containment import Contained, run_once
 from meshlb.net.fd_passing import FdChannel, FdMessage
@@ -206,8 +207,8 @@ class EarlierProcesses:
         """Store `plane`, the data plane of this process; `run` has to come before `adopt`."""
         self._plane = plane
         self.all: list[EarlierProcessRecord] = []
-        self.on_connections: Callable[[dict[str, int]], None] = lambda connections: None
-        self.on_rooms: Callable[[EarlierProcessRecord, RoomReport], None] = lambda *_: None
+        self.on_connections: Notification[dict[str, int]] = Notification()
+        self.on_rooms: Notification[EarlierProcessRecord, RoomReport] = Notification()
         self.has_had_any = False
         self.watched_pid = 0
         self._connections: dict[str, int] = {}
@@ -244,8 +245,8 @@ class EarlierProcesses:
         self.has_had_any = True
         # Access is checked again when a certificate expires. A backend is "cut off" when a failover
         # forbids all connections to it.
-        self._plane.access_review.on_certificate_expiry = self._recheck_access
-        self._plane.cut_offs.on_cut_off = self._cut_off
+        self._plane.access_review.on_certificate_expiry.subscribe(self._recheck_access)
+        self._plane.cut_offs.on_cut_off.subscribe(self._cut_off)
         self._has_processes.set()
         # `review` makes the process ask whether the access rules admit its clients.
         # The first message also promises that this process answers queries about pins.
@@ -257,7 +258,7 @@ class EarlierProcesses:
         await run_once(_PART, process.channel.run, partial(self._handle, process))
         self.all.remove(process)
         # An empty first report withdraws all that the process has reported.
-        self.on_rooms(process, RoomReport(is_first=True, rows=()))
+        self.on_rooms.notify(process, RoomReport(is_first=True, rows=()))
         self._update_connection_counts()
 
     async def _handle(self, process: EarlierProcessRecord, message: FdMessage) -> None:
@@ -282,7 +283,7 @@ class EarlierProcesses:
             case "rooms":
                 report = payload["is_first"], payload["rows"], payload.get("writing", ())
                 # Packing and unpacking the report makes the codec check its types.
-                self.on_rooms(process, _ROOM_REPORT_CODEC.unpack(pack(report)))
+                self.on_rooms.notify(process, _ROOM_REPORT_CODEC.unpack(pack(report)))
             case "questions":  # Its claims and look-ups of pins.
                 assert self._nursery is not None
                 queries = unpack_queries(payload["questions"])
@@ -403,7 +404,7 @@ class EarlierProcesses:
 
         if at_listeners != self._connections:
             self._connections = dict(at_listeners)
-            self.on_connections(self._connections)
+            self.on_connections.notify(self._connections)
 
     def reported_counters(self) -> WorkerCounters:
         """Return the earlier processes' counters for listeners and backends that still exist."""
@@ -431,7 +432,7 @@ class EarlierProcesses:
         """Apply new settings of the data plane to the connections of earlier processes."""
         self._update_connection_counts()
         if self._connections:
-            self.on_connections(self._connections)  # There may be new listeners.
+            self.on_connections.notify(self._connections)  # There may be new listeners.
         self._recheck_access()
 
     def _recheck_access(self) -> None:
@@ -537,7 +538,7 @@ class EarlierProcesses:
 
     async def release(self) -> None:
         """Close all channels, as another process has taken over the node."""
-        self.on_connections = lambda connections: None
+        self.on_connections.unsubscribe()
         for process in self.all:
             process.channel.close()
         await _poll_until(lambda: not self.all, timeout_s=ANSWER_S_MAX)

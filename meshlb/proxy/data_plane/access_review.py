@@ -7,6 +7,7 @@ afterwards. So only the listeners whose rules differ have to look at their clien
 from collections.abc import Callable, Collection, Mapping
 
 from meshlb.config.schema import Settings
+from meshlb.hooks import Notification
 from meshlb.proxy.admission.client_register import ClientRegister
 from meshlb.proxy.data_plane.listener_resources import ListenerResources
 from meshlb.proxy.data_plane.reload_preparation import PreparedChange
@@ -33,7 +34,7 @@ class AccessReview:
         self._clients = clients
         self._resources = resources
         self._settings = settings
-        self.on_certificate_expiry: Callable[[], None] = lambda: None
+        self.on_certificate_expiry: Notification[()] = Notification()
 
     def rules_in_force(self) -> dict[str, tuple[object, ...]]:
         """Return the access rules of each listener by its name, as a tuple that is only compared.
@@ -68,7 +69,7 @@ class AccessReview:
     def review_expired(self, listener: str) -> None:
         """Recheck the clients of a listener, as the certificate of one may have expired."""
         self.review_clients([listener])
-        self.on_certificate_expiry()
+        self.on_certificate_expiry.notify()
 
     def review_clients(self, listener_names: Collection[str]) -> None:
         """Check the connected clients of these listeners against the current access rules."""

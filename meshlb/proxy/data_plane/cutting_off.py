@@ -5,11 +5,11 @@ reset in one step, because after an orderly close the kernel would still deliver
 backend is then cut off: no new connections to it are allowed either.
 """
 
-from collections.abc import Callable
 from functools import partial
 
 import structlog
 
+from meshlb.hooks import Notification
 from meshlb.model import BackendName, PoolName
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.reactor import Reactor
@@ -80,7 +80,7 @@ class CutOffs:
         self._reactor = reactor
         self._clients = clients
         self._decides_failovers = decides_failovers
-        self.on_cut_off: Callable[[CutOffServer], None] = lambda server: None
+        self.on_cut_off: Notification[CutOffServer] = Notification()
 
     def cut_off(self, backend: Backend, ips: tuple[str, ...]) -> None:
         """Reset the connections to these `ips` of `backend`, and allow no new ones.
@@ -95,7 +95,7 @@ class CutOffs:
 
         server = CutOffServer.of(backend)
         was_in_use = backend.node_connections  # Read this before the resets change it.
-        self.on_cut_off(server)
+        self.on_cut_off.notify(server)
         # The probe targets are the backend's IP addresses if it has a host name, or else itself.
         failed_by_requests = any(
             target.is_at_failure_threshold and not target.healthy

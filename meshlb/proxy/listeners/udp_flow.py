@@ -818,7 +818,7 @@ class UdpFlow:
                 # Report the failure, but keep it out of the count for `health.failures`, which
                 # would take the backend away from TCP clients too.
                 outcome = UNUSED
-                backend.configured_backend.on_failure(backend)
+                backend.configured_backend.on_failure.notify(backend)
         self._leave_backend(outcome)
         if (
             outcome is UNUSED

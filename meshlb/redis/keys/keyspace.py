@@ -173,8 +173,8 @@ class Keyspace:
 
     def register_callbacks(self) -> None:
         """Register the callbacks by which the store reports changed and expired keys."""
-        self.values.on_stored = self._watchers.wake
-        self.values.on_expired = self._on_expired
+        self.values.on_stored.subscribe(self._watchers.wake)
+        self.values.on_expired.subscribe(self._on_expired)
 
     def _on_expired(self, stored_key: bytes) -> None:
         if stored_key[0] < DATABASES:  # Higher first bytes mark internal keys, such as chunks.

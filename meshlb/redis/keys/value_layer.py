@@ -1,6 +1,6 @@
 """A base class for wrappers of `SharedValues`, the cluster's replicated key-value store."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Generic, TypeVar
 
 from meshlb.core.consensus.value import SharedValues, Standing, Value
@@ -9,7 +9,7 @@ Wrapped = TypeVar("Wrapped", bound=SharedValues)
 
 
 class ValueLayer(SharedValues, Generic[Wrapped]):
-    """Wraps a `SharedValues`, and forwards its callbacks and status to the wrapped object.
+    """Wraps a `SharedValues`, and forwards its notifications and status to the wrapped object.
 
     The subclasses, `Commits` and `TransactionSnapshot`, implement reading and changing keys.
     """
@@ -17,24 +17,8 @@ class ValueLayer(SharedValues, Generic[Wrapped]):
     def __init__(self, values: Wrapped) -> None:
         self._values = values
         self.clock_ms = values.clock_ms
-
-    @property
-    def on_stored(self) -> Callable[[bytes], None]:
-        """The callback for each key whose record at this node has changed."""
-        return self._values.on_stored
-
-    @on_stored.setter
-    def on_stored(self, listener: Callable[[bytes], None]) -> None:
-        self._values.on_stored = listener
-
-    @property
-    def on_expired(self) -> Callable[[bytes], None]:
-        """The callback for each key that has expired; only one node of the cluster calls it."""
-        return self._values.on_expired
-
-    @on_expired.setter
-    def on_expired(self, listener: Callable[[bytes], None]) -> None:
-        self._values.on_expired = listener
+        self.on_stored = values.on_stored
+        self.on_expired = values.on_expired
 
     @property
     def size_bytes(self) -> int:

@@ -201,7 +201,7 @@ class PinDatabase:
         self.tables.counts.mark_saved()
         self.buckets.unsaved_buckets.clear()
         self.unsaved_metadata.clear()
-        self._environment.on_write(True)
+        self._environment.on_write.notify(True)
 
     def _write_with_names(self, action: Any) -> Any:
         """Run `action` in a write transaction that also saves the names; return its result."""

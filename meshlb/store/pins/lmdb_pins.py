@@ -60,6 +60,7 @@ from meshlb.core.pins.digest import bucket_of
 from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.core.pins.quota import PinQuota, records_max
 from meshlb.errors import StoreError
+from meshlb.hooks import Notification
 from meshlb.model import BackendId, BackendName, PoolName, SessionKey
 from meshlb.net.containment import fatal
 from meshlb.store.background import BackgroundWriter
@@ -202,11 +203,11 @@ class LmdbPins:
             StoreError: the store cannot be opened; the message says what to do.
         """
         self.degraded: str | None = None
-        self.on_degraded: Callable[[bool], None] = lambda is_degraded: None
+        self.on_degraded: Notification[bool] = Notification()
         """Called with True when a write has failed, and with False when writing works again."""
         self.dropped_pins = 0
         self.on_expiring_tombstone: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
-        self.on_provisional: Callable[[SessionKey], None] = lambda key: None
+        self.on_provisional: Notification[SessionKey] = Notification()
         self.quota = PinQuota()
         self.environment = Environment(
             data_dir, owner=owner, map_bytes=map_bytes, is_durable=is_durable
@@ -236,7 +237,7 @@ class LmdbPins:
         except StoreError:
             environment.close()
             raise
-        environment.on_reopened = self._reopen_tables
+        environment.on_reopened.subscribe(self._reopen_tables)
         self.names = database.names
         self.buckets = database.buckets
         self.contact = StoredContact(database, self)
@@ -623,7 +624,7 @@ class LmdbPins:
             )
         self.degraded = reason
         self.quota.is_disk_failing = True
-        self.on_degraded(True)
+        self.on_degraded.notify(True)
         self._retry_at = time.monotonic() + RETRY_S
         self._limit_uncommitted()
 
@@ -637,8 +638,8 @@ class LmdbPins:
             )
             self.degraded = None
             self.quota.is_disk_failing = False
-            self.on_degraded(False)
-            self.environment.on_write(True)
+            self.on_degraded.notify(False)
+            self.environment.on_write.notify(True)
 
     def _limit_uncommitted(self) -> None:
         """Drop the oldest uncommitted pins if there are more than `UNCOMMITTED_PINS_MAX`."""
@@ -889,7 +890,7 @@ class LmdbPins:
                 self._free_names()
 
         for key in result.provisional:
-            self.on_provisional(key)
+            self.on_provisional.notify(key)
         # Checksums and pins have to be committed together, so commit what the callbacks have put,
         # such as prolonged tombstones, before the removals.
         self.commit()

@@ -363,7 +363,7 @@ class LmdbValues:
         except StoreError:
             self.environment.close()
             raise
-        self.environment.on_reopened = self._reopen_tables
+        self.environment.on_reopened.subscribe(self._reopen_tables)
         self._given_up_encryption_keys = tuple(
             _open_given_up_keys(directory.parent / GIVEN_UP_FOLDER, keyring)
         )

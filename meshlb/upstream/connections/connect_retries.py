@@ -128,7 +128,9 @@ async def connect_with_retries(
             has_time = left_s > timeout_s * ATTEMPT_FRACTION_MIN and trio.current_time() < until
             if not (has_time and backend.is_worth_waiting_for):
                 break
-            backend.configured_backend.on_failure(backend)  # This brings the next probe forward.
+            backend.configured_backend.on_failure.notify(
+                backend
+            )  # This brings the next probe forward.
             try:
                 return await _attempt(backend, connect, min(timeout_s, left_s), 0.0)
             except UpstreamError as error:

@@ -833,7 +833,7 @@ class Connector:
                 min(outage.since, first_tried_at) if has_alternative else first_tried_at
             )
             # Report the failure, which brings the backend's next health check forward.
-            backend.configured_backend.on_failure(backend)
+            backend.configured_backend.on_failure.notify(backend)
 
         backend.record_health_signal(HealthSignal.UNREACHED)
         if fields := self._log_fields("failure", backend, str(last_error)):

@@ -44,6 +44,7 @@ from meshlb.config.schema import BackendSettings
 from meshlb.config.schema.table import shorten_to_label
 from meshlb.config.values.kinds import BackendSource, ServicePort
 from meshlb.errors import NameServerError
+from meshlb.hooks import Notification
 from meshlb.model import WEIGHT_MAX, Address, BackendName, PoolName
 from meshlb.net import own_time
 from meshlb.net.containment import Contained, keep_running, run_once
@@ -296,7 +297,7 @@ class Discoverer:
         """
         self._pools = pools
         self._on_change = on_change
-        self.on_found: Callable[[Pool, Sequence[Backend]], None] = lambda pool, new: None
+        self.on_found: Notification[Pool, Sequence[Backend]] = Notification()
         self.has_slower_member: Callable[[], bool] = lambda: False
         """Returns whether the wall clock of another node is behind that of this one."""
         self.find_at_peers: FindAtPeers | None = None
@@ -414,7 +415,7 @@ class Discoverer:
                 self._nursery.start_soon(
                     keep_running, "discovery", self._keep_polling, name, discovery
                 )
-                self.on_found(pool, list(pool.backends.values()))
+                self.on_found.notify(pool, list(pool.backends.values()))
 
     # Pods
 
@@ -510,7 +511,7 @@ class Discoverer:
         """Report all backends of a pool as new, as an internal error may have hidden a change."""
         pool = self._pools()[name]
         self._on_change({name})
-        self.on_found(pool, list(pool.backends.values()))
+        self.on_found.notify(pool, list(pool.backends.values()))
 
     def _update_pod_pools(self, names: Iterable[PoolName]) -> None:
         """Bring these pools up to date with their pods, and report the changes."""
@@ -532,7 +533,7 @@ class Discoverer:
         if changed:
             self._on_change({pool.name for pool, _ in changed})
         for pool, new_backends in changed:
-            self.on_found(pool, new_backends)
+            self.on_found.notify(pool, new_backends)
 
     def _apply_pods(self, pool: Pool, discovery: PodDiscovery) -> list[Backend]:
         """Make the pods of its Service the backends of `pool`; return those that are new."""
@@ -701,7 +702,7 @@ class Discoverer:
         if new_backends or _snapshot_of(pool) != old_snapshot:
             _log_change(pool, new_backends, discovery.leaving)
             self._on_change({pool.name})
-            self.on_found(pool, new_backends)
+            self.on_found.notify(pool, new_backends)
 
     # Pins to backends that are not in the answer
 
@@ -788,7 +789,7 @@ class Discoverer:
                 backend=name,
             )
             self._on_change({pool.name})
-            self.on_found(pool, new_backends)
+            self.on_found.notify(pool, new_backends)
         pool.unknown.end_search(name, gone_before=queried_at)
 
     async def _identify_in_dns(

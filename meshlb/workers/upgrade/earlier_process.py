@@ -408,7 +408,7 @@ class EarlierProcess:
         if backend is not None and self._handover_complete.is_set():
             # Clients that are queued for the backend must not take the connection slots that become
             # free.
-            self._plane.pools[ref.pool].on_state = None
+            self._plane.pools[ref.pool].on_state.unsubscribe()
             backend.set_cut_off(ips)
         name = None if backend is None else backend.name
         self._plane.cut_offs.reset_connections(CutOffServer(ref.pool, name, ref.address, ips))

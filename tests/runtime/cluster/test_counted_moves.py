@@ -11,7 +11,7 @@ async def test_each_move_is_reported_once_however_many_requests_claim_it() -> No
     async with cluster("a", "b", "c") as (nodes, _):
         keys, moved = [key_of(number) for number in range(1, 30)], []
         for node in nodes:
-            node.mesh.pins.on_moved = moved.append
+            node.mesh.pins.on_moved.subscribe(moved.append)
         for key in keys:
             await nodes[0].mesh.table.claim(proposal(key, "s1"))
         for key in keys:

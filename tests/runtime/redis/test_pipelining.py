@@ -174,7 +174,7 @@ async def test_a_session_that_is_renewed_again_and_again_is_written_once_in_a_wh
     values = ValuesInMemory()
     stored: list[bytes] = []
     async with serving(values=values) as address, connected(address) as client:
-        values.on_stored = stored.append
+        values.on_stored.subscribe(stored.append)
         await client.ask("SET", "session", "x", "EX", "86400")
         for _ in range(20):
             assert await client.ask("EXPIRE", "session", "86400") == b":1\r\n"

@@ -225,7 +225,7 @@ class Process:
             thread=SimpleNamespace(is_ending=False),  # type: ignore[arg-type]  # nothing is flushed
             wall_ms=lambda: int(1_000 * self.table_now()),
         )
-        values.on_voters = self.dispatcher.on_voters_changed
+        values.on_voters.subscribe(self.dispatcher.on_voters_changed)
         self.dispatcher.clusters = lambda: values.consensus.clusters
         self.dispatcher.value_peers.begin(values.receive)
         self.dispatcher.on_voters_changed(values.consensus.voters)

@@ -57,7 +57,7 @@ class ClockedHost(Host):
         stored = self.values.consensus.stored_time or StoredTime()
         clock = ClusterClock(self.name, stored, self.world.now, self.wall_ms())
         self.clock, self.values.clock_ms = clock, lambda: clock.date_ms(self.world.now)
-        self.values.on_cluster_changed = self._review
+        self.values.on_cluster_changed.subscribe(self._review)
         self._tick()
 
     def _store(self) -> None:

@@ -177,7 +177,7 @@ class Host:
         )
         values.host = self
         values.on_behind = partial(setattr, self.disk, "is_behind")
-        values.on_voters = lambda voters: world.after(world.delay_s, world.update_members)
+        values.on_voters.subscribe(lambda voters: world.after(world.delay_s, world.update_members))
         values.begin()
         if world.deletions_bytes_max is not None:
             self.machine.set_tombstone_quota(world.deletions_bytes_max)

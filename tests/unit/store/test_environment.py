@@ -45,7 +45,7 @@ def test_a_map_at_its_limit_is_an_error_and_nothing_is_written(
     monkeypatch.setattr(environment_module, "MAP_BYTES_MAX", 128 * 1024)
     environment = Environment(tmp_path, map_bytes=64 * 1024)
     reports: list[bool] = []
-    environment.on_write = reports.append
+    environment.on_write.subscribe(reports.append)
     with pytest.raises(StoreError, match="has reached"):
         write_many(environment, 1_000)
     with environment.lmdb.begin() as transaction:
@@ -72,7 +72,7 @@ def test_a_file_that_is_no_store_is_an_error_that_says_what_to_do(
 def test_the_reopen_callback_runs_when_the_map_grows(tmp_path: Path) -> None:
     environment = Environment(tmp_path, map_bytes=64 * 1024)
     told: list[int] = []
-    environment.on_reopened = lambda: told.append(environment.lmdb.info()["map_size"])
+    environment.on_reopened.subscribe(lambda: told.append(environment.lmdb.info()["map_size"]))
     environment.write(lambda transaction: transaction.put(b"large", bytes(100_000)))
     assert told
     assert told[-1] == environment.lmdb.info()["map_size"] > 64 * 1024

@@ -14,7 +14,7 @@ class ObservedBackend:
         settings = BackendSettings.model_validate({"name": "s1", "address": address})
         self.backend = Backend(settings)
         self.reported: list[Backend] = []
-        self.backend.on_failure = self.reported.append
+        self.backend.on_failure.subscribe(self.reported.append)
 
     def visit(self, *outcomes: BackendOutcome) -> None:
         for outcome in outcomes:

@@ -94,7 +94,7 @@ async def test_a_malformed_report_is_not_relayed_to_other_workers() -> None:
     )
     told: list[Message] = []
     workers.slots = [SimpleNamespace(send=told.append)]
-    workers.on_admitted = lambda payload: Limits().receive(payload, 0.0)
+    workers.on_admitted.subscribe(lambda payload: Limits().receive(payload, 0.0))
     with pytest.raises(WorkerError, match="has an unexpected type"):
         workers._relay_admitted(SimpleNamespace(), Admitted(b"\x05"))
     assert told == []

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from unittest.mock import DEFAULT, Mock
 
@@ -351,11 +352,12 @@ async def test_a_bug_fails_a_reload_and_keeps_the_rules(tmp_path: Path, step: st
 
 
 @pytest.mark.plants_bug
-@pytest.mark.parametrize(("owner", "step"), [("plane", "use_secrets"), ("reloader", "on_change")])
-async def test_a_reload_that_is_not_undone_says_so(tmp_path: Path, owner: str, step: str) -> None:
+@pytest.mark.parametrize("step", ["plane.use_secrets", "reloader.on_change.notify"])
+async def test_a_reload_that_is_not_undone_says_so(tmp_path: Path, step: str) -> None:
     async with running(tmp_path) as scene:
         scene.reloader.allow_reloads()
-        setattr(getattr(scene, owner), step, Mock(side_effect=KeyError))
+        owner, _, name = step.rpartition(".")
+        setattr(attrgetter(owner)(scene), name, Mock(side_effect=KeyError))
         with pytest.raises(ConfigError):
             await scene.reloader.reload()
         assert "partly applied" in scene.faults()[0]
@@ -365,7 +367,7 @@ async def test_a_reload_that_is_not_undone_says_so(tmp_path: Path, owner: str, s
 async def test_partly_applied_credentials_are_reported_until_a_reload(tmp_path: Path) -> None:
     async with running(tmp_path) as scene:
         scene.reloader.allow_reloads()
-        scene.reloader.on_credentials = Mock(side_effect=[KeyError, None])
+        scene.reloader.on_credentials.subscribe(Mock(side_effect=[KeyError, None]))
         with pytest.raises(ConfigError):
             await scene.reloader.apply_file_contents(scene.reloader.settings, {})
         assert "partly applied" in scene.faults()[0]
@@ -394,10 +396,10 @@ async def test_a_retried_rotation_clears_only_its_own_failure(tmp_path: Path) ->
     async with running(tmp_path) as scene:
         reloader = scene.reloader
         reloader.allow_reloads()
-        reloader.on_change = Mock(side_effect=KeyError)
+        reloader.on_change.subscribe(Mock(side_effect=KeyError))
         for _ in ("without a failed reload", "after one"):
             before = reloader.last_failure
-            reloader.on_credentials = Mock(side_effect=[KeyError, KeyError, None, None])
+            reloader.on_credentials.subscribe(Mock(side_effect=[KeyError, KeyError, None, None]))
             for _ in range(2):
                 with pytest.raises(ConfigError):
                     await reloader.apply_file_contents(reloader.settings, {})

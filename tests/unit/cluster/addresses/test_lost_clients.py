@@ -16,6 +16,7 @@ from meshlb.cluster.addresses.lost_clients import (
     TICKLE_DELAYS_S,
     LostClients,
 )
+from meshlb.hooks import Notification
 from tests.fakes.mesh import FakeMesh
 from tests.tasks import running_tasks
 
@@ -40,6 +41,7 @@ class Cluster:
 
     def _make(self, name):
         addresses = SimpleNamespace(
+            on_taken=Notification(),
             addresses=[X, Y],
             holders=lambda: self.holders,
             peers_able_to_hold=lambda address: [other for other in self.there if other != name],

@@ -358,7 +358,7 @@ def test_a_slow_comparison_of_equal_buckets_does_not_count_as_stalled() -> None:
 def met(world: World, *, name: str) -> list[NodeName]:
     """Whose tables `name` has been told to have met, filled as that happens."""
     told: list[NodeName] = []
-    world[name].turns.repair.on_peer_up_to_date = told.append
+    world[name].turns.repair.on_peer_up_to_date.subscribe(told.append)
     return told
 
 

@@ -60,7 +60,7 @@ async def test_a_joining_member_adopts_the_clusters_clock(
     first, fast = Member("a", NOW_MS, tmp_path), Member("c", FAST_MS, tmp_path)
     Member("b", NOW_MS, tmp_path).greet(first)
     seen: list[int] = []
-    fast.clock.on_change = lambda *_: seen.append(fast.clock.now_ms())
+    fast.clock.on_change.subscribe(lambda *_: seen.append(fast.clock.now_ms()))
     fast.greet(first)
     first.greet(fast)
     assert seen == [first.clock.now_ms()] == [NOW_MS]
@@ -132,7 +132,7 @@ async def test_the_time_is_saved_less_often_only_while_no_value_changes(
 
     clock = Member("a", NOW_MS, tmp_path, has_values=lambda: True, changes=changes).clock
     saved: list[object] = []
-    clock.on_change = lambda *time: saved.append(time)
+    clock.on_change.subscribe(lambda *time: saved.append(time))
     async with running_tasks(clock._save_periodically):
         await trio.sleep(250)
     assert len(saved) == saves

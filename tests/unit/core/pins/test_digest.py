@@ -78,7 +78,7 @@ def test_the_live_hash_omits_expired_pins_but_includes_tombstones_in_grace() -> 
 def test_a_move_is_reported_but_a_new_or_touched_pin_is_not() -> None:
     buckets = Buckets()
     moves = []
-    buckets.on_moved = lambda *move: moves.append(move)
+    buckets.on_moved.subscribe(lambda *move: moves.append(move))
     count = change_count_of(buckets.change_counters, LAST)
     buckets.replace(LAST, None, a_pin(expires_at=NOW))
     buckets.replace(LAST, a_pin(expires_at=NOW), a_pin())
@@ -94,7 +94,7 @@ def test_another_table_counts_as_a_move_of_every_key() -> None:
     buckets = Buckets()
     buckets.replace(LAST, None, a_pin())
     totals = []
-    buckets.on_reset = lambda: totals.append(buckets.total)
+    buckets.on_reset.subscribe(lambda: totals.append(buckets.total))
     count = change_count_of(buckets.change_counters, FIRST)
     buckets.reset([0] * BUCKETS)
     assert change_count_of(buckets.change_counters, FIRST) != count

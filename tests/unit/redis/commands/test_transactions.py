@@ -98,7 +98,7 @@ async def test_an_interrupted_multi_key_write_has_no_effect() -> None:
     client, other = RedisClient(values), RedisClient(values)
     await client.ask("MSET", "a", 1, "b", 1)
     with trio.CancelScope() as scope:
-        values.on_stored = lambda key: scope.cancel()  # As the claims are there.
+        values.on_stored.subscribe(lambda key: scope.cancel())  # As the claims are there.
         await client.ask("MSET", "a", 2, "b", 2)
     assert scope.cancelled_caught
     assert await other.texts("MGET", "a", "b") == ["1", "1"]

@@ -57,5 +57,5 @@ async def test_subscribers_hear_what_happens_to_keys(database: int) -> None:
     assert await heard("EXPIRE", "a", "9") == [(space, "expire"), (f"{event}:expire", "a")]
     assert await heard("DEL", "a") == [(space, "del"), (f"{event}:del", "a")]
     listener.sent.clear()
-    client.keyspace.values.on_expired(bytes([database]) + b"a")
+    client.keyspace.values.on_expired.notify(bytes([database]) + b"a")
     assert b"expired" in listener.sent[0]

@@ -311,7 +311,7 @@ async def test_a_transaction_that_fails_releases_its_renewed_locks(autojump_cloc
 async def test_transactions_that_wait_for_each_others_locks_stop_renewing(autojump_clock) -> None:
     values, lock_writes = ValuesInMemory(), []
     keyspaces = [RedisClient(values).keyspace for _ in range(2)]
-    values.on_stored = lock_writes.append
+    values.on_stored.subscribe(lock_writes.append)
 
     async def run(keyspace, own: str, other: str) -> None:
         async def work(snapshot):

@@ -201,7 +201,7 @@ async def test_nothing_is_committed_after_a_renewal_among_parts_was_refused(
         if len(written) == 2 + renewed_count:
             values.refusal = refusal
 
-    values.on_stored = refuse_after_the_intents
+    values.on_stored.subscribe(refuse_after_the_intents)
     with pytest.raises(ValuesError):
         await snapshot.commit()
     await trio.sleep(RENEW_EVERY_S)

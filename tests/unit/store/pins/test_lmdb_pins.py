@@ -140,7 +140,7 @@ def test_the_sums_follow_what_the_sweep_removes_and_nothing_else(store: LmdbPins
 
 def test_the_sweep_points_out_live_pins_that_are_not_agreed_on(store: LmdbPins) -> None:
     told: list[SessionKey] = []
-    store.on_provisional = told.append
+    store.on_provisional.subscribe(told.append)
     store.put(a_key(1), a_pin(rank=Rank.PROVISIONAL))
     store.put(a_key(2), a_pin(rank=Rank.PROVISIONAL, expires_at=NOW))
     store.put(a_key(3), a_pin(rank=Rank.MINORITY))
@@ -401,7 +401,7 @@ def test_a_search_matches_a_full_scan(store: LmdbPins, is_committed: bool) -> No
 
 def test_one_sweep_looks_at_a_limited_number_of_pins(store: LmdbPins) -> None:
     told: list[SessionKey] = []
-    store.on_provisional = told.append
+    store.on_provisional.subscribe(told.append)
     for number in range(SWEEP_PINS_MAX + 1):
         store.put(a_key(number), a_pin(rank=Rank.PROVISIONAL))
     store.sweep(NOW)
@@ -539,7 +539,7 @@ def test_counts_and_sums_follow_each_kind_of_change(either: LmdbPins) -> None:
 def test_a_touch_alone_is_committed_and_announced(either: LmdbPins) -> None:
     commit(either, some_pins([1]))
     reports: list[bool] = []
-    either.environment.on_write = reports.append
+    either.environment.on_write.subscribe(reports.append)
     assert_saved(either, commit(either, some_pins([1], expires_at=NOW + 9)))
     assert either.needs_sync
     either.sync()
@@ -615,7 +615,7 @@ def test_a_start_on_a_full_disk_reports_it_and_keeps_the_pins(either: LmdbPins) 
 
 def test_a_full_disk_is_reported_once_and_tried_again_after_a_pause(either, clock) -> None:
     reports: list[bool] = []
-    either.on_degraded = reports.append
+    either.on_degraded.subscribe(reports.append)
     either.sweep(NOW)
     with full_disk() as logs:
         records = commit(either, some_pins([1]))
@@ -628,7 +628,9 @@ def test_a_full_disk_is_reported_once_and_tried_again_after_a_pause(either, cloc
     assert either.needs_sweep(NOW)
     clock.now += 2
     announced = []
-    either.environment.on_write = lambda is_done: announced.append((is_done, either.degraded))
+    either.environment.on_write.subscribe(
+        lambda is_done: announced.append((is_done, either.degraded))
+    )
     with capture_logs() as logs:
         either.sweep(NOW)
     assert [(line["log_level"], line["forgotten"]) for line in logs] == [("info", 0)]
@@ -877,7 +879,7 @@ def test_only_the_last_slice_of_a_batch_is_announced(journaled, monkeypatch) -> 
     monkeypatch.setattr(checkpoints, "SLICE_PINS", 1)
     commit(journaled, some_pins(range(20)))
     reports: list[bool] = []
-    journaled.environment.on_write = reports.append
+    journaled.environment.on_write.subscribe(reports.append)
     journaled.close()
     assert reports == [True]
 
@@ -1066,7 +1068,7 @@ def test_after_a_slow_commit_pins_wait_until_a_quick_one_or_a_stop(durable, cloc
         clock.now += 601
 
     monkeypatch.setattr(pins_module, "BUSY_S_MAX", 600.0)
-    durable.environment.on_write = take_long
+    durable.environment.on_write.subscribe(take_long)
     records = commit(durable, some_pins([1]))
     with capture_logs():
         records |= commit(durable, some_pins([2]))

@@ -88,7 +88,7 @@ def test_workers_hear_of_a_move_only_once_they_can_read_it(store: LmdbPins) -> N
     store.put(a_key(), a_pin("s1"))
     commit_each(store, range(10))
     reports: list[bool] = []
-    store.environment.on_write = reports.append
+    store.environment.on_write.subscribe(reports.append)
     store.put(a_key(), a_pin("s2", epoch=1))
     assert store.checkpoint_next_slice(5)
     assert not reports, "a worker would remember the old backend under the new count of moves"

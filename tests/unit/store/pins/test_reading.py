@@ -161,7 +161,7 @@ def test_the_journal_takes_precedence_over_the_tables(store, tmp_path, is_counte
     begin_journal(store)
     folder = killed(store, tmp_path / "copy")
     commits: list[bool] = []
-    store.environment.on_write = commits.append
+    store.environment.on_write.subscribe(commits.append)
     with closing(PinReader(folder, changes=commits.__len__ if is_counted else None)) as reader:
         for backend in ("s2", "", "s3", "s1"):
             assert [reader.get(key) for key in keys * 2] == [store.get(key) for key in keys * 2]

@@ -71,7 +71,7 @@ class DiscoveredPool:
             look_up=self.look_up,
             find_host=self.find_host,
         )
-        self.discoverer.on_found = lambda pool, new: self.new.append([b.name for b in new])
+        self.discoverer.on_found.subscribe(lambda pool, new: self.new.append([b.name for b in new]))
         self.reactor = Reactor()
         self.pool = self.make(discover=source, **settings)
         self.pool.replace(None)
