@@ -197,6 +197,13 @@ def test_code_for_earlier_releases_names_the_last_one_that_needs_it() -> None:
     assert found == UNNAMED_IN_MESSAGES
 
 
+@pytest.mark.parametrize("folder", sorted(ROOT.glob("meshlb/**/compat")), ids=module_name)
+def test_a_compat_folder_says_which_releases_each_of_its_modules_serves(folder: Path) -> None:
+    assert folder.parent.parent.name == "meshlb", "a layer has one such folder"
+    listed = re.findall(r"(?m)^(\w+) +up to \d", (folder / "__init__.py").read_text())
+    assert sorted(listed) == sorted(path.stem for path in folder.glob("[!_]*.py"))
+
+
 def test_no_file_knows_the_machine_it_was_written_on() -> None:
     found = lines_that_match(MACHINE)
     assert [line for line in found if line.partition(":")[0] not in MACHINE_ALLOWED] == []

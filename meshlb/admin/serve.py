@@ -22,7 +22,7 @@ from hypercorn.typing import ASGIFramework, ConnectionState
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshlb.admin.callers import CONNECTION
-from meshlb.admin.earlier_witness import replace_api_if_needed
+from meshlb.admin.compat.earlier_witness import replace_api_if_needed
 from meshlb.admin.guard import OPEN_PATHS, OPEN_TO_LOCAL_USERS, Guard, error_response
 from meshlb.config import AdminSettings
 from meshlb.config.admin_tokens import AdminToken

@@ -30,7 +30,7 @@ from meshlb.net.native_clients import NativeClient
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_pair_of, local_host
 from meshlb.net.stream import ReactorStream
-from meshlb.tunnel.inherited_sockmaps import Sockmap, SockmapEnd
+from meshlb.tunnel.compat.inherited_sockmaps import Sockmap, SockmapEnd
 from meshlb.tunnel.native_tunnels import OwnedTunnels, TunnelPlan
 from meshlb.tunnel.outcome_flags import (
     BACKEND_SENT,

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 from prometheus_client.core import Metric
 
+from meshlb.cli.compat.legacy_status import findings_from_legacy_status
 from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.cluster.values.replicated_values import ValuesCounters, ValueSizeLimits
 from meshlb.core.configuration.acme_schedule import Issuance
@@ -35,7 +36,6 @@ from meshlb.model import (
 )
 from meshlb.monitoring.event_lists import events_view
 from meshlb.monitoring.events import EventFilter, own_report
-from meshlb.monitoring.findings.earlier_releases import findings_from_legacy_status
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.prometheus.exposition import make_registry

@@ -14,9 +14,9 @@ from meshlb.cluster.backends.mute_overrides import MUTE, MUTE_S_MAX, Mute
 from meshlb.cluster.backends.overrides import Overrides, Setting
 from meshlb.cluster.transport.broadcasts import Receipt, merge_receipts
 from meshlb.errors import AdminError
+from meshlb.monitoring.compat.legacy_findings import legacy_ids
 from meshlb.monitoring.findings.cluster_findings import ClusterFindings
 from meshlb.monitoring.findings.dead_backends import pool_summaries
-from meshlb.monitoring.findings.earlier_releases import legacy_ids
 from meshlb.monitoring.findings.finding import KINDS, WARNING
 from meshlb.monitoring.findings.mutes import MUTES_MAX, free_slot, mutes_in_force
 from meshlb.monitoring.rules.backends import after_grace_period

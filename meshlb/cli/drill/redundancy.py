@@ -5,9 +5,9 @@ A pool of one backend or a single node never had redundancy, so it may still be 
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from meshlb.cli.compat.legacy_views import with_legacy_flags
 from meshlb.cli.rollout.cluster import is_failing, override_state
 from meshlb.core.majorities import majority_of
-from meshlb.monitoring.findings.earlier_releases import with_legacy_flags
 from meshlb.views import BackendView, MemberView, PoolView, StatusView
 
 

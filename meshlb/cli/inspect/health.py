@@ -15,7 +15,6 @@ from rich.text import Text
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.queries import fetch_members
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.findings.finding import Finding, Incident, Wording
 from meshlb.text.name_lists import shortened_list
@@ -28,22 +27,12 @@ FINDINGS_IN_SUMMARY: Final = 2
 
 
 def active_findings(client: AdminClient, status: StatusView) -> list[Finding]:
-    """Return the findings that are not muted.
-
-    A node of a release up to 0.2.0 reports none, so for such a node the rules are applied here.
-    """
+    """Return the findings that are not muted."""
     if not status.lacks("findings"):
         return findings_in_status(status)
-    from meshlb.monitoring.findings.earlier_releases import findings_from_legacy_status
-    from meshlb.monitoring.findings.merging import limited_per_kind
-    from meshlb.monitoring.rules.all_rules import evaluate_rules
-    from meshlb.monitoring.rules.evidence import Evidence
+    from meshlb.cli.compat.legacy_status import findings_by_rules  # It loads all rules.
 
-    # Such a node's status does say which clients it does not serve.
-    unserved = list(findings_from_legacy_status(status.json))
-    found = evaluate_rules(Evidence(status, fetch_members(client), time.time(), unserved))
-    # A finding with `after_s` only counts once it has persisted, which one check cannot show.
-    return limited_per_kind(finding for finding in found if not finding.after_s)
+    return findings_by_rules(client, status)
 
 
 def findings_in_status(status: StatusView) -> list[Finding]:

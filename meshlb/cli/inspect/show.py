@@ -12,13 +12,13 @@ from http import HTTPStatus
 
 from rich.text import Text
 
+from meshlb.cli.compat.legacy_views import cluster_load
 from meshlb.cli.console import TextTable, show
 from meshlb.cli.inspect import split_wording
 from meshlb.cli.plain_text import format_duration, format_time, print_line
 from meshlb.text.terminal import legible
 from meshlb.views import (
     BackendView,
-    ClusterLoadView,
     CountedNodesView,
     HealedPartitionView,
     KeyView,
@@ -303,16 +303,6 @@ def pool_table(pool: PoolView, nodes: CountedNodesView | None = None) -> TextTab
             Text(_state_reasons(backend), "dim"),
         )
     return table
-
-
-def cluster_load(backend: BackendView) -> ClusterLoadView:
-    """Return the load of all nodes on a backend, which nodes up to 0.2.0 report in two parts."""
-    if not backend.lacks("cluster"):
-        return backend.cluster
-    return ClusterLoadView(
-        connections=backend.connections + backend.connections_elsewhere,
-        waiting=backend.waiting + backend.waiting_elsewhere,
-    )
 
 
 def _connections_cell(backend: BackendView, limit: int | None, lower_bound_mark: str) -> str:

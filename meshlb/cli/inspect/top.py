@@ -20,6 +20,7 @@ from rich.text import Text
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli.compat.legacy_views import cluster_load
 from meshlb.cli.console import console
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.inspect import health, show
@@ -249,7 +250,7 @@ def _backend_cells(pool: PoolView, backend: BackendView, *, is_lower_bound: bool
             " ".join(plain_text.format_duration(backend.for_s).split()[:2]) if has_state_age else ""
         ),
         Text(str(backend.weight)),
-        Text(f"{show.cluster_load(backend).connections:,}{mark}"),
+        Text(f"{cluster_load(backend).connections:,}{mark}"),
         Text(f"{backend.pins:,}"),
         Text(f"{backend.requests:,}"),
         Text(f"{backend.errors:,}", "bold red" if backend.errors else ""),

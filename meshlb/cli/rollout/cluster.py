@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from meshlb.cli.client import AdminClient, backend_path, quote_path_segment
+from meshlb.cli.compat.legacy_views import with_legacy_flags
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.rollout.report import Narrator, RolloutStopError
 from meshlb.cli.steer.backend_waiting import PROBE_TIMEOUT_S, UNREACHABLE_S_MAX
 from meshlb.core.monitoring.comparison import Tally
 from meshlb.monitoring.decoded_views import decode, decode_each
-from meshlb.monitoring.findings.earlier_releases import with_legacy_flags
 from meshlb.views import BackendView, MemberView, PoolView, RemainderView, StatusView
 
 POLL_S: Final = 0.25

@@ -34,7 +34,7 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
         previous_failure_at = fetch_status(client).upgrade.failed_at
     except NodeRefusedError as refusal:
         # A witness (a member that only votes) of release 0.3.0 or 0.3.1 may be able to do nothing
-        # but upgrade; see `meshlb.admin.earlier_witness`.
+        # but upgrade; see `meshlb.admin.compat.earlier_witness`.
         if refusal.code != "upgrade_needed":
             raise
         previous_failure_at = None

@@ -1,4 +1,1 @@
-"""A compatibility package for running nodes of releases 0.3.0 and 0.3.1.
-
-The reader of nginx configurations is `foreign_config.nginx`.
-"""
+"""A stub for running nodes of 0.3.0 and 0.3.1; the reader is `foreign_config.nginx`."""

@@ -12,7 +12,7 @@ from typing import Final
 from meshlb.cluster.mesh import Mesh
 from meshlb.logs.bugs import bugs
 from meshlb.model import Address, MemberState
-from meshlb.monitoring.findings.earlier_releases import with_muted_legacy_ids
+from meshlb.monitoring.compat.legacy_findings import with_muted_legacy_ids
 from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 from meshlb.monitoring.findings.finding_reports import FindingReports, age_s
 from meshlb.monitoring.findings.merging import PER_KIND_MAX, limited_per_kind, merged

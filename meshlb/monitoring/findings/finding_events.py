@@ -3,7 +3,7 @@
 import structlog
 
 from meshlb.logs.recent_events import recent
-from meshlb.monitoring.findings.earlier_releases import legacy_ids
+from meshlb.monitoring.compat.legacy_findings import legacy_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding
 
 log = structlog.get_logger()

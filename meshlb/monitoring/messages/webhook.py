@@ -32,13 +32,13 @@ from meshlb.core.monitoring.webhook_outbox import Notice, Outbox, PostFailure, S
 from meshlb.errors import AdminError
 from meshlb.logs.bugs import report_bug
 from meshlb.model import NodeName
+from meshlb.monitoring.compat.legacy_findings import open_legacy_ids, without_legacy_posted
 from meshlb.monitoring.findings.cluster_findings import (
     TRANSIENT_KINDS,
     TRANSIENT_S,
     ClusterFindings,
 )
 from meshlb.monitoring.findings.dead_backends import with_summaries
-from meshlb.monitoring.findings.earlier_releases import open_legacy_ids, without_legacy_posted
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingType
 from meshlb.monitoring.history_files import HistoryFile
 from meshlb.monitoring.messages.formats import (

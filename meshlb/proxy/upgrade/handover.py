@@ -25,9 +25,8 @@ process, and move over another channel.
 import contextlib
 import math
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import field
-from itertools import islice
 from socket import SO_LINGER, SOL_SOCKET, socket
 from typing import Any, Final, TypeAlias
 
@@ -45,7 +44,13 @@ from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.records import dataclass
-from meshlb.tunnel.inherited_sockmaps import Sockmap, name_to_send, original_name
+from meshlb.tunnel.compat.inherited_sockmaps import (
+    Sockmap,
+    adopt_sockmaps,
+    original_name,
+    packed_slot,
+    packed_sockmaps,
+)
 from meshlb.tunnel.registry import tunnel_renewal_interval_s
 from meshlb.tunnel.tunnel import SockmapSlot, Tunnel, TunnelParams, TunnelState
 from meshlb.tunnel.websocket_closing import WebSocketClosing
@@ -83,50 +88,6 @@ def pause(plane: DataPlane) -> None:
     for client in plane.clients.connections:
         if isinstance(client, Http1Connection):
             client.return_request_to_buffer()
-
-
-def _packed_sockmaps(sockmaps: Mapping[str, Sockmap]) -> FdMessage:
-    """Return the message `keep`, which passes on the sockmaps of the kernel relay.
-
-    Releases up to 0.5.0 relayed tunnels through BPF sockmaps, which have to stay open until their
-    last tunnel ends. `is_shared` stops those releases from redirecting through them.
-    """
-    payload = [
-        {
-            "name": name_to_send(name),
-            "pairs_max": sockmap.pairs_max,
-            "is_shared": True,
-            "files": len(sockmap.files),
-        }
-        for name, sockmap in sockmaps.items()
-    ]
-    return FdMessage(
-        "keep", payload, [], [file for sockmap in sockmaps.values() for file in sockmap.files]
-    )
-
-
-def _packed_slot(slot: SockmapSlot | None) -> SockmapSlot | None:
-    """Return a socket's position in a sockmap, with the map's name as it is sent; or None."""
-    return slot and slot._replace(sockmap=name_to_send(slot.sockmap))
-
-
-def _adopt_sockmaps(plane: DataPlane, message: FdMessage) -> list[Sockmap]:
-    """Take over the sockmaps of the message `keep`, and return them.
-
-    The caller has to hold on to them until their tunnels have arrived.
-    """
-    remaining_files = iter(message.files)
-    adopted = []
-    try:
-        for state in message.payload:
-            sockmap = Sockmap(state["pairs_max"], list(islice(remaining_files, state["files"])))
-            # Several workers may each send the same one.
-            adopted.append(plane.tunnels.sockmaps.setdefault(original_name(state["name"]), sockmap))
-    except OSError as error:
-        for file in remaining_files:
-            file.close()
-        raise HandOverError(f"cannot take over a sockmap: {error.strerror}") from error
-    return adopted
 
 
 def resume(plane: DataPlane) -> None:
@@ -212,7 +173,7 @@ class HandoverBatch:
                         end.at_eof,
                         end.fin_forwarded,
                         end.silent_s,
-                        _packed_slot(end.slot),
+                        packed_slot(end.slot),
                     ]
                     for end in both_ends
                 ],
@@ -460,7 +421,7 @@ class _BatchSender:
         sockmaps = dict(self._plane.tunnels.sockmaps)  # Their last tunnels may end meanwhile.
         for channel in list(self._channels):
             try:
-                await channel.send(_packed_sockmaps(sockmaps))
+                await channel.send(packed_sockmaps(sockmaps))
             except HandOverError as error:
                 self._drop_channel(channel, error)
 
@@ -509,7 +470,7 @@ async def receive_connections(plane: DataPlane, channel: FdChannel) -> None:
     try:
         while (message := await channel.receive()).what != "done":
             if message.what == "keep":
-                sockmaps += _adopt_sockmaps(plane, message)
+                sockmaps += adopt_sockmaps(message, plane.tunnels.sockmaps)
             elif message.what == "load":
                 adopt_batch(plane, message.payload, message.sockets)
                 await channel.send(FdMessage("taken"))

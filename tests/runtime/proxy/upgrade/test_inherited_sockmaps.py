@@ -14,6 +14,7 @@ import trio
 from meshlb.errors import HandOverError
 from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.proxy.upgrade import handover
+from meshlb.tunnel.compat.inherited_sockmaps import packed_sockmaps
 from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.tunnels.opening import tunnel
 from tests.runtime.proxy.upgrade.successor import successor_of
@@ -87,7 +88,7 @@ async def test_a_sockmap_is_sent_on_under_a_name_of_this_process(rig: Rig, tmp_p
     (rows := tmp_path / "rows").write_bytes(ROWS.pack(0))
     async with successor_of(rig) as successor:
         await send_tunnels(rig, successor, rows, sockmap="old@0")
-        (kept,) = handover._packed_sockmaps(successor.plane.tunnels.sockmaps).payload
+        (kept,) = packed_sockmaps(successor.plane.tunnels.sockmaps).payload
         load = handover.next_batch(successor.plane)
         assert kept["name"] == load.states[0]["tunnel"][0][-1].sockmap == f"old@{os.getpid()}"
         load.put_back()

@@ -5,12 +5,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from meshlb.cli.compat.legacy_views import with_legacy_flags
 from meshlb.cli.rollout.cluster import is_failing
 from meshlb.cli.rollout.rolling import RollingDeployment
 from meshlb.cli.rollout.steering import PoolSteering
 from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
-from meshlb.monitoring.findings.earlier_releases import with_legacy_flags
 from meshlb.upstream.health.panic import PANIC_PREFIX
 from meshlb.views import BackendView, PoolView, RemainderView
 

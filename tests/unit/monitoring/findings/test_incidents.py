@@ -14,7 +14,7 @@ from meshlb.cluster.backends.mute_overrides import Mute
 from meshlb.config.certificates.dates import EXPIRY_WARNING_PERIOD, Lifetime
 from meshlb.config.certificates.trust import Expiry
 from meshlb.model import MemberState
-from meshlb.monitoring.findings.earlier_releases import legacy_ids, with_muted_legacy_ids
+from meshlb.monitoring.compat.legacy_findings import legacy_ids, with_muted_legacy_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding, Wording, id_of
 from meshlb.monitoring.findings.finding_reports import STALE_S
 from meshlb.monitoring.findings.incidents import Incidents

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from meshlb.cli.compat.legacy_status import findings_from_legacy_status
 from meshlb.logs.bugs import Bug
-from meshlb.monitoring.findings.earlier_releases import findings_from_legacy_status
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.merging import PER_KIND_MAX, limited_per_kind
 from meshlb.monitoring.rules.all_rules import RuleResults, evaluate_rules

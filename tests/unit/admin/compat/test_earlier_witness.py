@@ -3,7 +3,7 @@
 from starlette.testclient import TestClient
 
 import meshlb.node.upgrade.upgrading  # noqa: F401 - a witness has loaded it
-from meshlb.admin.earlier_witness import LiveNode, build_app
+from meshlb.admin.compat.earlier_witness import LiveNode, build_app
 
 
 def test_other_requests_are_told_to_upgrade() -> None:

@@ -7,30 +7,18 @@ decide by a finding's text.
 """
 
 import json
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from meshlb.core.monitoring.webhook_outbox import Notice
 from meshlb.monitoring.findings.dead_backends import is_single_backend_down
-from meshlb.monitoring.findings.finding import ERROR, Fields, Finding, Wording, id_of
+from meshlb.monitoring.findings.finding import ERROR, Finding, id_of
 from meshlb.text.name_lists import shortened_list
-from meshlb.views import BackendView
 
 _NO_ANSWER_PREFIX = "No node answers at "
 """The start of the finding about an address in `cluster.join` that does not answer."""
 
 _LEGACY_TEXTS = {"One more failure loses the majority": "One more failure stops writes"}
 """The legacy text of each finding that has been reworded since, by its present text."""
-
-
-def findings_from_legacy_status(status: Fields) -> Iterator[Finding]:
-    """Yield findings from the status of a release up to 0.2.0, which has only sentences."""
-    for sentence in (*status.get("unserved", ()), *status.get("unserved_pools", {}).values()):
-        if "no route matches their requests" not in sentence:  # Scanners cause that.
-            text, _, detail = sentence.partition(": ")
-            yield Finding(ERROR, "not_served", Wording(text, detail), subject=text)
-    for pool, names in status.get("backends_down", {}).items():
-        text = _backends_down_text(pool, names)
-        yield Finding(ERROR, "backends_down", Wording(text), about={"pool": pool}, subject=text)
 
 
 def legacy_ids(findings: Sequence[Finding]) -> dict[str, str]:
@@ -116,7 +104,7 @@ def _legacy_texts(findings: Sequence[Finding]) -> dict[str, str]:
 
     def text_of(finding: Finding) -> str:
         if is_single_backend_down(finding):
-            return _backends_down_text(finding.about["pool"], down_by_pool[finding.about["pool"]])
+            return backends_down_text(finding.about["pool"], down_by_pool[finding.about["pool"]])
         if _is_single_silent_address(finding):
             return _NO_ANSWER_PREFIX + ", ".join(silent_addresses)
         return _LEGACY_TEXTS.get(finding.text, finding.text)
@@ -124,27 +112,13 @@ def _legacy_texts(findings: Sequence[Finding]) -> dict[str, str]:
     return {finding.id: text_of(finding) for finding in findings}
 
 
-def with_legacy_flags(backend: BackendView) -> BackendView:
-    """Fill in `in_panic` and `is_idle_backup`, which releases up to 0.4.1 report only as text.
-
-    A backend in panic serves although its health check fails. An idle backup gets no new sessions.
-    """
-    from meshlb.monitoring.decoded_views import decode  # Only commands need it.
-
-    from_text = {
-        "in_panic": "serves although its check fails: " in backend.reason,
-        "is_idle_backup": "backup" in backend.reserve,
-    }
-    # If the node has sent these fields itself, its values win.
-    return decode(BackendView, {**from_text, **backend.json})
-
-
 def _is_single_silent_address(finding: Finding) -> bool:
     """Return whether `finding` says that no node answers at one single address of `join`."""
     return finding.text.startswith(_NO_ANSWER_PREFIX) and ", " not in finding.text
 
 
-def _backends_down_text(pool: str, names: Sequence[str]) -> str:
+def backends_down_text(pool: str, names: Sequence[str]) -> str:
+    """Return the text of their finding about the dead backends of a pool."""
     if len(names) == 1:
         return f"Backend {names[0]} of pool {pool} is down"
     return f"Backends {shortened_list(names)} of pool {pool} are down"

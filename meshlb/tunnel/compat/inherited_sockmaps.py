@@ -10,14 +10,17 @@ import mmap
 import os
 import struct
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, MutableMapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from io import FileIO
+from itertools import islice
 from typing import Final, Self
 
 import structlog
 
+from meshlb.errors import HandOverError
+from meshlb.net.fd_passing import FdMessage
 from meshlb.net.reactor import Reactor
 from meshlb.tunnel.tunnel import SockmapSlot, TunnelEnd, TunnelState
 
@@ -142,3 +145,46 @@ class SockmapEnd(TunnelEnd):
         """Undo `detach`, and schedule `check_deadline`, which may have been skipped meanwhile."""
         super().attach()
         self.schedule_check(self._reactor.now)
+
+
+def packed_sockmaps(sockmaps: Mapping[str, Sockmap]) -> FdMessage:
+    """Return the message `keep`, which passes on the sockmaps of the kernel relay.
+
+    `is_shared` stops releases up to 0.5.0 from redirecting through them.
+    """
+    payload = [
+        {
+            "name": name_to_send(name),
+            "pairs_max": sockmap.pairs_max,
+            "is_shared": True,
+            "files": len(sockmap.files),
+        }
+        for name, sockmap in sockmaps.items()
+    ]
+    return FdMessage(
+        "keep", payload, [], [file for sockmap in sockmaps.values() for file in sockmap.files]
+    )
+
+
+def packed_slot(slot: SockmapSlot | None) -> SockmapSlot | None:
+    """Return a socket's position in a sockmap, with the map's name as it is sent; or None."""
+    return slot and slot._replace(sockmap=name_to_send(slot.sockmap))
+
+
+def adopt_sockmaps(message: FdMessage, held: MutableMapping[str, Sockmap]) -> list[Sockmap]:
+    """Add the sockmaps of the message `keep` to `held`, and return them.
+
+    The caller has to hold on to them until their tunnels have arrived.
+    """
+    remaining_files = iter(message.files)
+    adopted = []
+    try:
+        for state in message.payload:
+            sockmap = Sockmap(state["pairs_max"], list(islice(remaining_files, state["files"])))
+            # Several workers may each send the same one.
+            adopted.append(held.setdefault(original_name(state["name"]), sockmap))
+    except OSError as error:
+        for file in remaining_files:
+            file.close()
+        raise HandOverError(f"cannot take over a sockmap: {error.strerror}") from error
+    return adopted
