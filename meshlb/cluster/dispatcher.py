@@ -25,6 +25,7 @@ import structlog
 
 from meshlb.cluster.backends.override_gossip import OverrideGossip
 from meshlb.cluster.backends.overrides import Overrides
+from meshlb.cluster.compat.table_rescue import TableRescue
 from meshlb.cluster.fitness import Fitness, Transport
 from meshlb.cluster.member_loop import Machine, MemberLoop
 from meshlb.cluster.membership.ended_members import ExitedMembers
@@ -34,7 +35,6 @@ from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
 from meshlb.cluster.pins.initial_sync import SyncedPeers, TableSync
 from meshlb.cluster.pins.replicated_pins import PINS_MESSAGES, PinsMessage, ReplicatedPins
 from meshlb.cluster.pins.streak_gossip import StreakGossip
-from meshlb.cluster.pins.table_rescue import TableRescue
 from meshlb.cluster.secrets import ClusterKeys, members_needing_secret
 from meshlb.cluster.transport.broadcasts import BestEffortBroadcasts, Broadcasts
 from meshlb.cluster.transport.datagrams import DatagramPort, Reachability

@@ -72,6 +72,7 @@ from meshlb.node.backends.backend_usage import BackendUsage
 from meshlb.node.backends.busy_backends import BusyBackends
 from meshlb.node.backends.overrides import AppliedOverrides
 from meshlb.node.backends.peer_health import PeerHealthChecks
+from meshlb.node.compat.downgrade_warnings import downgrade_warnings
 from meshlb.node.config.acquired_dates import DynamicCertificateDates
 from meshlb.node.config.certificate_watch import CertificateWatch
 from meshlb.node.config.reloading import Reloader, ReloadFailure
@@ -89,7 +90,6 @@ from meshlb.node.sessions.claim_policy import NodeClaimPolicy
 from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
-from meshlb.node.upgrade.obstacles import downgrade_warnings
 from meshlb.node.upgrade.on_request import UPGRADING, RequestedUpgrades
 from meshlb.node.upgrade.upgrading import (
     REDIS_S_MAX,

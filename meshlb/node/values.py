@@ -15,9 +15,10 @@ from typing import Final, Literal
 import structlog
 import trio
 
+from meshlb.cluster.compat.clock_file import CLOCK_FILE, migrated_time
 from meshlb.cluster.mesh import Mesh, wall_ms
 from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
-from meshlb.cluster.values.shared_clock import CLOCK_FILE, SharedClock, migrated_time
+from meshlb.cluster.values.shared_clock import SharedClock
 from meshlb.config import Settings
 from meshlb.config.schema.node import NodeSettings
 from meshlb.core.clock.cluster_clock import ClockPeers

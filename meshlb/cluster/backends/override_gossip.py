@@ -12,13 +12,8 @@ Spec: protocol/spec/replication.md, "Overrides"; protocol/spec/broadcast.md, "To
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from meshlb.cluster.backends.overrides import (
-    OVERRIDES_MAX,
-    Overrides,
-    OverrideTarget,
-    is_reset,
-    target_of,
-)
+from meshlb.cluster.backends.overrides import Overrides, is_reset, target_of
+from meshlb.cluster.compat.override_tables import LegacyTable
 from meshlb.cluster.transport.broadcasts import Broadcasts, Receipt
 from meshlb.cluster.transport.link import Link
 from meshlb.model import NodeName
@@ -65,8 +60,7 @@ class OverrideGossip:
         self._broadcasts = broadcasts
         self._on_new_override = on_new_override
         self._send_to_all = send_to_all
-        self._legacy_tables: dict[NodeName, _LegacyTable] = {}
-        """An estimate of the table of each member that runs a release up to 0.4."""
+        self._legacy_tables: dict[NodeName, LegacyTable] = {}
         self._refused_by: dict[Payload, set[NodeName]] = {}
         """For each broadcast under way, the members that have refused its override."""
         broadcasts.handle(
@@ -84,8 +78,8 @@ class OverrideGossip:
         overrides = self._overrides.known_in_use()
         link.send(*overrides)
         self._forget_member(link.name)
-        if not link.dialect.has(Feature.VOUCHING):  # The peer runs a release up to 0.4.
-            self._legacy_tables[link.name] = _LegacyTable()
+        if not link.dialect.has(Feature.VOUCHING):  # The peer runs a release up to 0.4.1.
+            self._legacy_tables[link.name] = LegacyTable()
             self._legacy_tables[link.name].note(overrides)
 
     def _forget_member(self, name: NodeName) -> None:
@@ -173,35 +167,3 @@ class OverrideGossip:
         # A reset only undoes earlier overrides. A member that could not store it has none to undo,
         # so that is no error.
         return receipt, set() if is_reset(override) else full_members
-
-
-class _LegacyTable:
-    """Estimates whether the override table of a member that runs a release up to 0.4 is full.
-
-    Such a member never expires overrides, and also acknowledges those that it could not store.
-    """
-
-    def __init__(self) -> None:
-        self._stored_targets: set[OverrideTarget] = set()
-        """The targets for which the member is known to have stored an override."""
-        self._offered_targets: set[OverrideTarget] = set()
-        """The targets of all overrides that the member has sent or was sent."""
-
-    def note(self, overrides: Iterable[Override], *, are_held: bool = False) -> None:
-        """Note overrides that the member has seen; `are_held` if it has certainly stored them."""
-        for target in map(target_of, overrides):
-            target_sets = (
-                (self._offered_targets, self._stored_targets)
-                if are_held
-                else (self._offered_targets,)
-            )
-            for targets in target_sets:
-                if len(targets) <= OVERRIDES_MAX:  # One more than the limit shows the overflow.
-                    targets.add(target)
-
-    def may_lack(self, override: Override) -> bool:
-        """Return whether the member's table may have been too full for an override."""
-        return (
-            len(self._offered_targets) > OVERRIDES_MAX
-            and target_of(override) not in self._stored_targets
-        )

@@ -12,45 +12,36 @@ Spec: protocol/spec/broadcast.md, B11.
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import structlog
 import trio
 
+from meshlb.cluster.compat.clock_file import ClockFile
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.clock.cluster_clock import (
     CORRECT_AFTER_S,
     DISAGREEMENT_WAIT_S,
     ClockPeers,
     ClusterClock,
-    LegacyClockReport,
     TimeReport,
 )
-from meshlb.core.clock.expiries import ClockStep, SavedClock, StoredTime, TimeFrame
+from meshlb.core.clock.expiries import ClockStep, StoredTime, TimeFrame
 from meshlb.core.clock.restart import DRIFT_MS
 from meshlb.core.clock.ticks import next_tick
-from meshlb.errors import StoreError
+from meshlb.core.compat.legacy_clock import LegacyClockReport, legacy_report, receive_legacy
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.hooks import Notification
 from meshlb.model import NodeName
 from meshlb.net import alarms
 from meshlb.net.containment import fatal, keep_running
-from meshlb.store.damaged_files import set_file_aside
-from meshlb.store.files import read_private, write_private
-from meshlb.wire.topics import PayloadCodec, Topic
+from meshlb.wire.topics import Topic
 
 # `in_lockdown`: these reports pass even while stolen secrets are being replaced.
 TIME_TOPIC: Final = Topic("time", TimeReport, in_lockdown=True)
 LEGACY_CLOCK_TOPIC: Final = Topic("clock", LegacyClockReport, in_lockdown=True)
 """The topic of the clock reports that releases up to 0.3.1 understand."""
-
-CLOCK_FILE: Final = "clock"
-"""The file next to the values in which releases 0.3.2 and 0.4.0 keep the time.
-
-It is read only for a store that has no time of its own, and written to allow a downgrade.
-"""
 
 ANNOUNCE_EVERY_S: Final = 2.0
 """How often a member broadcasts its clock, in addition to each change and each new stream."""
@@ -72,15 +63,13 @@ IDLE_SAVE_EVERY_S: Final = 120.0
 tell the time since the last save from downtime."""
 
 WRITE_FILE_EVERY_S: Final = 600.0
-"""How often `CLOCK_FILE` is written, in addition to each change and the shutdown."""
+"""How often the `ClockFile` is written, in addition to each change and the shutdown."""
 
 STARTUP_WAIT_S_MAX: Final = 1.0
 """How long a starting node waits for the others' reports before it serves with a guessed time."""
 
 POLL_S: Final = 0.01
 """How often a starting node checks whether the clock has been set."""
-
-_SAVED_CLOCK_CODEC: Final = PayloadCodec(SavedClock)
 
 _log = structlog.get_logger("meshlb.values")
 
@@ -111,7 +100,7 @@ class SharedClock:
             wall_ms: reads the wall clock, in milliseconds since 1970. The reading must not be
                 rounded down, or the cluster's time would lag behind that of local clients.
             peers: returns the voters, and which peers are of this node's cluster.
-            file: the path of `CLOCK_FILE`.
+            file: the path of the `ClockFile`.
             is_durable: whether writes of that file may be flushed to disk.
             has_values: returns whether the key-value store has any values.
             changes: returns a number that grows when values change.
@@ -119,10 +108,7 @@ class SharedClock:
         self._mesh = mesh
         self._wall_ms = wall_ms
         self._peers = peers
-        self._file = file
-        self._is_durable = is_durable
-        self._is_save_failing = False
-        """Whether the last write of `CLOCK_FILE` has failed."""
+        self._file = ClockFile(file, is_durable=is_durable)
         self._has_values = has_values
         self._had_values = has_values()
         self._change_count = changes
@@ -131,7 +117,7 @@ class SharedClock:
         """The sans-I/O state of the cluster's time."""
         self._clock.is_of_former_cluster = peers().has_former_clock
         self._changed = trio.Event()
-        """Set when the clock has changed since `CLOCK_FILE` was last written."""
+        """Set when the clock has changed since the `ClockFile` was last written."""
         self._announce_at = self._stable_at = 0.0
         """When the clock is next broadcast, and from when it counts as stable again."""
         self._last_states: dict[NodeName, tuple[object, float]] = {}
@@ -176,7 +162,7 @@ class SharedClock:
         finally:
             self._clock.update(self._now(), self._wall_ms(), self._peers())
             self.store()
-            self._write_file(self._clock.to_save(self._now()).known)
+            self._file.write(self._clock.to_save(self._now()).known)
 
     @fatal("the commits of the stores")
     def store(self) -> None:
@@ -231,7 +217,7 @@ class SharedClock:
         """Send this node's clock to the member `to`, or to all, in both forms of report."""
         now = self._now()
         self._mesh.best_effort.post(TIME_TOPIC, self._clock.report(now, self._wall_ms()), to=to)
-        self._mesh.best_effort.post(LEGACY_CLOCK_TOPIC, self._clock.legacy_report(now), to=to)
+        self._mesh.best_effort.post(LEGACY_CLOCK_TOPIC, legacy_report(self._clock, now), to=to)
 
     def _on_report(self, member: NodeName, report: TimeReport) -> None:
         self._clock.on_report(member, report, now := self._now())
@@ -245,7 +231,7 @@ class SharedClock:
             self._review()
 
     def _on_legacy_report(self, member: NodeName, report: LegacyClockReport) -> None:
-        self._clock.receive_legacy(member, report, self._now())
+        receive_legacy(self._clock, member, report, self._now())
         # Such a report is urgent only while this node has no clock of its present cluster.
         if self.frame.is_guess or self._clock.is_of_former_cluster:
             self._review()
@@ -280,7 +266,7 @@ class SharedClock:
         self._changed.set()
 
     async def _save_periodically(self) -> None:
-        """Store the time with the values, and write `CLOCK_FILE`, each when it is due."""
+        """Store the time with the values, and write the `ClockFile`, each when it is due."""
         write_file_at = store_at = self._now()
         change_count = self._change_count()
         while True:
@@ -296,48 +282,11 @@ class SharedClock:
 
             # A write that has failed is tried again each time.
             if (
-                not (self._changed.is_set() or self._is_save_failing)
+                not (self._changed.is_set() or self._file.is_failing)
                 and self._now() < write_file_at
             ):
                 continue
             self._changed = trio.Event()
             write_file_at = self._now() + WRITE_FILE_EVERY_S
             saved_clock = self._clock.to_save(self._now()).known
-            await in_own_thread(self._write_file, saved_clock)
-
-    def _write_file(self, saved_clock: SavedClock) -> None:
-        """Write `CLOCK_FILE`; flush it only if the time has an offset from the wall clocks."""
-        has_offset = saved_clock.offset_ms != 0
-        try:
-            write_private(
-                self._file,
-                _SAVED_CLOCK_CODEC.pack(saved_clock),
-                is_durable=self._is_durable and has_offset,
-            )
-        except StoreError as error:
-            if not self._is_save_failing:
-                _log.warning("cannot save the cluster's time", reason=str(error))
-            self._is_save_failing = True
-        else:
-            self._is_save_failing = False
-
-
-def migrated_time(file: Path, written_ms: int) -> StoredTime:
-    """Return the time of a store from a release up to 0.4.0, which last wrote at `written_ms`."""
-    saved_clock = _load(file)
-    return StoredTime(saved_clock, saved_clock.last_ms or written_ms)
-
-
-def _load(file: Path) -> SavedClock:
-    """Read `CLOCK_FILE`; return an empty clock if the file is missing or unreadable."""
-    try:
-        packed = read_private(file)
-        return SavedClock() if packed is None else _SAVED_CLOCK_CODEC.unpack(packed)
-    except (StoreError, ValueError) as error:
-        _log.warning(
-            "cannot read the saved time: starting without it", path=str(file), reason=str(error)
-        )
-        if not isinstance(error, StoreError):  # The file could be read, but is damaged.
-            with suppress(StoreError):
-                set_file_aside(file, str(error))
-        return SavedClock()
+            await in_own_thread(self._file.write, saved_clock)

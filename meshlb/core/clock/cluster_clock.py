@@ -63,14 +63,6 @@ clock that counts as zero when expiry times are corrected.
 REPORT_VALID_S: Final = 10.0
 """How long a member's report of its clocks is used after it has arrived."""
 
-LEGACY_TRUSTED_AFTER_S: Final = 60.0
-"""How long the clock of a release up to 0.3.1 must have run to be adopted without a majority."""
-
-LEGACY_AGE_PER_GENERATION_S: Final = 1e10
-"""The seconds that each generation adds to a clock's age in a `LegacyClockReport`. Releases up to
-0.3.1 know no generations, and adopt the oldest clock.
-"""
-
 READING_MAX: Final = 2**48
 """The largest number in a report; as a time, it is the year 10889. A report with a larger number is
 refused.
@@ -85,17 +77,6 @@ class TimeReport(NamedTuple):
     known: SavedClock
     """The clock's generation, a time that it has certainly reached, and the date at that time."""
     wall_ms: int
-
-
-class LegacyClockReport(NamedTuple):
-    """A member's clock in the form of releases up to 0.3.1."""
-
-    name: float
-    """The clock's id."""
-    age_s: float
-    """The seconds since the clock was set, plus `LEGACY_AGE_PER_GENERATION_S` for each generation.
-    """
-    clock_ms: float
 
 
 class ClockPeers(NamedTuple):
@@ -160,8 +141,8 @@ class ClusterClock:
 
         self.is_of_former_cluster = False
         """Whether this is the clock of a cluster that the member has left."""
-        self._generation = saved.generation
-        self._clock_id = 0
+        self.generation = saved.generation
+        self.clock_id = 0
         """The clock's id, which is the time it showed when it was set; 0 while it is a guess."""
         self._readings: dict[NodeName, _Reading] = {}
         self._majority_present_since = self._date_wrong_since = math.inf
@@ -181,18 +162,19 @@ class ClusterClock:
         """Return the date in milliseconds since 1970."""
         return int(now * 1000 + self._ahead_ms) - self.frame.offset_ms
 
-    def _clock_ms(self, now: float) -> int:
+    def clock_ms(self, now: float) -> int:
+        """Return the time by which values expire."""
         return int(now * 1000 + self._ahead_ms)
 
     def last_certain(self, now: float) -> SavedClock:
         """Return the latest time that the clock has certainly reached, and the date then."""
-        if self._clock_id:
-            return SavedClock(self._generation, self._clock_ms(now), max(0, self.date_ms(now)))
+        if self.clock_id:
+            return SavedClock(self.generation, self.clock_ms(now), max(0, self.date_ms(now)))
         if not self._saved.last_ms:
             return self._saved  # This member has never had a clock, so all fields are zero.
         # The clock is a guess, so leave out the downtime that it merely assumes.
-        last_ms = self._clock_ms(now) - self.frame.doubt_ms
-        return SavedClock(self._generation, last_ms, max(0, last_ms - self._saved.offset_ms))
+        last_ms = self.clock_ms(now) - self.frame.doubt_ms
+        return SavedClock(self.generation, last_ms, max(0, last_ms - self._saved.offset_ms))
 
     def to_save(self, now: float) -> StoredTime:
         """Return the time to store for the next start.
@@ -201,11 +183,11 @@ class ClusterClock:
         date came from a slow wall clock, its correction would otherwise look like downtime.
         """
         known = self.last_certain(now)
-        if self._clock_id and known.offset_ms != self._confirmed_offset_ms:
+        if self.clock_id and known.offset_ms != self._confirmed_offset_ms:
             known = known._replace(
                 date_ms=max(known.date_ms, known.last_ms - self._lowest_offset_ms)
             )
-        return StoredTime(known, self._clock_ms(now) - self.frame.doubt_ms, self.frame.doubt_ms)
+        return StoredTime(known, self.clock_ms(now) - self.frame.doubt_ms, self.frame.doubt_ms)
 
     def take_steps(self) -> list[ClockStep]:
         """Return the clock's jumps since the last call; store them together with `to_save`."""
@@ -216,7 +198,7 @@ class ClusterClock:
     @property
     def rank(self) -> tuple[int, int]:
         """The precedence of the clock: the later generation wins, then the one set earlier."""
-        return self._generation, -self._clock_id
+        return self.generation, -self.clock_id
 
     # Reports -----------------------------------------------------------------------------
 
@@ -225,13 +207,17 @@ class ClusterClock:
         if self.is_of_former_cluster:
             # The new cluster must not adopt the former one's clock, so report only the wall clock.
             return TimeReport(0, SavedClock(), int(wall_ms))
-        return TimeReport(self._clock_id, self.last_certain(now), int(wall_ms))
+        return TimeReport(self.clock_id, self.last_certain(now), int(wall_ms))
 
-    def on_report(self, member: NodeName, report: TimeReport, now: float) -> None:
+    def on_report(
+        self, member: NodeName, report: TimeReport, now: float, *, is_legacy: bool = False
+    ) -> None:
         """Record the report of `member`; raise `ValueError` if a number is out of range."""
+        if is_legacy and member in self._readings and not self._readings[member].is_legacy:
+            return  # The member also sends the current form of report, which takes precedence.
         if max(map(abs, (report.name, *report.known, report.wall_ms))) > READING_MAX:
             raise ValueError("a number in the time report is out of range")
-        self._readings[member] = _Reading(report, now)
+        self._readings[member] = _Reading(report, now, is_legacy)
 
     def has_reports_from(self, members: Iterable[NodeName]) -> bool:
         return all(member in self._readings for member in members)
@@ -290,12 +276,12 @@ class ClusterClock:
                 self._adopt_if_better(reading, votes, quorum, now)
 
         # If there was no clock to adopt, try to set one.
-        if not self._clock_id and is_sole_voter:
+        if not self.clock_id and is_sole_voter:
             self._set_as_sole_voter(now, wall_ms, has_peers=len(readings) > 1)
-        elif not self._clock_id and len(voters) > 1:
+        elif not self.clock_id and len(voters) > 1:
             self._set_by_vote(votes, quorum, now, has_all=len(votes) == len(voters))
 
-        if self._clock_id:  # The clock is set, so only the date follows the wall clocks.
+        if self.clock_id:  # The clock is set, so only the date follows the wall clocks.
             if len(voters) == 1:  # The other members are about to become voters, so they count.
                 votes = [readings[name] for name in sorted(readings)]
                 quorum = majority_of(len(readings))
@@ -304,10 +290,10 @@ class ClusterClock:
 
         # The clock is still a guess, so it follows a jump of this member's wall clock.
         # `DRIFT_MS` is the most by which two clocks may differ and still agree.
-        if not is_sole_voter and abs(own.clock_ms(now) - self._clock_ms(now)) > DRIFT_MS:
+        if not is_sole_voter and abs(own.clock_ms(now) - self.clock_ms(now)) > DRIFT_MS:
             self._step(own.clock_ms(now) - now * 1000, StepCause.NEW_GUESS, now)
         self._correct_date([own], 1, now)  # With a quorum of 1, the date is our wall clock's.
-        skews_ms = (abs(reading.clock_ms(now) - self._clock_ms(now)) for reading in fresh.values())
+        skews_ms = (abs(reading.clock_ms(now) - self.clock_ms(now)) for reading in fresh.values())
         self.frame = self.frame._replace(is_disputed=max(skews_ms, default=0) > DRIFT_MS)
 
     def _switch_to_new_cluster(
@@ -330,7 +316,7 @@ class ClusterClock:
             reading = _Reading(TimeReport(date_ms, SavedClock(1, date_ms, date_ms), date_ms), now)
 
         clock_id, new_clock, _ = reading.report
-        if not self._clock_id:
+        if not self.clock_id:
             # Settle this member's guess first. Its own date and the cluster's each imply a
             # downtime, and the shorter one is used.
             own_clock = self.last_certain(now)
@@ -342,8 +328,8 @@ class ClusterClock:
 
         self._step(new_clock.last_ms - reading.received_at * 1000, StepCause.OTHER_CLUSTER, now)
         self._set_clock(self._ahead_ms, new_clock.offset_ms, now)
-        self._generation = max(1, new_clock.generation)
-        self._clock_id = clock_id
+        self.generation = max(1, new_clock.generation)
+        self.clock_id = clock_id
         self.is_of_former_cluster = False
         self._confirmed_offset_ms = None
         self._lowest_offset_ms = new_clock.offset_ms
@@ -359,13 +345,13 @@ class ClusterClock:
         ahead_ms = clock_ms - reading.received_at * 1000
         clock_ids = [vote.report.name for vote in votes]
         peer_votes = clock_ids.count(clock_id)
-        own_votes = clock_ids.count(self._clock_id)
+        own_votes = clock_ids.count(self.clock_id)
         is_far_apart = abs(ahead_ms - self._ahead_ms) > DRIFT_MS
 
-        if not self._clock_id:
+        if not self.clock_id:
             # A set clock beats a guess, unless this member has saved a later generation and no
             # majority uses that clock.
-            is_better = max(1, generation) >= self._generation or peer_votes >= quorum
+            is_better = max(1, generation) >= self.generation or peer_votes >= quorum
         elif is_far_apart and max(peer_votes, own_votes) >= quorum > 1:
             # The majority decides, because a newcomer's generation may be of another cluster.
             is_better = peer_votes > own_votes
@@ -373,13 +359,13 @@ class ClusterClock:
             is_better = (generation, -clock_id) > self.rank
 
         if is_better:
-            self._generation = max(1, generation)  # Generation 0 is for an unshared clock.
-            self._clock_id = clock_id
+            self.generation = max(1, generation)  # Generation 0 is for an unshared clock.
+            self.clock_id = clock_id
             self._set_clock(ahead_ms, clock_ms - date_ms, now)
-        elif clock_id == self._clock_id and max(1, generation) >= self._generation:
+        elif clock_id == self.clock_id and max(1, generation) >= self.generation:
             # Both use the same clock. Delayed reports and suspended machines only make it lag, so
             # the later reading is the more accurate one.
-            self._generation = max(1, generation)
+            self.generation = max(1, generation)
             self._set_clock(max(ahead_ms, self._ahead_ms), self.frame.offset_ms, now)
 
     def _set_by_vote(
@@ -410,8 +396,8 @@ class ClusterClock:
         # A wall clock that is before the last saved time is slow, and must not give the date.
         is_plausible = earliest_ms >= min(last_ms, known.date_ms) - DRIFT_MS
         date_ms = earliest_ms if is_plausible else latest_ms
-        self._generation = generation + 1
-        self._clock_id = max(1, int(clock_ms))  # An id of 0 would mean a guess.
+        self.generation = generation + 1
+        self.clock_id = max(1, int(clock_ms))  # An id of 0 would mean a guess.
         self._set_clock(
             clock_ms - now * 1000, _snap_offset(clock_ms - date_ms, (0, offset_ms)), now
         )
@@ -425,13 +411,13 @@ class ClusterClock:
         # The downtime seems very long, and the wall clock has not been set back since the start.
         may_be_ahead = self.frame.doubt_ms > LONG_DOWNTIME_MS and clock_ms > guess_ms - DRIFT_MS
 
-        if self._generation and uptime_s < DISAGREEMENT_WAIT_S:
+        if self.generation and uptime_s < DISAGREEMENT_WAIT_S:
             return  # This node has shared its clock with members that may still be running.
         if may_be_ahead and known.last_ms and uptime_s < LONG_DOWNTIME_WAIT_S and not has_peers:
             return  # Leave time to correct the wall clock, before values expire by it.
 
         clock_ms = min(clock_ms, guess_ms)
-        self._clock_id = max(1, int(clock_ms))
+        self.clock_id = max(1, int(clock_ms))
         self._set_clock(
             clock_ms - now * 1000, _snap_offset(clock_ms - wall_ms, (0, known.offset_ms)), now
         )
@@ -456,7 +442,7 @@ class ClusterClock:
         # `stepped_ms` is the sum of all jumps since this process started.
         self.frame = frame._replace(stepped_ms=frame.stepped_ms + step_ms, doubt_ms=doubt_ms)
         if cause is not None:
-            self._steps.append(ClockStep(cause, step_ms, self._clock_ms(now), doubt_ms))
+            self._steps.append(ClockStep(cause, step_ms, self.clock_ms(now), doubt_ms))
 
     def _correct_date(self, votes: list[_Reading], quorum: int, now: float) -> None:
         """Move the date if the wall clocks of a majority are all ahead of it, or all behind."""
@@ -472,11 +458,11 @@ class ClusterClock:
             vote.report.known.offset_ms for vote in votes if vote.report.name and not vote.is_legacy
         ]
         offset_ms = _snap_offset(
-            self._clock_ms(now) - date_ms, (0, *offsets_in_use, self.frame.offset_ms)
+            self.clock_ms(now) - date_ms, (0, *offsets_in_use, self.frame.offset_ms)
         )
 
-        if self._clock_id:  # `to_save` needs to know how certain the date is.
-            self._lowest_offset_ms = _snap_offset(self._clock_ms(now) - latest_ms, (offset_ms,))
+        if self.clock_id:  # `to_save` needs to know how certain the date is.
+            self._lowest_offset_ms = _snap_offset(self.clock_ms(now) - latest_ms, (offset_ms,))
             if latest_ms - earliest_ms <= DRIFT_MS:
                 self._confirmed_offset_ms = offset_ms
 
@@ -488,48 +474,6 @@ class ClusterClock:
             self._date_wrong_since = math.inf
             self.frame = self.frame._replace(offset_ms=offset_ms)
 
-    # Only for releases up to 0.4.0 -------------------------------------------------------
-
-    def legacy_report(self, now: float) -> LegacyClockReport:
-        """Return a report for releases up to 0.3.1, which adopt any clock older than their own."""
-        clock_ms = self._clock_ms(now)
-        if self.is_of_former_cluster or not self._clock_id:
-            # This id and age mark a guess, which those releases answer instead of adopting it.
-            return LegacyClockReport(2**53, -LEGACY_AGE_PER_GENERATION_S, clock_ms)
-        age_s = self._generation * LEGACY_AGE_PER_GENERATION_S + (clock_ms - self._clock_id) / 1000
-        return LegacyClockReport(self._clock_id, age_s, clock_ms)
-
-    def receive_legacy(self, member: NodeName, report: LegacyClockReport, now: float) -> None:
-        """Record the clock of a release up to 0.3.1; raise `ValueError` if it is out of range."""
-        if not all(map(math.isfinite, report)):
-            raise ValueError("a time in the clock report is not a finite number")
-        if member in self._readings and not self._readings[member].is_legacy:
-            return  # The member also sends the current form of report, which takes precedence.
-
-        clock_ms = int(report.clock_ms)
-        offset_ms = self.last_certain(now).offset_ms
-        # Such a release starts a clock of its own. That counts as set once it has run for a while,
-        # unless this member has a shared clock already. Otherwise it counts as a wall clock.
-        counts_as_set = report.age_s >= LEGACY_TRUSTED_AFTER_S and not (
-            self._clock_id and self._generation
-        )
-        if self.is_of_former_cluster:  # This member is waiting for the clock of its new cluster.
-            offset_ms = 0
-            counts_as_set = True
-
-        generation = max(0, round(report.age_s / LEGACY_AGE_PER_GENERATION_S))
-        clock_id = 0
-        if generation or report.name == self._clock_id:
-            # The sender has adopted a clock that was set.
-            clock_id = int(report.name)
-        elif counts_as_set:
-            generation = max(1, self._generation)
-            clock_id = max(1, clock_ms)
-
-        known = SavedClock(generation, clock_ms, clock_ms - offset_ms) if clock_id else SavedClock()
-        self.on_report(member, TimeReport(clock_id, known, clock_ms - offset_ms), now)
-        self._readings[member] = self._readings[member]._replace(is_legacy=True)
-
     def outrank_standalone_peers(self) -> None:
         """Make this clock win over that of a node which has set its own alone (generation 0).
 
@@ -537,10 +481,8 @@ class ClusterClock:
         their clock with them when they join, unless it is outranked.
         """
         reports = (reading.report for reading in self._readings.values())
-        if self._clock_id and any(
-            report.name and not report.known.generation for report in reports
-        ):
-            self._generation = max(1, self._generation)
+        if self.clock_id and any(report.name and not report.known.generation for report in reports):
+            self.generation = max(1, self.generation)
 
 
 def majority_range(wall_clocks_ms: list[float], quorum: int) -> tuple[float, float]:

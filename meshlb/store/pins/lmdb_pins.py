@@ -46,7 +46,6 @@ import time
 from bisect import bisect_right, insort
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
@@ -55,7 +54,6 @@ from typing import Final
 import structlog
 
 from meshlb.bounded import RecentCache, cache_key
-from meshlb.core.affinity.pins.version_pins import pool_named_by, version_name
 from meshlb.core.pins.digest import bucket_of
 from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.core.pins.quota import PinQuota, records_max
@@ -64,6 +62,7 @@ from meshlb.hooks import Notification
 from meshlb.model import BackendId, BackendName, PoolName, SessionKey
 from meshlb.net.containment import fatal
 from meshlb.store.background import BackgroundWriter
+from meshlb.store.compat.long_version_pins import rewritten_version_pins
 from meshlb.store.environment import INITIAL_MAP_BYTES, Environment
 from meshlb.store.integrity import Owner
 from meshlb.store.journal import JOURNAL_FILE, new_generation
@@ -77,7 +76,6 @@ from meshlb.store.pins.checkpoints import Checkpointer
 from meshlb.store.pins.database import PinDatabase, continue_after
 from meshlb.store.pins.expiry import SWEEP_PINS_MAX, SweepResult, SweepRounds
 from meshlb.store.pins.incoming_table import IncomingTable
-from meshlb.store.pins.names import NAMES_MAX
 from meshlb.store.pins.packing import (
     belongs_to,
     is_flagged_expired,
@@ -91,7 +89,7 @@ from meshlb.store.pins.pin_journal import (
     PinRows,
 )
 from meshlb.store.pins.stored_contact import StoredContact
-from meshlb.wire.limits import NAME_BYTES_MAX, RUN_PINS_MAX
+from meshlb.wire.limits import RUN_PINS_MAX
 
 CACHED_PINS_MAX: Final = 65_536
 """How many recently used pins are cached in memory."""
@@ -262,29 +260,15 @@ class LmdbPins:
         batch.flushed_count = batch.entry_count
         self._count_records()
         self._end_journal()
-        self._pack_long_version_pins()
+        for page in rewritten_version_pins(self.names, partial(self.search, None)):
+            for key, pin in page:
+                self.put(key, pin)
+            self.commit()
 
     def _reopen_tables(self) -> None:
         self._database.reopen()
         if self._incoming is not None:
             self._incoming.tables.reopen(self.environment.lmdb)
-
-    def _pack_long_version_pins(self) -> None:
-        """Rewrite the version pins that releases up to 0.9.0 stored with too long a name.
-
-        No message can carry them, so each attempt to send them would close a link.
-        """
-        for name in map(BackendName, self.names.names_from(0, NAMES_MAX)):
-            if len(name) <= NAME_BYTES_MAX or not (pool := pool_named_by(name)):
-                continue
-            after = None
-            while True:
-                found, after = self.search(None, name, after, SWEEP_PINS_MAX)
-                for key, pin in found:
-                    self.put(key, replace(pin, backend=version_name(pool)))
-                self.commit()
-                if after is None:
-                    break
 
     def shift_to_wall_clock(self, wall_s: float) -> None:
         """Shift the times of all pins to a table time that starts at `wall_s`.

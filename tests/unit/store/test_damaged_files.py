@@ -159,7 +159,7 @@ WRITERS = {
     "cluster/addresses/lease_grants.py": 1,
     "cluster/addresses/permanent_addresses.py": 1,
     "cluster/addresses/site_reports.py": 1,
-    "cluster/values/shared_clock.py": 1,
+    "cluster/compat/clock_file.py": 1,
     "cluster/backends/overrides.py": 1,
     "kubernetes/saved_copy.py": 2,
     "node/config/common_file.py": 1,

@@ -14,7 +14,7 @@ from meshlb.cli.steer.own_upgrade import upgrade_node
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
 from meshlb.core.affinity.keys.session_key import CookieOptions, KeyRule
 from meshlb.model import StickyBy
-from meshlb.node.upgrade.obstacles import downgrade_warnings
+from meshlb.node.compat.downgrade_warnings import downgrade_warnings
 from meshlb.views import MemberUpgradeView
 
 

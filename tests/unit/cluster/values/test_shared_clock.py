@@ -7,15 +7,16 @@ import msgpack
 import pytest
 import trio
 
+from meshlb.cluster.compat.clock_file import migrated_time
 from meshlb.cluster.values.shared_clock import (
     LEGACY_CLOCK_TOPIC,
     STARTUP_WAIT_S_MAX,
     TIME_TOPIC,
     SharedClock,
-    migrated_time,
 )
-from meshlb.core.clock.cluster_clock import LEGACY_TRUSTED_AFTER_S, READING_MAX, ClockPeers
+from meshlb.core.clock.cluster_clock import READING_MAX, ClockPeers
 from meshlb.core.clock.expiries import EXPIRY_MS_MAX, with_shifted_expiry
+from meshlb.core.compat.legacy_clock import LEGACY_TRUSTED_AFTER_S
 from meshlb.model import NodeName
 from meshlb.wire.topics import Topic
 from meshlb.wire.values import Value

@@ -1,6 +1,6 @@
 """A starting member of an older release gets this node's table only after it has given its own."""
 
-from meshlb.cluster.pins.table_rescue import RESCUE_REQUEST, TableRescue
+from meshlb.cluster.compat.table_rescue import RESCUE_REQUEST, TableRescue
 from meshlb.core.pins.pin import record_from_pin
 from meshlb.wire.messages import Message, PullChunk, PullRequest
 from tests.fakes.claims import B
