@@ -54,8 +54,7 @@ LOG_EVERY_S: Final = 60.0
 
 log = structlog.get_logger()
 
-# A running witness of release 0.3.0 or 0.3.1 imports this module just before the API, which does
-# not fit the modules that it has loaded. So it gets a minimal API that can upgrade it.
+# A running witness of release 0.3.0 or 0.3.1 imports this module just before its API.
 replace_api_if_needed()
 
 

@@ -190,7 +190,6 @@ class Dispatcher(LinkEvents, TieWatch):
         )
         """Tells starting peers since when this node's stick table has been the majority's."""
         self._table_rescue = TableRescue(membership, pins, self._send)
-        """Fetches the pins that a starting peer of a release up to 0.9.0 would drop."""
         self._links: Links | None = None
         self._timers: MembershipTimers | None = None
         self._member_changes = MemberChanges(

@@ -1,9 +1,8 @@
 """A minimal admin API for a witness of 0.3.0 or 0.3.1 that runs while this release is installed.
 
-A witness is a member that only votes. In those releases it imports its admin API at the first
-request, which is usually that of `meshlb upgrade`. By then the files on disk are those of this
-release, whose API does not fit the modules that the witness has already loaded. So it gets this
-module instead, which can do little but upgrade.
+Such a witness (a member that only votes) imports its admin API at the first request, usually that
+of `meshlb upgrade`. The API of this release does not fit the modules that it has already loaded, so
+it gets this module instead, which can do little but upgrade.
 
 This module may use only what those releases have, and has to keep the names that they import.
 """

@@ -41,7 +41,6 @@ from meshlb.wire.topics import Topic
 # `in_lockdown`: these reports pass even while stolen secrets are being replaced.
 TIME_TOPIC: Final = Topic("time", TimeReport, in_lockdown=True)
 LEGACY_CLOCK_TOPIC: Final = Topic("clock", LegacyClockReport, in_lockdown=True)
-"""The topic of the clock reports that releases up to 0.3.1 understand."""
 
 ANNOUNCE_EVERY_S: Final = 2.0
 """How often a member broadcasts its clock, in addition to each change and each new stream."""
