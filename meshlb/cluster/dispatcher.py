@@ -19,7 +19,7 @@ Spec: protocol/spec/membership.md, protocol/spec/replication.md.
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
@@ -51,7 +51,7 @@ from meshlb.core.membership.membership import Membership
 from meshlb.core.membership.ties import UNREACHED, TieReport
 from meshlb.core.pins.slots import TieWatch
 from meshlb.counters import MeshCounters
-from meshlb.hooks import Notification
+from meshlb.hooks import LateBound, Notification
 from meshlb.logs.bugs import report_bug
 from meshlb.model import Address, BootId, NodeName
 from meshlb.net.containment import Contained, FatalError, fatal
@@ -73,6 +73,9 @@ from meshlb.wire.messages import (
 from meshlb.wire.refusal import Refusal
 from meshlb.wire.values import ValuesMessage
 from meshlb.wire.versions import Feature
+
+if TYPE_CHECKING:
+    from meshlb.core.consensus.agreement import Agreement
 
 _log = structlog.get_logger("meshlb.cluster")
 
@@ -207,8 +210,8 @@ class Dispatcher(LinkEvents, TieWatch):
         self._rekeying = LinkRekeying(me.name, keys)
         """Replaces links after the cluster's secrets have changed."""
         self.exited_members = ExitedMembers()
-        self.clusters: Callable[[], tuple[int, ...]] = lambda: ()
-        """A getter for the ids of this cluster and its predecessors; empty if it may join any."""
+        self.consensus: LateBound[Agreement] = LateBound()
+        """The agreement on values, which knows to which cluster this node belongs."""
         self._is_leaving = False
         pins.claims.ties.bind(self)
 
@@ -237,6 +240,10 @@ class Dispatcher(LinkEvents, TieWatch):
         """The TCP connections to peers; available once `begin` has been called."""
         assert self._links is not None
         return self._links
+
+    def clusters(self) -> tuple[int, ...]:
+        """Return the ids of this cluster and its predecessors; none if the node may join any."""
+        return self.consensus.get().clusters
 
     def may_lose_tie(self) -> bool:
         """Return whether members out of reach may win a quorum without this node."""

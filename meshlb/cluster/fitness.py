@@ -21,10 +21,11 @@ Spec: protocol/spec/fitness.md.
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import structlog
 
+from meshlb.cluster.membership.zones import MemberZones, UnknownZones
 from meshlb.core.fitness.checks import (
     CLIENT_TRAFFIC_DUTIES,
     MEMBER_DUTIES,
@@ -48,6 +49,7 @@ from meshlb.core.fitness.reports import FITNESS, Load, Report, WireReport, bound
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.membership import Membership
 from meshlb.core.membership.ties import NO_TIE
+from meshlb.hooks import LateBound
 from meshlb.model import Address, NodeName
 from meshlb.net.containment import call_each
 from meshlb.wire.messages import (
@@ -96,19 +98,30 @@ Sensor = Callable[[], Iterable[Reading]]
 
 
 class Transport(NamedTuple):
-    """The functions that send to other members; the defaults send nothing."""
+    """The functions that send to other members."""
 
-    stream: Callable[[NodeName, tuple[Message, ...]], None] = lambda peer, messages: None
-    datagram: Callable[[Address, tuple[Message, ...]], None] = lambda address, messages: None
-    is_linked: Callable[[NodeName], bool] = lambda peer: False
+    stream: Callable[[NodeName, tuple[Message, ...]], None]
+    datagram: Callable[[Address, tuple[Message, ...]], None]
+    is_linked: Callable[[NodeName], bool]
+
+
+NO_TRANSPORT: Final = Transport(lambda *_: None, lambda *_: None, is_linked=lambda peer: False)
+"""The transport of a node without a cluster, which sends nothing."""
+
+
+class SicknessPolicy(Protocol):
+    """The option `on_sickness` as it is in force."""
+
+    def only_reports_sickness(self) -> bool:
+        """Return whether a sick node is to keep all its duties."""
 
 
 class Fitness:
     """The sensors of this node, and the duties that members have given up.
 
     Attributes:
-        zone_of: returns the zone of a member, or None while that is not known.
-        is_report_only: returns whether the operator wants this node to keep all its duties.
+        zones: the zones of the members.
+        policy: what the operator wants of a sick node.
         duty_changes: how often this process has given up each duty, or has taken it back.
         tie: the two sides of a partial partition, which both reach a third member but not each
             other (see `meshlb.core.membership.ties`).
@@ -142,8 +155,8 @@ class Fitness:
         self._lag_s = 0.0
         """The greatest lag of the event loop since the last round of `tick`."""
         self._is_frozen = False
-        self.zone_of: Callable[[NodeName], str | None] = lambda member: None
-        self.is_report_only: Callable[[], bool] = lambda: False
+        self.zones: LateBound[MemberZones] = LateBound(stand_in=UnknownZones())
+        self.policy: LateBound[SicknessPolicy] = LateBound()
 
     # For the components that have duties -------------------------------------------------
 
@@ -243,7 +256,7 @@ class Fitness:
             reports,
             now,
             may_decide=not is_just_upgraded,
-            keeps_all_duties=self.is_report_only(),
+            keeps_all_duties=self.policy.get().only_reports_sickness(),
         )
 
         own_report = Report(
@@ -329,7 +342,8 @@ class Fitness:
     def _is_distant(self, member: Member) -> bool:
         """Return whether a long round trip is normal: one end is a witness, or zones differ."""
         has_witness = member.is_witness or self._membership.me.is_witness
-        return has_witness or (self.zone_of(member.name) or "") != (self.zone_of(self._name) or "")
+        zones = self.zones.get()
+        return has_witness or (zones.of(member.name) or "") != (zones.of(self._name) or "")
 
     def _update_given_up(self, *, should_log: bool = True) -> None:
         """Update `given_up` from the reports, and notify the watchers of any change.

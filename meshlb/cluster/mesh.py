@@ -40,11 +40,12 @@ from meshlb.cluster.backends.overrides import (
     ages_file,
 )
 from meshlb.cluster.dispatcher import Dispatcher
-from meshlb.cluster.fitness import Fitness, Transport
+from meshlb.cluster.fitness import NO_TRANSPORT, Fitness
 from meshlb.cluster.member_loop import RealTimeLoop
 from meshlb.cluster.membership.known_members import KnownMembers
 from meshlb.cluster.membership.retirements import Retirements
 from meshlb.cluster.membership.seeds import JoinAttempts, SeedResolver, Seeds
+from meshlb.cluster.membership.zones import MemberZones
 from meshlb.cluster.options import ClusterOptions
 from meshlb.cluster.pins.interfaces import ClaimPolicy, LocalTable, TableStore
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
@@ -86,6 +87,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import can_bind
 from meshlb.store.disk_queue import DiskQueue
 from meshlb.store.files import NO_CLUSTER, keyring_file, members_file, overrides_file
+from meshlb.store.pins.lmdb_pins import TombstoneKeeper
 from meshlb.wire.handshake import Identity
 from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, Override
 from meshlb.wire.seal import DatagramOpener, DatagramSealer, cluster_label
@@ -103,7 +105,7 @@ EMPTY_RECEIPT: Final = Receipt((), (), ())
 """The outcome of a broadcast when there are no other members."""
 
 
-class Mesh:
+class Mesh(TombstoneKeeper):
     """The public interface of the cluster; must be created inside trio.
 
     The cluster port is bound at once, and used by `run`.
@@ -240,7 +242,7 @@ class Mesh:
         self.membership.set_synced(now)
         self.broadcasts = Broadcasts(lambda peer, message: None, lambda: ())
         self.best_effort = BestEffortBroadcasts(lambda: ())
-        self.fitness = Fitness(self.membership, self.loop.now, Transport())
+        self.fitness = Fitness(self.membership, self.loop.now, NO_TRANSPORT)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run this node's share of the cluster until cancelled.
@@ -369,22 +371,16 @@ class Mesh:
         else:
             dispatcher = self._member.dispatcher
             values.on_voters.subscribe(dispatcher.on_voters_changed)
-            # The ids of this cluster and its predecessors, by which a peer of a separate cluster is
-            # refused.
-            dispatcher.clusters = lambda: values.consensus.clusters
+            dispatcher.consensus.bind(values.consensus)
             dispatcher.value_peers.begin(values.receive)
             dispatcher.on_voters_changed(values.consensus.voters)
 
-    def use_zones(self, zone_of: Callable[[NodeName], str | None]) -> None:
-        """Spread the voters over zones from now on.
-
-        `zone_of` returns a member's zone: empty if it has none, and None if it has not reported
-        one.
-        """
-        self.fitness.zone_of = zone_of
+    def use_zones(self, zones: MemberZones) -> None:
+        """Spread the voters over zones from now on."""
+        self.fitness.zones.bind(zones)
         if self._member is not None:
             value_peers = self._member.dispatcher.value_peers
-            value_peers.zone_of = zone_of
+            value_peers.zones.bind(zones)
             value_peers.on_view_changed()
 
     async def set_backend_states(

@@ -38,7 +38,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import structlog
 
@@ -47,6 +47,7 @@ from meshlb.config.secrets_file import Theft, theft_note_in, update
 from meshlb.core.configuration.keyring import KeyBook
 from meshlb.core.membership.membership import Membership
 from meshlb.errors import AdminError, KeyCommandError, StoreError
+from meshlb.hooks import LateBound, Notification
 from meshlb.model import ClusterSecret, HashKey, KeyId, NodeName
 from meshlb.net.containment import Contained
 from meshlb.store.disk_queue import DiskQueue
@@ -76,13 +77,20 @@ _NO_SECRET_LEFT: Final = (
 _log = structlog.get_logger("meshlb.cluster")
 
 
+class EncryptedStore(Protocol):
+    """The key-value store, `meshlb.store.values.lmdb_values.LmdbValues`."""
+
+    def set_keyring(self, keyring: Keyring, *, keeps_others: bool) -> None:
+        """Use other secrets from now on; this is called in the disk's thread."""
+
+
 class ClusterKeys:
     """The keyring of this node, and the reports of its peers about theirs.
 
     Attributes:
         keyring: the secrets with which this node encrypts and decrypts.
         state: what this node reports to its peers; it lags `keyring` until the disk has written.
-        reencrypt: `set_keyring` of the key-value store; it is called in the disk's thread.
+        store: opened with `keyring`, and then bound here, so that it follows each change.
         clock_ms: reads the clock that dates cookies.
         theft: the declared theft whose stolen secrets this node still holds; None if there is none.
         theft_note: the theft that the `secrets_file` records. It outlasts `theft`, until the last
@@ -123,7 +131,7 @@ class ClusterKeys:
         self._me = me
         self._file = file
         self._disk = disk or DiskQueue()
-        self._on_saved: Callable[[], None] = lambda: None
+        self._on_saved: Notification[()] = Notification()
         self._wall_ms = self.clock_ms = wall_ms
         self._listeners = [on_change]
         self._pending_listeners: list[Callable[[], None]] = []
@@ -157,11 +165,11 @@ class ClusterKeys:
         self._has_logged_reencrypt_error = False
         self._ids_on_disk = set(keyring.key_ids)
         """The ids of the secrets that are safely on disk, and that decrypt the key-value store."""
-        self.reencrypt: Callable[..., None] = lambda keyring, keeps_others: None
+        self.store: LateBound[EncryptedStore] = LateBound()
 
     def begin(self, on_change: Callable[[], None], on_saved: Callable[[], None]) -> None:
         """Also call `on_change` after each change, and `on_saved` once `state` reflects it."""
-        self._on_saved = on_saved
+        self._on_saved.subscribe(on_saved)
         self._listeners.append(on_change)
 
     # Queries -----------------------------------------------------------------------------
@@ -358,7 +366,7 @@ class ClusterKeys:
     def _try_to_reencrypt(self, keyring: Keyring, *, keeps_others: bool) -> bool:
         """Re-encrypt the key-value store; return False, and log it once, if that fails."""
         try:
-            self.reencrypt(keyring, keeps_others=keeps_others)
+            self.store.get().set_keyring(keyring, keeps_others=keeps_others)
         except StoreError as error:
             if not self._has_logged_reencrypt_error:
                 _log.error(
@@ -385,7 +393,7 @@ class ClusterKeys:
             state = replace(state, sealing=self.state.sealing)
         if state != self.state:
             self.state = state
-            self._on_saved()
+            self._on_saved.notify()
 
     def configure(
         self, secrets: tuple[bytes, ...], file: Path | None = None, theft: Theft | None = None

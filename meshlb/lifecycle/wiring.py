@@ -34,7 +34,6 @@ import trio
 from meshlb import __version__
 from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.addresses.lost_clients import LostClients
-from meshlb.cluster.backends.lookup import BackendLookup
 from meshlb.cluster.backends.observations import SharedObservations
 from meshlb.cluster.membership.member_changes import cost_of_leaving
 from meshlb.cluster.membership.tags import PROGRAM, ZONE, Tag
@@ -52,7 +51,7 @@ from meshlb.core.fitness.checks import Duty
 from meshlb.errors import ConfigError, UpgradeError
 from meshlb.logs.recent_events import recent
 from meshlb.logs.recent_moves import recent_moves
-from meshlb.model import Address, BackendName, HashKey, MemberState, PoolName
+from meshlb.model import HashKey, MemberState
 from meshlb.monitoring.event_survey import EventSurvey
 from meshlb.monitoring.facts.client_outcomes import (
     BuiltinServices,
@@ -71,6 +70,7 @@ from meshlb.node.addresses.floating_addresses import client_ports, floating_addr
 from meshlb.node.backends.backend_usage import BackendUsage
 from meshlb.node.backends.busy_backends import BusyBackends
 from meshlb.node.backends.overrides import AppliedOverrides
+from meshlb.node.backends.peer_configurations import PeerConfigurations
 from meshlb.node.backends.peer_health import PeerHealthChecks
 from meshlb.node.compat.downgrade_warnings import downgrade_warnings
 from meshlb.node.config.acquired_dates import DynamicCertificateDates
@@ -236,7 +236,7 @@ class Node:
         )
         # A tombstone is the record of an unpinned key. It is prolonged while a member is away,
         # which may still have the deleted pin.
-        store.on_expiring_tombstone = self.mesh.prolong_tombstone
+        store.tombstone_keeper.bind(self.mesh)
         # A provisional pin was made without agreement, so the cluster is asked to agree on it.
         store.on_provisional.subscribe(self.mesh.pins.add_provisional)
 
@@ -247,10 +247,10 @@ class Node:
             parts.serving.handover.attach_table(store, self.mesh.table, self.mesh.clock.now)
         self.serving = parts.serving
         self._wire_sessions()
-        self._wire_fitness()
+        with Contained("fitness checks"):  # The node continues without the duties it had given up.
+            self.mesh.fitness.restore(parts.state.fitness)
         self._overrides: AppliedOverrides = self._apply_overrides()
         self.wall_clocks = WallClocks(self.mesh, time.time)
-        self._share_configured_backends()
         self._share_slow_start()
         self.backend_usage = self._new_usage()
         self._rate_limits = ClusterLimits(self.mesh, self.serving.limits)
@@ -268,6 +268,8 @@ class Node:
         self._should_end = trio.Event()
         """Set once `run` is to stop serving, either to leave the cluster or for an upgrade."""
         self.reloader = self._new_reloader()
+        self.mesh.fitness.policy.bind(self.reloader)
+        self._share_configured_backends()
         self.certificate_watch = CertificateWatch(self.reloader)
         self.absent_addresses = AbsentAddresses(lambda: self.reloader.settings)
         self.readiness = self._new_readiness()
@@ -355,44 +357,21 @@ class Node:
         with Contained("monitoring"):
             self.parts.monitoring.restore_faults(self.parts.state)
 
-    def _wire_fitness(self) -> None:
-        """Apply the option `on_sickness`, and restore which duties the node had given up.
-
-        A node that finds itself degraded ("sick") hands duties such as its floating addresses to
-        healthy nodes, unless the option says that it only reports this.
-        """
-
-        def only_reports() -> bool:
-            cluster = self.reloader.settings.cluster
-            return cluster is not None and cluster.on_sickness == "report"
-
-        self.mesh.fitness.is_report_only = only_reports
-        with Contained("fitness checks"):
-            self.mesh.fitness.restore(self.parts.state.fitness)
-
     def _new_tags(self) -> tuple[Tag, Tag]:
         """Return the tags by which members announce their release and their zone, in this order."""
         zones = Tag(
             self.mesh,
             ZONE,
             self.settings.node.zone or "",
-            on_change=lambda: self.mesh.use_zones(zones.of),
+            on_change=lambda: self.mesh.use_zones(zones),
         )
         return Tag(self.mesh, PROGRAM, __version__), zones
 
     def _share_configured_backends(self) -> None:
         """Exchange with the other nodes the addresses of backends that a reload has added."""
-        if self.settings.cluster is None:
-            return
-        lookup = BackendLookup(
-            self.mesh,
-            listed=self._configured_address,
-            since_ms=lambda: round(1_000 * self.reloader.loaded_at),
-            ahead_s=self.wall_clocks.ahead_s,
-        )
-        discoverer = self.serving.plane.backend_watch.discoverer
-        discoverer.find_at_peers = lookup.find
-        discoverer.has_slower_member = self.wall_clocks.has_member_behind
+        if self.settings.cluster is not None:
+            peers = PeerConfigurations(self.mesh, self.reloader, self.wall_clocks)
+            self.serving.plane.backend_watch.discoverer.peers.bind(peers)
 
     def _share_slow_start(self) -> None:
         """Exchange with the other nodes since when each backend has been up, for slow start."""
@@ -401,16 +380,8 @@ class Node:
         shared = SharedObservations(
             mesh, here=slow_start.observations, on_change=slow_start.on_peer_observations
         )
-        slow_start.peer_observations = shared.elsewhere
+        slow_start.peers.bind(shared)
         slow_start.on_change.subscribe(shared.send_changes)
-
-    def _configured_address(self, pool: PoolName, backend: BackendName) -> Address | None:
-        """Return a backend's address in the configuration in force; None if it is not there."""
-        pool_settings = self.reloader.settings.pools.get(pool)
-        backends = () if pool_settings is None else pool_settings.backends
-        return next(
-            (candidate.address for candidate in backends if candidate.name == backend), None
-        )
 
     def _open_values(self) -> "NodeValues | None":
         """Return the replicated values; None if there is neither a cluster nor Redis data."""
@@ -543,11 +514,7 @@ class Node:
         self._sensors = ServingSensors(self.mesh, self.serving, self.redis, self.addresses, pinged)
 
     def _new_readiness(self) -> Readiness:
-        # In a tie (a partial partition), the counts of usable pools help to choose the winners.
-        # Whether a winner serves clients affects when the losers return.
-        self.mesh.membership.ties.count_pools = lambda: self.readiness.count_usable_pools()
-        self.mesh.membership.ties.is_serving = self.mesh.fitness.is_serving
-        return Readiness(
+        readiness = Readiness(
             self.mesh,
             self.serving,
             self.addresses,
@@ -555,6 +522,8 @@ class Node:
             self.parts.kubernetes,
             self.absent_addresses,
         )
+        self.mesh.membership.ties.serving.bind(readiness)
+        return readiness
 
     def _address_drain_timeout_s(self) -> float:
         """Return how long a planned move of a floating address may wait for long requests."""

@@ -88,7 +88,7 @@ class NodeKubernetes:
     def attach_discoverer(self, discoverer: Discoverer) -> None:
         """Let `discoverer` look up the pods of Services, and notify it when they change."""
         self._update_pods = discoverer.update_pods
-        discoverer.open_pod_source = self._open_pods
+        discoverer.open_pod_source.bind(self._open_pods)
 
     async def run(self) -> None:
         """Watch the API server until cancelled."""

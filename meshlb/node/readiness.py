@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.fitness.checks import CLIENT_PATH_CHECKS, Duty
-from meshlb.model import MemberState
+from meshlb.core.membership.ties import ServingFacts
+from meshlb.model import MemberState, NodeName
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import AbsentAddresses
 from meshlb.node.serving import Serving
@@ -47,7 +48,7 @@ def why_unfit(mesh: Mesh, duty: Duty = Duty.DNS) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Readiness:
+class Readiness(ServingFacts):
     """Says whether others may rely on this node. A `why_` method returns "" if all is well."""
 
     mesh: Mesh
@@ -93,6 +94,9 @@ class Readiness:
             any(backend.healthy and backend.is_sticky for backend in pool.backends.values())
             for pool in pools
         )
+
+    def is_member_serving(self, member: NodeName) -> bool:
+        return self.mesh.fitness.is_serving(member)
 
     def _has_lost_client_network(self) -> bool:
         """Return whether the gateway or the clients' network fails badly enough to lose a tie."""

@@ -110,7 +110,7 @@ class NodeValues:
         self._agreement = self._new_agreement(settings, directory)
         self._clock = self._new_clock(directory, last_write_ms, is_durable=flush is not None)
         if mesh.keys is not None:
-            mesh.keys.reencrypt = self._store.set_keyring
+            mesh.keys.store.bind(self._store)
             mesh.keys.clock_ms = self._clock.now_ms
 
         quota = (
@@ -126,14 +126,14 @@ class NodeValues:
             loop=mesh.loop,
             thread=CommitThread(reactor),
             wall_ms=self._clock.now_ms,
+            on_behind=self._mark_behind,
+            on_ahead=self._mark_ahead,
             may_divide=self._may_divide_keys,
         )
 
         self._on_clock = on_clock
         self._clock.on_change.subscribe(self._on_clock_changed)
         self.shared.on_cluster_changed.subscribe(self._clock.on_cluster_changed)
-        self.shared.on_behind = self._mark_behind
-        self.shared.on_ahead = self._mark_ahead
         self._mark_behind(self._agreement.is_disk_behind)
         self._clock.store()
         mesh.attach_values(self.shared)

@@ -150,10 +150,11 @@ class Tunnels:
         counters: ProxyCounters,
         table: StickTable,
         table_now: Callable[[], float],
+        find_pool: Callable[[PoolName], "Pool | None"],
     ) -> None:
         self.counters = counters
         self.sockmaps: WeakValueDictionary[str, Sockmap] = WeakValueDictionary()
-        self.rooms = RoomRegister()
+        self.rooms = RoomRegister(find_pool)
         self.native = OwnedTunnels(reactor, self)
         self._websockets = 0
         self._non_websockets_by_listener: Counter[TunnelListener] = Counter()

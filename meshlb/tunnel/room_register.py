@@ -89,10 +89,10 @@ class RoomRegister:
         on_reports_pending: called when `take_reports` has something to report again.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, find_pool: Callable[[PoolName], "Pool | None"]) -> None:
         self.backend_of: dict[object, RoomBackend] = {}
         self.unanswered_writes: dict[object, float] = {}
-        self.find_pool: Callable[[PoolName], Pool | None] = lambda name: None
+        self.find_pool = find_pool
         self.on_reports_pending: Notification[()] = Notification()
         self._connections: dict[RoomBackend, set[object]] = {}
         self._changed: dict[RoomBackend, bool] = {}

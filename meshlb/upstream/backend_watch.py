@@ -85,7 +85,7 @@ class BackendWatch:
 
     def set_process_barrier(self, wait: Callable[[], Awaitable[None]]) -> None:
         """Set the function with which the prober waits until other processes apply its messages."""
-        self.prober.wait_for_other_processes = wait
+        self.prober.process_barrier.bind(wait)
 
     # Backends that are new
 

@@ -11,12 +11,12 @@ as warm. A backend also stays warm if only one node had lost contact with it.
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import trio
 
 from meshlb.core.upstream.slow_start import Observation, warmth_at
-from meshlb.hooks import Notification
+from meshlb.hooks import LateBound, Notification
 from meshlb.model import Address, BackendId, PoolName
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import ChangedPools, Pool, select_changed_pools
@@ -25,11 +25,25 @@ STEP_S: Final = 0.1
 """How often the warmth of cold backends is brought up to date."""
 
 
+class PeerObservations(Protocol):
+    """Since when the other nodes have seen backends up."""
+
+    def elsewhere(self, backend: BackendId) -> Iterable[Observation]:
+        """Return the observations of the other nodes that send new sessions to `backend`."""
+
+
+class NoObservations(PeerObservations):
+    """Stands in for them in a process that is not, or no longer, a member of the cluster."""
+
+    def elsewhere(self, backend: BackendId) -> Iterable[Observation]:
+        return ()
+
+
 class SlowStart:
     """Sets the warmth of the backends, in the process that probes them.
 
     Attributes:
-        peer_observations: returns the other nodes' observations of a backend.
+        peers: the other nodes' observations.
         on_change: called soon after `observations` has changed.
     """
 
@@ -42,11 +56,11 @@ class SlowStart:
         self._has_begun = False
         self._changed = trio.Event()
         self.on_change: Notification[()] = Notification()
-        self.detach_from_cluster()
+        self.peers: LateBound[PeerObservations] = LateBound(stand_in=NoObservations())
 
     def detach_from_cluster(self) -> None:
         """Stop using other nodes' observations, and drop the references to the cluster."""
-        self.peer_observations: Callable[[BackendId], Iterable[Observation]] = lambda backend: ()
+        self.peers.bind(NoObservations())
         self.on_change.unsubscribe()
 
     def begin(self, packed: Iterable[Any] | None = None) -> None:
@@ -180,7 +194,7 @@ class SlowStart:
             return
         warmth = 1.0
         if (duration_s := pool.settings.slow_start_s) and backend_id in self._serving:
-            observations = [self._serving[backend_id][1], *self.peer_observations(backend_id)]
+            observations = [self._serving[backend_id][1], *self.peers.get().elsewhere(backend_id)]
             warmth = warmth_at(trio.current_time(), observations, duration_s=duration_s)
         backend.set_warmth(warmth)
         if warmth < 1:

@@ -21,7 +21,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from socket import socket
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import structlog
 import trio
@@ -33,7 +33,7 @@ from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.configuration.acme_schedule import NOTHING_ISSUED
 from meshlb.counters import WorkerCounters, total
 from meshlb.errors import WorkerError
-from meshlb.hooks import Notification
+from meshlb.hooks import LateBound, Notification
 from meshlb.logs.bugs import bugs
 from meshlb.model import BackendId, PoolName
 from meshlb.net import alarms
@@ -73,6 +73,13 @@ RELEASE_S_MAX: Final = 8.0
 log = structlog.get_logger()
 
 
+class RateLimitLevels(Protocol):
+    """The node's rate limits, which a new worker must not begin afresh."""
+
+    def bucket_levels(self) -> Sequence[Payload]:
+        """Return the present rate-limit counts."""
+
+
 class Supervisor:
     """The workers of one node; there are none if the main process serves all clients itself.
 
@@ -85,7 +92,7 @@ class Supervisor:
         on_admitted: called with the requests that a worker has counted against rate limits, so
             that other nodes learn of them.
         on_rooms: called with a worker's report of its connections in rooms (shared sessions).
-        known_admitted: returns the present rate-limit counts, which a new worker needs.
+        limits: gives each new worker the present rate-limit counts.
     """
 
     def __init__(
@@ -132,7 +139,7 @@ class Supervisor:
 
         self.on_admitted: Notification[Payload] = Notification()
         self.on_rooms: Notification[WorkerSlot, RoomReport] = Notification()
-        self.known_admitted: Callable[[], Sequence[Payload]] = tuple
+        self.limits: LateBound[RateLimitLevels] = LateBound()
         self._exited_counters = WorkerCounters()
         """The sum of the counters of the workers that have ended."""
         self._plane: DataPlane | None = None
@@ -648,7 +655,7 @@ class Supervisor:
             issued=self._certificates.issued,
         )
         initial_messages: list[messages.Message] = [self._health_feed.snapshot(), *self._notices()]
-        initial_messages += map(messages.Admitted, self.known_admitted())
+        initial_messages += map(messages.Admitted, self.limits.get().bucket_levels())
         if self._should_accept:
             initial_messages.append(messages.StartAccepting())
         await slot.run(

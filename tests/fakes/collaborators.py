@@ -1,13 +1,21 @@
 """Neutral collaborators for the parts of a cluster, which in a node the data plane provides."""
 
+from collections.abc import Callable
+from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 
+import trio
+
+from meshlb.cluster.backends.overrides import LocalTarget, Overrides
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.pins.interfaces import ClaimPolicy, OnClaimed, OnMoveChecked
 from meshlb.cluster.pins.stick_table import MemberTable
+from meshlb.cluster.secrets import ClusterKeys
 from meshlb.core.pins.pin import Proposal
 from meshlb.core.pins.slots import TieWatch
 from meshlb.model import BackendName, NodeName, PoolName
+from meshlb.wire.messages import Override
 
 
 class AsProposed(ClaimPolicy):
@@ -41,8 +49,55 @@ class FixedTies(TieWatch):
         return self._may_lose
 
 
+@dataclass
+class Targets:
+    """The `OverrideTargets` of a node that has every target, unless a test says otherwise."""
+
+    locate: Callable[[Override], LocalTarget | None] = lambda override: LocalTarget()
+    is_undiscovered: Callable[[Override], bool] = lambda override: False
+
+
+@dataclass
+class Serving:
+    """The `ServingFacts` of a node without pools, for which every member serves."""
+
+    count_usable_pools: Callable[[], int] = lambda: 0
+    is_member_serving: Callable[[NodeName], bool] = lambda member: True
+
+
+GIVES_UP_DUTIES = SimpleNamespace(only_reports_sickness=lambda: False)
+NO_STORE = SimpleNamespace(set_keyring=lambda keyring, keeps_others: None)
+NO_CONSENSUS = SimpleNamespace(clusters=())
+NOBODY_IS_AWAY = SimpleNamespace(prolong_tombstone=lambda key, tombstone: False)
+NO_ROTATIONS = SimpleNamespace(follow_rotations=trio.lowlevel.checkpoint)
+
+
+def ignore(*arguments: object) -> None:
+    """Do nothing, for a required callback that the test does not watch."""
+
+
+def bare_overrides(*arguments: Any, **keywords: Any) -> Overrides:
+    """Return `Overrides` whose targets all exist."""
+    overrides = Overrides(*arguments, **keywords)
+    overrides.targets.bind(Targets())
+    return overrides
+
+
+def bare_keys(*arguments: Any, **keywords: Any) -> ClusterKeys:
+    """Return `ClusterKeys` that encrypt no store."""
+    keys = ClusterKeys(*arguments, **keywords)
+    keys.store.bind(NO_STORE)
+    return keys
+
+
 def bare_mesh(name: NodeName, **arguments: Any) -> Mesh:
     """Return a `Mesh` that works without the rest of a node."""
     mesh = Mesh(name, **arguments)
     mesh.claim_policy.bind(AsProposed(mesh.table))
+    mesh.overrides.targets.bind(Targets())
+    mesh.fitness.policy.bind(GIVES_UP_DUTIES)
+    mesh.membership.ties.serving.bind(Serving())
+    if mesh._member is not None:
+        mesh._member.keys.store.bind(NO_STORE)
+        mesh._member.dispatcher.consensus.bind(NO_CONSENSUS)
     return mesh

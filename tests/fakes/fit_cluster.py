@@ -7,6 +7,7 @@ from meshlb.cluster.fitness import Fitness, Transport
 from meshlb.core.fitness.checks import CLIENT_TRAFFIC_DUTIES, Check, Duty, Reading
 from meshlb.core.fitness.reports import FITNESS
 from meshlb.core.membership.timings import LAN
+from tests.fakes.collaborators import GIVES_UP_DUTIES, ignore
 from tests.fakes.mesh import a_member
 from tests.sim.world import World
 
@@ -39,8 +40,9 @@ class FitCluster:
             timings=LAN,
             members=lambda: (me, *(m for m in self.members.values() if m.name != name)),
         )
-        transport = Transport(self._send, is_linked=lambda peer: True)
+        transport = Transport(self._send, ignore, is_linked=lambda peer: True)
         node = self.nodes[name] = Fitness(view, lambda: self.world.now, transport)
+        node.policy.bind(GIVES_UP_DUTIES)
         node.add_sensor(lambda: self.readings[name])
         node.offer(CLIENT_DUTIES, lambda: name not in self.drained)
         node.restore(packed)

@@ -17,6 +17,7 @@ from meshlb.core.membership.timings import LAN
 from meshlb.model import Address, BootId, MemberState, NodeName
 from meshlb.wire.messages import MemberUpdate, Message
 from meshlb.wire.versions import OUR_VERSIONS
+from tests.fakes.collaborators import Serving
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
 
@@ -60,7 +61,9 @@ def membership(name: str = "a", /, **fields: Any) -> Membership:
         "rng": Random(1),
         "now": 0.0,
     }
-    return Membership(**{**defaults, **fields})
+    machine = Membership(**{**defaults, **fields})
+    machine.ties.serving.bind(Serving())
+    return machine
 
 
 def open_stream(machine: Membership, peer: str, now: float = 0.0) -> list[Effect]:

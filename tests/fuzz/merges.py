@@ -7,7 +7,6 @@ import random
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
-from meshlb.cluster.backends.overrides import Overrides
 from meshlb.core.configuration.keyring import KeyBook
 from meshlb.core.membership.members import View
 from meshlb.model import (
@@ -30,6 +29,7 @@ from meshlb.wire.messages import (
     MemberUpdate,
 )
 from meshlb.wire.seal import key_id_of
+from tests.fakes.collaborators import bare_overrides
 from tests.fakes.swim import address_of, member, told
 from tests.fuzz.reader import Reader, noise
 
@@ -63,7 +63,7 @@ def secrets_of(heard: list[KeyringState]) -> object:
 
 
 def backends_of(heard: list[BackendOverride]) -> object:
-    overrides = Overrides(NodeName("a"), overrides_file(None, NO_CLUSTER))
+    overrides = bare_overrides(NodeName("a"), overrides_file(None, NO_CLUSTER))
     for override in heard:
         overrides.merge([override])
     return {(override.pool, override.backend): override for override in overrides.all()}

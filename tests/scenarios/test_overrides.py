@@ -4,7 +4,6 @@ import itertools
 
 import pytest
 
-from meshlb.cluster.backends.overrides import Overrides
 from meshlb.core.configuration.keyring import KeyBook
 from meshlb.model import (
     BackendName,
@@ -17,6 +16,7 @@ from meshlb.model import (
 from meshlb.store.files import NO_CLUSTER, overrides_file
 from meshlb.wire.messages import BackendOverride, InstalledKey, KeyOverride, KeyringState
 from meshlb.wire.seal import key_id_of
+from tests.fakes.collaborators import bare_overrides
 from tests.scenarios.forms import Fields, load, named
 
 FILE = load("overrides")
@@ -61,7 +61,7 @@ def test_the_latest_override_of_a_backend_stays(scenario: Fields) -> None:
         for fields in scenario["told"]
     ]
     for order in itertools.permutations(told):
-        overrides = Overrides(NodeName("a"), overrides_file(None, NO_CLUSTER))
+        overrides = bare_overrides(NodeName("a"), overrides_file(None, NO_CLUSTER))
         for said in (*order, order[0]):
             overrides.merge([said])
         assert [said.state.value for said in overrides.all()] == [scenario["expect"]]

@@ -30,6 +30,7 @@ from meshlb.core.membership.gossip import size_bound_bytes
 from meshlb.core.membership.membership import Membership
 from meshlb.core.membership.timings import LAN, Timings
 from meshlb.model import Address, BootId, MemberState, NodeName
+from tests.fakes.collaborators import Serving
 from tests.sim.loop import Call, SimLoop
 from tests.sim.network import UNIMPAIRED, Impairment, Network, Way
 from tests.sim.world import World
@@ -122,6 +123,7 @@ class Cluster:
             now=self.world.now,
             seeds=[Address("10.0.0.1", 0), Address("10.0.0.1", 1)],
         )
+        machine.ties.serving.bind(Serving())
         self._cut_off.discard(name)
         self._processes[name] = Process(self, name, machine)
         self.act(name, machine.set_synced(self.world.now))

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -152,7 +153,7 @@ def test_a_witness_or_another_zone_is_judged_by_its_usual_distance(is_witness: b
     cluster.delay(0.06)
     cluster.world.pass_time(1.0)
     for process in () if is_witness else cluster.mesh.processes():
-        process.dispatcher.fitness.zone_of = {cluster.sick: "far"}.get
+        process.dispatcher.fitness.zones.bind(SimpleNamespace(of={cluster.sick: "far"}.get))
     cluster.world.pass_time(NOTICED_S)
     assert (cluster.given_up(), cluster.diagnoses()) == ({}, [])
     cluster.delay(0.3)

@@ -12,6 +12,7 @@ from meshlb.core.pins.digest import live_hash
 from meshlb.core.pins.pin import GRACE_S_MAX, Pin
 from meshlb.model import SessionKey
 from meshlb.store import LmdbPins
+from tests.fakes.collaborators import NOBODY_IS_AWAY
 from tests.fakes.pin_journal import begin_journal, killed
 from tests.fakes.pins import NOW, a_key, a_pin
 
@@ -31,6 +32,7 @@ class StoreAgainstDict(RuleBasedStateMachine):
         super().__init__()
         self.directory = tempfile.TemporaryDirectory()
         self.store = LmdbPins(Path(self.directory.name), map_bytes=64 * 1024)
+        self.store.tombstone_keeper.bind(NOBODY_IS_AWAY)
         self.model: dict[SessionKey, Pin] = {}
         self.retired: set[SessionKey] = set()
         self.now = NOW
@@ -81,6 +83,7 @@ class StoreAgainstDict(RuleBasedStateMachine):
             folder = killed(self.store, folder / "next")
         self.store.close()
         self.store = LmdbPins(folder, map_bytes=64 * 1024)
+        self.store.tombstone_keeper.bind(NOBODY_IS_AWAY)
         if has_journal:
             begin_journal(self.store)
 

@@ -16,6 +16,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.reports import BackendReports, Until
 from meshlb.core.upstream.slow_start import Observation
 from meshlb.model import BackendId, BackendName, NodeName, PoolName
+from meshlb.upstream.slow_start import PeerObservations
 from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic
 
@@ -44,7 +45,7 @@ SERVING_TOPIC: Final = Topic("backends-serving", ServingReport, in_lockdown=True
 """The members' observations; they pass even while stolen secrets are being replaced."""
 
 
-class SharedObservations:
+class SharedObservations(PeerObservations):
     """Sends this node's observations of backends, and keeps those of the other members."""
 
     def __init__(

@@ -120,7 +120,8 @@ class OverrideGossip:
 
         # A dropped override only matters if this node has its target.
         is_refused = any(
-            table.of(target_of(override)) is None and table.locate(override) is not None
+            table.of(target_of(override)) is None
+            and table.targets.get().locate(override) is not None
             for override in received
         )
         if is_refused:

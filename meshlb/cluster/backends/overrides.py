@@ -17,12 +17,12 @@ import heapq
 from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import structlog
 
 from meshlb.errors import MeshlbError, StoreError
-from meshlb.hooks import Notification
+from meshlb.hooks import LateBound, Notification
 from meshlb.model import WEIGHT_MAX, BackendName, BackendState, NodeName, PoolName
 from meshlb.records import dataclass
 from meshlb.store.disk_queue import DiskQueue
@@ -213,12 +213,21 @@ def ages_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[tuple[_
     )
 
 
+class OverrideTargets(Protocol):
+    """The backends, pools and splits of this node, to which overrides refer."""
+
+    def locate(self, override: Override) -> LocalTarget | None:
+        """Return the target of an override, or None if this node does not have it."""
+
+    def is_undiscovered(self, override: Override) -> bool:
+        """Return whether the target may be missing only because discovery fails."""
+
+
 class Overrides:
     """The latest override of each backend's state and of each setting, as known to this node.
 
     Attributes:
-        locate: returns the target of an override, or None if this node does not have it.
-        is_undiscovered: returns whether a target may be missing only because discovery fails.
+        targets: bound by the part that puts the overrides in force.
         on_forgotten: called with the overrides that this node has just forgotten.
         disk: the queue that writes the files in the background.
     """
@@ -235,8 +244,7 @@ class Overrides:
         Raises:
             StoreError: the saved overrides cannot be read.
         """
-        self.locate: Callable[[Override], LocalTarget | None] = lambda override: LocalTarget()
-        self.is_undiscovered: Callable[[Override], bool] = lambda override: False
+        self.targets: LateBound[OverrideTargets] = LateBound()
         self.on_forgotten: Notification[Sequence[Override]] = Notification()
         self._me = me
         self.disk = disk or DiskQueue()
@@ -364,7 +372,7 @@ class Overrides:
             if entry is None or _precedence_of(override) > _precedence_of(entry.override):
                 entry = self._entries[target] = _Entry(override)
                 inserted[target] = override
-                if (local_target := self.locate(override)) is not None:
+                if (local_target := self.targets.get().locate(override)) is not None:
                     entry.note_target(local_target)
                     entry.was_in_use = True
             if is_in_use:
@@ -391,7 +399,7 @@ class Overrides:
             entry = self._entries[target]
             is_incumbent = target not in new_targets
             override = entry.override
-            if self.locate(override) is None:
+            if self.targets.get().locate(override) is None:
                 if entry.was_in_use and entry.absent_s < BRIEF_ABSENCE_S:
                     return 1, -entry.absent_s, override.stamp_ms, is_incumbent
                 return 0, override.stamp_ms, is_incumbent
@@ -419,13 +427,13 @@ class Overrides:
         last_hour_begins_s = ABSENT_S_MAX - BRIEF_ABSENCE_S
         for entry in self._entries.values():
             entry.since_refresh_s += elapsed_s
-            local_target = self.locate(entry.override)
+            local_target = self.targets.get().locate(entry.override)
             entry.note_target(local_target)
             if local_target is None:
                 entry.absent_s += elapsed_s
                 # While the target may exist unnoticed, the last hour keeps starting again.
                 if entry.absent_s > last_hour_begins_s and (
-                    not reaches_all_members or self.is_undiscovered(entry.override)
+                    not reaches_all_members or self.targets.get().is_undiscovered(entry.override)
                 ):
                     entry.absent_s = last_hour_begins_s
                 continue
@@ -448,7 +456,7 @@ class Overrides:
         """Check the backends of `pool` now, as one may go and return between two reviews."""
         for target, entry in self._entries.items():
             if target[-2] == pool:  # That is a backend state's pool, or a setting's scope.
-                entry.note_target(self.locate(entry.override))
+                entry.note_target(self.targets.get().locate(entry.override))
 
     def save_ages(self) -> None:
         """Save for how long targets were missing, so that restarts do not keep overrides alive."""
@@ -529,8 +537,8 @@ class Overrides:
             entry.override
             for entry in self._entries.values()
             if entry.was_in_use
-            or self.locate(entry.override) is not None
-            or self.is_undiscovered(entry.override)
+            or self.targets.get().locate(entry.override) is not None
+            or self.targets.get().is_undiscovered(entry.override)
         ]
 
     def possibly_misapplied(self) -> list[Override]:
@@ -541,5 +549,5 @@ class Overrides:
         return [
             override
             for override in candidates
-            if not is_reset(override) and self.locate(override) is not None
+            if not is_reset(override) and self.targets.get().locate(override) is not None
         ]

@@ -10,6 +10,7 @@ Spec: protocol/spec/values.md.
 from collections.abc import Callable
 from typing import Final, get_args
 
+from meshlb.cluster.membership.zones import MemberZones, UnknownZones
 from meshlb.cluster.transport.link import Link
 from meshlb.core.consensus.events import (
     Event,
@@ -19,7 +20,7 @@ from meshlb.core.consensus.events import (
     PeerMessages,
 )
 from meshlb.core.membership.membership import Membership
-from meshlb.model import NodeName
+from meshlb.hooks import LateBound
 from meshlb.wire.values import Abstention, ValuesMessage, VotersState
 from meshlb.wire.versions import Feature
 
@@ -34,8 +35,7 @@ class ValuePeers:
         self._membership = membership
         self._emit: Callable[[Event], None] = lambda event: None
         self._last_view: MembersChanged | None = None
-        self.zone_of: Callable[[NodeName], str | None] = lambda name: None
-        """Returns the zone of a member; empty if it has none, None if it has not reported one."""
+        self.zones: LateBound[MemberZones] = LateBound(stand_in=UnknownZones())
 
     def begin(self, emit: Callable[[Event], None]) -> None:
         """Call `emit` with each event from now on; call this before there is any stream."""
@@ -70,7 +70,7 @@ class ValuePeers:
         """Report the members again if this node's view of them has changed."""
         membership = self._membership
         live = [member for member in membership.members() if member.is_live]
-        reported_zones = {member.name: self.zone_of(member.name) for member in live}
+        reported_zones = {member.name: self.zones.get().of(member.name) for member in live}
         zones = {name: zone for name, zone in reported_zones.items() if zone is not None}
         view = MembersChanged(
             live=frozenset(reported_zones),

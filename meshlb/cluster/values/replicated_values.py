@@ -240,15 +240,10 @@ class ReplicatedValues(Machine[Effect]):
         on_voters: called with the voters whenever they change.
         on_cluster_changed: called when this member or a peer may have joined another cluster,
             before any peer is told.
-        on_behind: called with whether this member is behind, that is, its disk may lack
-            acknowledged writes. The flag is to be saved for the next start.
-        on_ahead: called with whether this member is ahead, whenever that changes. It is ahead if it
-            may have writes that were made in a minority, and that no majority has adopted yet.
         memory_restored: set once this process turns out to have been resumed from a snapshot of the
             machine that included its memory.
     """
 
-    on_ahead: Callable[[bool], None] = staticmethod(lambda is_ahead: None)
     _was_ahead: bool | None = None
     """The last value passed to `on_ahead`; None before the first round."""
 
@@ -272,6 +267,8 @@ class ReplicatedValues(Machine[Effect]):
         loop: MemberLoop,
         thread: JobThread[Any],
         wall_ms: Callable[[], int],
+        on_behind: Callable[[bool], None],
+        on_ahead: Callable[[bool], None],
         may_divide: Callable[[], bool] = lambda: True,
     ) -> None:
         """Store the dependencies; nothing happens before `run` or `begin`.
@@ -284,6 +281,10 @@ class ReplicatedValues(Machine[Effect]):
             loop: the loop of the member; the caller runs it.
             thread: waits for the disk, if the store is flushed with each commit.
             wall_ms: reads the cluster's calendar time, in milliseconds since 1970.
+            on_behind: called with whether this member is behind, that is, its disk may lack
+                acknowledged writes. The flag is to be saved for the next start.
+            on_ahead: called with whether this member is ahead, whenever that changes: it may
+                have writes that were made in a minority, and that no majority has adopted yet.
             may_divide: returns whether all members can read a Redis key whose elements are divided
                 among several values.
         """
@@ -307,7 +308,8 @@ class ReplicatedValues(Machine[Effect]):
         self.on_expired: Notification[bytes] = Notification()
         self.on_voters: Notification[VotersProven] = Notification()
         self.on_cluster_changed: Notification[()] = Notification()
-        self.on_behind: Callable[[bool], None] = lambda is_behind: None
+        self._on_behind = on_behind
+        self._on_ahead = on_ahead
         self.memory_restored = trio.Event()
         self._events: list[Event] = []
         """The events that wait for the next round."""
@@ -788,7 +790,7 @@ class ReplicatedValues(Machine[Effect]):
         # Report what has changed in the machine's state.
         if machine.has_minority_changes is not self._was_ahead:
             self._was_ahead = machine.has_minority_changes
-            self.on_ahead(machine.has_minority_changes)
+            self._on_ahead(machine.has_minority_changes)
         if machine.cluster_change_count != previous_clusters_seen:
             self.on_cluster_changed.notify()
         if machine.abstains:
@@ -926,7 +928,7 @@ class ReplicatedValues(Machine[Effect]):
         _log.info("writing key-value data to disk works again")
         self.degraded = None
         if self.consensus.is_disk_behind:  # A read-only disk could not even save this flag.
-            self.on_behind(True)
+            self._on_behind(True)
         self._lane.wake()
 
     def _on_disk_failed(self, reason: str) -> None:
@@ -965,7 +967,7 @@ class ReplicatedValues(Machine[Effect]):
             elif isinstance(effect, VotersChanged):
                 self._on_voters_changed(effect)
             elif isinstance(effect, DiskBehind):
-                self.on_behind(effect.is_behind or self.consensus.is_disk_behind)
+                self._on_behind(effect.is_behind or self.consensus.is_disk_behind)
             elif isinstance(effect, DiskRestored):
                 _log_restore(effect)
                 if effect.includes_memory:

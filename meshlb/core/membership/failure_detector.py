@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Final
 
 from meshlb.core.membership.gossip import Outbox, ReturnPath
 from meshlb.core.membership.members import Member, View
+from meshlb.core.membership.ties import TieBreaker
 from meshlb.core.membership.timings import Timings
 from meshlb.model import MemberState, NodeName
 from meshlb.records import dataclass
@@ -199,7 +200,13 @@ class MemberProber:
     """
 
     def __init__(
-        self, outbox: Outbox, health: LocalHealth, timings: Timings, rng: "Random", now: float
+        self,
+        outbox: Outbox,
+        health: LocalHealth,
+        ties: TieBreaker,
+        timings: Timings,
+        rng: "Random",
+        now: float,
     ) -> None:
         self._outbox = outbox
         self._view = outbox.view
@@ -214,8 +221,8 @@ class MemberProber:
         self.rotation = ProbeRotation(rng)
         self.lease_ping_deadline = math.inf
         """When the lease pings that replace probes time out; infinity during normal probing."""
-        self.find_relay: Callable[[NodeName], NodeName | None] = lambda target: None
-        """A callback that names a member known to reach a target which this node cannot reach."""
+        self._ties = ties
+        """In a tie, a member that reaches both sides is the one to ask for an indirect probe."""
 
     def reduce_probing(self, now: float, *, next_lease_ping_at: float) -> None:
         """Let the next lease pings replace the probes, unless there has been recent trouble.
@@ -322,7 +329,7 @@ class MemberProber:
 
         candidates = [m for m in self._view.others(MemberState.ALIVE) if m.name != target.name]
         # A member that is known to reach the target is the only helper.
-        relay = self.find_relay(target.name)
+        relay = self._ties.relays.get(target.name)
         candidates = [m for m in candidates if m.name == relay] or candidates
         for helper in self._rng.sample(candidates, min(HELPERS_MAX, len(candidates))):
             probe.helpers[helper.name] = False

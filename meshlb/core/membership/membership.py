@@ -144,10 +144,8 @@ class Membership:
 
         self._suspicions = Suspicions(timings, self._view.live_count)
         self._relay = PingRelay(self._outbox, timings)
-        self._prober = MemberProber(self._outbox, self._health, timings, rng, now)
         self.ties = TieBreaker(self._outbox, timings, is_strict=is_strict)
-        # In a tie, a member that reaches both sides is the one to ask for an indirect probe.
-        self._prober.find_relay = lambda target: self.ties.relays.get(target)
+        self._prober = MemberProber(self._outbox, self._health, self.ties, timings, rng, now)
         self._dial_schedule = DialSchedule(seeds, timings, rng)
         self._push_pull_at = now + self._push_pull_wait_s()
         self._has_left = False

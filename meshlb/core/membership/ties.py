@@ -19,12 +19,13 @@ Spec: protocol/spec/membership.md, "Ties".
 """
 
 import math
-from collections.abc import Callable, Collection
-from typing import Final, NamedTuple
+from collections.abc import Collection
+from typing import Final, NamedTuple, Protocol
 
 from meshlb.core.membership.gossip import Outbox
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.timings import Timings
+from meshlb.hooks import LateBound
 from meshlb.model import MemberState, NodeName
 from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, MemberUpdate
 from meshlb.wire.topics import Topic
@@ -75,6 +76,16 @@ class _Absence(NamedTuple):
     until: float
 
 
+class ServingFacts(Protocol):
+    """What a tie needs to know about the serving of clients."""
+
+    def count_usable_pools(self) -> int:
+        """Return `TieReport.pools` for this node, which helps to choose the winners."""
+
+    def is_member_serving(self, member: NodeName) -> bool:
+        """Return whether a reachable member accepts new clients."""
+
+
 class TieBreaker:
     """Decides whether this node stands aside, that is, leaves the majority to the other side.
 
@@ -82,8 +93,7 @@ class TieBreaker:
         tie: the winners and losers according to the latest reports.
         relays: for each author of a report, the member that last forwarded it, and so can probe
             that author.
-        count_pools: a callback that returns `TieReport.pools` for this node.
-        is_serving: a callback that returns whether a reachable member accepts new clients.
+        serving: bound by the node, which knows its pools.
     """
 
     def __init__(self, outbox: Outbox, timings: Timings, *, is_strict: bool) -> None:
@@ -104,8 +114,7 @@ class TieBreaker:
         self._hold_down_s = HOLD_DOWN_S
         self.tie = NO_TIE
         self.relays: dict[NodeName, NodeName] = {}
-        self.count_pools: Callable[[], int] = lambda: 0
-        self.is_serving: Callable[[NodeName], bool] = lambda member: True
+        self.serving: LateBound[ServingFacts] = LateBound()
 
     def receive(self, sender: NodeName, report: TieReport, now: float) -> None:
         """Store a report; if it comes from its author, forward it to the members that it names."""
@@ -178,7 +187,9 @@ class TieBreaker:
             return False
 
         if unreached and now >= self._next_report_at:
-            report = TieReport(me.name, unreached, has_majority, self.count_pools())
+            report = TieReport(
+                me.name, unreached, has_majority, self.serving.get().count_usable_pools()
+            )
             self._next_report_at = now + REPORT_EVERY_S
             self._store_report(report, now)
             self._send_report(report, self._outbox.streams)
@@ -282,7 +293,7 @@ class TieBreaker:
             return False  # The witness may be just back, so not all members have been met.
         winners = [name for name, member in synced_members.items() if not member.stands_aside]
         absences = [self._absences[name] for name in winners if name in self._absences]
-        if any(map(self.is_serving, winners)):
+        if any(map(self.serving.get().is_member_serving, winners)):
             # An absence is only forgotten once the hold-down time has passed.
             return not absences
         return all(absence.until < now for absence in absences)

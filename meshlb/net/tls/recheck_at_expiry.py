@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from meshlb.hooks import LateBound
 from meshlb.net.reactor import Reactor
 
 CHECK_EVERY_S: Final = 1.0
@@ -27,11 +28,11 @@ class RecheckAtExpiry:
     """A timer for the next expiry among the clients of one listener.
 
     Attributes:
-        on_recheck_due: the callback that rechecks all connected clients; the owner sets it.
+        recheck: the callback that rechecks all connected clients; the owner binds it.
     """
 
     def __init__(self, reactor: Reactor) -> None:
-        self.on_recheck_due: Callable[[], None] = lambda: None
+        self.recheck: LateBound[Callable[[], None]] = LateBound()
         self._reactor = reactor
         self._earliest_expiry = math.inf
         """The earliest reported expiry as Unix time; infinity while no timer is running."""
@@ -39,7 +40,7 @@ class RecheckAtExpiry:
         """The monotonic time before which no further recheck starts, to limit their rate."""
 
     def add_expiry(self, expires_at: float) -> None:
-        """Have `on_recheck_due` called when the wall clock reaches `expires_at`, or earlier."""
+        """Have `recheck` called when the wall clock reaches `expires_at`, or earlier."""
         if expires_at < self._earliest_expiry:
             if self._earliest_expiry == math.inf:
                 self._reactor.schedule(self, self._reactor.now + CHECK_EVERY_S)
@@ -51,14 +52,15 @@ class RecheckAtExpiry:
         self.add_expiry(expires_at)
 
     def check_deadline(self, now: float) -> float | None:
-        """Call `on_recheck_due` if it is due; the reactor calls this when the timer fires.
+        """Call `recheck` if it is due; the reactor calls this when the timer fires.
 
         Return when to check again, or None to stop the timer until `add_expiry` restarts it.
         """
         if time.time() < self._earliest_expiry or now < self._cooldown_until:
             return now + CHECK_EVERY_S
         self._earliest_expiry = math.inf
-        self.on_recheck_due()
+        recheck = self.recheck.get()
+        recheck()
         return None
 
     def abort(self) -> None:

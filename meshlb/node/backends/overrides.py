@@ -18,6 +18,7 @@ from meshlb.cluster.backends.overrides import (
     WEIGHT,
     LocalTarget,
     Overrides,
+    OverrideTargets,
     is_reset,
     target_of,
 )
@@ -33,7 +34,7 @@ from meshlb.wire.messages import BackendOverride, Override, SettingOverride
 log = structlog.get_logger()
 
 
-class AppliedOverrides:
+class AppliedOverrides(OverrideTargets):
     """Applies the overrides that a node knows to the parts that serve its clients."""
 
     def __init__(self, overrides: Overrides, serving: Serving) -> None:
@@ -41,11 +42,10 @@ class AppliedOverrides:
         self._serving = serving
         self._split_names: frozenset[str] | None = None
         """The names of the configured splits; None until they are needed, and after a reload."""
-        overrides.locate = self._locate_target
+        overrides.targets.bind(self)
         overrides.on_forgotten.subscribe(self._on_overrides_ended)
-        overrides.is_undiscovered = self._is_undiscovered
 
-    def _is_undiscovered(self, override: Override) -> bool:
+    def is_undiscovered(self, override: Override) -> bool:
         """Return whether the override's backend may be missing only because discovery fails.
 
         That is so if the discovery of its pool has had no answer yet, or has a fault.
@@ -56,7 +56,7 @@ class AppliedOverrides:
         discovery = self._serving.plane.backend_watch.discoverer.state_of(pool_name)
         return discovery is not None and (discovery.answered_at is None or bool(discovery.fault))
 
-    def _locate_target(self, override: Override) -> LocalTarget | None:
+    def locate(self, override: Override) -> LocalTarget | None:
         """Return the target of an override, or None if this node does not have it."""
         plane = self._serving.plane
         if isinstance(override, BackendOverride) or override.setting == WEIGHT.name:

@@ -23,7 +23,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 import structlog
 import trio
@@ -44,7 +44,7 @@ from meshlb.core.consensus.value import Value
 from meshlb.core.majorities import majority_of
 from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
-from meshlb.hooks import Notification
+from meshlb.hooks import LateBound, Notification
 from meshlb.model import NodeName
 from meshlb.net.containment import keep_running, run_once
 from meshlb.node.config.comparison import REDIS_PASSWORD, Digests, TableComparison
@@ -196,6 +196,13 @@ def _load_push_record(push_record: "ClusterFile[tuple[int, bytes]]") -> tuple[in
         return None
 
 
+class RotationFollower(Protocol):
+    """Keeps the credentials up to date after a push, which may bring old ones."""
+
+    async def follow_rotations(self) -> None:
+        """Apply the rotations that the cluster has stored."""
+
+
 class PushParticipant:
     """Votes on proposed files at one node, and keeps that node up to date with the last push.
 
@@ -213,9 +220,8 @@ class PushParticipant:
         on_reply: called with a node and its reply to a proposal.
         on_effects: called before `on_reply`, with what the proposal would change at that node.
         on_running_config: called when a node, this one included, switches to another file.
-        follow_rotations: applies credential rotations. It is awaited after each check for
-            pushes, since a push may bring old credentials.
-        may_have_missed_rotation: whether `wait_until_caught_up` has to wait for `follow_rotations`.
+        rotator: asked after each check for pushes.
+        may_have_missed_rotation: whether `wait_until_caught_up` has to wait for `rotator`.
     """
 
     def __init__(
@@ -285,7 +291,7 @@ class PushParticipant:
         self.on_reply: Notification[NodeName, ProposalReply] = Notification()
         self.on_effects: Notification[NodeName, PushEffects] = Notification()
         self.on_running_config: Notification[()] = Notification()
-        self.follow_rotations: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self.rotator: LateBound[RotationFollower] = LateBound()
         self.may_have_missed_rotation = False
         mesh.broadcasts.handle(RUNNING_CONFIG, self._receive_running)
         mesh.broadcasts.handle(TOKEN_FINGERPRINT, self.peer_token_fingerprints.__setitem__)
@@ -344,7 +350,7 @@ class PushParticipant:
                 wait_s = READ_RETRY_S if self._is_unverified else CHECK_EVERY_S
                 if self._is_behind(agreed) and not await self._handle_missed_push(agreed):
                     wait_s = APPLY_RETRY_S
-                await self.follow_rotations()
+                await self.rotator.get().follow_rotations()
                 self._first_round_done.set()
             except (ValuesError, StoreError):
                 # The node is starting or cut off, which is reported elsewhere.

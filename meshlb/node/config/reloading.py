@@ -26,6 +26,7 @@ from pathlib import Path
 import structlog
 import trio
 
+from meshlb.cluster.fitness import SicknessPolicy
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.options import ClusterOptions
 from meshlb.config import Settings
@@ -101,7 +102,7 @@ class ReloadFailure:
     """The failure before this one, which is reported again once `apply_file_contents` succeeds."""
 
 
-class Reloader:
+class Reloader(SicknessPolicy):
     """Applies configurations to a running node.
 
     Attributes:
@@ -180,6 +181,10 @@ class Reloader:
     def is_waiting(self) -> bool:
         """Whether a reload is queued, and has not read the file yet."""
         return self._waiting_count > 0
+
+    def only_reports_sickness(self) -> bool:
+        cluster = self.settings.cluster
+        return cluster is not None and cluster.on_sickness == "report"
 
     def allow_reloads(self) -> None:
         """Let waiting reloads proceed, as the node has started."""

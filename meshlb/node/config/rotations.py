@@ -65,7 +65,7 @@ from meshlb.core.consensus.value import Value
 from meshlb.errors import AdminError, ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
-from meshlb.node.config.common_file import APPLY_RETRY_S, PushParticipant
+from meshlb.node.config.common_file import APPLY_RETRY_S, PushParticipant, RotationFollower
 from meshlb.node.config.reloading import PartlyAppliedError, Reloader, as_config_errors
 from meshlb.node.credentials import NodeSecrets
 from meshlb.views import RotationView
@@ -218,7 +218,7 @@ def pack_rotations(rotations: Rotations, before: bytes) -> bytes:
     )
 
 
-class CredentialRotator:
+class CredentialRotator(RotationFollower):
     """Coordinates the rotations that operators request here, and applies all rotations here.
 
     An instance lasts for one membership of the node in its cluster.
@@ -259,9 +259,7 @@ class CredentialRotator:
             refusal=lambda: RotationReport(False, LOCKED_DOWN_MESSAGE),
         )
         """Sends a `RotationQuery` to all nodes, and answers theirs with `_report`."""
-        push_participant.follow_rotations = partial(
-            self._apply_stored_rotations, is_requested=False
-        )
+        push_participant.rotator.bind(self)
         mesh.broadcasts.handle(ROTATED, self._receive_rotated)
         mesh.best_effort.watch(opened=self._send_rotations)
 
@@ -440,6 +438,9 @@ class CredentialRotator:
                 planned = with_rotation(rotation, self._rotations)
                 fault = await self._apply(rotation.label, planned, is_trial=True)
         return RotationReport(True, fault)
+
+    async def follow_rotations(self) -> None:
+        await self._apply_stored_rotations(is_requested=False)
 
     async def _apply_stored_rotations(self, *, is_requested: bool = True) -> None:
         """Read the stored rotations, and bring the files and the credentials in force up to date.

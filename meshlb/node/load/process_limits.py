@@ -11,16 +11,18 @@ from typing import Final
 
 import trio
 
+from meshlb.hooks import Notification
 from meshlb.node.data_planes import DataPlanes
 from meshlb.wire.messages import Payload
 from meshlb.workers.control import apply_notice
 from meshlb.workers.messages import Admitted, ShareLimits
+from meshlb.workers.supervisor import RateLimitLevels
 
 ROUND_ROBIN_OFFSETS: Final = 1 << 16
 """The number of different positions at which the nodes of a cluster may start round robin."""
 
 
-class ProcessLimits:
+class ProcessLimits(RateLimitLevels):
     """The rate limits of all data planes of a node: those of this process and of its workers.
 
     Attributes:
@@ -32,7 +34,7 @@ class ProcessLimits:
         self._planes = planes
         self._own_plane = planes.own
         self.accepting_processes = accepting_processes
-        self._send_to_nodes: Callable[[Sequence[Payload]], None] = lambda payloads: None
+        self._on_admitted: Notification[Sequence[Payload]] = Notification()
         self._shares: ShareLimits | None = None
         """The shares that were last sent to the data planes."""
         # The offset is random, so that a single node that is restarted often does not always start
@@ -41,8 +43,7 @@ class ProcessLimits:
             part=1.0, nodes=1, owed_s=0.0, offset=random.randrange(ROUND_ROBIN_OFFSETS)
         )
         planes.workers.on_admitted.subscribe(self._on_worker_admitted)
-        # A worker that starts later gets these levels first.
-        planes.workers.known_admitted = self.bucket_levels
+        planes.workers.limits.bind(self)
 
     @property
     def has_shared_limits(self) -> bool:
@@ -94,13 +95,13 @@ class ProcessLimits:
 
         From the first call on, the reports of workers are also passed to `send` as they arrive.
         """
-        self._send_to_nodes = send
+        self._on_admitted.subscribe(send)
         if payloads := self._own_plane.rate_limits.drain_reports():
             send(payloads)
 
     def stop_reporting(self) -> None:
         """Forget the function that `report_admitted` was given."""
-        self._send_to_nodes = lambda payloads: None
+        self._on_admitted.unsubscribe()
 
     def _on_worker_admitted(self, payload: Payload) -> None:
         """Send the requests that a worker has admitted to the other nodes.
@@ -108,4 +109,4 @@ class ProcessLimits:
         This process counts them too, so that it can give the totals to processes that start later.
         """
         apply_notice(self._own_plane, Admitted(payload))
-        self._send_to_nodes([payload])
+        self._on_admitted.notify([payload])

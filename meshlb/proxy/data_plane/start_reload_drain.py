@@ -171,7 +171,9 @@ class DataPlane:
         self.round_robin_offset = 0
         # This wrapper passes calls on to `table`, or queues them while an upgrade has closed it.
         self.stick_table = PinsDuringUpgrade(table, table_now)
-        tunnels = Tunnels(reactor, self._counters, self.stick_table, self.stick_table.now)
+        tunnels = Tunnels(
+            reactor, self._counters, self.stick_table, self.stick_table.now, self._find_pool
+        )
         self.clients = ClientRegister(reactor, tunnels, self._clients_by_listener)
         self._access_logs = AccessLogs(self._counters, tunnels.native.write_lines)
         self._factory = DataPlaneFactory(
@@ -251,7 +253,6 @@ class DataPlane:
         self.room_connections = RoomConnections(
             self._reactor, self.clients, self.stick_table, self.backend_closing
         )
-        self.tunnels.rooms.find_pool = lambda name: self.pools.get(name)
         self._idle_reaper = IdleReaper(self._reactor, self._backends)
         """Closes the backend connections that have been idle for too long."""
         accepts = bool(self._role.accepts_max)
@@ -638,8 +639,8 @@ class DataPlane:
         if isinstance(listener, StreamListener):
             # When a client certificate expires, the listener's connected clients are rechecked.
             review = partial(self.access_review.review_expired, settings.name)
-            listener.context.certificate_expiries.on_recheck_due = partial(
-                call_until_done, self._nursery, "access rules", review
+            listener.context.certificate_expiries.recheck.bind(
+                partial(call_until_done, self._nursery, "access rules", review)
             )
         return listener
 
@@ -744,6 +745,9 @@ class DataPlane:
     def samples(self) -> SampleQueue:
         """The exchanges that were sampled to monitor stickiness, and have yet to be analysed."""
         return self._factory.samples
+
+    def _find_pool(self, name: PoolName) -> Pool | None:
+        return self.pools.get(name)
 
     def choose_by_hash(self, proposal: Proposal) -> BackendName:
         """Return the backend that every node would choose for the key of `proposal`."""

@@ -181,7 +181,7 @@ class RedisServer:
         """Estimates when requests over TLS arrived, to tell whether their clients have given up."""
         self._certificate_expiries = RecheckAtExpiry(reactor)
         """The timer that checks the connected clients again when a client certificate expires."""
-        self._certificate_expiries.on_recheck_due = self._review_certificates
+        self._certificate_expiries.recheck.bind(self._review_certificates)
 
     async def run(
         self,

@@ -189,7 +189,7 @@ class EntryStream:
         self.chunks = [*chunks]
         self.tail = [*tail]
         self.deleted_ids = [*deleted_ids]
-        self.find_chunk: FindPart = lambda name: None
+        self.find_chunk: FindPart = _find_no_chunk
         self._last_stored_id = last_id
         """The last id that the stream had before the current command.
 
@@ -413,3 +413,7 @@ class EntryStream:
 def next_id(last: EntryId, now_ms: int) -> EntryId:
     """Return the id for an entry that is added now: it is above `last` even if the clock is not."""
     return max(EntryId(now_ms, 0), last.next())
+
+
+def _find_no_chunk(name: bytes) -> None:
+    """Find nothing, for a stream that has no chunks in memory."""

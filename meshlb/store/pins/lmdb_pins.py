@@ -45,11 +45,11 @@ import threading
 import time
 from bisect import bisect_right, insort
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 import structlog
 
@@ -58,7 +58,7 @@ from meshlb.core.pins.digest import bucket_of
 from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.core.pins.quota import PinQuota, records_max
 from meshlb.errors import StoreError
-from meshlb.hooks import Notification
+from meshlb.hooks import LateBound, Notification
 from meshlb.model import BackendId, BackendName, PoolName, SessionKey
 from meshlb.net.containment import fatal
 from meshlb.store.background import BackgroundWriter
@@ -164,6 +164,13 @@ UNUSED_NAMES_MAX: Final = 1_024
 _log = structlog.get_logger(__name__)
 
 
+class TombstoneKeeper(Protocol):
+    """Keeps tombstones while a member is away, which could bring the old pins back."""
+
+    def prolong_tombstone(self, key: SessionKey, tombstone: Pin) -> bool:
+        """Extend a tombstone that expires soon, if needed; return whether it was extended."""
+
+
 class LmdbPins:
     """The stick table, which implements `core.pins.replica.PinStore`.
 
@@ -172,8 +179,7 @@ class LmdbPins:
     Attributes:
         degraded: why pins cannot be written at present; None while writing works.
         dropped_pins: the number of pins dropped from memory because they could not be written.
-        on_expiring_tombstone: called with each tombstone that expires soon; returns True if it has
-            prolonged the tombstone, lest an absent member bring the old pin back.
+        tombstone_keeper: the cluster; it has to be bound before a sweep.
         on_provisional: called with the key of each live pin that a sweep finds to be provisional,
             that is, not yet agreed on by the cluster.
         names: the numbers that stand for names in records.
@@ -204,7 +210,7 @@ class LmdbPins:
         self.on_degraded: Notification[bool] = Notification()
         """Called with True when a write has failed, and with False when writing works again."""
         self.dropped_pins = 0
-        self.on_expiring_tombstone: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
+        self.tombstone_keeper: LateBound[TombstoneKeeper] = LateBound()
         self.on_provisional: Notification[SessionKey] = Notification()
         self.quota = PinQuota()
         self.environment = Environment(
@@ -883,9 +889,13 @@ class LmdbPins:
         return len(result)
 
     def _try_prolong_tombstone(self, key: SessionKey) -> bool:
-        """Return whether `on_expiring_tombstone` has prolonged the tombstone of `key`."""
+        """Return whether `tombstone_keeper` has prolonged the tombstone of `key`."""
         pin = self.get(key)
-        return pin is not None and pin.is_tombstone and self.on_expiring_tombstone(key, pin)
+        return (
+            pin is not None
+            and pin.is_tombstone
+            and self.tombstone_keeper.get().prolong_tombstone(key, pin)
+        )
 
     @fatal("the commits of the stores")
     def _commit_expired(self, expired: SweepResult) -> None:

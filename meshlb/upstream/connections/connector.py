@@ -174,7 +174,7 @@ class PoolContext:
     find_offset: FindOffset = no_offset
     samples: SampleQueue = field(default_factory=SampleQueue)
     activities: LocalActivities = field(default_factory=LocalActivities)
-    speed_up_tls: Callable[[TlsChannel], None] = lambda _: None
+    speed_up_tls: Callable[[TlsChannel], None]
 
 
 class Connector:

@@ -35,7 +35,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from dataclasses import field
 from functools import partial
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 import trio
@@ -44,7 +44,7 @@ from meshlb.config.schema import BackendSettings
 from meshlb.config.schema.table import shorten_to_label
 from meshlb.config.values.kinds import BackendSource, ServicePort
 from meshlb.errors import NameServerError
-from meshlb.hooks import Notification
+from meshlb.hooks import LateBound, Notification
 from meshlb.model import WEIGHT_MAX, Address, BackendName, PoolName
 from meshlb.net import own_time
 from meshlb.net.containment import Contained, keep_running, run_once
@@ -249,7 +249,6 @@ def _backend_settings(
 
 
 LookUp = Callable[[BackendSource, Sequence[Address]], "Awaitable[DnsAnswer]"]
-FindAtPeers = Callable[[PoolName, BackendName], Awaitable[Address | None]]
 FindHost = Callable[[str, Sequence[Address]], Awaitable[str]]
 
 
@@ -266,6 +265,26 @@ async def _find_host(host: str, servers: Sequence[Address]) -> str:
     return await find_host(host, servers)
 
 
+class DiscoveryPeers(Protocol):
+    """What the other nodes contribute to the search for a backend that this node does not know."""
+
+    async def find(self, pool: PoolName, backend: BackendName) -> Address | None:
+        """Return the backend's address in the newer configuration of another node, if any."""
+
+    def has_member_behind(self) -> bool:
+        """Return whether the wall clock of another node is behind that of this one."""
+
+
+class NoPeers(DiscoveryPeers):
+    """Stands in for them in a node without a cluster."""
+
+    async def find(self, pool: PoolName, backend: BackendName) -> None:
+        return None
+
+    def has_member_behind(self) -> bool:
+        return False
+
+
 class Discoverer:
     """Keeps the discovered backends of the pools that are given to `follow` up to date.
 
@@ -274,8 +293,7 @@ class Discoverer:
 
     Attributes:
         on_found: called after `on_change` with the pool and its new backends.
-        find_at_peers: returns the address that the newer configuration of another node gives for a
-            backend of a pool without discovery. The attribute is None if this node has no cluster.
+        peers: the other nodes of the cluster.
         open_pod_source: returns the source of pods; called only once a pool needs it.
     """
 
@@ -298,10 +316,8 @@ class Discoverer:
         self._pools = pools
         self._on_change = on_change
         self.on_found: Notification[Pool, Sequence[Backend]] = Notification()
-        self.has_slower_member: Callable[[], bool] = lambda: False
-        """Returns whether the wall clock of another node is behind that of this one."""
-        self.find_at_peers: FindAtPeers | None = None
-        self.open_pod_source: Callable[[], PodSource] | None = None
+        self.peers: LateBound[DiscoveryPeers] = LateBound(stand_in=NoPeers())
+        self.open_pod_source: LateBound[Callable[[], PodSource]] = LateBound()
         self._pod_discoveries: dict[PoolName, PodDiscovery] = {}
         self._queued_pools: dict[PoolName, None] = {}
         """The pools whose pods may have changed, in the order in which they are updated."""
@@ -421,8 +437,8 @@ class Discoverer:
 
     @property
     def _pod_source(self) -> PodSource:
-        assert self.open_pod_source is not None, "only a node has pools of pods"
-        return self.open_pod_source()
+        open_pod_source = self.open_pod_source.get()
+        return open_pod_source()
 
     def _new_services(self, pools: Iterable[Pool]) -> dict[Pool, ServicePort]:
         """Return the pools whose pods are not followed yet, each with its Service."""
@@ -714,7 +730,7 @@ class Discoverer:
         unknown whether the backend exists.
         """
         if pool.settings.discover is None:
-            if self.find_at_peers is None or self._nursery is None:
+            if isinstance(self.peers.get(), NoPeers) or self._nursery is None:
                 # There is no other node to ask, so all pins to this backend may move.
                 pool.unknown.end_search(unknown.name, gone_before=math.inf)
             else:
@@ -731,7 +747,7 @@ class Discoverer:
             # A pin made before this time cannot come from a newer answer than this node has.
             conclusive_until = discovery.answered_at - discovery.stale_s
             pin_made_at = unknown.pin_made_at
-            if self.has_slower_member():
+            if self.peers.get().has_member_behind():
                 # The new pins of a node whose clock is behind look old, so count a pin as no older
                 # than the first time that this node saw the backend's name.
                 pin_made_at = max(
@@ -772,9 +788,8 @@ class Discoverer:
         If it is found, it is added as a leaving backend. So it serves its pinned sessions, but gets
         no new ones from this node until this node's configuration has it too.
         """
-        assert self.find_at_peers is not None
         queried_at = self._table_now()
-        address = await self.find_at_peers(pool_name, name)
+        address = await self.peers.get().find(pool_name, name)
         pool = self._pools().get(pool_name)
         if pool is None:
             return

@@ -53,6 +53,7 @@ from meshlb.core.protocols import mysql
 from meshlb.core.protocols.proxy_protocol import AddressPair, ProxyVersion, write_own_header
 from meshlb.core.upstream.rise_fall import Health
 from meshlb.errors import UpstreamError
+from meshlb.hooks import LateBound
 from meshlb.model import Address, BackendState, PoolName, UnixAddress
 from meshlb.net import own_time
 from meshlb.net.containment import keep_running, run_once
@@ -286,8 +287,10 @@ class Prober:
         self._watches: dict[Backend, _Watch] = {}
         self._by_pool: dict[PoolName, set[Backend]] = {}
         """The watched targets of each pool."""
-        self.wait_for_other_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-        """A function that waits until the node's other processes have applied all messages."""
+        self.process_barrier: LateBound[Callable[[], Awaitable[None]]] = LateBound(
+            stand_in=trio.lowlevel.checkpoint
+        )
+        """Waits until other processes have applied all messages; a bare data plane has none."""
         self.busy_targets = BusyTargets()
         self._panic_cache: dict[PoolName, tuple[float, set[Backend]]] = {}
         """The cache of `_kept_by_panic`: for each pool, its expiry and the targets kept up."""
@@ -802,7 +805,8 @@ class Prober:
         # to it.
         falling.set_falling(True)
         try:
-            await self.wait_for_other_processes()
+            wait_for_other_processes = self.process_barrier.get()
+            await wait_for_other_processes()
             if self._watches.get(target) is watch:
                 self._record(target, watch, reason)
         finally:

@@ -23,7 +23,7 @@ from meshlb.model import (
 )
 from meshlb.net.reactor import Reactor
 from meshlb.wire.messages import Rank
-from tests.fakes.collaborators import bare_mesh
+from tests.fakes.collaborators import Targets, bare_mesh
 from tests.fakes.pins import DictStore
 from tests.runtime.cluster.kit import Node, cluster, key_of, owners, proposal, until
 from tests.tasks import running_tasks
@@ -187,7 +187,7 @@ async def test_an_order_for_which_a_member_has_no_room_is_an_error() -> None:
 async def test_no_order_ends_while_a_member_cannot_vouch(monkeypatch, owner, fact, value) -> None:
     with closing(Reactor()) as reactor:
         mesh = bare_mesh(NodeName("solo"), cluster=None, store=DictStore(), reactor=reactor)
-        mesh.overrides.locate = lambda _: None
+        mesh.overrides.targets.bind(Targets(lambda _: None))
         await mesh.set_backend_states("app", ["s1"], BackendState.MAINTENANCE)
         with monkeypatch.context() as patch:
             patch.setattr(owner, fact, value)

@@ -22,6 +22,7 @@ from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd
 from meshlb.upstream.session_learner import SessionLearner
+from tests.fakes.collaborators import ignore
 from tests.sim.days.applications import COOKIE_NAME
 from tests.sim.mesh.process import Process
 from tests.unit.core.affinity.chooser import SECRET, Backend
@@ -154,7 +155,7 @@ class Proxy:
         self._pools: dict[PoolName, Pool] = {}
         self.timers = Timers(process.table_now)
         reactor: Any = self.timers
-        self._tunnels = Tunnels(reactor, ProxyCounters(), process.table, process.table_now)
+        self._tunnels = Tunnels(reactor, ProxyCounters(), process.table, process.table_now, ignore)
 
     def pool(self, name: PoolName, rule: KeyRule) -> Pool:
         if name not in self._pools:

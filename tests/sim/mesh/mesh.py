@@ -14,6 +14,7 @@ from meshlb.core.membership.timings import PROFILES
 from meshlb.model import Address, BackendName, NodeName
 from meshlb.wire.messages import BackendOverride
 from meshlb.wire.versions import OUR_VERSIONS, WITNESS_VERSIONS, Versions
+from tests.fakes.collaborators import Serving
 from tests.sim.mesh.disk import Disk
 from tests.sim.mesh.links import SimLinks
 from tests.sim.mesh.pipes import Pipes
@@ -142,7 +143,7 @@ class SimMesh:
             is_strict=self.plan.is_strict,
         )
         if sites := self.plan.sites:
-            process.membership.ties.count_pools = lambda: int(name not in sites.blind)
+            process.membership.ties.serving.bind(Serving(lambda: int(name not in sites.blind)))
         host.process, host.has_left = process, False
         if host.absences:
             host.absences[-1] = (host.ended_at, self.world.now)

@@ -12,7 +12,6 @@ from random import Random
 from types import SimpleNamespace
 from typing import Protocol
 
-from meshlb.cluster.backends.overrides import Overrides
 from meshlb.cluster.dispatcher import Dispatcher
 from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
 from meshlb.cluster.mesh import UPKEEP_S
@@ -21,7 +20,6 @@ from meshlb.cluster.pins.last_contact import ContactRecorder
 from meshlb.cluster.pins.majority_streak import PAUSE_S_MAX
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.cluster.pins.stick_table import MemberTable
-from meshlb.cluster.secrets import ClusterKeys
 from meshlb.cluster.transport.links import RefusalLog
 from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
 from meshlb.core.consensus.agreement import Agreement
@@ -36,7 +34,15 @@ from meshlb.model import CLUSTER_SECRET_BYTES, Address, BootId, NodeName, Sessio
 from meshlb.wire.handshake import Identity
 from meshlb.wire.messages import BackendOverride, Message
 from meshlb.wire.versions import OUR_VERSIONS, Feature, Versions
-from tests.fakes.collaborators import AsProposed
+from tests.fakes.collaborators import (
+    GIVES_UP_DUTIES,
+    NO_CONSENSUS,
+    AsProposed,
+    Serving,
+    bare_keys,
+    bare_overrides,
+    ignore,
+)
 from tests.sim.loop import SimLoop
 from tests.sim.mesh.disk import Disk, Store
 from tests.sim.mesh.links import SimLinks, SimStreams
@@ -131,8 +137,8 @@ class Process:
         self.store = Store(disk, self)
         self.streams = SimStreams(self, is_coded=is_coded)
         self.counters = MeshCounters()
-        self.overrides = Overrides(name, disk.overrides)  # type: ignore[arg-type]  # alike
-        self.keys = ClusterKeys(
+        self.overrides = bare_overrides(name, disk.overrides)  # type: ignore[arg-type]  # alike
+        self.keys = bare_keys(
             name,
             (blake2b(secret.encode(), digest_size=CLUSTER_SECRET_BYTES).digest(),),
             file=disk.keyring,  # type: ignore[arg-type]  # alike
@@ -181,6 +187,7 @@ class Process:
             is_strict=self._is_strict,
         )
         self.membership.process = self
+        self.membership.ties.serving.bind(Serving())
         self.table = MemberTable(self.pins, _TableClock(self), self.membership, policy)  # type: ignore[arg-type]  # alike
         self.claim_policy = AsProposed(self.table)
         policy.bind(self.claim_policy)
@@ -197,6 +204,8 @@ class Process:
             now=self.now,
             keys=self.keys,
         )
+        self.dispatcher.fitness.policy.bind(GIVES_UP_DUTIES)
+        self.dispatcher.consensus.bind(NO_CONSENSUS)
         failed = [Reading(self.name, Check.DISK_FAILED)]
         self.dispatcher.fitness.add_sensor(lambda: failed if self.disk.is_failing else ())
         self._value_streams = SimStreams(self, is_coded=is_coded)
@@ -223,10 +232,12 @@ class Process:
             streams=self._value_streams,
             loop=self.loop,
             thread=SimpleNamespace(is_ending=False),  # type: ignore[arg-type]  # nothing is flushed
+            on_behind=ignore,
+            on_ahead=ignore,
             wall_ms=lambda: int(1_000 * self.table_now()),
         )
         values.on_voters.subscribe(self.dispatcher.on_voters_changed)
-        self.dispatcher.clusters = lambda: values.consensus.clusters
+        self.dispatcher.consensus.bind(values.consensus)
         self.dispatcher.value_peers.begin(values.receive)
         self.dispatcher.on_voters_changed(values.consensus.voters)
         values.begin()

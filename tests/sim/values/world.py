@@ -44,6 +44,7 @@ from meshlb.core.consensus.value import Change
 from meshlb.errors import ValuesError
 from meshlb.model import NodeName
 from meshlb.wire.values import ValuesMessage
+from tests.fakes.collaborators import ignore
 from tests.sim.loop import Call, SimLoop
 from tests.sim.values.disk import Commits, Disk
 from tests.sim.world import World
@@ -173,10 +174,11 @@ class Host:
             streams=self,  # type: ignore[arg-type]  # values only send and flush
             loop=SimLoop(world, partial(self._act, self.machine)),
             thread=self,  # type: ignore[arg-type]  # alike
+            on_behind=partial(setattr, self.disk, "is_behind"),
+            on_ahead=ignore,
             wall_ms=world.wall_ms,
         )
         values.host = self
-        values.on_behind = partial(setattr, self.disk, "is_behind")
         values.on_voters.subscribe(lambda voters: world.after(world.delay_s, world.update_members))
         values.begin()
         if world.deletions_bytes_max is not None:

@@ -3,12 +3,12 @@
 from collections.abc import Iterable
 
 from meshlb.cluster.backends.override_gossip import NEW_OVERRIDE_TOPIC, OverrideGossip
-from meshlb.cluster.backends.overrides import Overrides
 from meshlb.cluster.transport.broadcasts import Broadcasts
 from meshlb.model import BackendName, BackendState, BootId, ClusterSecret, NodeName, PoolName
 from meshlb.store.files import ClusterFile
 from meshlb.wire.messages import BackendOverride, Broadcast, Message, Payload
 from meshlb.wire.seal import key_id_of
+from tests.fakes.collaborators import bare_overrides
 
 ME, B, C = NodeName("me"), NodeName("b"), NodeName("c")
 OVERRIDE = BackendOverride(PoolName("app"), BackendName("s1"), BackendState.DRAINING, 7, B)
@@ -24,7 +24,7 @@ class GossipingMember(ClusterFile[Iterable[BackendOverride]]):
         self.news: list[BackendOverride] = []
         self.told: list[tuple[Message, NodeName | None]] = []
         self.answered: list[tuple[NodeName, Message]] = []
-        self.overrides = Overrides(ME, self)
+        self.overrides = bare_overrides(ME, self)
         self.broadcasts = Broadcasts(
             lambda peer, message: self.answered.append((peer, message)),
             lambda: (),

@@ -5,7 +5,7 @@ import msgpack
 import pytest
 from structlog.testing import capture_logs
 
-from meshlb.cluster.fitness import PADDING, Fitness, Transport
+from meshlb.cluster.fitness import NO_TRANSPORT, PADDING, Fitness
 from meshlb.core.fitness.checks import ALL_DUTIES, Check, Reading
 from meshlb.core.fitness.peer_paths import FIRST_TEST_SEQ
 from meshlb.core.fitness.reports import Load, WireReport
@@ -15,6 +15,7 @@ from meshlb.wire.codec import encode
 from meshlb.wire.limits import DATAGRAM_PLAIN_BYTES_MAX, NAME_BYTES_MAX
 from meshlb.wire.messages import Ack, Ping
 from meshlb.wire.versions import OUR_VERSIONS, Feature
+from tests.fakes.collaborators import GIVES_UP_DUTIES
 from tests.fakes.fit_cluster import FitCluster
 from tests.fakes.mesh import a_member
 
@@ -124,8 +125,9 @@ def test_numbers_that_waver_are_not_sent_again() -> None:
 
 def test_a_test_of_the_line_is_answered_and_kept_from_the_membership() -> None:
     me, sent = a_member("a"), []
-    transport = Transport(datagram=lambda to, messages: sent.extend(messages))
+    transport = NO_TRANSPORT._replace(datagram=lambda to, messages: sent.extend(messages))
     node = Fitness(SimpleNamespace(me=me, timings=LAN), lambda: 0.0, transport)
+    node.policy.bind(GIVES_UP_DUTIES)
     assert not node.consume_path_test("b", me.address, (Ping(1, "a"),))
     assert node.consume_path_test("b", me.address, (Ping(FIRST_TEST_SEQ, "a"),))
     assert sent == [Ack(FIRST_TEST_SEQ)]

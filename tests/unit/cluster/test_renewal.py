@@ -8,6 +8,7 @@ from meshlb.core.clock.ticks import TICK_S
 from meshlb.model import ClusterSecret, KeyId, NodeName
 from meshlb.store.files import keyring_file
 from meshlb.wire.seal import cluster_label, key_id_of
+from tests.fakes.collaborators import bare_keys
 
 OLD, NEW = ClusterSecret(b"o" * 32), ClusterSecret(b"n" * 32)
 OLD_ID, NEW_ID = key_id_of(OLD), key_id_of(NEW)
@@ -41,7 +42,7 @@ class OpenLinks:
 def rig(*names: str) -> tuple[LinkRekeying, ClusterKeys, OpenLinks]:
     """A member that seals with the new secret, as its peers say they do."""
     me = NodeName("b")
-    keys = ClusterKeys(
+    keys = bare_keys(
         me,
         (OLD, NEW),
         file=keyring_file(None, cluster_label("shop")),
@@ -76,7 +77,7 @@ def test_a_link_under_the_secret_in_use_is_left_alone() -> None:
 
 def test_a_peer_that_seals_with_another_secret_is_waited_for() -> None:
     renewal, keys, links = rig("c")
-    behind = ClusterKeys(
+    behind = bare_keys(
         NodeName("c"), (OLD, NEW), file=keyring_file(None, cluster_label("shop")), wall_ms=lambda: 1
     )
     keys.receive(NodeName("c"), behind.state)

@@ -16,13 +16,14 @@ from meshlb.store.files import KEYRING_FILE, keyring_file
 from meshlb.store.values.value_key import KEY_FILE, ValueKey
 from meshlb.wire.limits import KEY_OVERRIDES_MAX, KEYRING_SECRETS_MAX
 from meshlb.wire.seal import Keyring, cluster_label
+from tests.fakes.collaborators import bare_keys
 from tests.unit.cluster.saved_state import NEW_ID, NEW_SECRET, OLD_ID, OLD_SECRET
 
 A, B, C = NodeName("a"), NodeName("b"), NodeName("c")
 
 
 def keys_of(name: NodeName = A, *configured: bytes, data_dir: Path | None = None) -> ClusterKeys:
-    return ClusterKeys(
+    return bare_keys(
         name,
         configured or (OLD_SECRET,),
         file=keyring_file(data_dir, cluster_label("shop")),
@@ -240,7 +241,7 @@ def test_values_are_readable_after_a_crash_at_any_moment_of_a_forced_rotation(
     a, b, rename, crashes = keys_of(data_dir=folder), keys_of(B), os.replace, []
     key = ValueKey(folder, a.keyring)
     sealed = key.encrypt(b"basket", b"")
-    a.reencrypt = key.set_keyring
+    a.store.bind(key)
 
     def replace(source: Path, target: Path) -> None:
         crashes.append(shutil.copytree(folder, tmp_path / str(len(crashes))))

@@ -52,7 +52,7 @@ class WatchedPods(DiscoveredPool):
         super().__init__(ServicePort("shop", "app", port))
         self.mirror = Mirror(self, None)
         self.pods = ServicePods(self.mirror)
-        self.discoverer.open_pod_source = lambda: self.pods
+        self.discoverer.open_pod_source.bind(lambda: self.pods)
         self.newest: dict[str, dict[str, bool]] | None = {}
 
     async def list(self, path: str, query: object, keep: Callable[[Any], Any]) -> Any:

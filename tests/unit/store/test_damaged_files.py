@@ -10,7 +10,6 @@ import trio
 from structlog.testing import capture_logs
 
 import meshlb
-from meshlb.cluster.backends.overrides import Overrides
 from meshlb.cluster.membership.known_members import KnownMembers
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.core.configuration.keyring import KeyBook
@@ -34,6 +33,7 @@ from meshlb.store.retired_secrets import read_removal_markers
 from meshlb.store.values.encrypted_values import KeptValues
 from meshlb.store.values.lmdb_values import open_values
 from meshlb.wire.seal import cluster_label, key_id_of
+from tests.fakes.collaborators import bare_keys, bare_overrides
 from tests.fakes.data_dir import DAMAGES, DISPENSABLE, NEEDED
 from tests.fakes.pin_journal import begin_journal
 from tests.fakes.records import KEYRING, a_record
@@ -43,7 +43,7 @@ OLD, NEW = ClusterSecret(b"o" * 32), ClusterSecret(b"n" * 32)
 
 
 def keys_in(folder: Path, *configured: bytes) -> ClusterKeys:
-    return ClusterKeys(ME, configured, file=keyring_file(folder, SHOP), wall_ms=lambda: 1)
+    return bare_keys(ME, configured, file=keyring_file(folder, SHOP), wall_ms=lambda: 1)
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +87,7 @@ def start(folder: Path, name: str, setting: OnUnusable) -> None:
         open_pins(folder, OWNER, on_unusable=setting).close()
     standalone_secret(folder)
     assert keys_in(folder, OLD, NEW).keyring.secrets == (NEW,)
-    Overrides(ME, overrides_file(folder, SHOP))
+    bare_overrides(ME, overrides_file(folder, SHOP))
     KnownMembers(members_file(folder, SHOP))
     KeptValues(folder / "certificates", KEYRING)
 

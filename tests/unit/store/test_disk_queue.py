@@ -12,10 +12,10 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from meshlb.cluster.secrets import ClusterKeys
 from meshlb.store.disk_queue import COMMAND_WAIT_S_MAX, HUNG_AFTER_S, WAITERS_MAX, DiskQueue
 from meshlb.store.files import NO_CLUSTER, keyring_file
 from meshlb.wire.codec import encode
+from tests.fakes.collaborators import bare_keys
 from tests.unit.cluster.saved_state import (
     NEW_ID,
     NEW_SECRET,
@@ -72,7 +72,7 @@ async def test_a_hung_disk_holds_back_only_the_report_of_a_keyring(
     mock_clock: MockClock, tmp_path: Path
 ) -> None:
     member, file, reported = GossipingMember(), keyring_file(tmp_path, NO_CLUSTER), []
-    keys = ClusterKeys(B, (OLD_SECRET,), file=file, wall_ms=lambda: 1, disk=member.overrides.disk)
+    keys = bare_keys(B, (OLD_SECRET,), file=file, wall_ms=lambda: 1, disk=member.overrides.disk)
     keys.begin(lambda: None, lambda: reported.append(file.load()))
     with capture_logs() as lines:
         async with busy(member.overrides.disk):

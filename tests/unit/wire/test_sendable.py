@@ -60,6 +60,7 @@ from meshlb.wire.values import (
     Voter,
     VotersState,
 )
+from tests.fakes.collaborators import bare_overrides
 
 NUMBER = 2**64 - 1
 SIZES = {0, 1, 4, 16, 32, 39, 8, limits.VALUE_KEY_BYTES_MAX, limits.PAYLOAD_BYTES_MAX}
@@ -229,7 +230,7 @@ def test_a_version_pin_can_name_every_pool(characters: str, size: int) -> None:
 
 
 def test_an_override_that_no_message_can_carry_is_not_stored() -> None:
-    table = overrides.Overrides(LABEL, overrides_file(None, NO_CLUSTER))
+    table = bare_overrides(LABEL, overrides_file(None, NO_CLUSTER))
     with pytest.raises(UnsendableError):
         table.make_setting(overrides.WEIGHT, LABEL + "z", LABEL, 1, wall_ms=1)
     assert not table.all()

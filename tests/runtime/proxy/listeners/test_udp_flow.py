@@ -326,7 +326,7 @@ class NoPods(PodSource):
 
 async def test_a_reload_that_is_dropped_gives_a_pool_no_tcp_clients():
     async with running(is_probed=False) as rig:
-        rig.plane.backend_watch.discoverer.open_pod_source = NoPods
+        rig.plane.backend_watch.discoverer.open_pod_source.bind(NoPods)
         service = ServicePort("shop", "app", "53")  # Reloads keep only the pools of Services.
         app = rig.plane.settings.pools["app"].model_copy(update={"discover": service})
         settings = rig.plane.settings.model_copy(update={"pools": {"app": app}})

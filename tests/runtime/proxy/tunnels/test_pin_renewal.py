@@ -35,7 +35,10 @@ class Session:
         # The worst case: an earlier use is just too recent for this client's to be recorded.
         self.pin = a_pin(expires_at=self.now + rule.quiet_s + 0.001)
         self.write_count = 0
-        self.tunnels = Tunnels(rig.reactor, rig.counters, self, lambda: self.now)
+        self.pool = None
+        self.tunnels = Tunnels(
+            rig.reactor, rig.counters, self, lambda: self.now, lambda name: self.pool
+        )
         self._outer, inner = zip(tcp_pair(), tcp_pair(), strict=True)
         backend = Backend(BackendSettings(name="s1", address="127.0.0.1:1"))
         backend.enter()
@@ -102,7 +105,7 @@ async def test_an_open_tunnel_follows_a_longer_ttl_and_survives_a_shorter_one(
 ):
     session = Session(rig, rule_with(old_s))
     pool = SimpleNamespace(chooser=FakePool(rule_with(new_s)).chooser)
-    session.tunnels.rooms.find_pool = lambda name: pool
+    session.pool = pool
     ends_at = session.now + 2 * old_s
     while session.now < ends_at:
         assert session.run_next_check().is_live(session.now)

@@ -207,7 +207,7 @@ async def test_an_address_is_reported_down_only_after_all_processes_have_left_it
         await resolve_to_two_addresses(rig)
         failing = rig.backend().endpoints[1]
         prober, have_left = Prober(rig.plane.pools.values()), trio.Event()
-        prober.wait_for_other_processes = have_left.wait
+        prober.process_barrier.bind(have_left.wait)
         async with running_tasks(prober.run):
             await eventually(lambda: failing.healthy)
             rig.origins["s2"].close()

@@ -1,6 +1,7 @@
 """Pins to backends that other nodes have found, and this one has not."""
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -91,7 +92,9 @@ async def test_a_request_is_served_elsewhere_while_no_node_names_its_backend(tmp
         await trio.sleep_forever()
 
     async with scripted(tmp_path, pool='sticky = [{ by = "source-ip" }]') as rig:
-        rig.plane.backend_watch.discoverer.find_at_peers = never
+        rig.plane.backend_watch.discoverer.peers.bind(
+            SimpleNamespace(find=never, has_member_behind=lambda: False)
+        )
         key = pin(rig.plane, rig.table, "new")
         with trio.fail_after(2 * UNKNOWN_BACKEND_WAIT_S_MAX):
             client, backend = await rig.asked()
@@ -113,7 +116,9 @@ async def test_a_client_reaches_its_backend_although_a_reload_interrupts_the_sea
     rule = 'sticky = [{ by = "source-ip" }]'
     async with scripted(tmp_path, protocol=protocol, pool=rule) as rig:
         rig.origins["new"] = origin
-        rig.plane.backend_watch.discoverer.find_at_peers = after_reload
+        rig.plane.backend_watch.discoverer.peers.bind(
+            SimpleNamespace(find=after_reload, has_member_behind=lambda: False)
+        )
         key = pin(rig.plane, rig.table, "new")
         client = await rig.exchange(ASKED)
         await is_asked.wait()
@@ -139,7 +144,9 @@ async def test_a_waiting_client_gets_a_stand_in_if_a_reload_removes_its_listener
 
     rule = 'sticky = [{ by = "source-ip" }]'
     async with scripted(tmp_path, protocol=protocol, pool=rule) as rig:
-        rig.plane.backend_watch.discoverer.find_at_peers = never
+        rig.plane.backend_watch.discoverer.peers.bind(
+            SimpleNamespace(find=never, has_member_behind=lambda: False)
+        )
         key = pin(rig.plane, rig.table, "new")
         client = await rig.exchange(ASKED)
         await is_asked.wait()

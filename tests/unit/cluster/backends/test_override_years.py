@@ -14,7 +14,6 @@ from meshlb.cluster.backends.overrides import (
     REFRESH_EVERY_S,
     LocalTarget,
     OverrideLimitError,
-    Overrides,
     ages_file,
 )
 from meshlb.cluster.transport.broadcasts import Broadcasts
@@ -24,6 +23,7 @@ from meshlb.store.files import NO_CLUSTER, overrides_file
 from meshlb.wire.codec import decode, encode
 from meshlb.wire.messages import BackendOverride
 from meshlb.wire.versions import OUR_VERSIONS, Dialect
+from tests.fakes.collaborators import Targets, bare_overrides
 
 DAY_S = 86_400
 DRAINING, UP = BackendState.DRAINING, BackendState.UP
@@ -38,8 +38,8 @@ class Member:
         self.name, self.peers = f"lb-{next(ticks)}", {}
         self.has(*backends)
         files = overrides_file(folder, NO_CLUSTER), ages_file(folder, NO_CLUSTER)
-        self.known = Overrides(self.name, *files)
-        self.known.locate = lambda override: self.backends.get(override.backend)
+        self.known = bare_overrides(self.name, *files)
+        self.known.targets.bind(Targets(lambda override: self.backends.get(override.backend)))
         self.broadcasts = Broadcasts(self._send, lambda: self.peers)
         self.gossip = OverrideGossip(
             self.known, broadcasts=self.broadcasts, on_new_override=id, send_to_all=self._forward
@@ -170,7 +170,7 @@ def test_a_new_node_passes_on_the_orders_for_backends_that_it_finds_late() -> No
     node, early, waiting, late = Member(), Member("s1"), Member("s1"), Member("s1")
     node.known.merge(Member("s1").order("s1"))
     node.meet(early)
-    node.known.is_undiscovered = lambda _: not node.backends
+    node.known.targets.get().is_undiscovered = lambda _: not node.backends
     node.meet(waiting)
     node.has("s1")
     node.meet(late)

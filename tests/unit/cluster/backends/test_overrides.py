@@ -10,7 +10,6 @@ from meshlb.cluster.backends.overrides import (
     WEIGHT,
     LocalTarget,
     OverrideLimitError,
-    Overrides,
     Setting,
 )
 from meshlb.errors import StoreError
@@ -18,6 +17,7 @@ from meshlb.model import BackendName, BackendState, NodeName, PoolName
 from meshlb.store.files import ClusterFile
 from meshlb.wire.messages import BackendOverride, Payload, SettingOverride
 from meshlb.wire.topics import pack
+from tests.fakes.collaborators import Targets, bare_overrides
 
 APP, S1 = PoolName("app"), BackendName("s1")
 A, B = NodeName("a"), NodeName("b")
@@ -48,21 +48,21 @@ class Kept(ClusterFile[Iterable[BackendOverride]]):
 def test_the_latest_override_wins_in_any_arrival_order() -> None:
     early, late = an_override(BackendState.DRAINING, 1), an_override(BackendState.UP, 2)
     for order in ((early, late), (late, early), (late, early, late)):
-        known = Overrides(A, Kept())
+        known = bare_overrides(A, Kept())
         for heard in order:
             known.merge([heard])
         assert known.all() == (late,)
 
 
 def test_the_greater_node_name_breaks_a_tie_between_overrides() -> None:
-    known = Overrides(A, Kept())
+    known = bare_overrides(A, Kept())
     assert known.merge([an_override(BackendState.UP, 5, A)])
     assert known.merge([an_override(BackendState.DRAINING, 5, B)])
     assert not known.merge([an_override(BackendState.UP, 5, A)])
 
 
 def test_a_new_override_is_stamped_after_all_known_ones_despite_the_clock() -> None:
-    known = Overrides(A, Kept())
+    known = bare_overrides(A, Kept())
     known.merge([an_override(BackendState.DRAINING, 10_000)])
     [said] = known.make(APP, [S1], BackendState.UP, wall_ms=5)
     assert said.stamp_ms == 10_001
@@ -70,17 +70,17 @@ def test_a_new_override_is_stamped_after_all_known_ones_despite_the_clock() -> N
 
 
 def test_the_largest_stamp_does_not_overflow() -> None:
-    known = Overrides(A, Kept())
+    known = bare_overrides(A, Kept())
     known.merge([an_override(BackendState.DRAINING, 2**64 - 1)])
     assert known.make(APP, [S1], BackendState.UP, wall_ms=5)[0].stamp_ms == 2**64 - 1
 
 
 def test_down_is_not_accepted_as_an_override() -> None:
-    assert not Overrides(A, Kept()).merge([an_override(BackendState.DOWN, 1)])
+    assert not bare_overrides(A, Kept()).merge([an_override(BackendState.DOWN, 1)])
 
 
 def test_overrides_are_bounded() -> None:
-    known = Overrides(A, Kept())
+    known = bare_overrides(A, Kept())
     for number in range(OVERRIDES_MAX):
         name = BackendName(f"s{number}")
         assert known.merge([BackendOverride(APP, name, BackendState.UP, 1, B)])
@@ -91,16 +91,16 @@ def test_overrides_are_bounded() -> None:
 
 def test_a_local_override_is_saved_at_once_and_survives_a_restart() -> None:
     kept = Kept()
-    [said] = Overrides(A, kept).make(APP, [S1], BackendState.DRAINING, wall_ms=5)
+    [said] = bare_overrides(A, kept).make(APP, [S1], BackendState.DRAINING, wall_ms=5)
     assert kept.overrides == (said,)
-    again = Overrides(A, kept)
+    again = bare_overrides(A, kept)
     assert again.latest(APP, S1) == said
     assert not again.merge([said])
 
 
 def test_received_overrides_are_saved_in_one_write_and_only_if_new() -> None:
     kept = Kept()
-    known = Overrides(A, kept)
+    known = bare_overrides(A, kept)
     for number in range(3):
         name = BackendName(f"s{number}")
         known.merge([BackendOverride(APP, name, BackendState.UP, 1, B)])
@@ -113,7 +113,7 @@ def test_received_overrides_are_saved_in_one_write_and_only_if_new() -> None:
 def test_an_override_applies_despite_a_full_disk_and_is_saved_later() -> None:
     kept = Kept()
     kept.is_full = True
-    known = Overrides(A, kept)
+    known = bare_overrides(A, kept)
     with capture_logs() as lines:
         [said] = known.make(APP, [S1], BackendState.DRAINING, wall_ms=5)
         known.save()
@@ -126,12 +126,12 @@ def test_an_override_applies_despite_a_full_disk_and_is_saved_later() -> None:
 
 def test_the_latest_value_of_a_setting_wins_and_a_reset_outlasts_older_values() -> None:
     kept = Kept()
-    known = Overrides(A, kept)
+    known = bare_overrides(A, kept)
     [state] = known.make(APP, [S1], BackendState.DRAINING, wall_ms=9)
     weight = known.make_setting(WEIGHT, APP, S1, 0, wall_ms=5)
-    assert WEIGHT.value_of(Overrides(A, kept).setting(WEIGHT, APP, S1)) == 0
+    assert WEIGHT.value_of(bare_overrides(A, kept).setting(WEIGHT, APP, S1)) == 0
     reset = known.make_setting(WEIGHT, APP, S1, None, wall_ms=5)
-    restarted = Overrides(A, kept)
+    restarted = bare_overrides(A, kept)
     assert not restarted.merge([weight])
     assert restarted.all() == (state, reset)
     assert restarted.settings(WEIGHT) == [reset]
@@ -144,15 +144,17 @@ def test_a_malformed_weight_leaves_the_configured_one(value: bytes) -> None:
 
 
 def test_a_value_that_is_too_long_is_refused() -> None:
-    known = Overrides(A, Kept())
+    known = bare_overrides(A, Kept())
     with pytest.raises(OverrideLimitError, match="2,048 bytes"):
         known.make_setting(Setting("long", bytes), APP, S1, bytes(VALUE_BYTES_MAX), wall_ms=5)
     assert known.all() == ()
 
 
 def test_a_drain_reaches_a_member_after_years_of_other_drains() -> None:
-    here, there = Overrides(A, Kept()), Overrides(B, Kept())
-    here.locate = there.locate = lambda override: LocalTarget() if override.backend == S1 else None
+    here, there = bare_overrides(A, Kept()), bare_overrides(B, Kept())
+    targets = Targets(lambda override: LocalTarget() if override.backend == S1 else None)
+    here.targets.bind(targets)
+    there.targets.bind(targets)
     gone = [BackendName(f"pod-{number}") for number in range(OVERRIDES_MAX)]
     for names, wall_ms in ((gone, 1), ([S1], 10**11)):
         for override in here.make(APP, names, BackendState.DRAINING, wall_ms=wall_ms):

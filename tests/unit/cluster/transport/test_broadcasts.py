@@ -9,7 +9,6 @@ import trio.testing
 from structlog.testing import capture_logs
 
 from meshlb.cluster.backends.override_gossip import OverrideGossip
-from meshlb.cluster.backends.overrides import Overrides
 from meshlb.cluster.transport.broadcasts import HANDLED_MAX, IN_FLIGHT_MAX, Broadcasts, Receipt
 from meshlb.errors import UnsendableError
 from meshlb.model import BackendState, BootId, NodeName
@@ -24,6 +23,7 @@ from meshlb.wire.messages import (
     Payload,
 )
 from meshlb.wire.topics import Topic
+from tests.fakes.collaborators import bare_overrides
 
 ME, B, C = NodeName("a"), NodeName("b"), NodeName("c")
 BOOT = BootId(1)
@@ -206,7 +206,7 @@ async def test_a_posting_is_handled_each_time_and_never_acknowledged() -> None:
 async def test_an_order_waits_for_the_slow_disk_of_a_member_that_answers_probes(
     autojump_clock: object, alive: tuple[NodeName, ...]
 ) -> None:
-    rig, known = Broadcaster(), Overrides(ME, overrides_file(None, NO_CLUSTER))
+    rig, known = Broadcaster(), bare_overrides(ME, overrides_file(None, NO_CLUSTER))
     rig.members = (B,)
     gossip = OverrideGossip(known, broadcasts=rig.broadcasts, on_new_override=id, send_to_all=print)
 

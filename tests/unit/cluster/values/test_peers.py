@@ -80,7 +80,7 @@ def test_a_witness_begins_no_cluster_and_zones_count_once_all_are_known() -> Non
     told: list[Any] = []
     zones = {"w": "", "a": "east"}
     peers = ValuePeers(membership(member("w", is_witness=True), member("a"), member("b")))
-    peers.zone_of = zones.get  # type: ignore[assignment]  # alike
+    peers.zones.bind(SimpleNamespace(of=zones.get))
     peers.begin(told.append)
     assert not told[-1].may_found
     assert told[-1].witnesses == {"w"}

@@ -25,6 +25,7 @@ from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
 from meshlb.store.values.lmdb_values import LmdbValues
 from meshlb.wire.values import Voter
+from tests.fakes.collaborators import ignore
 from tests.fakes.records import KEYRING
 from tests.tasks import running_tasks
 
@@ -49,6 +50,8 @@ class Member:
             streams=self,  # type: ignore[arg-type]  # it has all that values use
             loop=loop,
             thread=thread,
+            on_behind=ignore,
+            on_ahead=ignore,
             wall_ms=lambda: NOW_MS,
         )
 

@@ -33,6 +33,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.redis.transactions import multi_key_commit
 from meshlb.redis.transactions.multi_key_commit import Commits
 from meshlb.store.values.lmdb_values import LmdbValues
+from tests.fakes.collaborators import ignore
 from tests.fakes.records import KEYRING, found_alone
 from tests.tasks import running_tasks
 
@@ -80,6 +81,8 @@ async def with_values(
         streams=LinkStreams(),
         loop=loop,
         thread=JobThread(reactor),
+        on_behind=ignore,
+        on_ahead=ignore,
         wall_ms=lambda: 1_000,
     )
     async with running_tasks(reactor.run, loop.run, values.run):
@@ -322,6 +325,8 @@ async def test_listing_keys_is_refused_until_the_node_has_them_all(tmp_path: Pat
         streams=LinkStreams(),
         loop=RealTimeLoop(reactor),
         thread=JobThread(reactor),
+        on_behind=ignore,
+        on_ahead=ignore,
         wall_ms=lambda: 1_000,
     )
     with pytest.raises(ValuesError, match="does not have all keys yet") as found:

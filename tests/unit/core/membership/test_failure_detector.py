@@ -11,6 +11,7 @@ from meshlb.core.membership.failure_detector import (
 )
 from meshlb.core.membership.gossip import Outbox
 from meshlb.core.membership.members import View
+from meshlb.core.membership.ties import TieBreaker
 from meshlb.core.membership.timings import LAN
 from meshlb.model import NodeName
 from meshlb.wire.messages import Ping, PingRequest
@@ -26,7 +27,14 @@ class Bench:
         self.view = View(member("a"))
         self.outbox = Outbox(self.view)
         self.health = LocalHealth(unhealthy_lag_s=1.0)
-        self.prober = MemberProber(self.outbox, self.health, LAN, Random(1), 0.0)
+        self.prober = MemberProber(
+            self.outbox,
+            self.health,
+            TieBreaker(self.outbox, LAN, is_strict=False),
+            LAN,
+            Random(1),
+            0.0,
+        )
         for name in others:
             self.view.apply(told(name), 0.0)
             self.prober.rotation.insert(NodeName(name))

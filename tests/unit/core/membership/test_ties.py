@@ -12,6 +12,7 @@ from meshlb.core.membership.ties import HOLD_DOWN_S, NO_TIE, UNREACHED, TieBreak
 from meshlb.core.membership.timings import LAN
 from meshlb.wire.messages import Ack, Ping, PingRequest
 from meshlb.wire.versions import ALL_FEATURES, WITNESS_VERSIONS, Feature, versions_to_announce
+from tests.fakes.collaborators import Serving
 from tests.fakes.swim import ALIVE, DEAD, LEFT, member, membership, open_stream, sent_to, tell, told
 
 
@@ -23,7 +24,7 @@ class West:
         self.node = membership("c", is_strict=is_strict, versions=versions)
         self.now = 0.0
         self.sent = list[Effect]()
-        self.node.ties.count_pools = lambda: 1
+        self.node.ties.serving.bind(Serving(count_usable_pools=lambda: 1))
         for name in "dw":
             open_stream(self.node, name)
         tell(self.node, "w", told("w", features=int(WITNESS_VERSIONS.features)))
@@ -119,7 +120,7 @@ def test_a_loser_skips_the_calm_if_the_link_works_and_no_winner_serves() -> None
     west = West()
     assert west.stands_aside_after(8)
     serving = set()
-    west.node.ties.is_serving = serving.__contains__
+    west.node.ties.serving.get().is_member_serving = serving.__contains__
     west.reports = {}
     open_stream(west.node, "a", west.now)
     assert west.stands_aside_after(5), "one winner is still out of reach"
@@ -189,7 +190,9 @@ def breaker(
     outbox.streams = dict.fromkeys(linked)
     for other in others:
         outbox.view.apply(other.to_update(), 0.0)
-    return TieBreaker(outbox, LAN, is_strict=is_strict), outbox
+    breaker = TieBreaker(outbox, LAN, is_strict=is_strict)
+    breaker.serving.bind(Serving())
+    return breaker, outbox
 
 
 def review(ties: TieBreaker, now: float, *, silent_peers: str = "", **unreached_by: str) -> bool:

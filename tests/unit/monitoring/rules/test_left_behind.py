@@ -4,12 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshlb.cluster.backends.overrides import WEIGHT, LocalTarget, Overrides
+from meshlb.cluster.backends.overrides import WEIGHT, LocalTarget
 from meshlb.model import BackendState
 from meshlb.monitoring.facts.rollout_record import DRILL, LEASE_S, RolloutProgress, RolloutRecord
 from meshlb.monitoring.rules.left_behind import ROLLOUT, LeftoverOverrides
 from meshlb.store.files import NO_CLUSTER, overrides_file
 from meshlb.views import iso_time
+from tests.fakes.collaborators import Targets, bare_overrides
 from tests.fakes.evidence import evidence_from
 
 HELD = {"s1": [iso_time(1)]}
@@ -43,11 +44,11 @@ def test_what_a_command_has_left_is_a_finding(progress, ordered_at, counts) -> N
 
 
 def test_an_order_for_what_may_be_another_machine_is_a_finding_unless_a_rollout_holds_it() -> None:
-    known = Overrides("a", overrides_file(None, NO_CLUSTER))
-    known.locate = lambda _: LocalTarget("10.0.0.1:80")
+    known = bare_overrides("a", overrides_file(None, NO_CLUSTER))
+    known.targets.bind(Targets(lambda _: LocalTarget("10.0.0.1:80")))
     known.make("app", ["s1"], BackendState.DRAINING, wall_ms=1)
     known.make_setting(WEIGHT, "app", "s1", 0, wall_ms=1)
-    known.locate = lambda _: LocalTarget("10.0.0.2:80")
+    known.targets.bind(Targets(lambda _: LocalTarget("10.0.0.2:80")))
     known.review(10)
     rule, evidence = LeftoverOverrides(known, dict), evidence_from({"uptime_s": 0}, [])
     assert len({each.id for each in rule.findings(evidence)}) == 2

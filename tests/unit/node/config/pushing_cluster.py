@@ -27,6 +27,7 @@ from meshlb.views import PushView
 from meshlb.wire.seal import cluster_label
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import NO_FEATURES, OUR_VERSIONS, Feature, Versions
+from tests.fakes.collaborators import NO_ROTATIONS
 from tests.fakes.mesh import a_member
 from tests.unit.config.samples import MINIMAL
 
@@ -64,6 +65,7 @@ class Member:
             push_record=push_record_file(folder, LABEL),
             backup_folder=folder,
         )
+        self.common.rotator.bind(NO_ROTATIONS)
         programs = SimpleNamespace(of={NodeName("lb-3"): "0.1.0"}.get)
         new_addresses = NewAddressCheck(self, ())  # type: ignore[arg-type]  # likewise
         self.pushing = ConfigPusher(self.common, self, programs, new_addresses)  # type: ignore[arg-type]  # likewise

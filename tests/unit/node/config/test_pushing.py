@@ -46,6 +46,7 @@ from meshlb.node.config.pushing import (
 from meshlb.node.config.reloading import PartlyAppliedError
 from meshlb.store.files import keyring_file
 from meshlb.wire.seal import key_id_of
+from tests.fakes.collaborators import bare_keys
 from tests.tasks import running_tasks
 from tests.unit.config.samples import MINIMAL, WITH_CREDENTIALS
 from tests.unit.node.config.credential_files import replace_all
@@ -62,7 +63,7 @@ def keys_in(folder: Path, *secrets: bytes, theft: Theft | None = None) -> Cluste
     path = folder / "secret"
     if secrets:
         path.write_bytes(with_secrets(path, secrets, theft).content)
-    return ClusterKeys(
+    return bare_keys(
         NodeName(folder.name),
         tuple(read_secrets(path)),
         file=keyring_file(folder, LABEL),

@@ -19,6 +19,7 @@ from meshlb.config.kept_files import with_snapshots_if_needed
 from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.core.consensus.value import Value
 from meshlb.errors import AdminError, ConfigError
+from meshlb.hooks import LateBound
 from meshlb.model import NodeName
 from meshlb.monitoring.rules.reloads import config_change_findings
 from meshlb.node.config.common_file import APPLY_RETRY_S
@@ -222,6 +223,7 @@ def node_with_rotations(config: Path, *labels: str) -> Any:
         loaded_at=0,
         change=change,
         is_alone=False,
+        rotator=LateBound(),
         clock_ms=lambda: OVERDUE_MS,
     )
 
@@ -233,7 +235,7 @@ async def test_a_read_only_file_with_the_new_token_does_not_block_the_finish(con
         node.credentials.files[0],
     )
     file.path.chmod(0o440)
-    await node.follow_rotations()
+    await node.rotator.get().follow_rotations()
     rotation = rotator.unfinished()["token"]
     finish = RotationQuery(rotation._replace(is_finished=True), is_trial=True)
     assert "read-only" in (await rotator._report(finish)).fault
@@ -258,7 +260,7 @@ async def test_a_revoked_token_is_replaced_again_but_not_by_a_thiefs_rotation(
     node.change = AsyncMock(return_value=(rotation,))
     node.apply_file_contents, node.broadcast_token = AsyncMock(), Mock()
     CredentialRotator(node, node, values=node, reloader=node)
-    await node.follow_rotations()
+    await node.rotator.get().follow_rotations()
     assert in_force(config, "token").digest == (rotation.old if is_stolen else rotation.new)
 
 
@@ -274,10 +276,10 @@ async def test_no_rotation_is_followed_while_a_thief_may_be_a_member(config: Pat
     node, before = node_with_rotations(config, "ca"), contents(config)
     node.keys = SimpleNamespace(is_locked_down=True)
     CredentialRotator(node, node, values=node, reloader=node)
-    await node.follow_rotations()
+    await node.rotator.get().follow_rotations()
     assert contents(config) == before
     node.keys.is_locked_down = False
-    await node.follow_rotations()
+    await node.rotator.get().follow_rotations()
     assert contents(config) != before
 
 
@@ -287,7 +289,7 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_s
     node = node_with_rotations(config, "ca", "token")
     config.with_name("token").chmod(0o440)
     rotator = CredentialRotator(node, node, values=node, reloader=node)
-    await node.follow_rotations()
+    await node.rotator.get().follow_rotations()
     assert rotator.overdue() == ()
     node.clock_ms = lambda: OVERDUE_MS + 2
     shown = {"overdue_rotations": rotator.overdue(), "failed_rotations": rotator.faults}
@@ -321,10 +323,10 @@ async def test_a_partly_applied_rotation_is_a_fault_until_it_is_applied(config: 
     node.apply_file_contents, node.broadcast_token = AsyncMock(side_effect=fail_late), Mock()
     rotator = CredentialRotator(node, node, values=node, reloader=node)
     for _ in range(2):
-        await node.follow_rotations()
+        await node.rotator.get().follow_rotations()
         assert rotator.faults == {"redis-password": "partly applied"}
     node.apply_file_contents = AsyncMock()
-    await node.follow_rotations()
+    await node.rotator.get().follow_rotations()
     assert (rotator.faults, node.apply_file_contents.await_count) == ({}, 1)
 
 
@@ -334,5 +336,5 @@ async def test_a_partly_applied_rotation_is_retried_with_pauses(mock_clock, conf
     CredentialRotator(node, node, values=node, reloader=node)
     for pause_s, attempts in (0, 1), (0, 1), (APPLY_RETRY_S + 1, 2):
         mock_clock.jump(pause_s)
-        await node.follow_rotations()
+        await node.rotator.get().follow_rotations()
         assert node.apply_file_contents.await_count == attempts

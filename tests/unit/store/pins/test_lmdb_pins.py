@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import lmdb
@@ -159,7 +160,7 @@ def test_the_sweep_reports_expiring_tombstones_and_keeps_prolonged_ones(
             store.put(key, a_pin("", expires_at=NOW + 2 * TOMBSTONE_EXTEND_BELOW_S))
         return key == a_key(1)
 
-    store.on_expiring_tombstone = fading
+    store.tombstone_keeper.bind(SimpleNamespace(prolong_tombstone=fading))
     for number in (1, 2):
         store.put(a_key(number), a_pin("", expires_at=NOW))
     store.put(a_key(3), a_pin("", expires_at=NOW + TOMBSTONE_EXTEND_BELOW_S))
@@ -729,7 +730,7 @@ def test_a_sweep_commits_the_tombstones_that_it_prolongs(journaled: LmdbPins) ->
         journaled.put(key, a_pin(""))
         return True
 
-    journaled.on_expiring_tombstone = prolong
+    journaled.tombstone_keeper.bind(SimpleNamespace(prolong_tombstone=prolong))
     commit(journaled, some_pins([1], "", expires_at=NOW))
     journaled.sweep(NOW)
     assert_saved(journaled, some_pins([1], ""))

@@ -89,6 +89,7 @@ class DiscoveredPool:
                 table_now=trio.current_time,
                 cookie_secrets=(b"c" * 32,),
                 key_secret=b"k" * 32,
+                speed_up_tls=lambda channel: None,
             ),
             on_failure=lambda backend: None,
             identify=self.discoverer.identify,

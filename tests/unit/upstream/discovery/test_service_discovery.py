@@ -1,5 +1,6 @@
 """Which backends a pool has while the answers for its name change, fail, or are old."""
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -245,7 +246,7 @@ async def test_a_new_pod_keeps_the_pins_that_a_slow_clock_has_stamped(
     scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     await scene.begin(nursery)
-    scene.discoverer.has_slower_member = lambda: True
+    scene.discoverer.peers.bind(SimpleNamespace(has_member_behind=lambda: True))
     scene.hosts["app-7.app.test"] = "10.0.0.7"
     assert await met(scene, "app-7", made_at=trio.current_time() - 3_600) is not None
 
@@ -414,7 +415,8 @@ async def test_backends_from_other_nodes_cannot_grow_a_pool_without_end(
     async def find_listed(pool: PoolName, name: BackendName) -> Address:
         return Address("10.0.0.1", 80)
 
-    scene.pool, scene.discoverer.find_at_peers = scene.make(), find_listed
+    scene.pool = scene.make()
+    scene.discoverer.peers.bind(SimpleNamespace(find=find_listed, has_member_behind=lambda: False))
     scene.pool.set_discovered([each.settings for each in ListedPods(DISCOVERED_MAX).listed])
     scene.pool.replace(None)
     await nursery.start(scene.discoverer.run)
@@ -449,7 +451,7 @@ class ListedPods:
 
 async def with_pods(count: int, nursery: trio.Nursery) -> DiscoveredPool:
     scene = DiscoveredPool(SERVICE)
-    scene.discoverer.open_pod_source = lambda: ListedPods(count)
+    scene.discoverer.open_pod_source.bind(lambda: ListedPods(count))
     await scene.begin(nursery)
     return scene
 
@@ -471,7 +473,7 @@ async def test_a_pinned_pod_stays_unknown_while_the_api_server_is_silent(
 
 
 async def test_a_partial_reload_prepares_a_limited_number_of_pods(scene: DiscoveredPool) -> None:
-    scene.discoverer.open_pod_source = lambda: ListedPods(service_discovery.PREPARED_PODS_MAX)
+    scene.discoverer.open_pod_source.bind(lambda: ListedPods(service_discovery.PREPARED_PODS_MAX))
     pools = [scene.make(discover=SERVICE) for _ in range(2)]
     await scene.discoverer.look_up_new(pools, {APP})
     assert [bool(pool.backends) for pool in pools] == [True, False]
