@@ -110,10 +110,19 @@ def add_pool(
 
 def parse_server_params(words: Sequence[str]) -> dict[str, str]:
     """Return the options after a server's address by name; flags have an empty value."""
-    params = {}
+    params: dict[str, str] = {}
     remaining_words = iter(words)
     for word in remaining_words:
-        params[word] = next(remaining_words, "") if word in SERVER_WITH_VALUE else ""
+        value = next(remaining_words, "") if word in SERVER_WITH_VALUE else ""
+        params = _merge_params(params, {word: value})
+    return params
+
+
+def _merge_params(earlier: Mapping[str, str], later: Mapping[str, str]) -> dict[str, str]:
+    """Return the options of both; a later value wins, but lists of `proxy-v2-options` add up."""
+    params = {**earlier, **later}
+    if (word := "proxy-v2-options") in earlier and word in later:
+        params[word] = f"{earlier[word]},{later[word]}"
     return params
 
 
@@ -124,7 +133,7 @@ def _with_defaults(inherited: Mapping[str, str], own_params: Mapping[str, str]) 
     state = next((word for word in own_params if word in ("enabled", "disabled")), "")
     cancelled |= {"enabled": {"disabled"}, "disabled": {"enabled"}}.get(state, set())
     remaining = {word: value for word, value in inherited.items() if word not in cancelled}
-    return remaining | dict(own_params)
+    return _merge_params(remaining, own_params)
 
 
 @dataclass(slots=True)

@@ -40,3 +40,23 @@ def test_extensions_that_cannot_be_sent_get_a_note(mode: str, second: str, note:
     pool, notes = pool_and_notes(OLD_FILE % (mode, "send-proxy-v2-ssl", second))
     assert (pool["proxy_protocol"], "proxy_tlvs" in pool) == ("v2", False)
     assert note in notes
+
+
+@pytest.mark.parametrize(
+    ("defaults", "params"),
+    [
+        (["proxy-v2-options ssl,cert-cn"], "proxy-v2-options authority"),
+        (["proxy-v2-options ssl", "proxy-v2-options cert-cn"], "proxy-v2-options ssl,authority"),
+        ([], "proxy-v2-options ssl,cert-cn proxy-v2-options authority"),
+    ],
+)
+def test_lists_of_extensions_add_up(defaults: list[str], params: str) -> None:
+    mode = "\n    default-server ".join(["tcp", "send-proxy-v2", *defaults])
+    pool, _ = pool_and_notes(OLD_FILE % (mode, params, params))
+    assert sorted(pool["proxy_tlvs"]) == ["authority", "ssl", "ssl-cn"]
+
+
+def test_a_server_does_not_inherit_the_extensions_of_another() -> None:
+    mode = "tcp\n    default-server send-proxy-v2 proxy-v2-options ssl"
+    _, notes = pool_and_notes(OLD_FILE % (mode, "proxy-v2-options authority", ""))
+    assert "differ between" in notes
