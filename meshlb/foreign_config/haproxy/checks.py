@@ -138,26 +138,22 @@ def read_checks(
     type_lines = [line for line in lines if _is_check_type(line)]
     # Without an `option` for the type of check, notes point to some other line of the section.
     check_line = type_lines[-1] if type_lines else last_line(lines, "server") or lines[0]
-    connect = last_line(lines, "http-check", "connect") or last_line(lines, "tcp-check", "connect")
+    kind = "" if not type_lines else type_lines[-1].words[1]
+    # HAProxy ignores the rules that do not belong to the kind of check in force.
+    rule_keyword = {"httpchk": "http-check", "tcp-check": "tcp-check"}.get(kind)
+    connect = None if rule_keyword is None else last_line(lines, rule_keyword, "connect")
     connect_words = () if connect is None else connect.words
     if any("addr" in server.params for server in servers):
         notes.add(check_line.place, f"{check_line.text} at another address", _OTHER_ADDRESS_ADVICE)
         return
 
-    # Port, scheme and header go to the pool if all servers agree, and else to each backend.
-    kind = "" if not type_lines else type_lines[-1].words[1]
     uses_tls = "ssl" in connect_words or kind == "ssl-hello-chk"
     port = parse_number(word_after(connect_words, "port"))
     by_server = [
         (server, server.health_options(port, uses_tls=uses_tls, connect_words=connect_words))
         for server in servers
     ]
-    first_options = by_server[0][1]
-    if all(options == first_options for _, options in by_server):
-        health |= first_options
-    else:
-        for server, options in by_server:
-            server.options.update({"health": options} if options else {})
+    _place_health_options(by_server, pool)
     if any(
         options.get("scheme") == "https" and server.params.get("verify", "none") != "none"
         for server, options in by_server
@@ -177,6 +173,26 @@ def read_checks(
         health["step"] = [expect_2xx, {"send": f"{hello}\r\n", **expect_2xx}, {"send": "QUIT\r\n"}]
     elif kind == "tcp-check":
         _read_tcp_check(lines, health, notes)
+
+
+def _place_health_options(
+    by_server: Sequence[tuple[ServerCheck, Options]], pool: PoolDraft
+) -> None:
+    """Give port, scheme and header to the pool if they suit all servers, and else to each one."""
+    first_options = by_server[0][1]
+    all_agree = all(options == first_options for _, options in by_server)
+    # meshlb also probes the servers without `check`. They are likely to have the same separate
+    # health service, but options for the traffic port of another server say nothing about theirs.
+    all_are_checked = len(by_server) == len(pool.backends) + ("discover" in pool.options)
+    has_separate_port = any(
+        options.get("port", server.port) != server.port for server, options in by_server
+    )
+    if all_agree and (all_are_checked or has_separate_port):
+        pool.options["health"] |= first_options
+        return
+    for server, options in by_server:
+        if options:
+            server.options.setdefault("health", {}).update(options)
 
 
 def _read_tcp_check(lines: Sequence[Line], health: Options, notes: Notes) -> None:
