@@ -396,9 +396,13 @@ def weak_udp_health_checks(settings: Settings) -> Iterator[str]:
     """
     for name, pool in settings.pools.items():
         if not pool.health.sends_probes:
-            continue
+            if pool.transparent:
+                yield (
+                    f"pool.{name}.health: with `transparent` and no checks, a closed UDP port keeps"
+                    ' its clients; use `health = { protocol = "udp" }`'
+                )
         # With neither a path nor steps, the probe expects no reply.
-        if pool.health.protocol == "udp" and pool.health.path is None and not pool.health.steps:
+        elif pool.health.protocol == "udp" and pool.health.path is None and not pool.health.steps:
             yield (
                 f"pool.{name}.health: a silent UDP probe cannot see a backend that hangs, and sees"
                 " a machine without power only late, or never if ICMP is dropped; if you can, set"

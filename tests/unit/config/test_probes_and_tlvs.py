@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config import parse
-from meshlb.config.advice import warnings
+from meshlb.config.advice import warnings, weak_udp_health_checks
 from tests.unit.config.samples import faults_of
 
 TLVS = 'proxy_protocol = "v2"\nproxy_tlvs = ["ssl-cn"]'
@@ -49,3 +49,12 @@ def test_a_pool_of_udp_listeners_may_have_no_checks() -> None:
 def test_extensions_without_a_listener_that_terminates_tls_get_a_warning() -> None:
     found = warnings(parse(file_with(TLVS), directory=Path()))
     assert any("proxy_tlvs: backends learn no name" in warning for warning in found)
+
+
+@pytest.mark.parametrize(("transparent", "count"), [("true", 1), ("false", 0)])
+def test_only_a_transparent_pool_gets_a_warning_for_having_no_checks(
+    transparent: str, count: int
+) -> None:
+    text = file_with(f"health = false\ntransparent = {transparent}", protocol="udp")
+    found = weak_udp_health_checks(parse(text, directory=Path()))
+    assert ["no checks" in warning for warning in found] == [True] * count
