@@ -47,6 +47,7 @@ _IV_BYTES: Final = 16
 _POINTER_BYTES: Final = ctypes.sizeof(c_void_p)
 
 _SET_MODE, _SET_SESSION_CACHE_MODE = 33, 44  # Commands of SSL_CTX_ctrl(3).
+_SET_SERVER_NAME_CALLBACK: Final = 53  # A command of SSL_CTX_callback_ctrl(3).
 _NO_AUTO_CHAIN: Final = 8  # SSL_MODE_NO_AUTO_CHAIN
 # Results of the ticket callback when it decrypts.
 _TICKET_NO_KEY, _TICKET_ACCEPT, _TICKET_ACCEPT_AND_RENEW = 0, 1, 2
@@ -112,6 +113,9 @@ _AlpnCallback = ctypes.CFUNCTYPE(
     c_int, c_void_p, POINTER(c_void_p), POINTER(c_ubyte), c_void_p, c_uint, c_void_p
 )
 _HelloCallback = ctypes.CFUNCTYPE(c_int, c_void_p, POINTER(c_int), c_void_p)
+_ServerNameCallback = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_void_p)
+
+_ACCEPT_SERVER_NAME: Final = _ServerNameCallback(lambda *_: 0)  # SSL_TLSEXT_ERR_OK
 
 
 def fail_closed(
@@ -149,6 +153,9 @@ class OpenSsl:
         self._shut_down = function("SSL_shutdown", c_int, c_void_p)
         self._clear_errors = function("ERR_clear_error", None)
         self._control = function("SSL_CTX_ctrl", c_long, c_void_p, c_int, c_long, c_void_p)
+        self._set_name_callback = function(
+            "SSL_CTX_callback_ctrl", c_long, c_void_p, c_int, _ServerNameCallback
+        )
         self._set_timeout = function("SSL_CTX_set_timeout", c_long, c_void_p, c_long)
         self._set_data = function("SSL_CTX_set_ex_data", c_int, c_void_p, c_int, c_void_p)
         self._set_ticket_callback = function(
@@ -236,6 +243,11 @@ class OpenSsl:
     def send_chain_as_loaded(self, context: ssl.SSLContext) -> None:
         """Keep `context` from searching its CAs for a certificate's issuers in each handshake."""
         self._control(_pointer_at(context, 0), _SET_MODE, _NO_AUTO_CHAIN, None)
+
+    def accept_server_names(self, context: ssl.SSLContext) -> None:
+        """Make `context` accept every SNI name; Python's `sni_callback` takes only ASCII."""
+        ssl_ctx = _pointer_at(context, 0)
+        self._set_name_callback(ssl_ctx, _SET_SERVER_NAME_CALLBACK, _ACCEPT_SERVER_NAME)
 
     def require_alpn(
         self,

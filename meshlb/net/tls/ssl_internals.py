@@ -73,6 +73,27 @@ def with_owner(callback: Callable[..., int | None]) -> Callable[..., int | None]
     return lambda tls, name, context: callback(tls.wrapped_for(), name, context)
 
 
+@functools.cache
+def silence_undecodable_server_names() -> None:
+    """Keep Python from printing a traceback for each client whose SNI name is not ASCII.
+
+    Python fails such a handshake before it calls the `sni_callback`, and reports an unraisable
+    exception. Any client could fill the log that way.
+    """
+    report = sys.unraisablehook
+
+    def report_others(unraisable: "sys.UnraisableHookArgs") -> None:
+        error = unraisable.exc_value
+        # Python gives the name as the object at fault; from 3.14 on, it gives a message instead.
+        is_server_name = isinstance(error, UnicodeDecodeError) and (
+            unraisable.object == error.object or "servername" in (unraisable.err_msg or "")
+        )
+        if not is_server_name:
+            report(unraisable)
+
+    sys.unraisablehook = report_others
+
+
 def shut_down(tls: Any) -> None:
     """Send close_notify like `ssl.SSLObject.unwrap`; `tls` is a result of `wrap`."""
     if missing_private_names():

@@ -71,7 +71,7 @@ from meshlb.net.tls.client_checks import (
 from meshlb.net.tls.openssl import ClientHelloFields, NativeTlsCallbacks, OpenSsl, fail_closed
 from meshlb.net.tls.resumption_trial import can_resume_across
 from meshlb.net.tls.site_contexts import SiteContexts
-from meshlb.net.tls.ssl_internals import with_owner
+from meshlb.net.tls.ssl_internals import silence_undecodable_server_names, with_owner
 from meshlb.net.tls.verification import Verification
 from meshlb.outcomes import Reason
 
@@ -516,10 +516,12 @@ class ServerTls:
 
         OpenSSL stores only a name that a callback has accepted, and that costs time.
         """
-        if self._default_context.sni_callback is None:
-            self._set_sni_callback(self._choose_certificate)
+        # Without direct access to OpenSSL, `describe_client_tls` cannot read the name anyway.
+        if self._default_context.sni_callback is None and (openssl := direct_openssl()) is not None:
+            openssl.accept_server_names(self._default_context)
 
     def _set_sni_callback(self, callback: Callable[..., int | None]) -> None:
+        silence_undecodable_server_names()
         alert = ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
         # `with_owner` passes the `TlsChannel`, and `fail_closed` turns an exception into the alert.
         self._default_context.sni_callback = fail_closed(with_owner(callback), alert)

@@ -5,6 +5,7 @@ import socket
 import ssl
 import subprocess
 from collections.abc import Iterator
+from ctypes import c_char_p, c_int, c_long, c_void_p
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,8 @@ from cryptography import x509
 from cryptography.x509.oid import NameOID
 
 from meshlb.core.protocols.proxy_protocol import missing_bytes
+from meshlb.net.tls.channel import direct_openssl
+from meshlb.net.tls.ssl_internals import inner_object
 from tests.fakes.certificates import Authority, unverified
 from tests.peers.conftest import StartNode
 from tests.peers.harness import backends
@@ -57,14 +60,14 @@ class Site:
         self.files = self.authority.sign("shop.example")
         self._start_node = start_node
 
-    def node(self, tlvs: str, listener: str = "", workers: int = 0) -> Node:
+    def node(self, tlvs: str, listener: str = "", workers: int = 0, tls: str = "") -> Node:
         return self._start_node(
             backends=[self.backend],
             protocol="tcp",
             sticky=['{ by = "source-ip" }'],
             workers=workers,
             listener=f'{listener}\ntls = {{ cert = "{self.files.cert}", key = "{self.files.key}",'
-            f' client_ca = "{self.authority.ca}", client_verify = "optional" }}',
+            f' client_ca = "{self.authority.ca}", client_verify = "optional"{tls} }}',
             pool=f'proxy_protocol = "v2"\nproxy_tlvs = {tlvs}',
         )
 
@@ -106,7 +109,7 @@ class Site:
         with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as sock:
             sock.sendall(first)
             with context.wrap_socket(sock, server_hostname=name, session=session) as client:
-                backend, header = self._accept()
+                backend, header = self.accept()
                 with backend:
                     backend.sendall(b"!")
                     assert client.recv(1) == b"!"
@@ -115,7 +118,7 @@ class Site:
                 client.unwrap()  # HAProxy forgets a session that ends without close_notify.
                 return header[TLV_OFFSET:], saved
 
-    def _accept(self) -> tuple[socket.socket, bytes]:
+    def accept(self) -> tuple[socket.socket, bytes]:
         """Return the next connection that is not a probe, and its header."""
         while True:
             backend = self.server.accept()[0]
@@ -207,3 +210,46 @@ def test_nginx_reads_them(site: Site) -> None:
 
     assert seen(site.client("ann")) == ["0", "TLSv1.3", "ann", "shop.example"]
     assert seen(unverified()) == ["1", "TLSv1.3", "shop.example"]
+
+
+NOT_ASCII = "ü.example".encode()
+
+
+def shake_hands_with_raw_name(port: int) -> socket.socket:
+    """Connect with the server name `NOT_ASCII`, which Python's own client cannot send."""
+    openssl = direct_openssl()
+    assert openssl is not None
+    sock = socket.create_connection(("127.0.0.1", port), PATIENCE_S)
+    client = unverified().wrap_socket(sock, do_handshake_on_connect=False)
+    control = openssl.function("SSL_ctrl", c_long, c_void_p, c_int, c_long, c_char_p)
+    set_host_name = 55  # SSL_CTRL_SET_TLSEXT_HOSTNAME
+    assert control(openssl.connection_of(inner_object(client)), set_host_name, 0, NOT_ASCII) == 1
+    try:
+        client.do_handshake()
+    except OSError:
+        client.close()
+        raise
+    return client
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_server_name_that_is_not_ascii_is_left_out(site: Site, workers: int) -> None:
+    node = site.node('["ssl", "authority"]', workers=workers)
+    with shake_hands_with_raw_name(node.port):
+        backend, header = site.accept()
+        backend.close()
+    assert header[TLV_OFFSET:] == NOT_VERIFIED
+    assert "Traceback" not in node.output()
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_listener_that_chooses_by_name_refuses_such_a_name_without_a_traceback(
+    site: Site, workers: int
+) -> None:
+    blog = site.authority.sign("blog.example")
+    certificates = f', certificates = [{{ cert = "{blog.cert}", key = "{blog.key}" }}]'
+    node = site.node('["authority"]', workers=workers, tls=certificates)
+    with pytest.raises(ssl.SSLError):
+        shake_hands_with_raw_name(node.port)
+    assert site.tlvs(node.port, unverified(), name="blog.example")[0].endswith(b"blog.example")
+    assert "UnicodeDecodeError" not in node.output()
