@@ -3,7 +3,7 @@
 - A pod that is ready gets new sessions at once, as Kubernetes has probed it.
 - A terminating pod keeps its sessions for as long as it is `serving`, and gets no new ones.
 - If all pods are terminating, they get new sessions too.
-- Once a terminating pod has closed its port, requests that can go elsewhere do not wait for it.
+- Once a terminating pod has closed its port, requests that a ready pod can take do not wait.
 - Any other pod is not a backend.
 """
 

@@ -24,7 +24,7 @@ import trio
 from meshlb.bounded import keep_newest
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.pins.lockout import is_just_made
-from meshlb.core.pins.pin import ANY_BACKEND, Pin
+from meshlb.core.pins.pin import ANY_BACKEND, MS_PER_S, Pin
 from meshlb.errors import UpstreamError
 from meshlb.model import SessionKey
 from meshlb.outcomes import Reason
@@ -43,6 +43,12 @@ ATTEMPT_FRACTION_MIN: Final = 0.01
 NEW_SESSIONS_MAX: Final = 512
 """How many of its latest new sessions a pool remembers. The first client of an older one waits for
 its backend as if that had the session already.
+"""
+
+FRESH_PIN_S: Final = 1.0
+"""The age up to which a first client may move its pin at once, in a pool without health checks.
+
+A claim may also return the pin of another node's client, and that session may have begun by then.
 """
 
 T = TypeVar("T")
@@ -92,6 +98,13 @@ class NewSessions:
         """Return whether the session of `decision` had no pin yet when its client arrived."""
         key = decision.key
         return key is not None and arrived_at <= self._pinned_at.get(key, -math.inf)
+
+
+def has_fresh_pin(decision: Decision[Backend], table_now: float) -> bool:
+    """Return whether the pin of `decision` may move, and is too young to have a session to lose."""
+    if decision.pin is None or decision.forbids_failover:
+        return False
+    return table_now - decision.pin.stamp_ms / MS_PER_S < FRESH_PIN_S
 
 
 async def connect_with_retries(

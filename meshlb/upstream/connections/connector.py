@@ -83,6 +83,7 @@ from meshlb.upstream.connections.connect_retries import (
     NewSessions,
     RetryWindow,
     connect_with_retries,
+    has_fresh_pin,
 )
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.http2_connector import Http2Connector
@@ -220,6 +221,7 @@ class Connector:
         )
         self._pool = pool
         self._proxy_tlvs = settings.proxy_tlvs
+        self._has_checks = settings.health.sends_probes
         self._reactor = context.reactor
         self._chooser = chooser
         self._table = context.table
@@ -617,6 +619,10 @@ class Connector:
             decision, retry_window.arrived_at
         ):
             retry_window = None
+            # Without checks a dead backend goes on getting new sessions, which must not all wait.
+            may_use_any_backend = not self._has_checks and has_fresh_pin(
+                decision, self._table_now()
+            )
         requirements = replace(
             requirements,
             retry_window=retry_window,
@@ -652,8 +658,11 @@ class Connector:
         return None
 
     def _can_move(self, dispatch: Dispatch[Any, Backend], backend: Backend) -> bool:
-        """Return whether another backend of this pool could take over from `backend` now."""
-        has_alternative = self._chooser.balancer.has_alternative(backend, dispatch.failed)
+        """Return whether a backend that stays in this pool could take over from `backend` now."""
+        # Other terminating pods may have closed their ports too, and would use up the attempts.
+        excluded = {name for name, other in dispatch.pool.backends.items() if other.is_terminating}
+        excluded.update(dispatch.failed)
+        has_alternative = self._chooser.balancer.has_alternative(backend, excluded)
         return has_alternative and not self._chooser.keeps_pin(dispatch.decision)
 
     def _keep_if_still_valid(
@@ -665,11 +674,27 @@ class Connector:
         """
         is_wanted = False
         try:
-            is_wanted = dispatch.recheck(upstream.backend, self._table_now())
+            if self._must_follow_first_client(dispatch):
+                dispatch.on_turned_away()
+            else:
+                is_wanted = dispatch.recheck(upstream.backend, self._table_now())
         finally:
             if not is_wanted:
                 release(upstream, UNUSED, reusable=False)
         return upstream if is_wanted else None
+
+    def _must_follow_first_client(self, dispatch: Dispatch[Any, Backend]) -> bool:
+        """Return whether the pin has moved during a client's wait in a pool without checks.
+
+        There a session's first client leaves a refusing backend at once. A second client may have
+        seen the first pin, and would split the session if the backend came back for it.
+        """
+        decision = dispatch.decision
+        # `Dispatch.recheck` makes the clients of a room follow.
+        if self._has_checks or decision.is_shared:
+            return False
+        can_leave = not (decision.forbids_failover or dispatch.is_last_attempt)
+        return can_leave and self._chooser.has_moved(decision, self._table_now())
 
     async def await_unknown_backend(
         self, dispatch: Dispatch[Any, Backend], unknown: UnknownBackend

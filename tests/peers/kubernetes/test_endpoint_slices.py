@@ -1,5 +1,7 @@
 """A pool with `discover = "k8s:…"` follows the pods of a Service in a real API server."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from tests.peers.harness.child import wait_until
@@ -185,6 +187,32 @@ def test_a_request_to_the_last_pod_waits_for_its_successor(cluster: Cluster) -> 
     assert WAITS in nodes.nodes[0].output()
     app.set_ready(new, True)
     wait_until(lambda: visitor.visit(web) == new, "the session moves to the successor")
+
+
+def test_a_session_waits_for_a_successor_if_all_pods_have_closed_their_ports(
+    cluster: Cluster,
+) -> None:
+    app = App(cluster, "default/all", replicas=5)  # That is more than a request has attempts.
+    old = app.wait_settled()
+    nodes = one_node_for(app, workers=0)
+    nodes.wait_for_pods("closing", up=old)
+    (web,) = nodes.entrances
+    visitors = [Visitor("cookie", "cookie.test", number) for number in range(len(old))]
+    assert {visitor.visit(web) for visitor in visitors} == old
+    app.roll()
+    new = app.wait_settled()
+    for pod in new:
+        app.set_ready(pod, False)
+    wait_until(lambda: not any(ready(cluster, "all")), "no endpoint is ready")
+    nodes.wait_for_pods("closing", up=old)
+    assert {visitor.visit(web, "/close") for visitor in visitors} == old
+
+    with ThreadPoolExecutor() as threads:
+        visit = threads.submit(visitors[0].visit, web)
+        wait_until(lambda: visit.done() or WAITS in nodes.nodes[0].output(), "the request waits")
+        assert WAITS in nodes.nodes[0].output(), visit.result()
+        app.set_ready(min(new), True)
+    wait_until(lambda: visitors[0].visit(web) in new, "the session moves to a successor")
 
 
 def ready(cluster: Cluster, service: str) -> list[bool]:
