@@ -96,7 +96,7 @@ def constant(path: str) -> float:
 
 TIMES = {
     "silent for a second": ("core.pins.claimer.CLAIM_TIMEOUT_S", 1),
-    "pins of the last second": ("node.upkeep.SYNC_EVERY_S", 1),
+    "pins of the last second": ("node.disk.upkeep.SYNC_EVERY_S", 1),
     "a quarter of a second after it has asked": ("redis.clients.liveness.GAVE_UP_S", 0.25),
     "knows within 2 s": ("core.membership.timings.LAN.suspicion_s", 2),
     "a second for every three": ("cluster.pins.anti_entropy.DIGEST_PEERS_MAX", 3),

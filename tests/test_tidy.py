@@ -67,6 +67,7 @@ class Source:
     """The lines of those that need more than a screen."""
     imports: list[tuple[str, list[str]]]
     """Each imported module, and what is taken from it."""
+    placeholders: list[str]
 
 
 @cache
@@ -83,7 +84,8 @@ def source(path: Path) -> Source:
             imports += [(alias.name, []) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             imports.append((node.module or "", [alias.name for alias in node.names]))
-    return Source(ast.get_docstring(tree) is not None, silent_limits(tree), long, imports)
+    has_docstring = ast.get_docstring(tree) is not None
+    return Source(has_docstring, silent_limits(tree), long, imports, [*placeholders(tree)])
 
 
 def lines_of_code(function: ast.FunctionDef | ast.AsyncFunctionDef, text_lines: list[str]) -> int:
@@ -166,6 +168,35 @@ def test_every_function_fits_on_one_screen() -> None:
     files = [path for path in MODULES + TESTS if "node_modules" not in path.parts]
     too_long = {module_name(path): source(path).long_functions for path in files}
     assert {name: functions for name, functions in too_long.items() if functions} == {}
+
+
+CALLBACKS_THAT_ARE_STATE = {
+    "undo_picks", "on_next_event", "on_sent", "passes_through", "response", "retry_rules_change",
+}  # fmt: skip
+"""Callbacks that come and go as their object works, so that None has a meaning for each caller."""
+
+
+def placeholders(tree: ast.Module) -> Iterator[str]:
+    """Yield the public attributes that are set to a lambda, or to None in place of a function."""
+    for node in statements(tree):
+        if isinstance(node, ast.AnnAssign) and node.value is not None:
+            target = node.target
+            is_function = ast.unparse(node.annotation).lstrip("'").startswith("Callable[")
+        elif isinstance(node, ast.Assign):
+            target, is_function = node.targets[0], False
+        else:
+            continue
+        if isinstance(target, ast.Attribute) and not target.attr.startswith("_"):
+            is_none = isinstance(node.value, ast.Constant) and node.value.value is None
+            if isinstance(node.value, ast.Lambda) or (is_function and is_none):
+                yield target.attr
+
+
+def test_no_callback_begins_as_a_placeholder() -> None:
+    found = {name: path.name for path in MODULES for name in source(path).placeholders}
+    unexpected = {name: found[name] for name in found.keys() - CALLBACKS_THAT_ARE_STATE}
+    assert unexpected == {}, "pass it in, or use `LateBound` or `Notification` of meshlb/hooks.py"
+    assert found.keys() == CALLBACKS_THAT_ARE_STATE
 
 
 def test_no_module_has_an_empty_name() -> None:

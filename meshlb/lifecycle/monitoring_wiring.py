@@ -72,7 +72,7 @@ def build_monitor(
     monitor = Monitor(
         status_sources=own,
         state=state,
-        started_serving=node.serving_started,
+        started_serving=node.stage.serving_started,
         cluster_findings=cluster_findings,
         health=Health(sources, outages, state.onsets),
         webhook=webhook,
@@ -149,7 +149,7 @@ def _status_sources(node: Node) -> StatusSources:
         addresses=node.addresses,
         address_watch=new_address_watch(node.addresses, mesh, serving),
         upgrader=parts.upgrader,
-        is_taking_over=lambda: node.is_taking_over,
+        is_taking_over=lambda: node.stage.is_taking_over,
         started_at=parts.started_at,
     )
 
@@ -160,6 +160,6 @@ def _may_counts_jump(node: Node) -> bool:
         return True
     old_processes = node.serving.earlier
     return old_processes.has_had_any and (
-        node.is_taking_over
+        node.stage.is_taking_over
         or any(time.monotonic() - process.replaced_at < STEP_S for process in old_processes.all)
     )

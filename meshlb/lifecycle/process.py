@@ -23,6 +23,7 @@ from meshlb.config.file import ConfigFile
 from meshlb.config.kept_files import with_snapshots_if_needed
 from meshlb.errors import ConfigError, HandOverError, UpgradeError, first_of
 from meshlb.files import kept_program
+from meshlb.lifecycle.phases import Phases
 from meshlb.lifecycle.startup import (
     ADMIN_API_MODULES,
     MONITORING_MODULES,
@@ -38,6 +39,8 @@ from meshlb.net.dns.host_names import use_own_threads
 from meshlb.net.fd_passing import FdMessage
 from meshlb.net.memory import manage_memory
 from meshlb.net.reactor import Reactor
+from meshlb.node.disk.upkeep import watch_unusable_stores
+from meshlb.node.garbage_collector import freeze_gc
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.redis.redis_service import disconnect_subscribers
@@ -53,7 +56,6 @@ from meshlb.node.upgrade.upgrading import (
     directory_in,
     redis_message,
 )
-from meshlb.node.upkeep import freeze_gc, watch_unusable_stores
 from meshlb.records import generate_constructors
 from meshlb.store import Owner, open_pins
 from meshlb.store.directory import StoreDirectory
@@ -296,7 +298,7 @@ async def _run_nodes(
                 # the node's self-checks).
                 if parts.handoff is None or parts.state.fitness is not None:
                     store.allow_journal()
-                successor = await node.run()
+                successor = await Phases(node).run()
             finally:
                 node.close()
         finally:

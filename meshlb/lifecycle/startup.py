@@ -22,7 +22,7 @@ from meshlb.lifecycle.wiring import Node
 from meshlb.monitoring.history_files import WEBHOOK_FILE, HistoryFile
 from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.sockets.tcp import describe
-from meshlb.node.upkeep import freeze_gc
+from meshlb.node.garbage_collector import freeze_gc
 
 if TYPE_CHECKING:
     from starlette.types import Receive, Scope, Send
@@ -65,7 +65,7 @@ async def serve_operators(node: Node, on_ready: "Callable[[AdminParts], None] | 
     """
     is_witness = node.settings.cluster is not None and node.settings.cluster.witness
     with trio.move_on_after(IMPORT_DELAY_S_MAX):
-        await node.serving_started.wait()
+        await node.stage.serving_started.wait()
     with Contained("copy of the program"):
         await in_own_thread(partial(try_to_copy_program, kept_program.complete))
     if is_witness:
@@ -80,7 +80,7 @@ async def serve_operators(node: Node, on_ready: "Callable[[AdminParts], None] | 
         await nursery.start(keep_running, "admin API", api.serve)
         if on_ready is not None:
             await api.is_built.wait()
-            await node.serving_started.wait()
+            await node.stage.serving_started.wait()
             on_ready(api.parts)
 
 
@@ -190,8 +190,8 @@ def _admin_parts(node: Node, monitor: "Monitor") -> "AdminParts":
         programs=node.releases,
         rebalancer=node.rebalancer,
         upgrades_on_request=node.upgrades_on_request,
-        upgrade=node.upgrade,
-        leave=node.leave,
+        upgrade=node.upgrade_start.upgrade,
+        leave=node.stage.leave,
     )
 
 

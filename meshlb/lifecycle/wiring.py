@@ -1,15 +1,6 @@
-"""Wires a node's store, mesh and data plane together, from joining the cluster until leaving it.
+"""Builds a node's store, mesh and data plane, and wires them together; `phases` runs them.
 
-This is the only place where the proxy (`Serving`) and the cluster (`Mesh`) meet. The phases are
-
-    join, pull the table      clients are refused until the stick table is in sync
-    serve
-    drain, leave              on SIGTERM, Ctrl-C or `meshlb leave`; a second SIGTERM stops at once
-    or pause                  for a hot upgrade; if that fails, `process` builds a new `Node`
-
-`Node.__init__` builds the parts. `Node.run` starts them, lets `_accept_when_ready` admit clients,
-and ends in `_leave`, or in `_pause` for an upgrade. In an upgrade, the old process sees the new one
-as a `Successor`, and the new process sees the old one through a `NodeHandoff`.
+This is the only place where the proxy (`Serving`) and the cluster (`Mesh`) meet.
 
 Replicated values are the key-value pairs on which a majority of the voters agrees: Redis data,
 certificates and the pushed configuration. A witness is a member that votes, but serves no clients.
@@ -20,22 +11,18 @@ floating address is a virtual IP.
 rest of the node keeps running; `keep_running` also restarts that part.
 """
 
-import contextlib
-import signal
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import field
 from functools import partial
 from typing import TYPE_CHECKING
 
-import structlog
 import trio
 
 from meshlb import __version__
 from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.addresses.lost_clients import LostClients
 from meshlb.cluster.backends.observations import SharedObservations
-from meshlb.cluster.membership.member_changes import cost_of_leaving
 from meshlb.cluster.membership.tags import PROGRAM, ZONE, Tag
 from meshlb.cluster.membership.wall_clocks import WallClocks
 from meshlb.cluster.mesh import Mesh
@@ -48,21 +35,17 @@ from meshlb.config.schema.cluster import RebalanceSettings
 from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.core.consensus.value import NO_VOTERS
 from meshlb.core.fitness.checks import Duty
-from meshlb.errors import ConfigError, UpgradeError
-from meshlb.logs.recent_events import recent
-from meshlb.logs.recent_moves import recent_moves
+from meshlb.lifecycle.stage import Stage
+from meshlb.lifecycle.upgrade_start import UpgradeStart
 from meshlb.model import HashKey, MemberState
 from meshlb.monitoring.event_survey import EventSurvey
 from meshlb.monitoring.facts.client_outcomes import (
     BuiltinServices,
-    missing_port_outcomes,
-    pack_port_outcomes,
 )
 from meshlb.monitoring.findings.cluster_findings import ClusterFindings
-from meshlb.monitoring.history_files import keep_saving_events, restore_events, restore_moves
+from meshlb.monitoring.history_files import keep_saving_events
 from meshlb.monitoring.state import MonitoringState
-from meshlb.native import is_compiled
-from meshlb.net.containment import Contained, call_each, keep_running, run_once
+from meshlb.net.containment import Contained, call_each, keep_running
 from meshlb.net.reactor import Reactor
 from meshlb.node.acme.certificates import NodeCertificates
 from meshlb.node.addresses.delegated_names import DelegatedNames
@@ -77,6 +60,7 @@ from meshlb.node.config.acquired_dates import DynamicCertificateDates
 from meshlb.node.config.certificate_watch import CertificateWatch
 from meshlb.node.config.reloading import Reloader, ReloadFailure
 from meshlb.node.config.warnings import log_setting_warnings, watch_dates
+from meshlb.node.disk.upkeep import maintain_pin_store, touch_temporary_directory
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import AbsentAddresses, ListeningSockets
 from meshlb.node.load.rate_limits import ClusterLimits
@@ -87,25 +71,14 @@ from meshlb.node.redis.redis_service import RedisService
 from meshlb.node.sensors.serving_sensors import ServingSensors
 from meshlb.node.serving import Serving, workers_wanted
 from meshlb.node.sessions.claim_policy import NodeClaimPolicy
-from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
 from meshlb.node.upgrade.on_request import UPGRADING, RequestedUpgrades
 from meshlb.node.upgrade.upgrading import (
-    REDIS_S_MAX,
-    RESPONSE_DELAY_S,
     NodeHandoff,
-    Successor,
     Upgrader,
 )
-from meshlb.node.upkeep import (
-    age_overrides,
-    forget_expired_pins,
-    freeze_gc,
-    maintain_pin_store,
-    review_fitness,
-    touch_temporary_directory,
-)
+from meshlb.node.upkeep import age_overrides, forget_expired_pins, review_fitness
 from meshlb.proxy.data_plane.reload_preparation import ProcessRole
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.records import dataclass
@@ -123,35 +96,9 @@ if TYPE_CHECKING:
     from meshlb.node.values import NodeValues
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
-LEAVE_S_MAX = 2.0
-"""How long leaving the cluster may take; draining gets the rest of `shutdown_timeout`."""
-
-LEAVE_FRACTION_MAX = 0.4
-"""The largest part of a short `shutdown_timeout` that leaving the cluster may take."""
 
 ADDRESSES_FRACTION_MAX = 0.7
 """The part of `shutdown_timeout` that clients get to finish before floating addresses move."""
-
-ADDRESSES_CUT_S_MAX = 1.0
-"""How long cutting the remaining clients may take after that, before the addresses move anyway."""
-
-TAKEOVER_FRACTION_MAX = 0.5
-"""The part of `shutdown_timeout` for which a node that stops during an upgrade waits until the
-previous process has handed over its connections.
-"""
-
-REDIS_FRACTION_MIN = 0.2
-"""The part of `shutdown_timeout` that is reserved for Redis clients. Other clients are drained
-first: an application may need its sessions until its last request has ended."""
-
-JOURNAL_FLUSH_S_MAX = 60.0
-"""How long an upgrade waits for the stick table's journal to be written to its tables on disk.
-After that, the upgrade is refused.
-"""
-
-READY_POLL_S = 0.02
-
-log = structlog.get_logger()
 
 
 @dataclass(slots=True)
@@ -198,7 +145,7 @@ class Node:
         settings: the settings at the start; `reloader.settings` has those in force.
         parts: the parts of the process, which outlive this object.
         store: the stick table's entries (pins) on disk.
-        serving_started: set once clients are accepted.
+        stage: whether the node serves yet, is taking over, or is to stop.
         wall_clocks: how far the wall clocks of the other members are from this node's.
         voting: the replicated values, and this node's role as a voter; None if not needed.
         values: the same object if Redis clients can store values; otherwise None.
@@ -211,17 +158,66 @@ class Node:
     """
 
     def __init__(self, settings: Settings, store: LmdbPins, parts: ProcessParts) -> None:
-        """Build everything; `run` starts to serve."""
+        """Build everything; `Phases.run` starts to serve."""
         self.settings = settings
         self.parts = parts
         self.store = store
+        self.stage = Stage(has_previous_process=parts.handoff is not None)
         call_each("start", [log_setting_warnings], settings)
+        self.mesh = self._new_mesh(settings, store, parts)
 
+        self.is_first_in_process = parts.serving is None
+        if parts.serving is None:
+            parts.serving = self._new_serving()
+        else:  # An upgrade has failed, so the paused data plane gets the new stick table.
+            parts.serving.handover.attach_table(store, self.mesh.table, self.mesh.clock.now)
+        self.serving = parts.serving
+        self._wire_sessions()
+        with Contained("fitness checks"):  # The node continues without the duties it had given up.
+            self.mesh.fitness.restore(parts.state.fitness)
+        self._overrides: AppliedOverrides = self._apply_overrides()
+        self.wall_clocks = WallClocks(self.mesh, time.time)
+        self._share_slow_start()
+        self.backend_usage = self._new_usage()
+        self.rate_limits = ClusterLimits(self.mesh, self.serving.limits)
+        self.releases, self.zones = self._new_tags()
+        self.cluster_findings = ClusterFindings(self.mesh)
+
+        self.voting = values = self._open_values()
+        self.values = values if settings.redis is not None and settings.redis.sessions else None
+        self.certificates = self._new_certificates(values)
+        self.redis = self._new_redis_service()
+        self.addresses = self._new_addresses()
+        self._watch_networks()
+
+        self.reloader = self._new_reloader()
+        self.mesh.fitness.policy.bind(self.reloader)
+        self._share_configured_backends()
+        self.certificate_watch = CertificateWatch(self.reloader)
+        self.absent_addresses = AbsentAddresses(lambda: self.reloader.settings)
+        self.readiness = self._new_readiness()
+        self.dns = self._new_delegated_names()
+        # These are the counts of Redis and DNS clients, by outcome, from before an upgrade.
+        earlier_outcomes = parts.state.port_outcomes or {}
+        self.ports = BuiltinServices(self.redis, self.values, self.dns, earlier_outcomes)
+        self.config_pusher = self._new_config_pusher(values)
+        self.upgrade_start = UpgradeStart(
+            self.stage,
+            store,
+            self.serving,
+            self.reloader,
+            upgrader=parts.upgrader,
+            nursery=parts.nursery,
+        )
+        self.upgrades_on_request = self._new_upgrades()
+        self.rotator, self.rebalancer = self._new_rotator(values), self._new_rebalancer()
+
+    def _new_mesh(self, settings: Settings, store: LmdbPins, parts: ProcessParts) -> Mesh:
         # Read this before `shift_to_wall_clock` shifts it, so that it stays comparable with the
         # pins' stamps.
         last_contact = store.contact.last_contact()
         store.shift_to_wall_clock(time.time())
-        self.mesh = Mesh(
+        mesh = Mesh(
             settings.node.name,
             reactor=parts.reactor,
             cluster=ClusterOptions.of(settings.cluster) if settings.cluster is not None else None,
@@ -236,60 +232,10 @@ class Node:
         )
         # A tombstone is the record of an unpinned key. It is prolonged while a member is away,
         # which may still have the deleted pin.
-        store.tombstone_keeper.bind(self.mesh)
+        store.tombstone_keeper.bind(mesh)
         # A provisional pin was made without agreement, so the cluster is asked to agree on it.
-        store.on_provisional.subscribe(self.mesh.pins.add_provisional)
-
-        self._is_first_in_process = parts.serving is None
-        if parts.serving is None:
-            parts.serving = self._new_serving()
-        else:  # An upgrade has failed, so the paused data plane gets the new stick table.
-            parts.serving.handover.attach_table(store, self.mesh.table, self.mesh.clock.now)
-        self.serving = parts.serving
-        self._wire_sessions()
-        with Contained("fitness checks"):  # The node continues without the duties it had given up.
-            self.mesh.fitness.restore(parts.state.fitness)
-        self._overrides: AppliedOverrides = self._apply_overrides()
-        self.wall_clocks = WallClocks(self.mesh, time.time)
-        self._share_slow_start()
-        self.backend_usage = self._new_usage()
-        self._rate_limits = ClusterLimits(self.mesh, self.serving.limits)
-        self.releases, self.zones = self._new_tags()
-        self.cluster_findings = ClusterFindings(self.mesh)
-
-        self.voting = values = self._open_values()
-        self.values = values if settings.redis is not None and settings.redis.sessions else None
-        self.certificates = self._new_certificates(values)
-        self.redis = self._new_redis_service()
-        self.addresses = self._new_addresses()
-        self._watch_networks()
-
-        self._may_listen, self._stop_requested = trio.Event(), trio.Event()
-        self._should_end = trio.Event()
-        """Set once `run` is to stop serving, either to leave the cluster or for an upgrade."""
-        self.reloader = self._new_reloader()
-        self.mesh.fitness.policy.bind(self.reloader)
-        self._share_configured_backends()
-        self.certificate_watch = CertificateWatch(self.reloader)
-        self.absent_addresses = AbsentAddresses(lambda: self.reloader.settings)
-        self.readiness = self._new_readiness()
-        self.dns = self._new_delegated_names()
-        # These are the counts of Redis and DNS clients, by outcome, from before an upgrade.
-        earlier_outcomes = parts.state.port_outcomes or {}
-        self.ports = BuiltinServices(self.redis, self.values, self.dns, earlier_outcomes)
-        self.config_pusher = self._new_config_pusher(values)
-        self.upgrades_on_request = self._new_upgrades()
-        self.rotator, self.rebalancer = self._new_rotator(values), self._new_rebalancer()
-
-        self.serving_started, self._takeover_complete = trio.Event(), trio.Event()
-        """`_takeover_complete` is set, except while the previous process is handing its connections
-        over.
-        """
-        self._takeover_complete.set()
-        self._reloads_due = 0
-        """The number of SIGHUP reloads that are unfinished, or left to the next process."""
-        self._reloads_before_upgrade = 0
-        """How many reloads had succeeded when the next process was started."""
+        store.on_provisional.subscribe(mesh.pins.add_provisional)
+        return mesh
 
     def _apply_overrides(self) -> AppliedOverrides:
         """Apply the operators' overrides now, and later also to newly discovered backends.
@@ -449,14 +395,14 @@ class Node:
     def _on_settings_changed(self, settings: Settings) -> None:
         self.certificates.use_settings(settings)
         self.certificate_watch.on_reload()
-        self._update_environment_file(settings)
+        self.update_environment_file(settings)
         if self.config_pusher is not None:
             self.config_pusher.participant.on_file_changed()
         else:
             # Record that the node now uses the settings that were loaded last.
             self.parts.config.mark_applied()
 
-    def _update_environment_file(self, settings: Settings) -> None:
+    def update_environment_file(self, settings: Settings) -> None:
         """Update the admin API's address in the environment file, off the event loop."""
         self.mesh.disk.submit(
             "environment", lambda: update_environment_file(self.parts.config.path, settings)
@@ -498,7 +444,7 @@ class Node:
             redis=self.redis,
             folder=self.parts.directory.path,
             leave_timeout_s=self._address_drain_timeout_s,
-            is_taking_over=lambda: self.is_taking_over,
+            is_taking_over=lambda: self.stage.is_taking_over,
         )
         self.redis.floating_addresses = addresses.addresses.keys()
         state = self.parts.state
@@ -511,7 +457,7 @@ class Node:
         pinged = self.parts.state.pinged
         ports = partial(client_ports, self.serving, self.redis)
         self.lost_clients = LostClients(self.mesh, self.addresses, ports)
-        self._sensors = ServingSensors(self.mesh, self.serving, self.redis, self.addresses, pinged)
+        self.sensors = ServingSensors(self.mesh, self.serving, self.redis, self.addresses, pinged)
 
     def _new_readiness(self) -> Readiness:
         readiness = Readiness(
@@ -530,7 +476,7 @@ class Node:
         if why_unfit(self.mesh, Duty.ADDRESS):
             return 0.0  # This node is sick, so its addresses move at once.
         total_s = self.reloader.settings.node.shutdown_timeout_s
-        return total_s * ADDRESSES_FRACTION_MAX if self._stop_requested.is_set() else total_s
+        return total_s * ADDRESSES_FRACTION_MAX if self.stage.stop_requested.is_set() else total_s
 
     def _new_delegated_names(self) -> DelegatedNames:
         # This node can replace a sick one in the DNS answers while it is ready and reachable.
@@ -538,7 +484,9 @@ class Node:
             Duty.DNS,
             lambda: (
                 not self.readiness.why_not_ready()
-                and not (self._stop_requested.is_set() or self.absent_addresses.why_unreachable())
+                and not (
+                    self.stage.stop_requested.is_set() or self.absent_addresses.why_unreachable()
+                )
             ),
         )
         return DelegatedNames(
@@ -556,7 +504,7 @@ class Node:
         """Return the part that upgrades this node when another member asks for that."""
 
         def why_not_ready() -> str:
-            if self.is_taking_over or self.serving.handover.is_paused:
+            if self.stage.is_taking_over or self.serving.handover.is_paused:
                 return UPGRADING
             why_no_majority = "" if self.mesh.is_quorate else "it is not in the majority"
             return (
@@ -570,7 +518,7 @@ class Node:
             self.parts.upgrader,
             self.reloader,
             self.parts.config.path.absolute(),
-            upgrade=self.upgrade,
+            upgrade=self.upgrade_start.upgrade,
             why_not_ready=why_not_ready,
             downgrade_warnings=lambda release: downgrade_warnings(
                 release,
@@ -597,9 +545,9 @@ class Node:
         """Return this node's WebSocket counts, and why a rebalance must not send it more, if so."""
         counters = self.serving.counters()
         reason = self.readiness.why_not_ready() or self.readiness.why_unfit()
-        if self._stop_requested.is_set():
+        if self.stage.stop_requested.is_set():
             reason = "the node is leaving"
-        elif self.serving.handover.is_paused or self.is_taking_over:
+        elif self.serving.handover.is_paused or self.stage.is_taking_over:
             reason = "the node is being upgraded"
         elif not self.mesh.is_quorate:
             reason = "the node has lost the majority"
@@ -659,57 +607,10 @@ class Node:
 
     def _new_usage(self) -> BackendUsage:
         return BackendUsage(
-            self.mesh, self.serving, self.store, is_taking_over=lambda: self.is_taking_over
+            self.mesh, self.serving, self.store, is_taking_over=lambda: self.stage.is_taking_over
         )
 
-    async def run(self) -> Successor | None:
-        """Serve until told to leave, or until another process is ready to take over.
-
-        Returns:
-            The new process, in which case serving is paused; None if the node has left.
-        """
-        parts = self.parts
-        if self._is_first_in_process:
-            with Contained("recent events"):
-                # In an upgrade, the old process hands the recent events over instead.
-                if parts.handoff is None:
-                    restore_events(parts.directory.path)
-                restore_moves(
-                    parts.directory.path, parts.state.moves, is_upgrade=parts.handoff is not None
-                )
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(keep_running, "signals", self._handle_signals, nursery)
-            if self._is_first_in_process:
-                # The data plane runs in the process's nursery, because it outlives this `Node`.
-                await parts.nursery.start(partial(self.serving.run, may_listen=self._may_listen))
-                if parts.handoff is not None:
-                    parts.handoff.pass_to_serving(self.serving)
-            await nursery.start(self.mesh.run)
-            if self.voting is not None:
-                nursery.start_soon(self.voting.run)
-            await nursery.start(keep_running, "rebalancing", self.rebalancer.run)
-            self._start_background_tasks(nursery)
-            with Contained("start"):
-                self._log_start(parts.listening.admin.place)
-                self._update_environment_file(self.reloader.settings)
-            self.reloader.allow_reloads()
-            nursery.start_soon(self._accept_when_ready, nursery)
-
-            await self._should_end.wait()
-            successor = await self._prepare_upgrade()
-            if successor is None:
-                await self._leave()
-            else:
-                await self._pause(successor)
-            nursery.cancel_scope.cancel()
-
-        if successor is not None and self._stop_requested.is_set():
-            # A stop request has arrived during the pause; the handover passes it on.
-            parts.supervision.requeue_stop()
-        return successor
-
-    def _start_background_tasks(self, nursery: trio.Nursery) -> None:
+    def start_background_tasks(self, nursery: trio.Nursery) -> None:
         """Start the background tasks, each of which is restarted on its own after a bug."""
 
         def keep(part: str, run: Callable[..., Awaitable[None]], *arguments: object) -> None:
@@ -718,7 +619,11 @@ class Node:
         parts = self.parts
         cluster = self.settings.cluster
         if self.voting is not None:
-            keep("upgrades", self._replace_if_restored, self.voting.shared.memory_restored)
+            keep(
+                "upgrades",
+                self.upgrade_start.replace_if_restored,
+                self.voting.shared.memory_restored,
+            )
         keep("upkeep of the stores", maintain_pin_store, self.store, self.mesh)
         keep("upkeep of the stores", forget_expired_pins, self.mesh)
         keep("overrides", age_overrides, self.mesh)
@@ -734,9 +639,9 @@ class Node:
             keep("fitness checks", review_fitness, self.mesh)
         if cluster is not None and not cluster.witness:
             keep("connection counts", self.backend_usage.run)
-            keep("shared rate limits", self._rate_limits.run)
+            keep("shared rate limits", self.rate_limits.run)
             keep("floating addresses", self.lost_clients.run)
-            keep("fitness checks", self._sensors.run)
+            keep("fitness checks", self.sensors.run)
         if cluster is None or not cluster.witness:
             keep("checks before a session moves", self._peer_health.run)
             keep("reports of busy backends", self._busy_backends.run)
@@ -752,7 +657,7 @@ class Node:
         keep("Redis clients", self.redis.run)
         keep("Redis clients", self.redis.run_pubsub_upkeep)
         keep("upgrades", self.upgrades_on_request.run)
-        keep("certificates", self.certificates.run, self.serving_started)
+        keep("certificates", self.certificates.run, self.stage.serving_started)
         keep("admin API", parts.serve_operators, self)
 
     def _has_lowest_name(self) -> bool:
@@ -766,328 +671,13 @@ class Node:
         return min(names, default=None) == self.mesh.name
 
     def close(self) -> None:
-        """Release what this object has opened itself; call it after `run`."""
+        """Release what this object has opened itself; call it after `Phases.run`."""
         self.addresses.close()
         self.absent_addresses.close()
         # If the wall clock has jumped, this saves its offset from the stick table's clock.
         self.store.contact.note_wall_clock(self.mesh.clock.now(), time.time())
         if self.voting is not None:
             self.voting.close()
-
-    def _log_start(self, admin_address: object) -> None:
-        log.info(
-            "node started",
-            node=self.settings.node.name,
-            version=__version__,
-            admin=str(admin_address),
-            cluster=str(self.mesh.membership.me.address)
-            if self.settings.cluster is not None
-            else None,
-            listeners={
-                name: str(address) for name, address in self.serving.plane.addresses.items()
-            },
-            compiled=is_compiled(),
-        )
-
-    async def _accept_when_ready(self, nursery: trio.Nursery) -> None:
-        """Accept clients once the stick table is in sync, and the configuration is up to date."""
-        parts = self.parts
-        is_reload_due = self.parts.state.is_reload_due
-        self.mesh.counters.claims.update(parts.state.claims)
-
-        # Wait for everything that clients need. `readiness` returns (is in sync, reason).
-        while not self.mesh.readiness()[0]:  # noqa: ASYNC110 - it depends on many things
-            await trio.sleep(READY_POLL_S)
-        await nursery.start(keep_running, "files in data_dir", self.mesh.disk.run)
-        if self.values is not None:
-            await run_once("the cluster's clock", self.values.agree_on_time)
-        if self.config_pusher is not None:
-            await run_once(
-                "pushed configuration", self.config_pusher.participant.wait_until_caught_up
-            )
-        await keep_running("Kubernetes", parts.kubernetes.wait_applied)
-        if self._is_first_in_process:  # Otherwise the data plane still has its rate-limit counts.
-            with Contained("shared rate limits"):
-                self._rate_limits.inherit(parts.state.admitted)
-
-        # Accept clients, and continue with what the previous `Node` has left.
-        self._may_listen.set()
-        await self.serving.wait_accepting()
-        with Contained("monitoring"):
-            self._restore_start_times()
-        self.serving.handover.resume()
-        self.redis.open(parts.state.redis)
-        with Contained("monitoring"):
-            outcomes = parts.state.port_outcomes or {}
-            # Keep only those counts from before an upgrade that the ports' own counters do not
-            # have.
-            self.ports.earlier_outcomes = missing_port_outcomes(self.ports, outcomes)
-        with Contained("Redis clients"):
-            self.redis.adopt(parts.redis_clients)
-        parts.redis_clients = ()
-        parts.state = NodeState()
-
-        freeze_gc()
-        log.info("node ready", node=self.settings.node.name)
-        sd_notify.notify_ready()
-        if (handoff := parts.handoff) is not None:
-            parts.handoff = None
-            self._takeover_complete = trio.Event()
-            parts.nursery.start_soon(self._take_over, handoff)
-        else:
-            self._allow_journals()
-        self.serving_started.set()
-        if is_reload_due:  # A SIGHUP has arrived during the upgrade.
-            await run_once("reloads", self._reload)
-
-    def _restore_start_times(self) -> None:
-        """Restore since when each finding has lasted, and each backend whose state is unchanged."""
-        self.parts.monitoring.restore_incidents(self.parts.state)
-        for pool, name, state, since in self.parts.state.backends_since:
-            backend = self.serving.backend(pool, name)
-            if backend is not None and backend.state.value == state:
-                backend.state_since = since
-
-    async def _take_over(self, handoff: NodeHandoff) -> None:
-        """Take over the connections of the previous process.
-
-        Afterwards, move any listener whose configured address has changed in the upgrade.
-        """
-        parts = self.parts
-        await handoff.take_connections(self.serving, self.redis, parts.directory, parts.supervision)
-        log.info("upgrade: this process has taken over", version=__version__)
-        self._takeover_complete.set()
-        self._allow_journals()
-        await run_once("reloads", self.reloader.rebind_listeners)
-
-    @property
-    def is_taking_over(self) -> bool:
-        """Whether the previous process has yet to hand everything over."""
-        return self.parts.handoff is not None or not self._takeover_complete.is_set()
-
-    def _allow_journals(self) -> None:
-        """Let the stores use their journals, as no previous process can reopen them any more."""
-        self.store.allow_journal()
-        if self.voting is not None:
-            self.voting.on_takeover_final()
-
-    async def _handle_signals(self, nursery: trio.Nursery) -> None:
-        """Upgrade on SIGUSR2, reload on SIGHUP, and stop on any other signal."""
-        async for signal_number in self.parts.supervision.queue:
-            if signal_number == signal.SIGUSR2:
-                nursery.start_soon(run_once, "upgrades", self._upgrade_by_signal)
-            elif signal_number == signal.SIGHUP:
-                # A waiting reload has not read the file yet, so it also covers this signal.
-                if not self.reloader.is_waiting:
-                    nursery.start_soon(run_once, "reloads", self._reload)
-            elif self._stop_requested.is_set():
-                log.warning(
-                    "second stop request: this node is stopping at once, without finishing its"
-                    " drain"
-                )
-                self.parts.nursery.cancel_scope.cancel()
-            else:
-                self.leave()
-
-    def leave(self) -> None:
-        """Start the same shutdown as SIGTERM."""
-        self._stop_requested.set()
-        self._should_end.set()
-
-    async def upgrade(self) -> Successor:
-        """Start the new program, which takes over a moment later.
-
-        Raises:
-            UpgradeError: the new program cannot take over, and nothing has changed.
-        """
-        # Write the stick table's journal to its tables now, while clients are still served.
-        # `checkpoint_next_slice` returns False once less than a slice is left.
-        with trio.move_on_after(JOURNAL_FLUSH_S_MAX) as flush_scope:
-            while self.store.checkpoint_next_slice():  # noqa: ASYNC110 - later, clients would wait for it
-                await trio.sleep(READY_POLL_S / 10)
-        if flush_scope.cancelled_caught or (self.store.degraded and self.store.is_disk_busy()):
-            reason = "the disk is too slow to take the latest pins: try again"
-            log.error("upgrade failed; this process keeps serving", reason=reason, faults=[])
-            raise UpgradeError(reason)
-
-        if self._stop_requested.is_set():
-            raise UpgradeError("the node is stopping; start it again once it has stopped")
-        if not self.serving.accepting:
-            raise UpgradeError(
-                "the node is still starting; try again once `meshlb status` shows it as ready"
-            )
-        await self._takeover_complete.wait()  # The upgrade before this one has to be complete.
-        reloads_so_far = self.reloader.succeeded
-        successor = await self.parts.upgrader.start(self.reloader.settings)
-        self._reloads_before_upgrade = reloads_so_far
-        self.parts.nursery.start_soon(self._end_for_successor)
-        return successor
-
-    async def _upgrade_by_signal(self) -> None:
-        """Upgrade on SIGUSR2; if that fails, the log has the reason."""
-        with contextlib.suppress(UpgradeError):
-            await self.upgrade()
-
-    async def _replace_if_restored(self, memory_restored: trio.Event) -> None:
-        """Continue in a new process if this one was restored from a snapshot of a machine's memory.
-
-        This process would reuse sequence numbers of datagrams and broadcasts, which peers refuse.
-        """
-        await memory_restored.wait()
-        await self.serving_started.wait()
-        with contextlib.suppress(UpgradeError):
-            await self.upgrade()
-
-    async def _end_for_successor(self) -> None:
-        """Make `run` pause, once the response to the upgrade request has had time to be sent."""
-        await trio.sleep(RESPONSE_DELAY_S)
-        self._should_end.set()
-
-    async def _prepare_upgrade(self) -> Successor | None:
-        """Wait until no floating address is moving, and return the new process of the upgrade.
-
-        Return None if this node stops instead. A stop calls off the upgrade, because the rest of a
-        drain and the stop of the new process could each take a whole `shutdown_timeout`.
-        """
-        successor = self.parts.upgrader.successor
-        if self._stop_requested.is_set() or successor is None:
-            return None
-        is_prepared = False
-        async with trio.open_nursery() as nursery:
-
-            async def cancel_at_stop() -> None:
-                await self._stop_requested.wait()
-                nursery.cancel_scope.cancel()
-
-            nursery.start_soon(run_once, "upgrades", cancel_at_stop)
-            await self.addresses.prepare_upgrade()
-            is_prepared = True
-            nursery.cancel_scope.cancel()
-        if is_prepared:
-            return successor
-        await successor.give_up()
-        self.parts.upgrader.record_failure("the node was told to stop")
-        return None
-
-    async def _pause(self, successor: Successor) -> None:
-        """Stop all new work for an upgrade, and share all that this node knows with the cluster."""
-        # Keep this node's report on its own health unchanged from now on.
-        self.mesh.fitness.freeze_for_upgrade()
-        self.dns.stop_answering()
-        parts = self.parts
-        redis_abilities = successor.redis_abilities
-        parts.redis_clients = await self.redis.pause_for_upgrade(
-            redis_abilities, timeout_s=REDIS_S_MAX
-        )
-        with Contained("upgrades") as socket_creation:
-            control_sockets = successor.open_control_sockets(self.serving.processes)
-        if socket_creation.has_failed:  # The handover then fails, and this process resumes.
-            await successor.give_up()
-            control_sockets = []
-        await self.serving.handover.pause(control_sockets)
-        # Without `for_good`, no departure is announced: the next process continues as this member.
-        await self.mesh.leave(for_good=False)
-        # The addresses stay on the interfaces, for the next process.
-        self.addresses.stop_renewing()
-        parts.state = self._collect_state()
-
-    def _collect_state(self) -> NodeState:
-        """Return the state with which the next `Node` continues, here or in a new process."""
-        # Trio's clock has a different offset in each process, so pass on `time.monotonic` values.
-        ahead_s = time.monotonic() - trio.current_time()
-        members = self.mesh.members()
-        alive_since = {
-            member.name: member.since + ahead_s
-            for member in members
-            if member.state is MemberState.ALIVE
-        }
-        state = NodeState(
-            members=alive_since,
-            addresses=self.addresses.held_history(),
-            used_addresses=self.addresses.addresses_in_use(),
-            is_drained=self.addresses.is_away,
-            pinged=[*self._sensors.pings.ever_worked],
-            backends=self.serving.plane.backend_watch.pack(),
-            admitted=self.serving.limits.bucket_levels(),
-            proxy_habits=self.serving.plane.proxy_habits.pack(),
-            redis=self.redis.state(),
-            reloads=(self.reloader.succeeded, self.reloader.failed),
-            revoked=[*self.reloader.credentials.revoked],
-            claims=dict(self.mesh.counters.claims),
-            was_reloaded=self.reloader.succeeded > self._reloads_before_upgrade,
-            is_reload_due=self._reloads_due > 0,
-            fitness=self.mesh.fitness.pack(),
-            backends_since=[
-                (*backend_id, backend.state.value, backend.state_since)
-                for backend_id, backend in self.serving.backends()
-            ],
-        )
-        with Contained("monitoring"):
-            outcomes, findings = pack_port_outcomes(self.ports), self.parts.monitoring.pack()
-            state = state._replace(
-                port_outcomes=outcomes, events=recent.all(), moves=recent_moves.pack(), **findings
-            )
-        return state
-
-    async def _reload(self) -> None:
-        """Reload the configuration on SIGHUP; errors go to the log.
-
-        During an upgrade, `_reloads_due` stays raised, so that the next process does the reload.
-        """
-        self._reloads_due += 1
-        if self.serving.handover.is_paused and self.serving_started.is_set():
-            return  # The node is paused for an upgrade.
-        sd_notify.notify_reloading()
-        try:
-            await self.reloader.reload()
-        except ConfigError:
-            if self.serving.handover.is_paused and self.serving_started.is_set():
-                return  # An upgrade has begun meanwhile, so the reload stays due.
-        finally:
-            sd_notify.notify_ready()
-        self._reloads_due -= 1
-
-    async def _leave(self) -> None:
-        """Drain and leave the cluster within `shutdown_timeout`."""
-        total_s = self.reloader.settings.node.shutdown_timeout_s
-        deadline = trio.current_time() + total_s
-        leave_s = min(LEAVE_S_MAX, total_s * LEAVE_FRACTION_MAX)
-        sd_notify.notify_stopping()
-        self.parts.supervision.note_stopping()
-        log.info(
-            "this node is shutting down: it drains its clients and leaves the cluster",
-            node=self.settings.node.name,
-            within_s=total_s,
-        )
-        if quorum_warning := cost_of_leaving(self.mesh.membership):
-            log.warning(
-                "this node is shutting down, which leaves the cluster without a majority",
-                reason=quorum_warning,
-            )
-
-        # First direct new clients elsewhere: by DNS, and by releasing the floating addresses.
-        with Contained("DNS server"):
-            self.dns.leave()
-        with trio.move_on_after(total_s * TAKEOVER_FRACTION_MAX):
-            await self._takeover_complete.wait()
-        with trio.move_on_after(total_s * ADDRESSES_FRACTION_MAX):
-            # This releases each address once its clients have gone.
-            await run_once("floating addresses", self.addresses.stay_away)
-        with trio.move_on_after(ADDRESSES_CUT_S_MAX):
-            await run_once("floating addresses", self.addresses.disconnect_and_give_up)
-        with Contained("floating addresses"):
-            self.addresses.give_up()
-
-        # Then drain, but reserve time for the Redis clients and for leaving the cluster.
-        deadline -= leave_s
-        redis_reserve_s = total_s * REDIS_FRACTION_MIN if self.redis.clients else 0.0
-        await self.serving.drain(
-            timeout_s=max(0.0, deadline - trio.current_time() - redis_reserve_s)
-        )
-        await self.redis.close(timeout_s=max(0.0, deadline - trio.current_time()))
-        with trio.move_on_after(leave_s):
-            await self.mesh.leave()
-        log.info("this node has shut down and left the cluster", node=self.settings.node.name)
 
     def _update_secrets(self) -> None:
         """Apply changed secrets of the cluster at once to cookies, session keys and stored data."""

@@ -65,7 +65,7 @@ ALLOWED = {
 AT_START_OR_END = {
     "lifecycle/process.py:run",  # It opens and closes the stores, also for an upgrade.
     "store/disk_queue.py:submit",
-    "node/upkeep.py:maintain_pin_store",
+    "disk/upkeep.py:maintain_pin_store",
     "workers/worker.py:__init__",
     "pins/reading.py:close",
     "logs/access_log.py:close",

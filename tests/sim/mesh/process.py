@@ -168,10 +168,7 @@ class Process:
             is_strict=self._is_strict,
         )
         self._note_absence()
-        watched = self.pins.claims
-        watched.__class__ = WatchedClaims
-        assert isinstance(watched, WatchedClaims)
-        watched.process = self
+        self._watch_claims()
         self.membership = WatchedMembership(
             name=self.name,
             address=self.me.address,
@@ -211,6 +208,12 @@ class Process:
         self._value_streams = SimStreams(self, is_coded=is_coded)
         if Feature.VALUES in self.versions.features:  # The first release knows of no votes.
             self._take_part_in_votes()
+
+    def _watch_claims(self) -> None:
+        watched = self.pins.claims
+        watched.__class__ = WatchedClaims
+        assert isinstance(watched, WatchedClaims)
+        watched.process = self
 
     def _note_absence(self) -> None:
         """Read the last contact with the majority, as `Mesh` and `maintain_pin_store` do."""

@@ -132,10 +132,12 @@ def test_only_the_parts_that_the_manual_lists_are_marked_as_fatal():
 
 
 UNCONTAINED_TASKS = {
-    "lifecycle/wiring.py": {
-        "self.serving.run", "self.mesh.run", "self.voting.run",
-        "self._accept_when_ready", "self._take_over", "self._end_for_successor",
+    "lifecycle/phases.py": {
+        "node.serving.run", "node.mesh.run", "node.voting.run",
+        "self._accept_when_ready", "self._take_over",
     },
+    "lifecycle/upgrade_start.py": {"self._end_for_successor"},
+    "lifecycle/wiring.py": set(),
     "lifecycle/process.py": {"reactor.run", "supervision.run"},
     "node/values.py": {"self.shared.run"},
 }  # fmt: skip

@@ -5,11 +5,15 @@ from types import SimpleNamespace
 import trio.testing
 
 from meshlb.net.loop_lag import own_lag
-from meshlb.node.upkeep import SWEEP_STEP_S_MAX, maintain_pin_store
+from meshlb.node.disk.upkeep import SWEEP_STEP_S_MAX, maintain_pin_store
 
 
 class EmptyStore(list):
     environment = SimpleNamespace(available_bytes=int)
+
+    @property
+    def contact(self):
+        return self
 
     def last_contact(self):
         return None

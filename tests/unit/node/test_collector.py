@@ -3,7 +3,7 @@
 import gc
 import weakref
 
-from meshlb.node.upkeep import GC_THRESHOLDS, freeze_gc
+from meshlb.node.garbage_collector import GC_THRESHOLDS, freeze_gc
 
 
 class Cycle:

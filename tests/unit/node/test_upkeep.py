@@ -10,7 +10,7 @@ import trio
 from meshlb.cluster.pins import last_contact
 from meshlb.cluster.pins.last_contact import CONTACT_EVERY_S, DOWNTIME_GRACE_S
 from meshlb.errors import StoreError
-from meshlb.node.upkeep import (
+from meshlb.node.disk.upkeep import (
     SWEEP_PINS_MAX,
     SWEEP_ROUND_S,
     SWEEP_STEP_S_MIN,

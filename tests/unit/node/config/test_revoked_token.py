@@ -11,6 +11,7 @@ from meshlb.admin.commands.inviting import Inviter
 from meshlb.config import load
 from meshlb.config.credential_files import known_revoked
 from meshlb.config.schema import RouteSettings
+from meshlb.lifecycle.phases import Phases
 from meshlb.lifecycle.wiring import Node
 from meshlb.node.credentials import NodeSecrets
 from meshlb.node.upgrade.handoff import NodeState
@@ -22,7 +23,7 @@ from tests.unit.node.config.credential_files import node_in, replace_all
 @pytest.fixture
 def node(tmp_path: Path) -> MagicMock:
     replace_all(config := node_in(tmp_path))
-    node = MagicMock(_reloads_before_upgrade=0, _reloads_due=0)
+    node = MagicMock()
     node.reloader.credentials, node.reloader.succeeded = NodeSecrets.read(load(config)), 0
     config.with_name("token").write_text("first\r\n")
     config.with_name("token.replaced").unlink()
@@ -39,7 +40,7 @@ def test_invitations_that_were_made_with_the_token_stay_invalid(node: MagicMock)
 
 
 async def test_the_next_process_refuses_the_token(node: MagicMock) -> None:
-    sent = msgpack.packb(Node._collect_state(node).pack(), default=lambda mock: None)
+    sent = msgpack.packb(Phases(node)._collect_state().pack(), default=lambda mock: None)
     node.parts.state = NodeState.of(MagicMock(payload=msgpack.unpackb(sent)))
     assert Node._new_reloader(node).credentials.admin_token not in (None, "first")
 
