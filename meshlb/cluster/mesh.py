@@ -139,8 +139,8 @@ class Mesh(TombstoneKeeper):
         last_member_count: int = 0,
         alive_since: Mapping[NodeName, float] = MappingProxyType({}),
         ports: Sequence[socket.socket] = (),
-        on_override: Callable[[Override], None] = lambda override: None,
-        on_keys: Callable[[], None] = lambda: None,
+        on_override: Callable[[Override], None],
+        on_keys: Callable[[], None],
     ) -> None:
         """Bind the cluster port, if there is a cluster.
 
@@ -240,8 +240,8 @@ class Mesh(TombstoneKeeper):
             previous_since=alive_since,
         )
         self.membership.set_synced(now)
-        self.broadcasts = Broadcasts(lambda peer, message: None, lambda: ())
-        self.best_effort = BestEffortBroadcasts(lambda: ())
+        self.broadcasts = Broadcasts(lambda peer, message: None, lambda: (), lambda topic: False)
+        self.best_effort = BestEffortBroadcasts(lambda: (), lambda topic: False)
         self.fitness = Fitness(self.membership, self.loop.now, NO_TRANSPORT)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -16,6 +16,7 @@ from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.schema import KubernetesSettings, Settings
 from meshlb.errors import ConfigError
+from meshlb.hooks import Notification
 from meshlb.net.containment import Contained, keep_running
 from meshlb.net.garbage import keep_pauses_short
 from meshlb.proxy.listeners.listener_set import ListenerSet
@@ -55,7 +56,7 @@ class NodeKubernetes:
         self.mirror: Mirror | None = None
         self.controller: IngressController | None = None
         self._pods: ServicePods | None = None
-        self._update_pods: Callable[[Collection[tuple[str, str]]], None] = lambda services: None
+        self._on_pods_changed: Notification[Collection[tuple[str, str]]] = Notification()
         self._gateway_services: GatewayServices | None = None
         self._changed_services: Collection[tuple[str, str]] = ()
         """The changed Services whose pods are not applied yet; they are retried after a bug."""
@@ -87,7 +88,7 @@ class NodeKubernetes:
 
     def attach_discoverer(self, discoverer: Discoverer) -> None:
         """Let `discoverer` look up the pods of Services, and notify it when they change."""
-        self._update_pods = discoverer.update_pods
+        self._on_pods_changed.subscribe(discoverer.update_pods)
         discoverer.open_pod_source.bind(self._open_pods)
 
     async def run(self) -> None:
@@ -101,7 +102,7 @@ class NodeKubernetes:
     async def _follow_pods(self, pods: "ServicePods") -> None:
         while True:
             self._changed_services = self._changed_services or await pods.changed()
-            self._update_pods(self._changed_services)
+            self._on_pods_changed.notify(self._changed_services)
             self._changed_services = ()
 
     async def prepare(self) -> None:

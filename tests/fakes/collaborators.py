@@ -7,6 +7,7 @@ from typing import Any
 
 import trio
 
+from meshlb.admin.commands.keys import KeyCommands
 from meshlb.cluster.backends.overrides import LocalTarget, Overrides
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.pins.interfaces import ClaimPolicy, OnClaimed, OnMoveChecked
@@ -90,9 +91,15 @@ def bare_keys(*arguments: Any, **keywords: Any) -> ClusterKeys:
     return keys
 
 
+def key_commands(mesh: Mesh, **arguments: Any) -> KeyCommands:
+    """Return the commands of a node that has no cookies, and knows no member's clock."""
+    neutral = {"cookie_lifetime_s": lambda: 0.0, "clock_ahead_s": lambda member: None}
+    return KeyCommands(mesh, **neutral | arguments)
+
+
 def bare_mesh(name: NodeName, **arguments: Any) -> Mesh:
     """Return a `Mesh` that works without the rest of a node."""
-    mesh = Mesh(name, **arguments)
+    mesh = Mesh(name, **{"on_override": ignore, "on_keys": ignore} | arguments)
     mesh.claim_policy.bind(AsProposed(mesh.table))
     mesh.overrides.targets.bind(Targets())
     mesh.fitness.policy.bind(GIVES_UP_DUTIES)

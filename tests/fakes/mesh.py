@@ -46,7 +46,9 @@ class FakeMesh:
         self.deaf: set[NodeName] = set()
         self.told: list[tuple[Topic[Any], Payload, NodeName | None]] = []
         self.best_effort, self.fitness = self, FakeFitness()
-        self._broadcasts = Broadcasts(lambda peer, message: None, lambda: ())
+        self._broadcasts = Broadcasts(
+            lambda peer, message: None, lambda: (), is_refused=lambda topic: False
+        )
         self.broadcasts, self.handle = self, self._broadcasts.handle
 
     def members(self) -> list[Member]:

@@ -65,7 +65,7 @@ class DrainCommands:
         store: LmdbPins,
         survey: BackendSurvey,
         clock_ahead_s: Callable[[NodeName], float | None],
-        saving_rooms_s: Callable[[BackendName], float] = lambda name: 0.0,
+        saving_rooms_s: Callable[[BackendName], float],
     ) -> None:
         """Store the dependencies.
 

@@ -45,8 +45,8 @@ class KeyCommands:
         self,
         mesh: Mesh,
         *,
-        cookie_lifetime_s: Callable[[], float] = lambda: 0.0,
-        clock_ahead_s: Callable[[NodeName], float | None] = lambda member: None,
+        cookie_lifetime_s: Callable[[], float],
+        clock_ahead_s: Callable[[NodeName], float | None],
     ) -> None:
         """Store the dependencies.
 

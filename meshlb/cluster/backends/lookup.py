@@ -59,7 +59,7 @@ class BackendLookup:
         *,
         listed: Callable[[PoolName, BackendName], Address | None],
         since_ms: Callable[[], int],
-        ahead_s: Callable[[NodeName], float | None] = lambda member: None,
+        ahead_s: Callable[[NodeName], float | None],
     ) -> None:
         """Answer queries of the other members in `mesh` from now on.
 

@@ -138,7 +138,7 @@ class Broadcasts:
         self,
         send: Callable[[NodeName, Message], None],
         members: Callable[[], Iterable[NodeName]],
-        is_refused: IsRefused = lambda topic: False,
+        is_refused: IsRefused,
     ) -> None:
         """Start without handlers.
 
@@ -337,9 +337,7 @@ class BestEffortBroadcasts:
         missed: how often a connected member has missed the messages of a call of `post`.
     """
 
-    def __init__(
-        self, links: Callable[[], Iterable[Link]], is_refused: IsRefused = lambda topic: False
-    ) -> None:
+    def __init__(self, links: Callable[[], Iterable[Link]], is_refused: IsRefused) -> None:
         """Store `links`, which returns the open links."""
         self._links = links
         self._is_refused = is_refused

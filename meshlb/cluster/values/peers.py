@@ -20,7 +20,7 @@ from meshlb.core.consensus.events import (
     PeerMessages,
 )
 from meshlb.core.membership.membership import Membership
-from meshlb.hooks import LateBound
+from meshlb.hooks import LateBound, Notification
 from meshlb.wire.values import Abstention, ValuesMessage, VotersState
 from meshlb.wire.versions import Feature
 
@@ -33,13 +33,13 @@ class ValuePeers:
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self._emit: Callable[[Event], None] = lambda event: None
+        self._on_event: Notification[Event] = Notification()
         self._last_view: MembersChanged | None = None
         self.zones: LateBound[MemberZones] = LateBound(stand_in=UnknownZones())
 
     def begin(self, emit: Callable[[Event], None]) -> None:
         """Call `emit` with each event from now on; call this before there is any stream."""
-        self._emit = emit
+        self._on_event.subscribe(emit)
         self._last_view = None
         self.on_view_changed()
 
@@ -55,16 +55,18 @@ class ValuePeers:
             supports_packed_ballots = link.dialect.has(Feature.PACKED_BALLOTS)
             # A member that supports `Abstention` understands that another has stopped voting for
             # now.
-            self._emit(PeerConnected(link.name, link.supports(Abstention), supports_packed_ballots))
+            self._on_event.notify(
+                PeerConnected(link.name, link.supports(Abstention), supports_packed_ballots)
+            )
 
     def on_stream_closed(self, link: Link) -> None:
         """Report that a stream has closed."""
         if link.supports(VotersState):
-            self._emit(PeerLost(link.name))
+            self._on_event.notify(PeerLost(link.name))
 
     def on_messages(self, link: Link, messages: tuple[ValuesMessage, ...]) -> None:
         """Pass on the consensus messages from one frame of a peer."""
-        self._emit(PeerMessages(link.name, messages))
+        self._on_event.notify(PeerMessages(link.name, messages))
 
     def on_view_changed(self) -> None:
         """Report the members again if this node's view of them has changed."""
@@ -86,4 +88,4 @@ class ValuePeers:
         )
         if view != self._last_view:
             self._last_view = view
-            self._emit(view)
+            self._on_event.notify(view)

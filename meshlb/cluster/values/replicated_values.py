@@ -269,7 +269,7 @@ class ReplicatedValues(Machine[Effect]):
         wall_ms: Callable[[], int],
         on_behind: Callable[[bool], None],
         on_ahead: Callable[[bool], None],
-        may_divide: Callable[[], bool] = lambda: True,
+        may_divide: Callable[[], bool],
     ) -> None:
         """Store the dependencies; nothing happens before `run` or `begin`.
 

@@ -90,8 +90,8 @@ class SharedClock:
         stored: StoredTime,
         file: Path,
         is_durable: bool = False,
-        has_values: Callable[[], bool] = lambda: False,
-        changes: Callable[[], int] = lambda: 0,
+        has_values: Callable[[], bool],
+        changes: Callable[[], int],
     ) -> None:
         """Continue from the time in `stored`.
 

@@ -128,7 +128,7 @@ class Reloader(SicknessPolicy):
         mesh: Mesh,
         serving: Serving,
         overrides: AppliedOverrides,
-        add_sites: Callable[[Settings], Settings] = lambda settings: settings,
+        add_sites: Callable[[Settings], Settings],
         site_lifetimes: Callable[[], Iterable[Lifetime | TrustFact]] = tuple,
         revoked: frozenset[tuple[str, bytes]] = frozenset(),
     ) -> None:

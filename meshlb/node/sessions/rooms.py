@@ -14,7 +14,7 @@ Decision: docs/adr/0087-connections-follow-a-shared-pin.md.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Final, Protocol, TypeAlias
 
@@ -86,7 +86,7 @@ class Rooms:
         self._key_secret = b""
         self._outdated_keys: dict[SessionKey, bytes] = {}
         """The rooms whose keys were hashed with an earlier secret, each with that secret."""
-        self._stored_pin: Callable[[SessionKey], Pin | None] = lambda key: None
+        self._store: LmdbPins | None = None
         self._renew_at = math.inf
         """When all rooms are reviewed next, which renews their pins."""
         self._recheck_at = math.inf
@@ -96,7 +96,7 @@ class Rooms:
 
     def watch_store(self, store: LmdbPins | None) -> None:
         """Watch the pins in `store` for moves; with None, stop reading the store."""
-        self._stored_pin = (lambda key: None) if store is None else store.get
+        self._store = store
         if store is not None:
             store.buckets.on_moved.subscribe(self._on_pin_moved)
             store.buckets.on_reset.subscribe(self.review_all)
@@ -275,7 +275,7 @@ class Rooms:
         )
 
         pin = table.look_up(key, table.now())
-        stored = self._stored_pin(key)
+        stored = None if self._store is None else self._store.get(key)
         rule = self._register.find_rule(room_backend.pool, room_backend.rule)
         if pin is None and rule is not None and rule.is_shared:
             # A tombstone is the record of a key that has been unpinned.

@@ -12,7 +12,6 @@ import pytest
 from structlog.testing import capture_logs
 
 from meshlb.admin.commands.backup import adopt_hash_key
-from meshlb.admin.commands.keys import KeyCommands
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.setup.theft import TheftCode, replace_stolen
 from meshlb.config.loader import read_secrets
@@ -23,6 +22,7 @@ from meshlb.errors import AdminError
 from meshlb.model import BackendName, ClusterSecret, NodeName, PoolName, SessionKey
 from meshlb.wire.backup import SavedCluster
 from meshlb.wire.seal import key_id_of
+from tests.fakes.collaborators import key_commands
 from tests.runtime.cluster.kit import SECRET, Node, cluster, until
 from tests.unit.config.samples import MINIMAL
 
@@ -58,7 +58,7 @@ async def test_a_rotation_updates_the_files_and_leaves_only_the_old_cookies(tmp_
         nodes[0].keys.clock_ms = lambda: 5_000_000
         with files[1].open("ab") as file:  # An edit that awaits a reload.
             file.write(base64.b64encode(NEW) + b"\n")
-        await KeyCommands(nodes[0].mesh).rotate(None, force=False)
+        await key_commands(nodes[0].mesh).rotate(None, force=False)
         (new,) = nodes[0].keys.keyring.secrets
         await until(lambda: [*map(read_secrets, files)] == [[new], [new, NEW]])
         assert "# of the shop" in files[0].read_text()
@@ -84,7 +84,7 @@ async def test_a_rotation_updates_the_files_and_leaves_only_the_old_cookies(tmp_
 
 async def test_a_rotation_stops_at_a_read_only_file_or_an_absent_member(tmp_path: Path) -> None:
     async with cluster("a", "b") as ((a, b), _):
-        commands = KeyCommands(a.mesh)
+        commands = key_commands(a.mesh)
         reload(a, tmp_path, SECRET)
         reload(b, tmp_path, SECRET, mode=0o440)
         with pytest.raises(AdminError, match="stopped at b: the node cannot write") as stopped:
@@ -108,7 +108,7 @@ async def test_a_member_without_the_code_is_left_with_no_secret_of_the_cluster(
     async with cluster("a", "b", "late") as ((a, b, late), _):
         files = [reload(a, tmp_path, SECRET, NEW, theft=THEFT)]
         with pytest.raises(AdminError, match="stolen secrets still work"):
-            await KeyCommands(a.mesh).install(NEW)
+            await key_commands(a.mesh).install(NEW)
         await until(lambda: THEFT.new_id in late.keys.known_key_ids())
         late.keys.remove(THEFT.new_id, members=(), force=True)
         late.keys.install(PLANTED)
@@ -178,7 +178,7 @@ async def test_single_steps_leave_the_file_alone_as_another_cluster_may_use_it(
 ) -> None:
     async with cluster("a", "b") as (nodes, _):
         files = [reload(node, tmp_path, SECRET) for node in nodes]
-        commands = KeyCommands(nodes[0].mesh)
+        commands = key_commands(nodes[0].mesh)
         await commands.install(NEW)
         await commands.use(key_id_of(NEW), force=True)
         await commands.remove(key_id_of(SECRET), force=True)
@@ -189,7 +189,7 @@ async def test_single_steps_leave_the_file_alone_as_another_cluster_may_use_it(
 
 async def test_a_restore_under_the_first_secret_opens_the_cookies_of_a_later_one() -> None:
     async with cluster("a") as ((lost,), _):
-        await KeyCommands(lost.mesh).rotate(NEW, force=True)
+        await key_commands(lost.mesh).rotate(NEW, force=True)
         saved = SavedCluster(lost.keys.hash_key, b"", lost.keys.cookie_keys())
     async with cluster("a") as ((a,), _):
         assert a.keys.hash_key == saved.hash_key

@@ -28,6 +28,7 @@ class GossipingMember(ClusterFile[Iterable[BackendOverride]]):
         self.broadcasts = Broadcasts(
             lambda peer, message: self.answered.append((peer, message)),
             lambda: (),
+            is_refused=lambda topic: False,
         )
         self.gossip = OverrideGossip(
             self.overrides,

@@ -51,7 +51,9 @@ class SlowLink:
 class PostingMember:
     def __init__(self, *links: SlowLink) -> None:
         self.links = list(links)
-        self.postings = BestEffortBroadcasts(lambda: cast("list[Link]", self.links))
+        self.postings = BestEffortBroadcasts(
+            lambda: cast("list[Link]", self.links), is_refused=lambda topic: False
+        )
         self.greeted: list[NodeName] = []
         self.gone: list[NodeName] = []
         self.postings.watch(opened=self.greeted.append, closed=self.gone.append)

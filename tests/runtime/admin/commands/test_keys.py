@@ -5,13 +5,12 @@ import time
 import pytest
 import trio
 
-from meshlb.admin.commands.keys import KeyCommands
 from meshlb.core.configuration.keyring import KeyBook
 from meshlb.errors import AdminError
 from meshlb.model import ClusterSecret, NodeName
 from meshlb.net.reactor import Reactor
 from meshlb.wire.seal import key_id_of
-from tests.fakes.collaborators import bare_mesh
+from tests.fakes.collaborators import bare_mesh, key_commands
 from tests.fakes.pins import DictStore
 from tests.runtime.cluster.kit import SECRET, cluster, until
 
@@ -27,7 +26,7 @@ async def refused(command: object) -> tuple[int, str]:
 
 async def test_each_step_returns_with_the_word_of_every_live_member() -> None:
     async with cluster("a", "b", "c") as (nodes, _):
-        one, other = KeyCommands(nodes[0].mesh), KeyCommands(nodes[1].mesh)
+        one, other = key_commands(nodes[0].mesh), key_commands(nodes[1].mesh)
         for step in (await one.install(NEW), await other.use(NEW_ID, force=False)):
             assert step.id == NEW_ID.hex()
             assert step.acknowledged == ("a", "b", "c")
@@ -46,7 +45,7 @@ async def test_a_step_waits_for_words_that_another_node_has_heard_already() -> N
         ours, theirs = nodes[0].mesh.keys, nodes[1].mesh.keys
         assert ours is not None
         assert theirs is not None
-        commands, before = KeyCommands(nodes[0].mesh), theirs.state
+        commands, before = key_commands(nodes[0].mesh), theirs.state
         await commands.install(NEW)
         ours.receive(NodeName("b"), before)
 
@@ -60,7 +59,7 @@ async def test_a_step_waits_for_words_that_another_node_has_heard_already() -> N
 
 async def test_a_member_that_died_is_named_and_keeps_a_removal_waiting() -> None:
     async with cluster("a", "b") as (nodes, _):
-        commands = KeyCommands(nodes[0].mesh)
+        commands = key_commands(nodes[0].mesh)
         await nodes[1].stop()
         await until(lambda: nodes[0].states()["b"].name == "DEAD")
         step = await commands.install(NEW)
@@ -72,14 +71,14 @@ async def test_a_member_that_died_is_named_and_keeps_a_removal_waiting() -> None
 
 async def test_refused_orders_say_why() -> None:
     async with cluster("a") as (nodes, _):
-        commands = KeyCommands(nodes[0].mesh)
+        commands = key_commands(nodes[0].mesh)
         assert await refused(commands.use(NEW_ID, force=True)) == (404, "unknown_key")
         assert await refused(commands.remove(NEW_ID, force=True)) == (404, "unknown_key")
         assert await refused(commands.remove(OLD_ID, force=True)) == (409, "in_use")
 
 
 async def test_a_node_that_stands_alone_has_no_secrets_to_rotate() -> None:
-    commands = KeyCommands(
+    commands = key_commands(
         bare_mesh(NodeName("solo"), cluster=None, store=DictStore(), reactor=Reactor())
     )
     assert commands.all() == ()
@@ -94,7 +93,7 @@ async def test_a_slow_clock_at_another_member_does_not_shorten_the_wait_for_cook
         book = KeyBook.of((SECRET,)).install(NEW, by=slow, wall_ms=then_ms)
         mesh.keys.receive(slow, book.use_key(NEW_ID, by=slow, wall_ms=then_ms).state())
         ahead_s = {slow: -7_200.0}
-        commands = KeyCommands(mesh, cookie_lifetime_s=lambda: 3_600, clock_ahead_s=ahead_s.get)
+        commands = key_commands(mesh, cookie_lifetime_s=lambda: 3_600, clock_ahead_s=ahead_s.get)
         assert await refused(commands.remove(OLD_ID, force=False)) == (409, "in_use")
         ahead_s[slow] = 0.0
         await commands.remove(OLD_ID, force=False)

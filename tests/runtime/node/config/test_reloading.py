@@ -96,6 +96,7 @@ class ReloadedNode:
             mesh=self.mesh,
             serving=serving,
             overrides=self.applied,
+            add_sites=lambda settings: settings,
         )
 
     def _load(self):  # type: ignore[no-untyped-def]  # what `load` gives

@@ -43,7 +43,7 @@ async def remainder(
     pool = SimpleNamespace(name="app", rules=[rule], chooser=chooser)
     pool.pools_sharing_backend, pool.has_rooms = lambda _: [pool], False
     return await DrainCommands(
-        mesh, store, SimpleNamespace(ask=ask), lambda _: ahead_s
+        mesh, store, SimpleNamespace(ask=ask), lambda _: ahead_s, saving_rooms_s=lambda name: 0.0
     ).remaining_use(pool, SimpleNamespace(name="s1", is_sticky=True, is_pool_maintenance=False))
 
 

@@ -41,6 +41,7 @@ class LookupPair:
             self.there,  # type: ignore[arg-type]  # alike
             listed=lambda pool, backend: place if has_it and (pool, backend) == (APP, S2) else None,
             since_ms=lambda: other_since_ms,
+            ahead_s=lambda member: None,
         )
 
 
@@ -101,7 +102,9 @@ async def test_questions_that_nobody_answers_are_limited_in_number_and_time(auto
             asked.append(said)
             await trio.sleep_forever()
 
-    seeker = BackendLookup(Silent("a", "b"), listed=lambda *_: None, since_ms=lambda: 0)
+    seeker = BackendLookup(
+        Silent("a", "b"), listed=lambda *_: None, since_ms=lambda: 0, ahead_s=lambda member: None
+    )
     with trio.fail_after(10 * ANSWER_S_MAX):
         async with trio.open_nursery() as nursery:
             for number in range(OPEN_QUERIES_MAX + 1):
@@ -126,9 +129,13 @@ async def test_a_sick_member_is_awaited_only_if_no_other_has_the_backend(
         mesh.broadcasts.receive("well", 1, BroadcastAck(1))
 
     mesh = SimpleNamespace(
-        broadcasts=Broadcasts(lambda *_: None, lambda: ["well", "sick"]),
+        broadcasts=Broadcasts(
+            lambda *_: None, lambda: ["well", "sick"], is_refused=lambda topic: False
+        ),
         fitness=SimpleNamespace(given_up={"sick": given_up}.get),
     )
     nursery.start_soon(answer)
-    found = await BackendLookup(mesh, listed=lambda *_: None, since_ms=lambda: 0).find(APP, S2)
+    found = await BackendLookup(
+        mesh, listed=lambda *_: None, since_ms=lambda: 0, ahead_s=lambda member: None
+    ).find(APP, S2)
     assert (found == PLACE, trio.current_time() >= ANSWER_S_MAX) == (has_it, waits)

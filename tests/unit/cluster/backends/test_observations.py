@@ -26,8 +26,10 @@ class Pair:
     def __init__(self) -> None:
         self.here: dict[BackendId, Observation] = {}
         self.is_linked = True
-        self.streams = BestEffortBroadcasts(tuple)
-        self._broadcasts = Broadcasts(lambda peer, message: None, tuple)
+        self.streams = BestEffortBroadcasts(tuple, is_refused=lambda topic: False)
+        self._broadcasts = Broadcasts(
+            lambda peer, message: None, tuple, is_refused=lambda topic: False
+        )
         self.receiver = SharedObservations(
             SimpleNamespace(broadcasts=self._broadcasts, best_effort=self.streams),
             here=dict,
@@ -35,7 +37,10 @@ class Pair:
         )
         self.sender = SharedObservations(
             SimpleNamespace(
-                broadcasts=Broadcasts(lambda peer, message: None, tuple), best_effort=self
+                broadcasts=Broadcasts(
+                    lambda peer, message: None, tuple, is_refused=lambda topic: False
+                ),
+                best_effort=self,
             ),
             here=lambda: dict(self.here),
             on_change=lambda backends: None,

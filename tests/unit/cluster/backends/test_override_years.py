@@ -40,7 +40,7 @@ class Member:
         files = overrides_file(folder, NO_CLUSTER), ages_file(folder, NO_CLUSTER)
         self.known = bare_overrides(self.name, *files)
         self.known.targets.bind(Targets(lambda override: self.backends.get(override.backend)))
-        self.broadcasts = Broadcasts(self._send, lambda: self.peers)
+        self.broadcasts = Broadcasts(self._send, lambda: self.peers, is_refused=lambda topic: False)
         self.gossip = OverrideGossip(
             self.known, broadcasts=self.broadcasts, on_new_override=id, send_to_all=self._forward
         )

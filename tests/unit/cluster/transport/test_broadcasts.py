@@ -39,6 +39,7 @@ class Broadcaster:
         self.broadcasts = Broadcasts(
             lambda peer, message: self.sent.append((peer, message)),
             lambda: self.members,
+            is_refused=lambda topic: False,
         )
         self.broadcasts.handle(NEWS, lambda sender, payload: self.handled.append((sender, payload)))
 

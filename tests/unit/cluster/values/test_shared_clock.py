@@ -42,7 +42,7 @@ class Member(FakeMesh):
             peers=lambda: ClockPeers(VOTERS, dict.fromkeys(VOTERS, True)),
             file=folder / name,
             stored=migrated_time(folder / name, 0),
-            **options,
+            **{"has_values": lambda: False, "changes": lambda: 0} | options,
         )
 
     def greet(self, other: "Member") -> None:
