@@ -1,7 +1,7 @@
 /*
  * The voters change while clients write: what one list has confirmed is known to each later one.
  *
- * The lists of voters of meshlb (core/consensus: electorate, acceptor, copying) as a model for Spin.
+ * A model for Spin of the lists of voters (core/consensus: list_planner, electorate, acceptor, copying).
  * Each step of the loop below is one event at one member, so every order is tried in which voters
  * are replaced, learn, vote, stop and come back. See README.md for what is run, and spec/values.md
  * for the rules (E5, …) that the steps are marked with.

@@ -53,7 +53,7 @@ ALLOWED = {
     "files/kept_imports.py:find_spec": "stat* pread*",
     # Small files of the system in /etc, which stay in the kernel's cache.
     "dns/service_records.py:_read_resolv_conf": READING,
-    "dns/service_records.py:_in_hosts_file": READING,
+    "dns/hosts_file.py:in_hosts_file": READING,
     "admin/callers.py:_describe_user": READING,
     # Once for each Secret, in a callback of OpenSSL that cannot wait. Thousands are never needed.
     "tls/to_clients.py:_load_site_certificate": READING,

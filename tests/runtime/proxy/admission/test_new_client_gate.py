@@ -1,8 +1,4 @@
-"""The gate treats the clients of every protocol alike.
-
-The configuration allows address rules and rates only for some protocols, so these tests put them
-into settings that have already been checked.
-"""
+"""The gate treats the clients of every protocol alike."""
 
 from collections import Counter
 from pathlib import Path
@@ -39,8 +35,14 @@ async def refusals_of_two(plane: DataPlane) -> Counter[str]:
     return refusals
 
 
-@pytest.mark.parametrize("protocol", ["http", "tcp", "forward"])
-@pytest.mark.parametrize(("rule", "refusals"), RULES)
+@pytest.mark.parametrize(
+    ("protocol", "rule", "refusals"),
+    [
+        *((protocol, *each) for protocol in ("tcp", "forward") for each in RULES),
+        ("http", *RULES[1]),
+        ("http", BY_ADDRESS, {}),  # It judges the address of each request instead.
+    ],
+)
 async def test_a_connection_is_refused_and_counted(tmp_path, protocol, rule, refusals):
     listener = 'allow = ["127.0.0.1:1"]' if protocol == "forward" else ""
     async with scripted(tmp_path, protocol=protocol, listener=listener) as rig:

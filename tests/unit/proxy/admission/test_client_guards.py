@@ -32,7 +32,8 @@ def review(options: dict[str, Any], presented: dict[str, Any], rule: str) -> str
     access_policy = AccessPolicy(
         SimpleNamespace(settings=settings), settings.tls, PASSED_THROUGH.get
     )
-    assert access_policy.has_address_rules == ("from_" in options or "not_from" in options)
+    has_rules = "from_" in options or "not_from" in options
+    assert access_policy.refuses_connections_by_address == has_rules
     done = []
     tunnel: Any = SimpleNamespace(
         credentials=ClientCredentials(b"10.0.0.1", False, False, None)._replace(**presented),
