@@ -1068,7 +1068,9 @@ class _Command(ChangeRequested):
         on_done: Callable[[Any], None],
         values: ReplicatedValues,
     ) -> None:
-        super().__init__(token, key, change, since, is_versioned, WAITS_SINCE_MS.get())
+        awaited = WAITS_SINCE_MS.get()
+        waits_since_ms = 0 if awaited is None else awaited.get(key, 0)
+        super().__init__(token, key, change, since, is_versioned, waits_since_ms)
         self._resolve = resolve
         self._on_done = on_done
         self._values = values

@@ -243,12 +243,15 @@ def is_client_waiting() -> bool:
     return is_waiting is None or is_waiting()
 
 
-WAITS_SINCE_MS: Final[ContextVar[int]] = ContextVar("waits_since_ms", default=0)
-"""The time at which the client of the current context began to wait for its answer.
+WAITS_SINCE_MS: Final[ContextVar[Mapping[bytes, int] | None]] = ContextVar(
+    "waits_since_ms", default=None
+)
+"""The time at which the client of the current context began to wait, for each key that it awaits.
 
 It is in milliseconds since 1970, by the clock that all members share. A value that has expired
 since then still exists for this client, as long as nobody has deleted or replaced it, because a
-faster node would have returned it in time. With 0, an expired value is treated as absent.
+faster node would have returned it in time. The expired value of any other key is treated as absent,
+or what the client adds to that key would expire with it.
 """
 
 

@@ -7,7 +7,7 @@ it sends no reply: the client's Redis library reconnects, and blocks again.
 """
 
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Final, TypeAlias
 
 import trio
@@ -52,7 +52,7 @@ class NoReplyError(MeshlbError):
 async def block_until_reply(
     client: ClientState,
     keyspace: Keyspace,
-    keys: Iterable[bytes],
+    keys: Collection[bytes],
     attempt: TryOnce,
     timeout_s: float,
     undo_pop: UndoPop | None = None,
@@ -65,7 +65,7 @@ async def block_until_reply(
 
     Args:
         keys: `attempt` is called whenever one of them has changed.
-        attempt: tries the command once. It also sees values that have expired since the
+        attempt: tries the command once. It also sees values of `keys` that have expired since the
             request, because a value meant for the waiting client may have a very short TTL.
         timeout_s: the timeout; 0 to wait for ever.
         undo_pop: is called with the reply to undo the pop, if the client has left by then.
@@ -82,7 +82,8 @@ async def block_until_reply(
     blocked_since = trio.current_time() - client.blocked_s
     deadline = blocked_since + (timeout_s or math.inf)
     # This context variable keeps values visible that expire while the client is blocked.
-    context_token = WAITS_SINCE_MS.set(keyspace.clock_ms() - int(client.blocked_s * 1_000))
+    since_ms = keyspace.clock_ms() - int(client.blocked_s * 1_000)
+    context_token = WAITS_SINCE_MS.set(dict.fromkeys(keyspace.stored_keys(keys), since_ms))
     is_blocked = client.blocked_s > 0
 
     def has_left() -> bool:

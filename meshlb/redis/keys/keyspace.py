@@ -182,7 +182,11 @@ class Keyspace:
 
     def watch(self, keys: Iterable[bytes]) -> KeyWatch:
         """Return a `KeyWatch`, which wakes its waiter when one of `keys` changes."""
-        return KeyWatch(self._watchers, [self._key_prefix + key for key in keys])
+        return KeyWatch(self._watchers, self.stored_keys(keys))
+
+    def stored_keys(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Return `keys` as they are stored: with the database's number in front."""
+        return [self._key_prefix + key for key in keys]
 
     @property
     def is_within_transaction(self) -> bool:
