@@ -22,7 +22,7 @@ Spec: protocol/spec/broadcast.md, B110 to B112.
 import hmac
 import math
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import dropwhile
@@ -50,6 +50,7 @@ from meshlb.config.credential_changes import (
 from meshlb.config.credential_files import (
     CA,
     HISTORY_MAX,
+    TOKEN,
     CredentialFile,
     Replacement,
     digest_of,
@@ -178,6 +179,27 @@ def rotated(file: CredentialFile, rotations: Rotations) -> tuple[CredentialFile,
             history.insert(0, Replacement(rotation.old, rotation.new, rotation.is_finished))
             digest = rotation.old
     return with_history(file, history), next_ca
+
+
+def _with_renamed_tokens(
+    label: str, rotations: Rotations, files: Mapping[str, CredentialFile]
+) -> Rotations:
+    """Return `rotations`, with `label` on those that may be of this token under an earlier name.
+
+    These are the rotations of tokens that are not among `files`, the node's credentials by label.
+    A rotation whose new token is in another file is left as it is, since no two may be equal.
+    """
+    if files[label].kind != TOKEN:
+        return rotations
+    other_digests = {file.digest for file in files.values() if file.label != label}
+    return tuple(
+        rotation._replace(label=label)
+        if rotation.label.startswith(TOKEN)
+        and rotation.label not in files
+        and rotation.new not in other_digests
+        else rotation
+        for rotation in rotations
+    )
 
 
 def can_restore(file: CredentialFile, rotations: Rotations) -> bool:
@@ -483,6 +505,7 @@ class CredentialRotator(RotationFollower):
         # The CA is checked even without rotations, as a push may have brought another one.
         if file is None or self._is_locked_down or not (rotations or label == CA):
             return ""
+        rotations = _with_renamed_tokens(label, rotations, self._files)
         if file in self._reloader.credentials.revoked_files and not can_restore(file, rotations):
             # Outside a dry run, `meshlb status` already reports the revoked credential.
             return why_refused(file) if is_trial else ""

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.config import load
 from meshlb.config.certificates.issuer import new_authority
-from meshlb.config.credential_files import HISTORY_MAX
+from meshlb.config.credential_files import HISTORY_MAX, CredentialFile
 from meshlb.config.kept_files import with_snapshots_if_needed
 from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.core.consensus.value import Value
@@ -338,3 +338,49 @@ async def test_a_partly_applied_rotation_is_retried_with_pauses(mock_clock, conf
         mock_clock.jump(pause_s)
         await node.rotator.get().follow_rotations()
         assert node.apply_file_contents.await_count == attempts
+
+
+def add_tokens(config: Path, **tokens: bytes) -> None:
+    for name, content in tokens.items():
+        config.with_name(name).write_bytes(content)
+        table = f'[[admin.tokens]]\nname = "{name}"\ntoken_file = "{name}"\nrole = "read"\n'
+        config.write_text(config.read_text() + table)
+
+
+async def follow_under_names(config: Path, rotation: Rotation, **tokens: bytes) -> None:
+    """Follow `rotation` at a node that has these named tokens."""
+    add_tokens(config, **tokens)
+    node = node_with_rotations(config)
+    node.change = AsyncMock(return_value=(rotation,))
+    node.apply_file_contents, node.broadcast_token = AsyncMock(), Mock()
+    CredentialRotator(node, node, values=node, reloader=node)
+    await node.rotator.get().follow_rotations()
+
+
+def rotation_of(label: str, content: bytes) -> tuple[Rotation, bytes]:
+    file = CredentialFile(label, Path(), content, ())
+    rotation = Rotation.generate(file, 1)
+    return rotation, rotation.decrypt_new_content(file)
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+async def test_a_node_follows_a_missed_rotation_of_a_token_that_was_renamed_since(
+    config: Path, is_finished: bool
+) -> None:
+    rotation, _ = rotation_of("token ci", b"old")
+    await follow_under_names(config, rotation._replace(is_finished=is_finished), deploy=b"old")
+    file = in_force(config, "token deploy")
+    assert file.digest == rotation.new
+    assert file.overlapping_digest == (None if is_finished else rotation.old)
+
+
+@pytest.mark.parametrize("name", ["ci", "renamed"])
+async def test_an_old_token_that_was_given_a_name_of_its_own_stays(config: Path, name: str) -> None:
+    rotation, new = rotation_of("token ci", b"old")
+    await follow_under_names(config, rotation, legacy=b"old", **{name: new})
+    assert in_force(config, "token legacy").content == b"old"
+
+
+async def test_a_password_does_not_follow_a_removed_token_that_equals_it(config: Path) -> None:
+    await follow_under_names(config, rotation_of("token ci", b"hush")[0])
+    assert in_force(config, "redis-password").content == b"hush\n"
