@@ -209,6 +209,8 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
         [*others, _partial_partition_finding(evidence)] if evidence.tie.losers else list(others)
     )
     for group in _group_by_component(_merge_mutual_failures(evidence.diagnoses)):
+        # A fault that all members have is not reported, so it must not stand for the group.
+        group.sort(key=lambda d: (d.is_over, not _is_worth_reporting(d, evidence)))
         worst = group[0]
         finding = _make_finding(group)
         is_this_node = worst.members == (evidence.status.node,)

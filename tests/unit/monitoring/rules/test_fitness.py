@@ -109,6 +109,23 @@ def test_no_machine_is_blamed_for_a_trouble_that_all_have(check: Check) -> None:
     assert verdict(*(Diagnosis((name,), check) for name in NAMES)) == []
 
 
+@pytest.mark.parametrize(
+    ("common", "own", "text"),
+    [
+        (Check.CLIENT_NETWORK_POOR, Check.GATEWAY, "has no working gateway for b"),
+        (Check.POOL, Check.PARENT, "does not reach parent proxy b"),
+        (Check.LINE_SLOW, Check.NO_DATAGRAMS, "UDP does not pass"),
+    ],
+)
+def test_a_trouble_that_all_have_does_not_hide_the_fault_of_one(
+    common: Check, own: Check, text: str
+) -> None:
+    everywhere = [Diagnosis((name,), common, "a") for name in NAMES]
+    (finding,) = verdict(*everywhere, Diagnosis((TWO,), own, "b"))
+    assert finding.about == {"member": TWO}
+    assert text in finding.text
+
+
 def test_a_member_that_does_not_answer_is_not_reported_as_sick_too() -> None:
     members = [MEMBERS[0], MEMBERS[1] | {"state": "suspect"}]
     found = Incidents({}).update(at(ONE, SLOW, members=members), now=99, uptime_s=99)
