@@ -224,6 +224,8 @@ class Rebalancer:
         self._own_kind_counts = own_kind_counts
         self._progress: RebalanceProgress | None = None
         self._progress_received_at = -math.inf
+        self._leader_boot_id: BootId | None = None
+        """The leader's boot id at that time; None if this node is the leader."""
         self._waiter = Waiter()
         """Lets tasks wait for answers and for progress from other nodes."""
         self._nursery: trio.Nursery | None = None
@@ -270,11 +272,11 @@ class Rebalancer:
         A running one is shown as failed if its leader is gone or silent.
         """
         latest = self._progress
-        if (
-            latest
-            and latest.state == "running"
-            and not self._is_active(self.leader, self._progress_received_at)
-        ):
+        if latest is None or latest.state != "running" or self.leader is None:
+            return latest
+        # After a restart or an upgrade, the leader is live, but knows nothing of its rebalance.
+        has_restarted = self._mesh.live_peers().get(self.leader) != self._leader_boot_id
+        if has_restarted or not self._is_active(self.leader, self._progress_received_at):
             reason = f"{self.leader}, which led it, has stopped or cannot be reached"
             return latest._replace(state="failed", reason=reason)
         return latest
@@ -460,6 +462,7 @@ class Rebalancer:
     def _apply_progress(self, leader: NodeName, progress: RebalanceProgress) -> None:
         """Record the leader's `progress`, and close the connections assigned to this node."""
         self.leader = leader
+        self._leader_boot_id = self._mesh.live_peers().get(leader)
         self._progress = progress
         self._progress_received_at = trio.current_time()
         # Only WebSockets are rebalanced automatically, so other kinds do not affect the schedule.

@@ -23,7 +23,7 @@ from meshlb.cluster.rebalancing import (
 from meshlb.config.schema.cluster import RebalanceSettings
 from meshlb.core.load.rebalancing import RATE_MAX, ConnectionKind
 from meshlb.wire.versions import OUR_VERSIONS, Feature
-from tests.fakes.mesh import FakeMesh
+from tests.fakes.mesh import FakeMesh, a_member
 
 HOUR_S = 3_600
 
@@ -201,6 +201,24 @@ async def test_nothing_is_closed_once_the_leader_is_gone(autojump_clock, cluster
     cluster["a"].is_cut_off = True
     assert await closes_nothing_more(cluster)
     assert "a, which led it" in cluster["b"].rebalancer.progress.reason
+
+
+async def test_a_rebalance_ends_with_the_upgrade_of_its_leader(autojump_clock, cluster: Cluster):
+    await cluster["a"].rebalancer.begin(rate=None)
+    await trio.sleep(2.2)
+    cluster["a"].is_cut_off = True
+    cluster["a"] = Member("a", cluster, 0)
+    cluster["b"].view[1] = a_member("a", boot_id=2)
+    assert "a, which led it" in cluster["b"].rebalancer.progress.reason
+    assert (await cluster["b"].rebalancer.begin(rate=None)).state == "running"
+
+
+async def test_the_new_process_of_a_leader_is_followed(autojump_clock, cluster: Cluster) -> None:
+    await cluster["a"].rebalancer.begin(rate=None)
+    await trio.sleep(2.2)
+    cluster["b"].view[1] = a_member("a", boot_id=2)  # The news of its start comes late.
+    await trio.sleep(2.2)
+    assert states(cluster) == {"running"}
 
 
 async def test_one_node_rebalances_automatically_after_another_has_returned(
