@@ -302,7 +302,7 @@ class FloatingAddresses:
             return f"no interface of this machine has a network with {address}"
         has_holder = address in self._holder.holders(self._now())
         # If nobody holds the address, the network probes may explain why this member does not.
-        return "" if has_holder else self._warnings.reasons.get(address, "")
+        return "" if has_holder else self._warnings.reason(address, self._now())
 
     def may_hold_in_minority(self) -> bool:
         """Return whether this member may hold an address although it is not in the majority."""
@@ -466,7 +466,7 @@ class FloatingAddresses:
                 neighbour_has_lower_mac=other_machine.has_lower_mac,
             )
             if must_yield:
-                self._release((address,), self._warnings.reasons[address])
+                self._release((address,), self._warnings.reason(address, now))
                 self._step_now.set()
             else:
                 for renewed in self._holder.defend(

@@ -35,6 +35,9 @@ WARN_UNPROVEN_AFTER_S: Final = 2.0
 node hears from the other members sooner than that.
 """
 
+REASON_VALID_S: Final = 10.0
+"""How long a probe's result is shown. A member that seeks an address pauses for less than that."""
+
 _log = structlog.get_logger("meshlb.addresses")
 
 
@@ -195,26 +198,29 @@ class NeighbourProbes:
 
 
 class TakeoverWarnings:
-    """Explains to operators why this member does not take over floating addresses.
-
-    Attributes:
-        reasons: for each address, why its last probe did not prove it free; empty if it did.
-    """
+    """Explains to operators why this member does not take over floating addresses."""
 
     def __init__(self) -> None:
-        self.reasons: dict[str, str] = {}
+        self._reasons: dict[str, tuple[str, float]] = {}
+        """For each address, why its last probe did not prove it free, and the time of the probe."""
         self._unproven_since: dict[str, float] = {}
         """Since when each address's silence has been unproven; infinity once that was logged."""
+
+    def reason(self, address: str, now: float) -> str:
+        """Return why the last probe did not prove `address` free; empty if it did, or is old."""
+        reason, probed_at = self._reasons.get(address, ("", now))
+        return reason if now < probed_at + REASON_VALID_S else ""
 
     def note(self, address: str, reply: ProbeReply, now: float, *, is_here: bool) -> None:
         """Store the reason from a probe, and warn once if the silence stays unproven for a while.
 
         `is_here` says whether this member holds the address.
         """
-        self.reasons[address] = reply.error or reply.why_unproven
+        reason = reply.error or reply.why_unproven
         if reply.other is not None:
             other_mac = reply.other.hardware_address
-            self.reasons[address] = f"another machine holds it or is claiming it: {other_mac}"
+            reason = f"another machine holds it or is claiming it: {other_mac}"
+        self._reasons[address] = reason, now
 
         if reply.other is not None or not reply.why_unproven:
             self._unproven_since.pop(address, None)

@@ -728,6 +728,18 @@ async def test_an_address_of_another_machine_is_left_there(autojump_clock, alone
     assert alone.floating.why_cannot_hold(VIP) == ""
 
 
+async def test_another_machine_is_blamed_only_while_it_answers_probes(autojump_clock, alone):
+    alone.neighbours.holder = STRANGER
+    await trio.sleep(2 * LEASE_S)
+    for _ in range(300):  # The member pauses between its probes.
+        await trio.sleep(0.1)
+        assert alone.floating.why_cannot_hold(VIP).endswith(STRANGER.hardware_address)
+    alone.serves = False
+    alone.neighbours.holder = None
+    await trio.sleep(60.0)
+    assert alone.floating.why_cannot_hold(VIP) == ""
+
+
 async def test_an_address_is_not_taken_if_no_neighbour_answers_and_this_is_logged(
     autojump_clock, alone
 ):
