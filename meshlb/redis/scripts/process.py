@@ -203,7 +203,10 @@ class _Runner:
 
 def main() -> None:
     """Run scripts for the node; standard input is the socket to it."""
-    resource.setrlimit(resource.RLIMIT_AS, (PROCESS_BYTES_MAX, PROCESS_BYTES_MAX))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_AS)
+    if hard_limit == resource.RLIM_INFINITY or hard_limit > PROCESS_BYTES_MAX:
+        hard_limit = PROCESS_BYTES_MAX
+    resource.setrlimit(resource.RLIMIT_AS, (hard_limit, hard_limit))
     # Prevent core dumps. Unlike 0, a limit of 1 also keeps the kernel from piping a core to a
     # handler.
     with suppress(ValueError):  # A hard limit of 0 cannot be raised.

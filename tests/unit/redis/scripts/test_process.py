@@ -36,7 +36,9 @@ class Node:
             try:
                 return self._unpacker.unpack()
             except msgpack.OutOfData:
-                self._unpacker.feed(self.sock.recv(65_536))
+                received = self.sock.recv(65_536)
+                assert received, "the process has ended"
+                self._unpacker.feed(received)
 
 
 @pytest.fixture
@@ -106,6 +108,19 @@ def test_posted_commands_are_sent_once_they_exceed_their_limit(node: Node) -> No
 def test_the_memory_of_the_process_is_limited_by_the_kernel(node: Node) -> None:
     assert node.say([b"name", [], [], 0]) is None
     assert resource.prlimit(node.process.pid, resource.RLIMIT_AS) == (PROCESS_BYTES_MAX,) * 2
+
+
+def test_scripts_run_under_a_lower_hard_limit_on_memory() -> None:
+    limits = (PROCESS_BYTES_MAX // 2,) * 2
+    node = Node(
+        "-c",
+        f"import resource; resource.setrlimit(resource.RLIMIT_AS, {limits});"
+        " from meshlb.redis.scripts.process import main; main()",
+    )
+    with node.process, node.sock:
+        assert node.say([b"name", [], [], 0]) is None
+        assert node.say(b"return 1") == {"reply": 1}
+        assert resource.prlimit(node.process.pid, resource.RLIMIT_AS) == limits
 
 
 def test_held_commands_are_dropped_at_a_limit_unless_they_take_too_much_memory(node: Node) -> None:
