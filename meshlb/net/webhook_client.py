@@ -159,7 +159,8 @@ def _unreachable(settings: WebhookSettings, error: Exception) -> PostFailure:
 
 def _read_line(file: Path, pattern: str, expected: str) -> str:
     """Return the one line in `file`; raise a `ValueError` unless it matches `pattern`."""
-    content = read_content(file).decode("utf-8-sig", "replace").strip()
+    # Pushed settings have a `DraftPath`, which would read the draft of a later push or dry run.
+    content = read_content(Path(str(file))).decode("utf-8-sig", "replace").strip()
     if re.fullmatch(pattern, content, re.ASCII) is None:
         raise ValueError(f"{file}: expected one line with {expected}")
     return content

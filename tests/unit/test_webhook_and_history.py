@@ -6,12 +6,13 @@ from pathlib import Path
 import pytest
 
 from meshlb.config.changes import differences
-from meshlb.config.loader import parse
+from meshlb.config.drafts import DraftPath, NewFile, drafts
+from meshlb.config.loader import load, parse
 from meshlb.config.redaction import redact_settings
 from meshlb.config.schema.webhook import WebhookSettings
 from meshlb.config.table_digests import table_digests
 from meshlb.monitoring.history_files import HistoryFile
-from meshlb.net.webhook_client import ping, post
+from meshlb.net.webhook_client import is_mail, ping, post
 from tests.fakes.certificates import Authority
 from tests.fakes.data_dir import DAMAGES
 from tests.fakes.time_zone import time_zone
@@ -102,3 +103,15 @@ def test_an_https_proxy_is_verified(tmp_path: Path) -> None:
         settings = WebhookSettings.model_construct(url=url.replace("https", "http"), proxy=url)
         assert "certificate verify failed" in post(settings, {}).reason
         assert post(settings.model_copy(update={"ca_file": authority.ca}), {}) is None
+
+
+def test_a_webhook_that_came_with_a_push_reads_no_draft_of_a_later_one(tmp_path: Path) -> None:
+    url_file = tmp_path / "url"
+    url_file.write_text("http://127.0.0.1:1/")
+    config = tmp_path / "node.toml"
+    content = f'{MINIMAL}\n[webhook]\nurl_file = "url"\n'
+    settings = load(DraftPath(config), content.encode()).webhook
+    with drafts(config, {url_file: NewFile(b"smtp://127.0.0.1:1/?from=a@a.test&to=b@a.test")}):
+        assert not is_mail(settings)
+    url_file.write_text("smtp://127.0.0.1:1/?from=a@a.test&to=b@a.test")
+    assert is_mail(settings)
