@@ -21,7 +21,7 @@ from typing import Final
 
 import structlog
 
-from meshlb.core.pins.pin import NO_BACKEND, Pin
+from meshlb.core.pins.pin import DRIFT_MS_MAX, MS_PER_S, NO_BACKEND, Pin
 from meshlb.model import BackendName, NodeName, PoolName, SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.messages import PinRecord, Rank
@@ -49,7 +49,7 @@ class PinEvent:
 
     at: float
     """When this node saw the change, in table time (the clock by which pins expire), which
-    operators see as wall-clock time.
+    operators see as wall-clock time. If it saw only a later renewal, when the change was made.
     """
     what: str
     """One line for operators, such as `moved from s1 to s2 by lb-3, epoch 1: s1 is in maintenance`.
@@ -156,42 +156,44 @@ class History:
         ):
             self._archive_bytes -= len(self._archive.popleft()[1])
 
-    def _versions_and_reasons(
-        self, key: SessionKey
-    ) -> tuple[list[_PinVersion], dict[tuple[SessionKey, int], str]]:
-        """Return the latest versions of the key's pin, oldest first, and archived move reasons."""
-        all_versions: list[_PinVersion] = []
-        reasons: dict[tuple[SessionKey, int], str] = {}
+    def _versions_and_reasons(self, key: SessionKey) -> list[tuple[_PinVersion, str]]:
+        """Return the latest versions of the key's pin, oldest first, each with its move reason."""
         # A search for the key's bytes avoids unpickling the batches that cannot contain it.
         batches = [pickled for _, pickled in self._archive if bytes(key) in pickled]
-        for batch in batches[-CHANGES_PER_KEY_MAX:]:
-            archived_versions, archived_reasons = pickle.loads(batch)
-            all_versions += archived_versions.get(key, ())
-            reasons |= archived_reasons
+        periods = [pickle.loads(batch) for batch in batches[-CHANGES_PER_KEY_MAX:]]
         if key in self._latest:
-            all_versions += (*self._earlier.get(key, ()), self._latest[key])
+            current_versions = (*self._earlier.get(key, ()), self._latest[key])
+            periods.append(({key: current_versions}, self._move_reasons))
 
-        distinct_versions: list[_PinVersion] = []
-        for version in all_versions:
-            # The same version appears twice if the pin was renewed in its grace period, just after
-            # it had expired. Keep one of them, with the later expiry.
-            if distinct_versions and distinct_versions[-1][:4] == version[:4]:
-                distinct_versions[-1] = (*distinct_versions[-1][:7], version[7])
-            else:
-                distinct_versions.append(version)
-        return distinct_versions[-CHANGES_PER_KEY_MAX:], reasons
+        distinct: list[tuple[_PinVersion, str]] = []
+        reasons = ChainMap[tuple[SessionKey, int], str]()
+        for versions, period_reasons in periods:
+            reasons = reasons.new_child(period_reasons)
+            for version in versions.get(key, ()):
+                # The same version appears twice if the pin was renewed in its grace period, just
+                # after it had expired. Keep one of them, with the later expiry.
+                if distinct and distinct[-1][0][:4] == version[:4]:
+                    first, reason = distinct[-1]
+                    distinct[-1] = (*first[:7], version[7]), reason
+                else:
+                    # A reason is filed under the epoch of the pin that was replaced.
+                    backend, epoch = version[:2]
+                    distinct.append((version, reasons.get((key, epoch - 1), "") if backend else ""))
+            if key in versions:  # The key's next pin may count its epochs from 0 again.
+                reasons = ChainMap()
+        return distinct[-CHANGES_PER_KEY_MAX:]
 
     def events_of(self, key: SessionKey) -> tuple[PinEvent, ...]:
         """Return the latest changes of a key, oldest first."""
-        versions, archived_reasons = self._versions_and_reasons(key)
-        reasons = ChainMap(self._move_reasons, archived_reasons)
         events: list[PinEvent] = []
         previous_backend = NO_BACKEND
         previous_expires_at = 0.0
-        for version in versions:
-            backend, epoch, rank, _, claimer, sender, received_at, expires_at = version
-            # A reason is filed under the epoch of the pin that was replaced.
-            reason = reasons.get((key, epoch - 1)) if backend else None
+        for version, move_reason in self._versions_and_reasons(key):
+            backend, epoch, rank, stamp_ms, claimer, sender, received_at, expires_at = version
+            if not events and 0 < stamp_ms < received_at * MS_PER_S - DRIFT_MS_MAX:
+                # The pin is older than this key's history, which has begun with a mere renewal.
+                received_at = stamp_ms / MS_PER_S
+            reason = move_reason
             if previous_backend and backend and received_at >= previous_expires_at:
                 # The previous pin had expired, so this is a new pin rather than a move.
                 reason = f"the pin to {previous_backend} had expired"

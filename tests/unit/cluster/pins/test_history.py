@@ -69,6 +69,37 @@ def test_a_new_pin_after_expiry_is_not_recorded_as_a_move() -> None:
     )
 
 
+def test_a_pin_that_is_first_seen_at_a_renewal_is_dated_by_its_stamp() -> None:
+    history = History()
+    for number, stamp_ms in enumerate((1_000_000, 8_999_000, 0)):
+        pin = replace(PIN, stamp_ms=stamp_ms, expires_at=9_900.0)
+        history.note(a_key(number), pin, sender=A, now=9_000.0)
+    assert [history.events_of(a_key(number))[0].at for number in range(3)] == [1_000, 9_000, 9_000]
+
+
+def test_the_moves_of_two_pins_of_one_key_keep_their_own_reasons() -> None:
+    history = History()
+    for now, reason in ((0, "s1 is down"), (200, ""), (400, "s1 is in maintenance")):
+        history.archive_expired(now)
+        pin = replace(PIN, stamp_ms=now * 1_000, expires_at=now + 100.0)
+        history.note(a_key(1), pin, sender=A, now=now)
+        if reason:
+            history.note_move_reason(a_key(1), 0, reason)
+        history.note(a_key(1), replace(pin, backend=BackendName("s2"), epoch=1), sender=A, now=now)
+    moves = history.events_of(a_key(1))[1::2]
+    reasons = [move.what.partition(": ")[2] for move in moves]
+    assert reasons == ["s1 is down", "", "s1 is in maintenance"]
+
+
+def test_a_reason_that_is_archived_before_its_move_is_shown() -> None:
+    history = History()
+    history.note(a_key(2), PIN, sender=A, now=1.0)
+    history.note_move_reason(a_key(1), 0, "s2 is down")
+    history.archive_expired(100.0)
+    history.note(a_key(1), replace(PIN, epoch=1), sender=A, now=100.0)
+    assert history.events_of(a_key(1))[0].what.endswith(": s2 is down")
+
+
 def test_reasons_are_bounded() -> None:
     history = History()
     for number in range(KEYS_MAX + 1):
