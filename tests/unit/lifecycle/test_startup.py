@@ -22,7 +22,7 @@ async def test_a_witness_first_waits_for_somebody_to_ask() -> None:
         node = SimpleNamespace(
             settings=SimpleNamespace(cluster=SimpleNamespace(witness=True)),
             parts=SimpleNamespace(listening=SimpleNamespace(admin=SimpleNamespace(sock=door))),
-            serving_started=SimpleNamespace(wait=trio.lowlevel.checkpoint),
+            stage=SimpleNamespace(serving_started=SimpleNamespace(wait=trio.lowlevel.checkpoint)),
         )
         with pytest.raises(WaitsError):
             await serve_operators(node, None)
