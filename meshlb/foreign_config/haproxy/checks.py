@@ -190,9 +190,12 @@ def _place_health_options(
     if all_agree and (all_are_checked or has_separate_port):
         pool.options["health"] |= first_options
         return
+    # Those servers get the pool's `path`, so they need TLS for it if all the others do.
+    shared = {"scheme": first_options["scheme"]} if all_agree and "scheme" in first_options else {}
+    pool.options["health"] |= shared
     for server, options in by_server:
-        if options:
-            server.options.setdefault("health", {}).update(options)
+        if own := {key: value for key, value in options.items() if key not in shared}:
+            server.options.setdefault("health", {}).update(own)
 
 
 def _read_tcp_check(lines: Sequence[Line], health: Options, notes: Notes) -> None:

@@ -35,6 +35,14 @@ def test_an_unchecked_server_gets_no_options_for_the_traffic_port_of_another(
     assert connections(rules, first, second) == [expected, (None, None)]
 
 
+@pytest.mark.parametrize(
+    ("rules", "first"), [("option httpchk", "check-ssl verify none"), (f"{HTTP_CONNECT} ssl", "")]
+)
+def test_an_unchecked_server_is_probed_by_tls_if_the_others_are(rules: str, first: str) -> None:
+    pool, _ = pool_and_notes(OLD_FILE % (rules, first, "backup"))
+    assert pool["health"]["scheme"] == "https"
+
+
 def test_an_unchecked_server_is_probed_at_the_separate_port_of_the_others() -> None:
     assert connections("option httpchk", "port 8008", "backup") == [(8008, None)] * 2
 
