@@ -8,7 +8,6 @@ The most specific route wins, and the host counts first. So this refusal does no
 """
 
 from collections.abc import Iterator, Sequence
-from ipaddress import ip_network
 from typing import Final
 
 from meshlb.config.schema import RouteSettings, Settings
@@ -90,7 +89,7 @@ def _refuses_as_many(route: RouteSettings, refusal: RouteSettings) -> bool:
     conditions = _CONDITIONS_ON_CLIENTS & keys_in_use(route) - {"from", "not_from"}
     return (
         _refuses(route)
-        and conditions <= keys_in_use(refusal)
+        and all(getattr(route, key) == getattr(refusal, key) for key in conditions)
         and (not route.from_ or _covers(route.from_, refusal.from_))
         and (not route.not_from or _covers(refusal.not_from, route.not_from))
     )
@@ -98,15 +97,15 @@ def _refuses_as_many(route: RouteSettings, refusal: RouteSettings) -> bool:
 
 def _leaves_out(route: RouteSettings, refusal: RouteSettings) -> bool:
     """Return whether the networks of `route` exclude all clients that `refusal` is meant for."""
-    return _covers(refusal.not_from, route.from_) or _covers(route.not_from, refusal.from_)
+    served, refused = Networks.of(route.from_), Networks.of(refusal.from_)
+    if served and refused and not served.overlaps(refused):
+        return True
+    return _covers(refusal.not_from, served) or _covers(route.not_from, refused)
 
 
 def _covers(outer: Sequence[str], inner: Sequence[str]) -> bool:
-    """Return whether there are `inner` networks, and all of them begin and end in `outer`."""
-    if not (outer and inner):
-        return False
-    networks = Networks.of(outer)
-    return all(networks.has(each[0]) and networks.has(each[-1]) for each in map(ip_network, inner))
+    """Return whether there are `inner` networks, and all of them are within `outer`."""
+    return bool(inner) and Networks.of(outer).covers(Networks.of(inner))
 
 
 def _comes_first(copy: RouteSettings, route: RouteSettings, *, is_above: bool) -> bool:

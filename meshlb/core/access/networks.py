@@ -77,6 +77,18 @@ class Networks(tuple[str, ...]):
         # Starts and ends alternate, so an odd index is between a start and its end.
         return bisect_right(self._bounds, _address_number(address)) % 2 == 1
 
+    def covers(self, others: "Networks") -> bool:
+        """Return whether all addresses of `others` are in these networks."""
+        return Networks((*self, *others))._bounds == self._bounds
+
+    def overlaps(self, others: "Networks") -> bool:
+        """Return whether some address is both in these networks and in `others`."""
+        return Networks((*self, *others))._size < self._size + others._size
+
+    @property
+    def _size(self) -> int:
+        return sum(self._bounds[1::2]) - sum(self._bounds[::2])
+
     @cached_property
     def _bounds(self) -> list[int]:
         """The merged ranges as one list, [start, end, start, end, ...]; ends are exclusive."""

@@ -43,6 +43,17 @@ def warnings_for(*routes: str, more: str = "") -> list[str]:
         [BLOCK, f"{SHOP}, {BLOCK.replace('.9', '.8')}", f"{SHOP}, {SERVE}"],
         [BLOCK, f'host = "blog.example", {BLOCK}', f"{SHOP}, {SERVE}"],
         [BLOCK, f'{SHOP}, {BLOCK}, method = ["POST"]', f"{SHOP}, {SERVE}"],
+        [
+            f'{BLOCK}, method = ["POST", "PUT"]',
+            f'{SHOP}, {BLOCK}, method = ["PUT"]',
+            f"{SHOP}, {SERVE}",
+        ],
+        [
+            'from = ["10.0.0.0/22"], refuse = 403',
+            f'{SHOP}, from = ["10.0.0.0/24", "10.0.3.0/24"], refuse = 403',
+            f"{SHOP}, {SERVE}",
+        ],
+        [BLOCK, f'{SHOP}, from = ["198.51.0.0/16"], {SERVE}'],
     ],
 )
 def test_a_refusal_that_a_host_escapes_gets_a_warning_that_names_the_host(routes):
@@ -59,6 +70,7 @@ def test_a_refusal_that_a_host_escapes_gets_a_warning_that_names_the_host(routes
         [f'{BLOCK}, path = "/admin"', f"{SHOP}, {SERVE}"],
         ["refuse = 404", f"{SHOP}, {SERVE}"],
         [BLOCK, f"{SHOP}, refuse = 410"],
+        [BLOCK, f'{SHOP}, from = ["10.0.0.0/8"], {SERVE}'],
         [ALLOW, f'{SHOP}, from = ["10.1.0.0/16"], {SERVE}'],
         [BLOCK, f"{SHOP}, {BLOCK.replace('.9', '.0/24')}", f"{SHOP}, {SERVE}"],
         [f'{BLOCK}, host = "**.example"', f'host = "shop*.example", {SERVE}'],
