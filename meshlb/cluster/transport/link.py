@@ -14,13 +14,14 @@ import math
 import os
 from collections import deque
 from collections.abc import Callable, Collection
-from typing import Final, Literal
+from typing import Final, Literal, Protocol
 
 import trio
 
 from meshlb.cluster.transport.unsendable import encode_or_report
 from meshlb.core.clock.ticks import TICK_S, next_tick
 from meshlb.errors import SealError, WireError
+from meshlb.hooks import LateBound
 from meshlb.model import Address, NodeName
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.deadlines import GRACE_S, LATE_S
@@ -68,8 +69,12 @@ certificate."""
 _ARRAY_HEADER_BYTES_MAX: Final = 5
 """The largest MessagePack array header, which precedes the messages of a frame."""
 
-OnMessages = Callable[["Link", tuple[Message, ...]], None]
-"""A callback for the messages of one frame, or of several that have arrived together."""
+
+class MessageReceiver(Protocol):
+    """Takes what arrives on a link; `Dispatcher` implements this."""
+
+    def deliver(self, link: "Link", messages: tuple[Message, ...]) -> None:
+        """Handle the messages of one frame, or of several that have arrived together."""
 
 
 class Link:
@@ -121,7 +126,7 @@ class Link:
         self._reactor = reactor
         self._tls = stream if isinstance(stream, TlsStream) else None
         self._descriptor = (stream.raw if isinstance(stream, TlsStream) else stream).socket.fileno()
-        self._deliver: OnMessages = lambda link, messages: None
+        self._receiver = LateBound[MessageReceiver]()
         self._is_registered = False
         self._unwritten = b""
         """The rest of a frame that the kernel has not accepted yet, as it goes on the wire."""
@@ -210,9 +215,9 @@ class Link:
         """Close the link because of a bug; called by the reactor."""
         self.close("broken")
 
-    async def run(self, deliver: OnMessages) -> CloseReason:
+    async def run(self, receiver: MessageReceiver) -> CloseReason:
         """Move bytes until the link ends, then close the stream and return the reason."""
-        self._deliver = deliver
+        self._receiver.bind(receiver)
         try:
             # The read that ended the handshake may have included the first frames.
             self._receive(self._established.trailing_data)
@@ -314,7 +319,7 @@ class Link:
             is_malformed = True
         # The frames before a malformed one are valid, so they are delivered first.
         if received and self.is_open:
-            self._deliver(self, tuple(received))
+            self._receiver.get().deliver(self, tuple(received))
         if is_malformed:
             self.close("malformed")
 

@@ -35,7 +35,7 @@ from meshlb.bounded import keep_newest
 from meshlb.cluster.pins.interfaces import Streams
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.cluster.transport.datagrams import BACKLOG
-from meshlb.cluster.transport.link import CloseReason, Link
+from meshlb.cluster.transport.link import CloseReason, Link, MessageReceiver
 from meshlb.cluster.transport.link_handshake import (
     READ_BYTES,
     AdmissionCheck,
@@ -120,7 +120,7 @@ class DialFailure(enum.Enum):
     """The address is unreachable, or the connection broke before the end of the handshake."""
 
 
-class LinkEvents(Protocol):
+class LinkEvents(MessageReceiver, Protocol):
     """The owner of `Links`, which decides which peers to admit, and is notified of events."""
 
     def clusters(self) -> tuple[int, ...]:
@@ -163,10 +163,6 @@ class LinkEvents(Protocol):
         If the peer has refused this node, `is_peer_synced` is whether the peer reported that it is
         in sync. It is None if this node has refused the peer.
         """
-        ...
-
-    def deliver(self, link: Link, messages: tuple[Message, ...]) -> None:
-        """Handle the messages of a frame that has arrived on `link`."""
         ...
 
 
@@ -467,7 +463,7 @@ class Links:
         self._counters.links_opened += 1
         try:
             self._events.on_link_opened(link)
-            await link.run(self._events.deliver)
+            await link.run(self._events)
         finally:
             link.close("broken")  # This has no effect if the link is already closed.
             self._counters.links_closed[link.close_reason or "shutdown"] += 1

@@ -82,6 +82,19 @@ class AcceptBalancer(Protocol):
         """Call `resume` after a moment in which other processes could accept."""
 
 
+class ClientSetup(Protocol):
+    """Takes the clients that an `Acceptor` has accepted; `ProtocolChoice` implements this."""
+
+    def on_accepted(self, sock: socket.socket, peer: str) -> None:
+        """Take ownership of `sock`, the connection of a new client from the IP address `peer`."""
+
+    def set_up_in_python(self, sock: socket.socket, peer: str) -> None:
+        """Do the same for a client that the C code has accepted, but cannot serve."""
+
+    def evict_stalled_handshakes(self, waiting_clients: int) -> None:
+        """Close connections if that helps, as so many clients still wait at the full listener."""
+
+
 @c_struct
 class Acceptor:
     """The listening socket of one listener, in one process.
@@ -108,15 +121,13 @@ class Acceptor:
         "_gate",
         "_is_queue_delayed",
         "_next_sample_at",
-        "_on_accepted",
-        "_on_declined",
-        "_on_still_full",
         "_paused",
         "_paused_at",
         "_process_share_of",
         "_queued_clients_counted",
         "_reactor",
         "_ready_in_batch",
+        "_setup",
         "address",
         "sock",
     )
@@ -125,10 +136,8 @@ class Acceptor:
         self,
         sock: socket.socket,
         context: ListenerContext,
-        on_accepted: Callable[[socket.socket, str], None],
+        setup: ClientSetup,
         *,
-        on_declined: Callable[[socket.socket, str], None],
-        on_still_full: Callable[[int], None],
         accepts_max: int,
         accept_balancer: AcceptBalancer | None,
         process_share_of: Callable[[int], int],
@@ -136,10 +145,6 @@ class Acceptor:
         """Take ownership of `sock`, which is bound, and perhaps listens already.
 
         Args:
-            on_accepted: called with the socket and the IP address of each new client.
-            on_declined: the same, for a client that the C code has accepted but cannot serve.
-            on_still_full: called with the number of clients in the kernel's queue, if the listener
-                is still full after a pause. It may close other connections to let them in.
             accepts_max: clients accepted per event; 0 if only other processes accept here.
             accept_balancer: decides when to leave new clients to other processes; None if the
                 socket is not shared.
@@ -148,11 +153,9 @@ class Acceptor:
         self._context = context
         self._reactor = context.reactor
         self._gate = context.gate
-        self._on_accepted = on_accepted
-        self._on_declined = on_declined
+        self._setup = setup
         self._clients = context.clients
         self._ready_in_batch = 0
-        self._on_still_full = on_still_full
         self._accepts_per_event_max = accepts_max
         self._accept_balancer = accept_balancer
         self._process_share_of = process_share_of
@@ -259,7 +262,7 @@ class Acceptor:
         kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
         sock = socket.socket(self._family, kind, 0, fd)
         try:
-            self._on_declined(sock, peer.decode())
+            self._setup.set_up_in_python(sock, peer.decode())
         except Exception:
             drop_client_after_bug(self._context, sock)
         if fd >= self._clients.last_fd:  # The client has got a reserved descriptor.
@@ -336,9 +339,9 @@ class Acceptor:
                     self._is_queue_delayed = silent_s(sock) >= LONG_WAIT_S
                 # A TLS client joins the overload queue later, when its ClientHello has arrived.
                 if is_overloaded and not context.has_tls:
-                    WaitingClient(context, sock, partial(self._on_accepted, sock, peer))
+                    WaitingClient(context, sock, partial(self._setup.on_accepted, sock, peer))
                 else:
-                    self._on_accepted(sock, peer)
+                    self._setup.on_accepted(sock, peer)
             except Exception:
                 drop_client_after_bug(context, sock)
             if has_reserved_fd:
@@ -398,8 +401,8 @@ class Acceptor:
                 # Other processes could have accepted these clients during the pause, but have not.
                 queued = queued_clients(self.sock)
                 own_share = queued and max(1, self._process_share_of(queued))
-                self._on_still_full(own_share)
-            # Check again, because `_on_still_full` may have closed connections.
+                self._setup.evict_stalled_handshakes(own_share)
+            # Check again, because that may have closed connections.
             is_full = self._gate.is_full
             if is_full or _is_short_of_descriptors(self.sock):
                 if now >= self._paused_at + REPORT_FULL_AFTER_S:

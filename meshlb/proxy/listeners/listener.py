@@ -63,9 +63,7 @@ class StreamListener:
         self.acceptor = Acceptor(
             sock,
             context,
-            self.protocol_choice.on_accepted,
-            on_declined=self.protocol_choice.set_up_in_python,
-            on_still_full=self.protocol_choice.evict_stalled_handshakes,
+            self.protocol_choice,
             accepts_max=accepts_max,
             accept_balancer=accept_balancer,
             process_share_of=process_share_of,

@@ -29,6 +29,7 @@ from meshlb.proxy.admission.access_policy import credentials_of
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http2.connection import Http2Connection
+from meshlb.proxy.listeners.acceptor import ClientSetup
 from meshlb.proxy.listeners.first_bytes import FirstBytes, FirstBytesHandshake
 from meshlb.proxy.listeners.forward_proxy import ForwardConnection
 from meshlb.proxy.listeners.handshakes import (
@@ -56,7 +57,7 @@ def _key_readers_of(target: Pool | Split[Pool]) -> tuple[KeyReader, ...]:
     return first_bytes_readers((target if isinstance(target, Pool) else target.pools[0]).rules)
 
 
-class ProtocolChoice:
+class ProtocolChoice(ClientSetup):
     """Sets up the new connections of one listener, and hands them to the C fast path if it can.
 
     C can serve a connection if it has a plan for the listener, that is, an object with the settings

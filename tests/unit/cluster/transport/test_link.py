@@ -98,7 +98,7 @@ class RunningLink:
         self.lows += 1
 
     async def run(self) -> None:
-        await self.link.run(self.deliver)
+        await self.link.run(self)
 
     def deliver(self, link: Link, messages: tuple[Message, ...]) -> None:
         assert link is self.link
