@@ -206,4 +206,6 @@ def test_a_node_of_0_9_1_is_named_as_missing_and_shares_its_data_dir_with_this_r
     assert (said.returncode, "into maintenance" in said.stdout) == (0, True)
 
     restart_as(REPOSITORY)
-    assert moves(first) == {("s1", "maintenance"): lost}
+    said = meshlb(first, "events", "--since", "1h")
+    assert f"{lost} sessions left s1" in said.stdout
+    assert (said.returncode, "lb-3 lacks moves of sessions" in said.stderr) == (4, True)
