@@ -15,7 +15,7 @@ from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.canaries import CanaryRules
 from meshlb.kubernetes.translation.client_certificates import ClientCertificates
 from meshlb.kubernetes.translation.config_map import ACME_CHALLENGE_PATH, ControllerConfig
-from meshlb.kubernetes.translation.locations import EXACT, IngressPath
+from meshlb.kubernetes.translation.locations import EXACT, PREFIX, IngressPath
 from meshlb.kubernetes.translation.logins import LoginService
 from meshlb.kubernetes.translation.objects import (
     Finding,
@@ -230,14 +230,27 @@ class HostState:
         """Return whether an Ingress asks for a redirect from HTTP to HTTPS at this host."""
         return owner.policy.forces_https or (owner.policy.wants_https and self.draft.has_tls)
 
-    def is_exempt(self, location: Location, key: str) -> bool:
-        """Return whether a location is below a path that the ConfigMap lists under `key`.
+    def skips_login(self, location: Location, *, is_below: bool) -> bool:
+        """Return whether the ConfigMap's `no-auth-locations` lists a start of a location's path.
+
+        `is_below` asks about the requests below that path. Only for a plain `Prefix` such as `/api`
+        does ingress-nginx give those their own block, `/api/`, which may be listed alone.
+        """
+        path = location.path
+        has_own_block = path.kind == PREFIX and not location.owner.wants_regex(path.text)
+        text = f"{path.text.removesuffix('/')}/" if is_below and has_own_block else path.text
+        return text.startswith(self.config.get_list("no-auth-locations", ACME_CHALLENGE_PATH))
+
+    def skips_https(self, location: Location) -> bool:
+        """Return whether a location is below a path of the ConfigMap's `no-tls-redirect-locations`.
 
         If the ConfigMap lacks that key, only the path for ACME challenges is exempt.
         """
         path_text = location.path.text
         prefix = f"{path_text}/" if location.path.kind != EXACT else path_text
-        return prefix.startswith(self.config.get_list(key, ACME_CHALLENGE_PATH))
+        return prefix.startswith(
+            self.config.get_list("no-tls-redirect-locations", ACME_CHALLENGE_PATH)
+        )
 
 
 def service_port_of(path: IngressPath) -> tuple[str, str] | None:

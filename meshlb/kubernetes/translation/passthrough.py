@@ -67,9 +67,7 @@ def _warn_about_passthrough(host: HostState, root: Location) -> None:
     advice = f"{root.owner.name} gets all TLS for the host, so only plain HTTP gets here"
     for location in host.locations:
         # An exempt path, such as that of ACME challenges, is meant for plain HTTP anyway.
-        if location.target != root.target and not host.is_exempt(
-            location, "no-tls-redirect-locations"
-        ):
+        if location.target != root.target and not host.skips_https(location):
             location.owner.annotations.add_finding(Finding(f"path {location.path.text}", advice))
     if root.owner.policy.options or root.owner.policy.cors or "sticky" in root.owner.pool_options:
         advice = "limits, headers and sticky sessions apply only to plain HTTP"

@@ -265,7 +265,9 @@ def _auth_option(host: HostState, ingress: IngressState, service: LoginService) 
             (other for other in host.locations if locations.matches(other.match, path)), None
         )
         # The ConfigMap's `no-auth-locations` lists the paths that need no login.
-        is_exempt = location is not None and host.is_exempt(location, "no-auth-locations")
+        is_exempt = location is not None and host.skips_login(
+            location, is_below=path.startswith(f"{location.path.text}/")
+        )
         if (
             location is None
             or location.owner.rejection

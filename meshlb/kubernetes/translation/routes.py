@@ -11,6 +11,7 @@ HTTPS.
 
 import re
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from meshlb.config.schema import RouteSettings
@@ -222,7 +223,7 @@ def _needs_https(host: HostState, location: Location) -> bool:
     return (
         host.wants_https(location.owner)
         and not location.owner.policy.redirect  # The Ingress's own redirect comes first.
-        and not host.is_exempt(location, "no-tls-redirect-locations")
+        and not host.skips_https(location)
     )
 
 
@@ -273,7 +274,23 @@ def _routes_at(
     if "redirect" in location.target:  # Its `rewrite-target` is a URL.
         return [_redirect_route(match, location.target)]
 
-    needs_login = not host.is_exempt(location, "no-auth-locations")
+    routes_for = partial(_serving_routes, host, location, wrapping_routes)
+    needs_login = not host.skips_login(location, is_below=False)
+    if not (policy.login and needs_login and host.skips_login(location, is_below=True)):
+        return routes_for(needs_login=needs_login)
+
+    # The ConfigMap exempts `/api/`, but not `/api` itself.
+    below = {"path_regex": f"(?i)^{re.escape(location.path.text)}/"}
+    open_routes = [snippets.with_condition(route, below) for route in routes_for(needs_login=False)]
+    return open_routes + routes_for(needs_login=True)
+
+
+def _serving_routes(
+    host: HostState, location: Location, wrapping_routes: list[Options] | None, *, needs_login: bool
+) -> list[Options]:
+    """Return the routes of a location that is neither rejected nor redirected as a whole."""
+    owner = location.owner
+    policy = owner.policy
     routes = list(policy.routes(location.target, needs_login=needs_login))
     if (snippet_routes := owner.snippets.get(snippets.LOCATION_SNIPPET)) is not None:
         routes = snippets.combine_routes(
@@ -290,7 +307,7 @@ def _routes_at(
     return [
         limited
         for route in routes
-        if (limited := snippets.limit_to_paths(match, route)) is not None
+        if (limited := snippets.limit_to_paths(location.match, route)) is not None
     ]
 
 

@@ -1,11 +1,16 @@
 """What the controller's ConfigMap does to all objects."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from tests.unit.kubernetes.translation.cluster import answers, ingress, translated
+from tests.unit.kubernetes.translation.cluster import LOGIN, PATTERN, answers, ingress, translated
+
+REFUSAL = {"auth": None, "pool": None, "rewrite": None, "refuse": 403}
+BELOW_API = "/api/ /api/a /api/a%2Fb"
+SNIPPET = {"configuration-snippet": "if ($uri ~ ^/api/b) { return 403; }"}
 
 
 @pytest.mark.parametrize(
@@ -56,3 +61,58 @@ def test_only_an_annotation_or_the_config_map_turns_buffers_on(
 
 def test_a_blocked_user_agent_that_is_named_like_a_method_is_an_access_rule() -> None:
     assert ControllerConfig.from_data({"block-user-agents": "GET"}).fault
+
+
+@pytest.mark.parametrize(
+    ("listed", "path", "says", "neighbour", "open_paths"),
+    [
+        ("/api/", "/api", {}, {}, BELOW_API),
+        ("/api/", "/api", {}, PATTERN, BELOW_API),
+        ("/api/", "/api", SNIPPET, {}, BELOW_API),
+        ("/api/", "/api", PATTERN, {}, ""),
+        ("/api/", "/api", {"rewrite-target": "/"}, {}, ""),
+        ("/api/", "/api:ImplementationSpecific", {}, {}, ""),
+        ("/api/", "/api:Exact", {}, {}, ""),
+        ("/api/", "/api/", PATTERN, {}, BELOW_API),
+        ("/api/", "/api/a:ImplementationSpecific", {}, {}, "/api/a"),
+        ("/api", "/api", {}, {}, f"/api /api?a {BELOW_API} /api/../api"),
+        ("/api", "/", {}, {}, ""),
+    ],
+)
+def test_no_auth_locations_opens_the_paths_that_it_opens_at_ingress_nginx(
+    listed: str, path: str, says: dict[str, str], neighbour: dict[str, str], open_paths: str
+) -> None:
+    made = translated(
+        ingress("app", path, LOGIN | says),
+        ingress("other", "/other", neighbour),
+        config=ControllerConfig.from_data({"no-auth-locations": listed}),
+        allows_snippets=True,
+    )
+    assert not made.rejected
+
+    # `answers` shows no logins, so a refusal takes their place.
+    plain = [
+        route if route.auth is None else route.model_copy(update=REFUSAL) for route in made.plain
+    ]
+    asked = ["/api", "/api?a", "/api/", "/api/a", "/api/a%2Fb", "/api-admin", "/api/../api"]
+    given = answers(replace(made, plain=plain), *asked)
+    served = [path for path, answer in zip(asked, given, strict=True) if answer.startswith("app")]
+    assert served == open_paths.split()
+
+
+@pytest.mark.parametrize(
+    ("path", "asked", "is_rejected"),
+    [
+        ("/sso", "/sso/check", False),
+        ("/sso", "/sso", True),
+        ("/sso:ImplementationSpecific", "/sso/check", True),
+    ],
+)
+def test_a_login_service_at_the_same_host_must_be_at_a_path_without_a_login(
+    path: str, asked: str, is_rejected: bool
+) -> None:
+    made = translated(
+        ingress("app", f"/ {path}", {"auth-url": f"http://a.test{asked}"}),
+        config=ControllerConfig.from_data({"no-auth-locations": "/sso/"}),
+    )
+    assert bool(made.rejected) == is_rejected
