@@ -119,7 +119,7 @@ class Redirect(Action):
         Args:
             secure: the client uses TLS, with this node or with the proxy in front.
         """
-        location = self.location(request)
+        location = self.location(request).partition(b"#")[0]  # Clients do not send a fragment.
         if location.startswith(b"/"):
             return location == request.target
         scheme, _, after_scheme = location.partition(b"://")

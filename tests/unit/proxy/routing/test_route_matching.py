@@ -347,6 +347,22 @@ def test_a_redirect_to_the_requested_url_itself_is_skipped(to, asked, secure, ta
     assert routes.select_route(ask("/a", asked), secure=secure).name == taken_by
 
 
+@pytest.mark.parametrize(
+    ("to", "target", "taken_by"),
+    [
+        (b"/#/home", "/", "pool"),
+        (b"https://{host}/a?b#c", "/a?b", "pool"),
+        (b"/a{query}#top", "/a?b", "pool"),
+        (b"/#/home", "/home", "away"),
+        (b"/#/home", "/?a", "away"),
+        (b"https://b.example/#/home", "/", "away"),
+    ],
+)
+def test_a_redirect_that_only_adds_a_fragment_is_skipped(to, target, taken_by):
+    routes = redirecting(Route(name="pool"), to=to)
+    assert routes.select_route(ask(target), secure=True).name == taken_by
+
+
 def test_a_skipped_redirect_falls_through_to_the_routes_behind_it():
     closed = Route(
         name="closed",
