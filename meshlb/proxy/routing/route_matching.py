@@ -351,13 +351,10 @@ class RouteTable:
         # A request that would go elsewhere now is refused if a route to its pool still exists, but
         # has conditions that exclude this client.
         if target and target not in route.destination_names:
-            selected = route
             excluding_reasons = set(CLIENT_DEPENDENT_REASONS)
             if route is self.not_found_route:
-                # `skipped_routes` stops at the selected id, and the first route's id is empty too.
-                selected = replace(route, id=b"nowhere")
                 excluding_reasons.add("method")
-            skipped = self.skipped_routes(request, selected, client=client, secure=secure)
+            skipped = self.skipped_routes(request, route, client=client, secure=secure)
             if any(
                 reason in excluding_reasons and target in skipped_route.destination_names
                 for skipped_route, reason in skipped
@@ -386,7 +383,8 @@ class RouteTable:
             route for paths in self._path_tables_of(request.host) for route in paths.matching(path)
         )
         for route in candidates:
-            if route.id == selected.id:
+            # The id of `not_found_route` is empty, like that of the first route.
+            if route.id == selected.id and selected is not self.not_found_route:
                 return
             if not host_matches(route.host_path.host, host):
                 yield route, "host"

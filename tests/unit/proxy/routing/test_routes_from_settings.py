@@ -256,6 +256,17 @@ def test_first_route_wins_picks_the_first_matching_route(target, fields, said):
     assert all(why.values())
 
 
+def test_a_request_without_a_route_lists_all_routes_that_it_has_skipped():
+    table = routes_of(
+        'routes = [{ path = "/a/b", method = ["PUT"], pool = "app" },'
+        ' { path = "/a", scheme = "https", pool = "app" }]'
+    )
+    route = table.select_route(ask("/a/b"), secure=False)
+    assert route is table.not_found_route
+    skipped = table.skipped_routes(ask("/a/b"), route, secure=False)
+    assert [why for _, why in skipped] == ["method", "scheme"]
+
+
 @pytest.mark.parametrize(
     ("route", "target", "location"),
     [
