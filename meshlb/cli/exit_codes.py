@@ -12,6 +12,7 @@ import click
 from meshlb.logs import journald
 from meshlb.text.terminal import legible_lines
 
+STDIN: Final = 0
 STDOUT: Final = 1
 STDERR: Final = 2
 
@@ -125,6 +126,7 @@ def open_missing_streams() -> None:
         os.set_inheritable(descriptor, True)
     os.close(descriptor)
     # Python sets these to None if their descriptors were closed at its start.
+    sys.stdin = sys.stdin or os.fdopen(STDIN, closefd=False)
     sys.stdout = sys.stdout or os.fdopen(STDOUT, "w", closefd=False)
     sys.stderr = sys.stderr or os.fdopen(STDERR, "w", closefd=False)
 

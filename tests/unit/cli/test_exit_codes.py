@@ -18,3 +18,15 @@ def test_descriptors_of_closed_standard_streams_are_not_reused() -> None:
     command = f"exec {sys.executable} -c '{opening}; os._exit(os.dup(0))' {CLOSED}"
     ended = subprocess.run(["sh", "-c", command], timeout=60, check=False)
     assert ended.returncode > exit_codes.STDERR
+
+
+def test_a_closed_standard_input_is_read_as_an_empty_one(tmp_path) -> None:
+    command = f"exec {sys.executable} -m meshlb join - --folder {tmp_path}"
+    closed, empty = (
+        subprocess.run(
+            ["sh", "-c", f"{command} {stdin}"], capture_output=True, timeout=60, check=False
+        )
+        for stdin in ("<&-", "</dev/null")
+    )
+    assert b"token" in empty.stderr
+    assert (closed.returncode, closed.stderr) == (empty.returncode, empty.stderr)
