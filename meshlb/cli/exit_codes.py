@@ -1,6 +1,7 @@
 """How every command ends: with an exit code from `MEANINGS`, and any error as a line on stderr."""
 
 import errno
+import io
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -72,6 +73,9 @@ class CommandUsageError(click.ClickException):
 def run_and_exit(command: Callable[[], object]) -> NoReturn:
     """Run a command, and exit. If the command returns a number, that is the exit code."""
     open_missing_streams()
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        # Escape the characters that the locale lacks, such as `→`, as Python does on stderr.
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
         result = command()
         sys.stdout.flush()

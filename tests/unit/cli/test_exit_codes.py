@@ -1,5 +1,6 @@
 """Commands whose standard streams were closed by whoever started them."""
 
+import os
 import subprocess
 import sys
 
@@ -30,3 +31,15 @@ def test_a_closed_standard_input_is_read_as_an_empty_one(tmp_path) -> None:
     )
     assert b"token" in empty.stderr
     assert (closed.returncode, closed.stderr) == (empty.returncode, empty.stderr)
+
+
+def test_a_character_that_the_locale_lacks_is_printed_as_an_escape() -> None:
+    program = r"from meshlb.cli.exit_codes import *; run_and_exit(lambda: echo('\xe9 \u2192 b'))"
+    ended = subprocess.run(
+        [sys.executable, "-c", program],
+        env={**os.environ, "PYTHONIOENCODING": "latin-1"},
+        capture_output=True,
+        timeout=60,
+        check=False,
+    )
+    assert (ended.returncode, ended.stdout) == (0, b"\xe9 \\u2192 b\n")
