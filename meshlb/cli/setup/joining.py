@@ -47,7 +47,7 @@ from meshlb.cli.setup.node_files import (
     SECRET_MODE,
     Files,
 )
-from meshlb.cli.setup.starter_config import listener_and_pool
+from meshlb.cli.setup.starter_config import listener_and_pool, toml_string
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import CLUSTER_SECRET_BYTES
 from meshlb.text.host_port import in_brackets
@@ -233,7 +233,7 @@ def init(
         + listener_and_pool(
             f"0.0.0.0:{port}",
             backends,
-            pool_lines=[f"health = {{ path = {json.dumps(health)} }}"] if health else [],
+            pool_lines=[f"health = {{ path = {toml_string(health)} }}"] if health else [],
         )
     )
 

@@ -1,6 +1,7 @@
 """The listener and the pool that `meshlb init` and `meshlb proxy` write into a configuration."""
 
 import json
+import re
 from collections.abc import Sequence
 
 COOKIE_RULE = '{ by = "cookie" }'
@@ -42,10 +43,17 @@ def listener_and_pool(
             *pool_lines,
             "backend = [",
             *(
-                f'    {{ name = "s{number}", address = {json.dumps(backend)} }},'
+                f'    {{ name = "s{number}", address = {toml_string(backend)} }},'
                 for number, backend in enumerate(backends, 1)
             ),
             "]",
             "",
         ]
     )
+
+
+def toml_string(text: str) -> str:
+    """Return `text` as a TOML string in ASCII, which is printed alike in every locale."""
+    # JSON would escape an emoji as a surrogate pair, which TOML forbids.
+    quoted = json.dumps(text, ensure_ascii=False)
+    return re.sub("[^ -~]", lambda match: f"\\U{ord(match[0]):08x}", quoted)
