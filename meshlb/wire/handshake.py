@@ -44,7 +44,7 @@ from meshlb.wire.seal import (
     Keyring,
     derive,
 )
-from meshlb.wire.versions import OUR_VERSIONS, Dialect, Feature, Versions
+from meshlb.wire.versions import ALL_FEATURES, NO_FEATURES, OUR_VERSIONS, Dialect, Versions
 
 PublicKey = NewType("PublicKey", bytes)
 Proof = NewType("Proof", bytes)
@@ -440,6 +440,8 @@ class Responder(_Side):
 
     _keys: StreamKeys | None = None
     """The keys of the stream; None until an acceptable HELLO has arrived."""
+    _welcome: Welcome
+    """The answer to that HELLO."""
     _is_peer_proven = False
 
     def receive(self, chunk: bytes) -> list[HandshakeStep]:
@@ -460,6 +462,7 @@ class Responder(_Side):
             if not hmac.compare_digest(body, proof_of(self._keys.initiator_proof)):
                 return self.refuse(Refusal.OTHER_SECRET)
             self._is_peer_proven = True
+            self._dialect = self._versions.dialect(self._welcome.version, self._welcome.features)
             return PeerProof(self._peer)
         return super()._handle_frame(kind, body)
 
@@ -467,7 +470,7 @@ class Responder(_Side):
         hello: Hello = _unpack_hello(body)
         if (reason := self._check_claimed_identity(hello.identity, hello.label)) is not None:
             return self.refuse(reason)
-        peer_versions = Versions(hello.version_min, hello.version_max, Feature(hello.features))
+        peer_versions = Versions(hello.version_min, hello.version_max, NO_FEATURES)
         if (dialect := self._versions.negotiate(peer_versions)) is None:
             return self.refuse(
                 Refusal.OTHER_VERSION, f"it speaks {peer_versions}, not {self._versions}"
@@ -477,14 +480,14 @@ class Responder(_Side):
 
         secret = self._keyring.secret(key_id)
         assert secret is not None
-        welcome = _pack_welcome(
-            Welcome(
-                dialect.version, key_id, self._label, self.me, self._public_key, dialect.features
-            )
+        # The bits stay a number until the peer is proven: `enum` keeps every `Feature` for ever.
+        features = int(self._versions.features & ALL_FEATURES) & hello.features
+        self._welcome = Welcome(
+            dialect.version, key_id, self._label, self.me, self._public_key, features
         )
+        welcome = _pack_welcome(self._welcome)
         transcript = hashlib.sha256(pack_frame(FrameKind.HELLO, body) + welcome).digest()
         self._keys = derive_keys(key_id, secret, self._private_key, hello.public_key, transcript)
-        self._dialect = dialect
         return Send(pack_frame(FrameKind.WELCOME, welcome + proof_of(self._keys.responder_proof)))
 
     def accept(self) -> tuple[Send, SecureStream]:

@@ -1,5 +1,5 @@
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import msgpack
 import pytest
@@ -142,6 +142,16 @@ def test_both_settle_on_the_highest_common_version_and_the_features_of_both(
     for dialler, dialled in ((one, other), (other, one)):
         sides = shake(initiator(versions=dialler), responder(versions=dialled))
         assert [side.dialect for side in sides] == [agreed, agreed]
+
+
+@pytest.mark.parametrize("secret", [SECRET, OTHER], ids=["never proven", "refused"])
+def test_the_features_of_a_hello_leave_nothing_behind(secret: bytes) -> None:
+    # `enum` keeps each combination of flags that was ever made.
+    combinations = len(Feature._value2member_map_)
+    for bits in range(0x123400, 0x123410):
+        versions = Versions(VERSION_MAX, VERSION_MAX, cast("Feature", bits))
+        responder().receive(initiator(secrets=(secret,), versions=versions).start().payload)
+    assert len(Feature._value2member_map_) == combinations
 
 
 def test_a_welcome_in_a_version_that_was_not_offered_is_refused() -> None:
