@@ -13,7 +13,7 @@ import socket
 import stat
 import tempfile
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -200,13 +200,15 @@ class AccessLogs:
 
     async def run(self) -> None:
         """Write the queued lines about every `WRITE_EVERY_S`, until cancelled."""
-        while True:
-            # Each round waits for its batches, so that no two threads write the same log.
-            async with trio.open_nursery() as nursery:
+        # Each log has its own lock, so that a destination that hangs delays no other one.
+        locks: defaultdict[AccessLog, trio.Lock] = defaultdict(trio.Lock)
+        async with trio.open_nursery() as nursery:
+            while True:
                 for access_log in self._logs.values():
-                    if access_log.pending_count:
+                    lock = locks[access_log]
+                    if access_log.pending_count and not lock.statistics().tasks_waiting:
                         # `run_once` reports an exception as a bug, so that this loop goes on.
-                        nursery.start_soon(run_once, "access logs", _write_batch, access_log)
+                        nursery.start_soon(run_once, "access logs", _write_batch, access_log, lock)
                 # Wait until there are lines again, and look for them every `WRITE_EVERY_S`.
                 await alarms.until(self._has_lines, WRITE_EVERY_S)
 
@@ -222,16 +224,21 @@ class AccessLogs:
                 access_log.write(access_log.take_batch())
 
 
-async def _write_batch(access_log: AccessLog) -> None:
-    lines = access_log.take_batch()
-    # Once they are taken, the lines are written even if the process is stopping.
-    with trio.CancelScope(shield=True):
-        try:
-            await trio.to_thread.run_sync(access_log.write, lines, limiter=trio.CapacityLimiter(1))
-        except RuntimeError:
-            # No thread can be started. Write on the event loop, but without the pauses between
-            # datagrams, which would delay clients.
-            access_log.write(lines, pause=lambda _: None)
+async def _write_batch(access_log: AccessLog, lock: trio.Lock) -> None:
+    """Write the next batch under `lock`, so that no two threads write the same log."""
+    async with lock:
+        if not access_log.pending_count:  # The batch before this one had all the lines.
+            return
+        lines = access_log.take_batch()
+        # Once they are taken, the lines are written even if the process is stopping.
+        with trio.CancelScope(shield=True):
+            try:
+                limiter = trio.CapacityLimiter(1)
+                await trio.to_thread.run_sync(access_log.write, lines, limiter=limiter)
+            except RuntimeError:
+                # No thread can be started. Write on the event loop, but without the pauses between
+                # datagrams, which would delay clients.
+                access_log.write(lines, pause=lambda _: None)
 
 
 def check_log_files(

@@ -6,11 +6,13 @@ import os
 import re
 import socket
 import stat
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+import trio
 from structlog.testing import capture_logs
 
 from meshlb.config.schema import ListenerSettings
@@ -18,7 +20,8 @@ from meshlb.config.values.log_destinations import LOG_DESTINATION
 from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
 from meshlb.proxy.logs import access_log
-from meshlb.proxy.logs.access_log import GAP_S_MAX, AccessLog, check_log_files
+from meshlb.proxy.logs.access_log import GAP_S_MAX, AccessLog, AccessLogs, check_log_files
+from tests.runtime.proxy.rig import eventually
 
 
 class LogOnDisk:
@@ -203,3 +206,33 @@ def test_a_syslog_server_that_never_reads_does_not_block_the_log(tmp_path):
         log = AccessLog(syslog, counters := ProxyCounters())
         log.write([b"x" * 500 + b"\n"] * 5_000)
     assert log.pending_count + counters.access_lines_lost > 0
+
+
+async def test_a_destination_that_hangs_delays_no_other_log(tmp_path, monkeypatch):
+    monkeypatch.setattr(access_log, "WRITE_EVERY_S", 0.01)
+    hanging, healthy = tmp_path / "hanging.log", tmp_path / "healthy.log"
+    is_back, real_open, waiting_threads = threading.Event(), os.open, []
+
+    def open_slowly(path, *args, **kwargs):
+        if path == hanging:
+            waiting_threads.append(threading.current_thread())
+            is_back.wait()
+        return real_open(path, *args, **kwargs)
+
+    async def until_written(path: Path, text: str) -> None:
+        await eventually(lambda: path.exists() and path.read_text() == text)
+
+    monkeypatch.setattr(os, "open", open_slowly)
+    logs = AccessLogs(ProxyCounters(), lambda: None)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(logs.run)
+        try:
+            for text in ("1\n", "1\n2\n", "1\n2\n3\n"):
+                for path in (hanging, healthy):
+                    logs.log_for(path).note(text[-2:].encode())
+                await until_written(healthy, text)
+            assert len(waiting_threads) <= 1
+        finally:
+            is_back.set()
+        await until_written(hanging, text)
+        nursery.cancel_scope.cancel()
