@@ -86,8 +86,8 @@ class UdpListener:
         buffer: the buffer into which datagrams are read, one at a time.
         closed_ports: the backends that refuse datagrams (ICMP port unreachable), each with the
             flows that wait for its port to open again.
-        handed_over_flows: the flows that the previous process has handed over in an upgrade.
-            `listen` continues them.
+        handed_over_flows: the flows that the previous process has handed over in an upgrade, each
+            with the pool of its backend. `listen` continues them.
         backlogs: the memory budget for the datagrams of flows that wait for a backend.
         pacer: sends those datagrams in small bursts, once the backend is ready.
         transparent: sends datagrams with the client's address as their source.
@@ -129,7 +129,7 @@ class UdpListener:
         self._flows: FlowTable = OrderedDict()
         """The flows by `_key_of`. A value that is not a `UdpFlow` is a struct of the C code."""
         self.closed_ports: dict[Backend, dict[UdpFlow, None]] = {}
-        self.handed_over_flows: list[HandedOverFlow] = []
+        self.handed_over_flows: list[tuple[HandedOverFlow, Pool | None]] = []
         self._refused_sources: set[object] = set()
         """The keys of the sources that were counted as refused in the current time window."""
         self._refusal_window_ends_at = -math.inf
@@ -227,14 +227,14 @@ class UdpListener:
         self.reactor.update_time()
         handed_over = self.handed_over_flows
         self.handed_over_flows = []
-        for state, sock in handed_over:
+        for (state, sock), pool in handed_over:
             source: Source = tuple(state["source"])
             # "answering" is the name of `reply_ancillary` in the handed-over state.
             reply_ancillary = [(level, kind, value) for level, kind, value in state["answering"]]
             self._evict_if_full()
             flow = self._add_flow(self._key_of(source, reply_ancillary), source, reply_ancillary)
             try:
-                flow.adopt(state, sock)
+                flow.adopt(state, sock, pool)
             except Exception:
                 abort_after_bug(flow)
 

@@ -1049,7 +1049,7 @@ class UdpFlow:
     def release(self) -> HandedOverFlow:
         """End the flow without a log line, so that the next process can continue it in an upgrade.
 
-        Return the arguments for that process's `adopt`.
+        Return the state and the socket for that process's `adopt`.
         """
         reactor = self._listener.reactor
         sock = self._sock
@@ -1095,10 +1095,10 @@ class UdpFlow:
         pinned = _pinned_backend(self._listener, self._current_pool, self._client)
         return () if pinned is None else _endpoints_of(pinned)
 
-    def adopt(self, state: dict[str, Any], sock: socket.socket | None) -> None:
+    def adopt(self, state: dict[str, Any], sock: socket.socket | None, pool: Pool | None) -> None:
         """Continue a flow that the previous process has handed over with `release`.
 
-        The flow stays at its backend if that is still configured and usable.
+        The flow stays at its backend if that is still in `pool`, and usable.
         """
         self._began_at -= state["age_s"]
         self.progress_at -= state["silent_s"]
@@ -1114,7 +1114,7 @@ class UdpFlow:
             drops = dropped_by_kernel(sock)
             uncounted = (drops - state.get("unread", drops)) % DROPS_MODULUS
             self._listener.count_dropped("unread", uncounted)
-            self._adopt_socket(state, sock)
+            self._adopt_socket(state, sock, pool)
             self._watch_avoided_ports(state.get("closed_hosts", ()))
         if self._backlog and self._sock is None and not self._is_deciding:
             self._choose_from_scratch()
@@ -1130,10 +1130,11 @@ class UdpFlow:
                     endpoint.udp_port.note_refusal(host)
                 self._listener.watch_port(self._current_pool, endpoint)
 
-    def _adopt_socket(self, state: dict[str, Any], sock: socket.socket) -> None:
+    def _adopt_socket(self, state: dict[str, Any], sock: socket.socket, pool: Pool | None) -> None:
         """Continue with a handed-over flow's socket, or close it if its backend is unusable."""
         backend_id = ProbeTarget(*state["backend"])
-        pool = self._listener.pools.by_name.get(PoolName(backend_id.pool))
+        # Discovery may have replaced the pool between the handover and now.
+        pool = self._listener.pools.by_name.get(PoolName(backend_id.pool), pool)
         if pool is not None and (
             configured_backend := pool.backends.get(BackendName(backend_id.backend))
         ):

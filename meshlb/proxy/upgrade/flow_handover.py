@@ -8,9 +8,11 @@ next datagram. A flow is the traffic of one client address and port.
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from meshlb.model import PoolName
 from meshlb.net.fd_passing import FdMessage
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.listeners.udp import UdpListener
+from meshlb.upstream.health.prober import ProbeTarget
 
 FLOWS_PER_MESSAGE: Final = 1_000
 """How many flows a message carries. This keeps it far below its limits of bytes and descriptors."""
@@ -55,5 +57,9 @@ def adopt_flows(plane: DataPlane, messages: Iterable[FdMessage]) -> None:
         sockets = iter(message.sockets)
         for state in message.payload["flows"]:
             # Only a flow that has a backend comes with a socket.
-            sock = next(sockets) if state["backend"] else None
-            listener.handed_over_flows.append((state, sock))
+            sock = pool = None
+            if state["backend"]:
+                sock = next(sockets)
+                # The listener may have got another pool by a reload since the flow began.
+                pool = plane.pools.get(PoolName(ProbeTarget(*state["backend"]).pool))
+            listener.handed_over_flows.append(((state, sock), pool))

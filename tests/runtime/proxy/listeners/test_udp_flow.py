@@ -178,6 +178,27 @@ async def test_a_flow_fails_over_to_the_pool_that_a_reload_has_given_its_listene
         assert await rig.backends["s3"].hear() == b"line"
 
 
+@pytest.mark.parametrize(("is_pool_kept", "backend"), [(True, "s1"), (False, "s2")])
+async def test_an_upgrade_leaves_a_flow_in_the_pool_that_its_listener_had_before_a_reload(
+    is_pool_kept, backend
+):
+    async with running("s1", "s2", is_probed=False) as rig:
+        client, settings = rig.client(), rig.plane.settings
+        await rig.exchange(client, "s1")
+        app, (listener,) = settings.pools["app"], settings.listeners
+        pools = {"new": app.model_copy(update={"backends": app.backends[1:]})}
+        if is_pool_kept:
+            pools["app"] = app
+        listeners = (listener.model_copy(update={"pool": "new"}),)
+        await rig.plane.apply(settings.model_copy(update={"pools": pools, "listeners": listeners}))
+        rig.plane.listeners.current[0].park()
+        adopt_flows(rig.plane, release_flows(rig.plane))
+        rig.plane.listeners.current[0].unpark()
+        await rig.exchange(client, backend)
+        await rig.exchange(rig.client(), "s2")
+        await rig.plane.apply(settings)
+
+
 async def test_a_flow_ends_when_its_backend_is_cut_off():
     async with running("s1", "s2", is_probed=False) as rig:
         await rig.exchange(rig.client(), "s1")
