@@ -637,10 +637,10 @@ class UdpFlow:
     def _give_up(self, reason: Reason) -> None:
         """Drop the buffered datagrams and end the flow, because no backend is available.
 
-        `reason` is the outcome to count, unless a backend was sent a datagram and has failed.
+        `reason` is the outcome to count, unless a backend was tried and has failed.
         """
         self._listener.count_dropped("no-backend", len(self._backlog.take_all()))
-        if self._failed_backends and reason is not Reason.CONNECT_FAILED:
+        if self._failed_backends:
             if self._unanswered_since:  # Otherwise `_redispatch` has already counted this outcome.
                 self._count_outcome(Reason.PORT_UNREACHABLE)
             self.close(EndedBy.BACKEND, Reason.PORT_UNREACHABLE)
@@ -656,15 +656,12 @@ class UdpFlow:
         if is_ip(backend.address.host):
             try:
                 self._open(backend, self._listener.ports.open(backend.address))
-                return
             except UpstreamError as error:
-                if error.outcome is not Reason.CONNECT_FAILED:
-                    self._give_up(error.outcome)
-                    return
-                # The task fails over. Doing that here would recurse once for each backend.
-        self._listener.context.nursery.start_soon(
-            run_or_abort, self, self._resolve_and_open, backend
-        )
+                self._give_up(error.outcome)
+        else:
+            self._listener.context.nursery.start_soon(
+                run_or_abort, self, self._resolve_and_open, backend
+            )
 
     async def _resolve_and_open(self, backend: Backend) -> None:
         """Find the IP address of `backend`, and open the flow's socket to it."""
@@ -685,10 +682,7 @@ class UdpFlow:
                         backend = found or backend
                     sock = self._listener.ports.open(await first_address(backend.address))
                 except UpstreamError as error:
-                    if error.outcome is Reason.CONNECT_FAILED and not self.closed:
-                        self._avoid_unroutable(backend, error)
-                    else:
-                        self._give_up(error.outcome)
+                    self._give_up(error.outcome)
                     return
                 self._open(backend, sock)
         finally:
@@ -711,16 +705,6 @@ class UdpFlow:
         self._send_backlog()
 
     # A backend that fails
-
-    def _avoid_unroutable(self, backend: Backend, error: UpstreamError) -> None:
-        """Use a fallback, because this node has no route to `backend`, or cannot resolve its name.
-
-        Other nodes may reach the backend, so pins stay until the health check decides.
-        """
-        backend.udp_port.note_unreachable()
-        if self._decision.rule is not None:  # Trying another address would move a pin to that.
-            backend = backend.configured_backend
-        self._fail_over(backend, error, keeps_pin=True)
 
     def on_error(self, error: OSError, unsent: bytes | None = None) -> None:
         """Handle an ICMP error, which says that an earlier datagram has not reached the backend.
@@ -826,6 +810,7 @@ class UdpFlow:
         `outcome` is `UNREACHED`, or `UNUSED` if the port was already known to be closed.
         """
         backend = self._backend
+        listener = self._listener
         assert backend is not None
         if outcome is UNREACHED:
             self._count_outcome(Reason.PORT_UNREACHABLE)
@@ -842,12 +827,6 @@ class UdpFlow:
         ):
             # Unlike `UNREACHED`, this counts as a failure without triggering an early health check.
             backend.record_health_signal(HealthSignal.FAILED)
-        error = UpstreamError(502, "the port is unreachable", outcome=Reason.PORT_UNREACHABLE)
-        self._fail_over(backend, error, keeps_pin=self._must_protect_tcp_clients)
-
-    def _fail_over(self, backend: Backend, error: UpstreamError, *, keeps_pin: bool) -> None:
-        """Try another address or backend than `backend`; with `keeps_pin`, only as a fallback."""
-        listener = self._listener
         self._is_deciding = True
         listener.counters.redispatches += 1
         if self._current_pool.name not in listener.pools.by_name:  # A reload has replaced the pool.
@@ -861,8 +840,9 @@ class UdpFlow:
                 return
 
         dispatch = self._dispatch_in(self._current_pool)
+        error = UpstreamError(502, "the port is unreachable", outcome=Reason.PORT_UNREACHABLE)
         is_pinned = self._decision.pin is not None and backend.accepts_pinned
-        if is_pinned and keeps_pin:
+        if is_pinned and self._must_protect_tcp_clients:
             dispatch.use_stand_in(backend, error)  # Use a fallback, and leave the pin as it is.
         else:
             dispatch.on_unreachable(backend, error)

@@ -31,9 +31,6 @@ from tests.runtime.proxy.listeners.udp_rig import (
 )
 from tests.runtime.proxy.rig import eventually
 
-UNROUTED = Address("2001:db8::1", 53)
-"""An address to which the hosts of a `Network` have no route."""
-
 
 @pytest.fixture(autouse=True)
 def _quiet():
@@ -200,37 +197,6 @@ async def test_an_upgrade_leaves_a_flow_in_the_pool_that_its_listener_had_before
         await rig.exchange(client, backend)
         await rig.exchange(rig.client(), "s2")
         await rig.plane.apply(settings)
-
-
-@pytest.mark.usefixtures("either_way")
-@pytest.mark.parametrize("pool", ["", BY_ADDRESS])
-async def test_flows_avoid_a_backend_without_a_route_and_keep_their_pins(unhurried, pool):
-    with Network() as network, network.host().entered():
-        async with running("s1", "s2", pool=pool, is_probed=False) as rig:
-            rig.backend("s1").address = UNROUTED
-            clients = [rig.client() for _ in range(3)]
-            for client in clients:
-                await rig.exchange(client, "s2")
-            source = rig.backends["s2"].peer
-            await pass_a_check(unhurried)
-            await rig.exchange(clients[-1], "s2")
-            assert rig.backends["s2"].peer == source
-            assert not rig.dropped
-            assert [pin.backend for pin in rig.table.pins.values()] == ["s1"] * bool(pool)
-
-
-@pytest.mark.usefixtures("either_way")
-async def test_a_node_that_loses_all_routes_for_a_moment_moves_no_pin():
-    with Network() as network, network.host().entered():
-        async with running("s1", "s2", pool=BY_ADDRESS, is_probed=False) as rig:
-            address = rig.backend("s1").address
-            rig.backend("s1").address = rig.backend("s2").address = UNROUTED
-            await rig.send(rig.client(), b"lost")
-            await eventually(lambda: rig.dropped == {"no-backend": 1})
-            assert (rig.flows, unreachable_count(rig)) == (0, 0)
-            rig.backend("s1").address = address
-            await rig.exchange(rig.client(), "s1")
-            assert len(rig.table.claims) == 1
 
 
 async def test_a_flow_ends_when_its_backend_is_cut_off():
