@@ -202,6 +202,15 @@ def _with_renamed_tokens(
     )
 
 
+def _label_here(rotation: Rotation, files: Mapping[str, CredentialFile]) -> str:
+    """Return the label of the file that follows `rotation`; a token may have been renamed."""
+    for label, file in files.items():
+        (renamed,) = _with_renamed_tokens(label, (rotation,), files)
+        if renamed.label == label and file.digest in (rotation.old, rotation.new):
+            return label
+    return rotation.label
+
+
 def can_restore(file: CredentialFile, rotations: Rotations) -> bool:
     """Return whether `rotations` lead from the revoked credential in `file` to the current one.
 
@@ -450,15 +459,16 @@ class CredentialRotator(RotationFollower):
             return RotationReport(False, str(error))
 
     async def _report_on(self, rotation: Rotation, is_trial: bool) -> RotationReport:
-        file = self._files.get(rotation.label)
-        fault = self.faults.get(rotation.label, "")
+        label = _label_here(rotation, self._files)
+        file = self._files.get(label)
+        fault = self.faults.get(label, "")
         if file is None or file.digest not in (rotation.old, rotation.new):
             return RotationReport(False, fault)
         # Finishing a rotation may cure an earlier error, so it is tried despite that error.
         if is_trial and (not fault or file.digest == rotation.new):
             async with self._lock:
                 planned = with_rotation(rotation, self._rotations)
-                fault = await self._apply(rotation.label, planned, is_trial=True)
+                fault = await self._apply(label, planned, is_trial=True)
         return RotationReport(True, fault)
 
     async def follow_rotations(self) -> None:

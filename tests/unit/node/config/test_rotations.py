@@ -374,6 +374,15 @@ async def test_a_node_follows_a_missed_rotation_of_a_token_that_was_renamed_sinc
     assert file.overlapping_digest == (None if is_finished else rotation.old)
 
 
+async def test_a_node_reports_that_it_shares_a_token_under_another_name(config: Path) -> None:
+    add_tokens(config, deploy=b"old")
+    node = node_with_rotations(config)
+    rotator = CredentialRotator(node, node, values=node, reloader=node)
+    for content, is_shared in ((b"old", True), (b"another", False)):
+        rotation, _ = rotation_of("token ci", content)
+        assert tuple(await rotator._report_on(rotation, True)) == (is_shared, "")
+
+
 @pytest.mark.parametrize("name", ["ci", "renamed"])
 async def test_an_old_token_that_was_given_a_name_of_its_own_stays(config: Path, name: str) -> None:
     rotation, new = rotation_of("token ci", b"old")
