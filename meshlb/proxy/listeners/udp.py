@@ -92,7 +92,7 @@ class UdpListener:
         pacer: sends those datagrams in small bursts, once the backend is ready.
         transparent: sends datagrams with the client's address as their source.
         flow_limit: the lowest of the limits on this listener's flows.
-        evictions: how many flows were evicted for each limit since the last `apply`.
+        evictions: how many flows were evicted for each limit in force.
         recheck_s: how often a flow is checked for time-outs until it has a backend. After that,
             the TTL of its own sticky rule sets the interval.
         tls: None, because datagrams have no TLS.
@@ -142,6 +142,7 @@ class UdpListener:
         self._plan = UdpPlan(self, self._flows)
         """The settings and counters that the C code reads and updates for this listener."""
         self._sock: socket.socket | None = None
+        self.evictions: Counter[FlowLimit] = Counter()
         self.set_socket(sock)
         self.apply(settings, pools)
 
@@ -157,7 +158,9 @@ class UdpListener:
         access_policy = AccessPolicy(self.context, None)
         self.ports.read_limits()
         self.flow_limit = self.ports.limit_of_listener(settings.max_connections)
-        self.evictions: Counter[FlowLimit] = Counter()
+        # The evictions since the last poll of the limits must still be reported, unless the limit
+        # has changed. The `+` drops a count of 0.
+        self.evictions = +Counter({self.flow_limit: self.evictions[self.flow_limit]})
         self.context.gate.apply(
             access_policy, pools.connection_limit, max_connections=self.flow_limit.flows_max
         )

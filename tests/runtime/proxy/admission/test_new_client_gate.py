@@ -72,3 +72,15 @@ async def test_a_flow_ends_when_its_address_is_refused_and_cannot_evict_another(
         await rig.send(refused, b"refused")
         await rig.exchange(admitted, "s1")
         assert rig.dropped == {"refused": 1}
+
+
+async def test_a_reload_keeps_the_count_of_evicted_flows_unless_it_changes_their_limit():
+    async with running(listener="max_connections = 1") as rig:
+        for _ in range(3):
+            await rig.exchange(rig.client(), "s1")
+        (listener,) = rig.plane.listeners.udp_listeners
+        await impose(rig.plane, 'not_from = ["10.0.0.1"]')
+        assert listener.evictions.total() == 2
+        raised = listener.settings.model_copy(update={"max_connections": 9})
+        await rig.plane.apply(rig.plane.settings.model_copy(update={"listeners": (raised,)}))
+        assert not listener.evictions
