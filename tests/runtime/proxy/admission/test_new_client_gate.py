@@ -39,8 +39,7 @@ async def refusals_of_two(plane: DataPlane) -> Counter[str]:
     ("protocol", "rule", "refusals"),
     [
         *((protocol, *each) for protocol in ("tcp", "forward") for each in RULES),
-        ("http", *RULES[1]),
-        ("http", BY_ADDRESS, {}),  # It judges the address of each request instead.
+        ("http", *RULES[1]),  # It judges addresses by request; see `test_address_rules`.
     ],
 )
 async def test_a_connection_is_refused_and_counted(tmp_path, protocol, rule, refusals):
