@@ -373,11 +373,16 @@ class Split(Generic[V]):
             ] + ids
 
         for rule, value in ids:
+            has_moved = False
             for pool in self.pools:
                 # A pin in its grace period counts too: the pool's own `inquiry` renews it.
                 pin = pool.chooser.sessions.pin_of(rule, value, now)
-                if pin is not None and pin.by is rule.kind.recorded_as:
+                if pin is not None and pool_named_by(pin.backend):
+                    has_moved = True
+                elif pin is not None and pin.by is rule.kind.recorded_as:
                     return None if pool in failed or self.loses_sessions(pool) else pool
+            if has_moved:
+                continue  # The split's version pin may still name the pool that the id has left.
             pin = self._process_state.table.look_up(
                 chooser.hasher.hash_for_split(self.name, rule, value), now
             )

@@ -23,6 +23,7 @@ NAME = "canary+stable"
 JSESSIONID = KeyRule(by=StickyBy.APP_COOKIE, name="JSESSIONID", ttl_s=1_200)
 QUERY = KeyRule(by=StickyBy.QUERY, name="key", ttl_s=1_200)
 PATH = KeyRule(by=StickyBy.PATH, name="key", ttl_s=1_200)
+SESSION_ID = KeyRule(by=StickyBy.QUERY, name="sessionId", ttl_s=1_200)
 RULES = {
     **{rule.by.value: (rule,) for rule in (COOKIE, HEADER, ADDRESS, JSESSIONID, QUERY, PATH)},
     "cookie, then header": (COOKIE, HEADER),
@@ -434,3 +435,28 @@ def test_an_issued_id_keeps_its_pool_while_its_pin_is_in_its_grace_period(pool: 
     cluster.now += COOKIE.ttl_s + COOKIE.grace_s - 1
     request = Client("ann", "/socket.io/?EIO=4&transport=polling&sid=" + "A" * 20).request
     assert node.split.pool_if_pinned(request, b"ann", cluster.now) is node.pools[pool]
+
+
+@pytest.mark.parametrize("age_s", [1, NEW_SESSION_TTL_S + 1])
+@pytest.mark.parametrize("keeps_cookies", [False, True])
+@pytest.mark.parametrize(("old", "new"), [("stable", "canary"), ("canary", "stable")])
+def test_a_moved_session_whose_key_is_the_id_of_a_protocol_does_not_return(
+    old: str, new: str, keeps_cookies: bool, age_s: float
+) -> None:
+    node, client = Node(Cluster(), (COOKIE, SESSION_ID)), Client("ann", "/?sessionId=a")
+
+    def visit() -> str:
+        pool = node.visit(client)
+        if not keeps_cookies:
+            client.cookies.clear()
+        return pool
+
+    node.weigh(**{old: 1, new: 0})
+    assert visit() == old
+    node.cluster.now += age_s
+    node.weigh(**{old: 0, new: 1}, moves_sessions=True)
+    # The node that moves the session ends before it can claim a pin in the new pool.
+    _, move = node.split.choose(client.request, client.name, node.cluster.now)
+    node.cluster.agree(move)
+    node.weigh(**{old: 1, new: 0})
+    assert [visit(), visit()] == [new, new]
