@@ -505,17 +505,26 @@ def _locate_session(
 def _pool_of_cookie(
     claims: Sequence[tuple[PoolSession, V]], request: RequestHead | None, now: float
 ) -> V | None:
-    """Return the pool in which the cookie that comes with a token's claim has its session."""
+    """Return the pool in which the cookie that comes with a token's claim has its session.
+
+    If both rules have `failover = false`, that pool may be down, and then refuses the client.
+    """
     sessions = [
         (_locate_session(by_cookie, pool.chooser, request, now), pool)
         for claim, pool in claims
         if (by_cookie := pool.chooser.sessions.cookie_behind_claim(claim.found, request, now))
     ]
     active = _active_sessions(sorted(sessions, key=_session_sort_key))
-    usable = (
-        pool for at, pool in active if pool.chooser.can_serve_session(at.backend, at.pinned_at)
-    )
-    return next(usable, None)
+    claim_fails_over = claims[0][0].found.rule.fails_over
+    for session, pool in active:
+        chooser = pool.chooser
+        if chooser.can_serve_session(session.backend, session.pinned_at):
+            return pool
+        if not claim_fails_over and chooser.keeps_pin_at(
+            session.found.rule, session.backend, session.pinned_at
+        ):
+            return pool
+    return None
 
 
 def _may_yield_to_ids(sessions: Sequence[tuple[PoolSession, V]]) -> bool:

@@ -1,5 +1,6 @@
 """Which pool of a split gets a request, at nodes that share a stick table; no I/O at all."""
 
+from base64 import urlsafe_b64encode
 from collections import Counter
 from dataclasses import dataclass, replace
 from random import Random
@@ -460,3 +461,25 @@ def test_a_moved_session_whose_key_is_the_id_of_a_protocol_does_not_return(
     node.cluster.agree(move)
     node.weigh(**{old: 1, new: 0})
     assert [visit(), visit()] == [new, new]
+
+
+@pytest.mark.parametrize(
+    ("claim_fails_over", "cookie_fails_over", "keeps_pins", "expected"),
+    [
+        (False, False, True, ["nobody", "canary"]),
+        (False, False, False, ["stable", "stable"]),
+        (False, True, True, ["stable", "stable"]),
+        (True, False, True, ["stable", "stable"]),
+    ],
+)
+def test_a_new_token_waits_for_the_pool_of_its_cookie_only_if_neither_may_fail_over(
+    claim_fails_over: bool, cookie_fails_over: bool, keeps_pins: bool, expected: list[str]
+) -> None:
+    by_claim = replace(QUERY, name="token", jwt_claim="sub", fails_over=claim_fails_over)
+    node, client = on_canary((by_claim, replace(COOKIE, fails_over=cookie_fails_over)))
+    node.weigh(stable=1, canary=1).set_up("canary", False)
+    node.pools["canary"].backend.keeps_pins = keeps_pins
+    client.target = b"/?token=e30.%b.c2ln" % urlsafe_b64encode(b'{"sub":"an"}')
+    during_outage = node.visit(client)
+    node.set_up("canary", True)
+    assert [during_outage, node.visit(client)] == expected
