@@ -6,8 +6,11 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.affinity.decision import pinned_at
+from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.affinity.pins.pin_keeper import WITHOUT_PIN_S_MAX
+from meshlb.core.pins.pin import INQUIRY_BACKEND
 from meshlb.core.protocols.http.request import RequestParser
+from meshlb.model import StickyBy
 from tests.unit.core.affinity.chooser import (
     ADDRESS,
     COOKIE,
@@ -163,3 +166,49 @@ def test_a_backend_that_is_put_back_keeps_its_turn():
     unused = pool.chooser.route_keyless(NOW)
     pool.chooser.balancer.put_back(unused.backend)
     assert [backend_name(pool.ask()) for _ in range(3)] == ["s1", "s2", "s3"]
+
+
+def _ask_with_inquiry(pool, *fields, target):
+    """Route a request as the proxy does, with a cluster that has no pins of its own."""
+    head = b"\r\n".join((b"POST %b HTTP/1.1" % target, b"Host: shop", *fields)) + b"\r\n\r\n"
+    request = pool.parser.parse(head)
+    asked = []
+    if pool.chooser.inquiry(request, NOW) is not None:
+        while (inquiry := pool.chooser.inquiry(request, NOW, asked)) is not None:
+            asked.append(inquiry.key)
+            pool.table.pins[inquiry.key] = pin_of(inquiry.backend)
+    return pool.chooser.route(request, b"192.0.2.1", NOW)
+
+
+ID_RULES = [
+    (KeyRule(StickyBy.QUERY, "session_id", 1_200), b"/?session_id=%d", b"Accept: %d"),
+    (KeyRule(StickyBy.QUERY, "sessionId", 1_200), b"/?sessionId=%d", b"Accept: %d"),
+    (KeyRule(StickyBy.QUERY, "sid", 1_200), b"/?EIO=4&sid=%d", b"Accept: %d"),
+    (KeyRule(StickyBy.QUERY, "id", 1_200), b"/?id=%022d", b"Accept: %d"),
+    (KeyRule(StickyBy.QUERY, "connectionToken", 1_200), b"/?connectionToken=%d", b"Accept: %d"),
+    (KeyRule(StickyBy.HEADER, "Mcp-Session-Id", 1_200), b"/%d", b"Mcp-Session-Id: %d"),
+]
+
+
+@pytest.mark.parametrize(("rule", "target", "field"), ID_RULES)
+def test_an_inquiry_pins_no_session_to_a_backend_that_is_not_sticky(rule, target, field):
+    pool = FakePool(COOKIE, rule)
+    pool.backends["s3"].is_sticky = False
+    pool.backends["s1"].accepts_new = pool.backends["s2"].accepts_new = False
+    decision = _ask_with_inquiry(pool, field % 7, target=target % 7)
+    assert (backend_name(decision), decision.cookie) == ("s3", None)
+    # The cluster was still asked, because a draining backend may have issued the id.
+    assert [pin.backend for pin in pool.table.pins.values()] == [INQUIRY_BACKEND]
+
+    pool.backends["s1"].accepts_new = True
+    pool.backends["s3"].accepts_new = False
+    assert backend_name(_ask_with_inquiry(pool, field % 7, target=target % 7)) == "s1"
+
+
+def test_a_pin_in_its_grace_period_is_renewed_while_no_sticky_backend_takes_new_sessions():
+    pool = FakePool(COOKIE, ID_RULES[0][0])
+    pool.backends["s3"].is_sticky = False
+    pool.backends["s1"].accepts_new = pool.backends["s2"].accepts_new = False
+    key = pool.chooser.hasher.hash(ID_RULES[0][0], b"7")
+    pool.table.pins[key] = pin_of("s1", expires_at=NOW - 1)
+    assert backend_name(_ask_with_inquiry(pool, target=b"/?session_id=7")) == "s1"
