@@ -212,3 +212,25 @@ def test_a_pin_in_its_grace_period_is_renewed_while_no_sticky_backend_takes_new_
     key = pool.chooser.hasher.hash(ID_RULES[0][0], b"7")
     pool.table.pins[key] = pin_of("s1", expires_at=NOW - 1)
     assert backend_name(_ask_with_inquiry(pool, target=b"/?session_id=7")) == "s1"
+
+
+@pytest.mark.parametrize(("rule", "target", "field"), ID_RULES)
+def test_sessions_that_begin_with_an_inquiry_take_turns(rule, target, field):
+    pool = FakePool(COOKIE, rule)
+    decisions = [_ask_with_inquiry(pool, field % n, target=target % n) for n in range(6)]
+    assert [backend_name(each) for each in decisions] == ["s1", "s2", "s3"] * 2
+
+
+def test_a_session_that_begins_with_an_inquiry_gets_the_backend_of_its_hash():
+    inquiring, plain = (FakePool(COOKIE, ID_RULES[0][0], balance="rendezvous") for _ in range(2))
+    for n in range(12):
+        target = b"/?session_id=%d" % n
+        decision = _ask_with_inquiry(inquiring, target=target)
+        assert backend_name(decision) == plain.ask(target=target).proposal.backend
+
+
+def test_an_inquiry_next_to_a_cookie_takes_no_turn():
+    pool = FakePool(COOKIE, ID_RULES[0][0])
+    cookie = cookie_field(pool.ask())
+    assert backend_name(_ask_with_inquiry(pool, cookie, target=b"/?session_id=7")) == "s1"
+    assert backend_name(pool.ask()) == "s2"
