@@ -79,6 +79,8 @@ class Decision(Generic[B]):
     """Whether this client's own claim has just made `pin`, so that the backend has no session for
     it yet. It is set only for a rule with `failover = false`, and the decision is not cached.
     """
+    target_hash: bytes = b""
+    """In a pool with `hash_by`, the hash by which every attempt is balanced; else empty."""
 
     @property
     def forbids_failover(self) -> bool:

@@ -89,6 +89,7 @@ class FakePool:
         balance: str = "round-robin",
         takes_connections: bool = False,
         old_hash: OldHash | None = None,
+        hash_by: str | None = None,
     ) -> None:
         self.table = Table()
         self.backends = {name: Backend(BackendName(name)) for name in ("s1", "s2", "s3")}
@@ -104,6 +105,7 @@ class FakePool:
             random_bytes=Random(0).randbytes,
             has_non_http_clients=takes_connections,
             old_hash=old_hash,
+            hash_by=hash_by,
         )
         self.parser = RequestParser(drop_cookies=[b"MESHLB"])
 

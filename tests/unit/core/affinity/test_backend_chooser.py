@@ -661,3 +661,22 @@ def test_a_claim_has_the_key_of_its_cookie_until_a_pin_names_its_address():
 
     pool.table.pins[endpoint_key(first.key)] = pin_of("s2")
     assert pool.ask(*fields).other_keys == ()
+
+
+@pytest.mark.parametrize("hash_by", ["target", "path"])
+@pytest.mark.parametrize("is_fast_path", [False, True])
+@pytest.mark.parametrize("retry", ["redispatch", "choose_stand_in"])
+def test_a_retried_request_goes_where_its_url_would_without_the_failed_backend(
+    hash_by: str, is_fast_path: bool, retry: str
+):
+    pool = FakePool(balance="rendezvous", hash_by=hash_by)
+    for target in (b"/page%d?a" % n for n in range(20)):
+        decision = (
+            pool.chooser.route_keyless(NOW, target) if is_fast_path else pool.ask(target=target)
+        )
+        failed = decision.backend
+        getattr(pool.chooser, retry)(decision, {failed.name})
+        failed.accepts_new = False
+        assert decision.backend is pool.ask(target=target).backend
+        assert (decision.key, decision.proposal) == (None, None)
+        failed.accepts_new = True
