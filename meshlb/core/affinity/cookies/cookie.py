@@ -46,7 +46,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.bounded import BriefCache
-from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import COOKIE_REFRESH_FRACTION, KeyRule
 from meshlb.core.protocols.http.request import SUFFIX_SEPARATOR, without_secure_prefix
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.records import dataclass
@@ -325,7 +325,8 @@ def _template_line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
         attributes += b"; Max-Age=%d" % rule.max_age_s
     elif rule.cookie.persistent:
         # The cookie is not sealed again at every use, but has to outlive the last use by the ttl.
-        attributes += b"; Max-Age=%d" % (rule.ttl_s + rule.reseal_s)
+        ttl_s = max(rule.ttl_s, rule.cookie.readers_ttl_s)
+        attributes += b"; Max-Age=%d" % (ttl_s + ttl_s * COOKIE_REFRESH_FRACTION)
     if secure:
         attributes += b"; Secure; Partitioned" if rule.cookie.partitioned else b"; Secure"
     return b"Set-Cookie: %b=%b; Path=%b; HttpOnly%b\r\n" % (

@@ -38,15 +38,21 @@ def rules_of_first_visits(
     """Yield each rule after the `cookie` rule, paired with a copy of the `cookie` rule.
 
     Such a rule finds the key on a first visit, and the client then gets a cookie with that key. The
-    copy describes this cookie: it has the other rule's `ttl` and `max_age`.
+    copy describes this cookie: it has the other rule's `ttl` and `max_age`. But the `cookie` rule
+    will read it, so a client keeps a persistent cookie for at least that rule's `ttl`.
     """
     remaining = dropwhile(lambda rule: rule.by is not StickyBy.COOKIE, rules)
     cookie_rule = next(remaining, None)
     if cookie_rule is not None:
+        readers_ttl_s = max(cookie_rule.ttl_s, cookie_rule.cookie.readers_ttl_s)
+        options = replace(cookie_rule.cookie, readers_ttl_s=readers_ttl_s)
         for rule in remaining:
             if rule.kind.is_always_found and has_non_http_clients:
                 return  # This `source-ip` rule is only for the clients without HTTP.
-            yield rule, replace(cookie_rule, ttl_s=rule.ttl_s, max_age_s=rule.max_age_s)
+            yield (
+                rule,
+                replace(cookie_rule, ttl_s=rule.ttl_s, max_age_s=rule.max_age_s, cookie=options),
+            )
 
 
 def http_routing_rules(

@@ -73,6 +73,10 @@ class CookieOptions:
     """Whether the value travels in a header field with the rule's name, instead of a cookie."""
     outlives_pin: bool = False
     """Whether a load-balancer cookie restores its pin however long its session has been idle."""
+    readers_ttl_s: float = 0.0
+    """The longest ttl of the rules that may read a persistent cookie. Each renews the cookie only
+    after a part of its own ttl, so the client has to keep it for that long.
+    """
 
 
 _DEFAULT_COOKIE: Final = CookieOptions()

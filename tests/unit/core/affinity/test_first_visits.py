@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.affinity.decision import pinned_at
-from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.core.affinity.keys.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.pins.pin_keeper import WITHOUT_PIN_S_MAX
 from meshlb.core.pins.pin import INQUIRY_BACKEND
 from meshlb.core.protocols.http.request import RequestParser
@@ -234,3 +234,12 @@ def test_an_inquiry_next_to_a_cookie_takes_no_turn():
     cookie = cookie_field(pool.ask())
     assert backend_name(_ask_with_inquiry(pool, cookie, target=b"/?session_id=7")) == "s1"
     assert backend_name(pool.ask()) == "s2"
+
+
+@pytest.mark.parametrize(("later_ttl_s", "max_age"), [(4, b"1500"), (4_000, b"5000")])
+def test_a_rule_behind_a_persistent_cookie_does_not_shorten_its_life(later_ttl_s, max_age):
+    cookie_rule = replace(COOKIE, cookie=CookieOptions(persistent=True))
+    pool = FakePool(cookie_rule, replace(HEADER, ttl_s=later_ttl_s))
+    first = pool.settled(pool.ask(b"X-Key: 7"), pin_of("s2"))
+    request = pool.parser.parse(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")
+    assert b"; Max-Age=%b\r\n" % max_age in pool.chooser.cookies.lines(first, request, secure=False)
