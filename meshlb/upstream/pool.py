@@ -123,6 +123,7 @@ class Pool:
         meets_tls: bool = False,
         takes_connections: bool = False,
         group: Sequence[PoolName] = (),
+        group_ttl_s: float = 0.0,
         before: "Pool | None" = None,
         tls: UpstreamTls | None = None,
     ) -> None:
@@ -139,6 +140,7 @@ class Pool:
                 affects the cookies that the pool sets.
             takes_connections: whether a TCP or UDP listener uses the pool too.
             group: the pools that share sessions with this one; see `Settings.session_groups`.
+            group_ttl_s: the result of `persistent_ttl_s` for the pools in `group`.
             before: the current pool of this name; both share the backends that stay.
             tls: the result of `tls_of`, if a thread has read the files already.
         """
@@ -173,7 +175,8 @@ class Pool:
         """The pool whose name the whole `group` uses for its session keys and cookies."""
         # Sessions that are older than the group may still be stored under these pools' own names.
         related = list(dict.fromkeys((*group[:RELATED_POOLS_MAX], name))) if group else []
-        self.rules = _make_key_rules(settings, related)
+        self.group_ttl_s = group_ttl_s
+        self.rules = _make_key_rules(settings, related, group_ttl_s)
 
         cookie_rule = next((rule for rule in self.rules if rule.by is StickyBy.COOKIE), None)
         self.cookie_name = (
@@ -580,7 +583,15 @@ def _is_same_backend(one: BackendSettings, other: BackendSettings) -> bool:
     return one.__dict__ | balancing_options == other.__dict__
 
 
-def _make_key_rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]:
+def persistent_ttl_s(pools: Iterable[PoolSettings]) -> float:
+    """Return the longest ttl of the pools' `cookie` rules; 0 if none of them is `persistent`."""
+    rules = [rule for pool in pools for rule in pool.sticky if rule.by is StickyBy.COOKIE]
+    return max(rule.ttl_s for rule in rules) if any(rule.persistent for rule in rules) else 0.0
+
+
+def _make_key_rules(
+    settings: PoolSettings, related: Sequence[PoolName], group_ttl_s: float = 0.0
+) -> list[KeyRule]:
     """Return the pool's sticky rules; `related` names the pools that may hold its sessions."""
     remote = settings if isinstance(settings, RemotePoolSettings) else None
     return [
@@ -608,6 +619,7 @@ def _make_key_rules(settings: PoolSettings, related: Sequence[PoolName]) -> list
                 begins_sessions=remote is None or remote.begins_sessions,
                 is_in_header=isinstance(sticky, PersistenceSettings) and sticky.is_in_header,
                 outlives_pin=isinstance(sticky, PersistenceSettings) and sticky.outlives_pin,
+                readers_ttl_s=group_ttl_s if sticky.persistent else 0.0,
             ),
             related_pools=remote.related
             if remote

@@ -53,7 +53,15 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.prober import HealthSource
-from meshlb.upstream.pool import DASHBOARD_POOL, FILES_POOL, ChangedPools, MakeBackend, Pool, tls_of
+from meshlb.upstream.pool import (
+    DASHBOARD_POOL,
+    FILES_POOL,
+    ChangedPools,
+    MakeBackend,
+    Pool,
+    persistent_ttl_s,
+    tls_of,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,6 +256,11 @@ class DataPlaneFactory(PoolContext):
             site.passthrough for site in settings.sites.non_simple.values() if site.passthrough
         }
         groups = settings.session_groups
+        ttl_s_by_owner = {
+            name: persistent_ttl_s(settings.pools[each] for each in group)
+            for name, group in groups.items()
+            if name == group[0]
+        }
 
         for name in settings.pools if changed_names is None else changed_names:
             if (pool_settings := settings.pools.get(name)) is None:
@@ -255,7 +268,12 @@ class DataPlaneFactory(PoolContext):
             pool = old_pools.get(name)
             group = groups.get(name, ())  # The pools that share their sessions with this one.
             usage = {"meets_tls": may_see_tls, "takes_connections": name in layer4_pools}
-            if pool is None or pool.group != group or not pool.can_be_kept(pool_settings, **usage):
+            group_ttl_s = ttl_s_by_owner[group[0]] if group else 0.0
+            if (
+                pool is None
+                or (pool.group, pool.group_ttl_s) != (group, group_ttl_s)
+                or not pool.can_be_kept(pool_settings, **usage)
+            ):
                 pool = Pool(
                     name,
                     pool_settings,
@@ -264,6 +282,7 @@ class DataPlaneFactory(PoolContext):
                     make_backend=self.role.make_backend,
                     identify=self.identify_backend,
                     group=group,
+                    group_ttl_s=group_ttl_s,
                     before=pool,
                     tls=tls.get(name),
                     **usage,

@@ -7,7 +7,7 @@ import pytest
 from meshlb.admin.commands.pins import PinCommands
 from meshlb.core.pins.pin import Proposal
 from tests.runtime.proxy.rig import scripted
-from tests.runtime.proxy.sticky import BY_HEADER, served
+from tests.runtime.proxy.sticky import BY_COOKIE_20M, BY_HEADER, served
 from tests.runtime.proxy.wire import Origin
 
 NAMES = ("s1", "s2", "s3")
@@ -49,3 +49,24 @@ async def test_an_unpin_covers_the_pins_from_before_the_pools_shared(rig):
     mesh = SimpleNamespace(table=table, clock=table)
     assert PinCommands(mesh, None, rig)._remove_pins("app", "ann")
     assert not table.pins
+
+
+@pytest.mark.parametrize(
+    ("other_rule", "max_age"),
+    [
+        ('ttl = "8h", persistent = true', b"Max-Age=36000"),
+        ('ttl = "8h"', b"Max-Age=36000"),
+        ('ttl = "1m", persistent = true', b"Max-Age=1500"),
+    ],
+)
+async def test_a_persistent_cookie_lasts_for_the_longest_ttl_of_the_pools(
+    tmp_path, other_rule, max_age
+):
+    origin = Origin()
+    ws = '\n[pool.ws]\nsessions_of = "app"\nhealth = false\n'
+    ws += f'sticky = [{{ by = "cookie", {other_rule} }}]\n'
+    ws += f'backend = [{{ name = "s1", address = "127.0.0.1:{origin.port}" }}]\n'
+    async with scripted(tmp_path, "s1", sticky=BY_COOKIE_20M + "\npersistent = true" + ws) as rig:
+        rig.origins["ws"] = origin
+        _, response = await served(rig, "s1")
+        assert max_age in response["set-cookie"].split(b"; ")
