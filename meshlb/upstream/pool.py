@@ -161,6 +161,7 @@ class Pool:
         """Whether `set_backends` has run before `replace`, which then keeps that list."""
         self._redispatchable = Queue()  # The queued requests that any backend may serve.
         self._reactor = context.reactor
+        self._table_now = context.table_now
         self._activities = context.activities
 
         self.discovered: BackendSettingsList = (
@@ -407,12 +408,29 @@ class Pool:
             if settings.name in current and _is_same_backend(current[settings.name], settings)
         }
 
+    def _short_cookies_set_before(self, old_pool: "Pool | None") -> float:
+        """Return the table time until which persistent cookies may have got a shorter ttl."""
+        if old_pool is None or old_pool.group != self.group:
+            # Earlier settings are not known. Cookies have whole seconds, and subtracting one
+            # spares the cookies that this pool is about to set.
+            return self._table_now() - 1 if self._persistent_ttl_s else -math.inf
+        ttls_s = [rule.ttl_s for rule in self.rules if rule.by is StickyBy.COOKIE]
+        if 0 < old_pool._persistent_ttl_s < max([self.group_ttl_s, *ttls_s]):
+            return self._table_now()
+        return old_pool.chooser.renews_cookies_before
+
+    @property
+    def _persistent_ttl_s(self) -> float:
+        """The ttl of the persistent cookies that this pool may get; 0 if there are none."""
+        return self.group_ttl_s or persistent_ttl_s([self.settings])
+
     def replace(self, old_pool: "Pool | None") -> None:
         """Put this pool in use instead of `old_pool`, and retire the backends that are gone."""
         # For a while, sample exchanges more often, to diagnose faulty sticky rules.
         self.connector.meter.sample_more()
         if old_pool is self:
             return  # The reload has kept this pool; see `can_be_kept`.
+        self.chooser.renews_cookies_before = self._short_cookies_set_before(old_pool)
         if old_pool is not None:
             old_pool.on_state.unsubscribe()
         if (

@@ -4,6 +4,7 @@ import time
 from dataclasses import replace
 
 import pytest
+import trio
 
 from meshlb.core.affinity.cookies.cookie import CookieSealer, LbCookie
 from meshlb.model import BackendName, BackendState, PoolName
@@ -380,3 +381,47 @@ async def test_two_requests_of_one_connection_may_be_of_two_sessions(tmp_path):
             await wires[name].message()
             await wires[name].say(ok(name.encode()))
             assert (await client.message()).body == name.encode()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_renewed"),
+    [
+        ('"20m"\npersistent = true', '"8h"\npersistent = true', True),
+        ('"20m"\npersistent = true', '"8h"', True),
+        ('"20m"\npersistent = true', '"20m"\npersistent = true', False),
+        ('"20m"\npersistent = true', '"19m"\npersistent = true', False),
+        ('"20m"', '"8h"', False),
+    ],
+)
+async def test_a_reload_that_raises_the_ttl_renews_persistent_cookies(
+    tmp_path, before, after, is_renewed
+):
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M.replace('"20m"', before)) as rig:
+        _, first = await served(rig, "s1")
+        for _ in range(3):  # The decision gets cached.
+            _, response = await served(rig, "s1", with_cookie(first.cookie))
+            assert "set-cookie" not in response
+        await rig.reload((before, after))
+        await rig.reload()  # A further reload must not undo it.
+        _, response = await served(rig, "s1", with_cookie(first.cookie))
+        assert ("set-cookie" in response) is is_renewed
+        if is_renewed:
+            assert opened(response.cookie).key == opened(first.cookie).key
+            await trio.sleep(1)  # Cookies have whole seconds.
+            _, renewed = await served(rig, "s1", with_cookie(first.cookie))
+            _, response = await served(rig, "s1", with_cookie(renewed.cookie))
+            assert "set-cookie" not in response
+
+
+@pytest.mark.parametrize("is_persistent", [True, False])
+async def test_a_persistent_cookie_from_before_the_start_is_renewed(tmp_path, is_persistent):
+    """The node may have been restarted with a longer ttl."""
+    sticky = BY_COOKIE_20M + "\npersistent = true" * is_persistent
+    async with scripted(tmp_path, "s1", sticky=sticky) as rig:
+        _, first = await served(rig, "s1")
+        cookie = opened(first.cookie)
+        older = replace(cookie, refreshed_at=cookie.refreshed_at - 200)
+        sealer = CookieSealer([COOKIE_SECRET], pool=PoolName("app"), name="MESHLB")
+        value = sealer.seal(older, bytes(CookieSealer.NONCE_BYTES))
+        _, response = await served(rig, "s1", with_cookie(b"MESHLB=" + value))
+        assert ("set-cookie" in response) is is_persistent
