@@ -248,12 +248,16 @@ class Split(Generic[V]):
             if key in already_asked or look_up(key, now) is not None:
                 continue
             if not any(pool.chooser.sessions.pin_of(rule, value, now) for pool in self.pools):
-                # The claim has to name some pool. `KeySource.COOKIE` keeps the resulting pin from
-                # counting as that of an id which a backend has issued.
-                name = version_name(first_pool.name)
+                # If the id turns out to be a new key, its session begins in the pool that the claim
+                # names. So the weights decide, but by hash: a mere question must not use up a draw.
+                name = self._choose_by_hash(key, ()) or version_name(
+                    max(self.weights, key=self.weights.__getitem__)
+                )
+                # `KeySource.COOKIE` keeps the resulting pin from counting as that of an id which a
+                # backend has issued.
                 return Proposal(
                     key,
-                    first_pool.name,
+                    pool_named_by(name),
                     name,
                     KeySource.COOKIE,
                     UNKNOWN_ID_TTL_S,

@@ -483,3 +483,23 @@ def test_a_new_token_waits_for_the_pool_of_its_cookie_only_if_neither_may_fail_o
     during_outage = node.visit(client)
     node.set_up("canary", True)
     assert [during_outage, node.visit(client)] == expected
+
+
+def _clients_with_unknown_ids(count: int) -> list[Client]:
+    return [Client("ann", f"/?EIO=4&transport=polling&sid={number:020}") for number in range(count)]
+
+
+@pytest.mark.parametrize(("share", "least", "most"), [(0, 0, 0), (25, 30, 70), (100, 200, 200)])
+def test_new_keys_that_look_like_issued_ids_follow_the_weights(
+    share: int, least: int, most: int
+) -> None:
+    node = Node(Cluster(), (COOKIE, replace(QUERY, name="sid")))
+    node.weigh(stable=100 - share, canary=share)
+    pools = Counter(map(node.visit, _clients_with_unknown_ids(200)))
+    assert least <= pools["canary"] == 200 - pools["stable"] <= most
+
+
+def test_weight_0_takes_no_key_that_looks_like_an_issued_id_from_a_pool_that_is_down() -> None:
+    node = Node(Cluster(), (COOKIE, replace(QUERY, name="sid"))).weigh(stable=1, canary=0)
+    node.set_up("stable", False)
+    assert set(map(node.visit, _clients_with_unknown_ids(5))) == {"nobody"}
