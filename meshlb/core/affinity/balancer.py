@@ -154,9 +154,10 @@ class Balancer(Generic[B]):
         """Choose only among sticky backends, because a key that many clients share needs a pin."""
         return self.choose(key, {*failed, *self._non_sticky_names()}, placement=placement)
 
-    def put_back(self, backend: B) -> None:
-        """Undo the policy's pick of `backend`, because the caller has not used that decision."""
-        if self.hash_by is None:  # Hashing does not advance the round robin.
+    def put_back(self, backend: B, key: bytes = b"") -> None:
+        """Undo the policy's pick of `backend` for `key`, because the caller has not used it."""
+        was_hashed = self.hash_by is not None or (key and self._policy.hashes_key)
+        if not was_hashed:  # Hashing does not advance the round robin.
             self._policy.put_back(backend)
 
     def undo_advance_picks(self) -> None:

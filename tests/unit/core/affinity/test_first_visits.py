@@ -20,6 +20,7 @@ from tests.unit.core.affinity.chooser import (
     backend_name,
     cookie_field,
     pin_of,
+    request,
 )
 
 
@@ -243,3 +244,28 @@ def test_a_rule_behind_a_persistent_cookie_does_not_shorten_its_life(later_ttl_s
     first = pool.settled(pool.ask(b"X-Key: 7"), pin_of("s2"))
     request = pool.parser.parse(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")
     assert b"; Max-Age=%b\r\n" % max_age in pool.chooser.cookies.lines(first, request, secure=False)
+
+
+@pytest.mark.parametrize("balance", ["rendezvous", "round-robin"])
+def test_new_keys_that_met_a_sorry_page_take_no_turns_from_later_visitors(balance):
+    def later_backends(key_count):
+        pool = FakePool(HEADER, COOKIE, replace(HEADER, name="Mcp-Session-Id"), balance=balance)
+        pool.chooser.balancer.is_notified_of_changes = True
+        pool.backends["s1"].weight = 9
+        pool.backends["s3"].is_sticky = False
+        pool.backends["s3"].precedence = (1, False)
+
+        def set_up(is_up):
+            pool.backends["s1"].accepts_new = pool.backends["s2"].accepts_new = is_up
+            pool.chooser.balancer.backends_changed()
+
+        pool.ask()
+        set_up(False)
+        for number in range(key_count):
+            head = request("/", f"X-Key: {number}")
+            assert pool.chooser.route_if_pinned(head, b"", NOW, may_begin=True) is None
+            assert pool.chooser.inquiry(request("/", f"Mcp-Session-Id: {number}"), NOW, ())
+        set_up(True)
+        return [pool.ask().backend.name for _ in range(20)]
+
+    assert later_backends(40) == later_backends(0)
