@@ -235,13 +235,29 @@ class Tunnels:
                 counts[plan.listener] += len(plan.tunnels)
         return counts
 
+    def successor_of(self, backend: Backend) -> Backend | None:
+        """Return the backend that has the pool, name and address of `backend` now, if any."""
+        pool = self.rooms.find_pool(backend.pool)
+        found = None if pool is None else pool.backends.get(backend.name)
+        return found if found is not None and found.address == backend.address else None
+
+    def belongs_to(self, used: Backend, backend: Backend) -> bool:
+        """Return whether the connections to `used` are counted and drained with `backend`.
+
+        Those of a replaced backend belong to its successor. If its pool has none, as after the pool
+        was renamed, they belong to that server in any pool, or else no drain could reach them.
+        """
+        return used is backend or (
+            used.is_retired
+            and (used.name, used.address) == (backend.name, backend.address)
+            and self.successor_of(used) in (backend, None)
+        )
+
     def to_backend(self, backend: Backend) -> list[Tunnel | NativeClient]:
         """Return the tunnels to `backend`, also those to a predecessor that a reload replaced."""
         incarnations = {
             backend,
-            *_retired_by_address(self._counts_by_backend()).get(
-                (backend.name, backend.address), ()
-            ),
+            *(used for used in self._counts_by_backend() if self.belongs_to(used, backend)),
         }
         return self.matching_unconverted(lambda params: params.backend in incarnations)
 
@@ -258,7 +274,11 @@ class Tunnels:
         for pool in pools:
             for backend in pool.backends.values():
                 incarnations = {backend, *retired.get((backend.name, backend.address), ())}
-                if count := sum(per_backend.get(incarnation, 0) for incarnation in incarnations):
+                if count := sum(
+                    per_backend.get(used, 0)
+                    for used in incarnations
+                    if used is backend or self.belongs_to(used, backend)
+                ):
                     counts[f"{pool.name}/{backend.name}"] = count
         return counts
 

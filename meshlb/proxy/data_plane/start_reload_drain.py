@@ -602,7 +602,8 @@ class DataPlane:
         if backend.connections or backend.node_connections:
             if streams is not StreamAction.KEEP:
                 cuts = streams is StreamAction.CUT
-                end_streams(self.clients.busy_connections(), backend, is_leaving, cuts=cuts)
+                clients = self.clients.busy_connections()
+                end_streams(clients, backend, is_leaving, self.tunnels.belongs_to, cuts=cuts)
             for listener in self.listeners:
                 if not isinstance(listener, StreamListener):
                     listener.leave_drained(backend, is_leaving)  # This is a UDP listener.

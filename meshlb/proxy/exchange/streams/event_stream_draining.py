@@ -7,7 +7,7 @@ Some streams never do, such as those of SockJS, and look just like a slow export
 operator's request (`drain --cut-after`) are all requests cut, of whatever kind.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from meshlb.model import BackendState
 from meshlb.net.containment import Abortable, abort_after_bug
@@ -17,18 +17,28 @@ from meshlb.upstream.backend import Backend
 
 
 def end_streams(
-    clients: Iterable[Abortable], backend: Backend, is_leaving: IsLeaving, *, cuts: bool
+    clients: Iterable[Abortable],
+    backend: Backend,
+    is_leaving: IsLeaving,
+    belongs_to: Callable[[Backend, Backend], bool],
+    *,
+    cuts: bool,
 ) -> None:
     """End those event streams from `backend` that `is_leaving` selects.
 
     With `cuts`, cut all requests that it selects instead.
 
     `is_leaving` is called with the key of a stream's sticky session, if any, and with the stream.
+    `belongs_to` is that of `Tunnels`: a reload may have replaced the backend of a stream.
     """
     for client in clients:
         try:
             for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
-                _end_if_leaving(exchange, backend, is_leaving, cuts=cuts)
+                upstream = exchange.upstream
+                if upstream is not None and belongs_to(
+                    upstream.backend.configured_backend, backend
+                ):
+                    _end_if_leaving(exchange, backend, is_leaving, cuts=cuts)
         except Exception:
             abort_after_bug(client)
 
@@ -42,11 +52,6 @@ def _end_if_leaving(
     if upstream is None or not (cuts or exchange.method == b"GET"):
         return
 
-    stream_backend = upstream.backend.configured_backend
-    # A reload may have replaced the stream's backend with a new object for the same server.
-    is_replaced = stream_backend.is_retired and (
-        (stream_backend.name, stream_backend.address) == (backend.name, backend.address)
-    )
     key = None if decision is None else decision.key
     if decision is not None and backend.admin_state is BackendState.UP:
         # The backend is not drained, so this is a rebalance, which spreads sessions over the
@@ -56,7 +61,7 @@ def _end_if_leaving(
             (other_key for rule, other_key in decision.other_keys if not rule.kind.yields_to_ids),
             key,
         )
-    if not ((stream_backend is backend or is_replaced) and is_leaving(key, exchange)):
+    if not is_leaving(key, exchange):
         return
     if cuts:
         exchange.connection.cut_and_linger()

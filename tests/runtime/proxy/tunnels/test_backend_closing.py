@@ -99,3 +99,24 @@ async def test_an_order_ends_only_event_streams_that_clients_reopen(rig, asked, 
     if is_ended:
         await client.until(b"\r\n0\r\n\r\n")
         await backend.gone()
+
+
+@pytest.mark.parametrize("change", ["replaced", "removed"])
+async def test_another_pool_drains_only_the_connections_that_their_own_pool_cannot(rig, change):
+    await tunnel(rig)
+    client, backend = await rig.asked()
+    await backend.say(EVENTS_START + CHUNKS + b"data: 1\n\n\r\n")
+    await client.until(b"data: 1")
+    used = rig.backend()
+    other_pool = "\n[pool.other]\n" + rig.backend_config("s1").replace("pool.app", "pool.other")
+    new_lines = 'name = "s1"\nhealth = { port = 1 }' if change == "replaced" else 'name = "s2"'
+    await rig.reload(('name = "s1"', new_lines), more=other_pool)
+    other, tunnels = rig.backend(pool="other"), rig.plane.tunnels
+
+    is_drained = change == "removed"
+    assert tunnels.counts(rig.plane.pools.values()) == {"other/s1" if is_drained else "app/s1": 1}
+    assert len(tunnels.to_backend(other)) == is_drained
+    other.enter()  # The streams of a backend without any connection are not looked for.
+    rig.plane.backend_closing.close(other, POSITIONS)
+    other.leave()
+    assert used.connections == 2 - is_drained
