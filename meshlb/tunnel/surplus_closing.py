@@ -102,7 +102,10 @@ class SurplusClosing:
             if kind is not (ConnectionKind.WEBSOCKETS if params.is_websocket else listener_kind):
                 return False
             # The destinations of a forward proxy are in no pool, and have no state.
-            return listener_kind is ConnectionKind.FORWARD or is_serving(params.backend)
+            if listener_kind is ConnectionKind.FORWARD:
+                return True
+            # If a reload has replaced the backend, the client would reconnect to its successor.
+            return is_serving(self._tunnels.successor_of(params.backend) or params.backend)
 
         # The previous command may have a sweep left, so its remainder is carried over. The cap
         # keeps remainders from piling up into a burst.

@@ -1,5 +1,6 @@
 """Tunnels that a rebalance closes, while the others go on."""
 
+import pytest
 import trio
 
 from meshlb.core.load.rebalancing import ConnectionKind
@@ -92,3 +93,26 @@ async def test_a_client_that_waits_for_an_answer_goes_last(tmp_path):
         await trio.sleep(2 * websocket_closing.QUIET_S)
         rig.plane.surplus_closing.close(1, ConnectionKind.TCP)  # Some backends never answer.
         await eventually(lambda: len(rig.plane.tunnels) == 0)
+
+
+@pytest.mark.parametrize("successor", ["up", "in maintenance", "at another address"])
+async def test_a_websocket_of_a_replaced_backend_goes_only_if_that_server_still_serves(
+    tmp_path, unhurried, successor
+):
+    async with scripted(tmp_path) as rig, running_tasks() as nursery:
+        client, backend = await tunnel(rig)
+        port = rig.origins["s1"].port
+        if successor == "at another address":
+            rig.add_backend("new")
+            await rig.reload((f':{port}"', f':{rig.origins["new"].port}"'))
+        else:
+            await rig.reload(more=f"health = {{ port = {port} }}")
+        if successor == "in maintenance":
+            rig.backend().set_admin_state(BackendState.MAINTENANCE)
+        nursery.start_soon(keep_ordering, rig)
+        await trio.sleep(2)
+        if successor == "up":
+            assert client.has_news()
+            await client.hear(COME_BACK)
+        else:
+            await chat(client, backend)
