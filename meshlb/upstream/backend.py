@@ -168,6 +168,8 @@ class Backend:
     Attributes of its load:
         connections: how many exchanges (requests with their responses) and tunnels of this process
             use the backend now.
+        predecessors: the replaced backends of the same server that still have connections, which
+            count as its load. It has none if there is an `occupancy`, which includes them.
         peer_connections: how many exchanges and tunnels of other nodes use it, as far as is known.
         peer_queued_requests: how many requests wait for it at other nodes, as far as is known.
         occupancy: the count shared by several processes of a node; None if there is one process.
@@ -250,6 +252,7 @@ class Backend:
         "pick_count",
         "pool",
         "precedence",
+        "predecessors",
         "presence",
         "proxy_protocol",
         "reason",
@@ -308,6 +311,7 @@ class Backend:
         self.pick_count: int | None = None
         # Load
         self.connections = self.peer_connections = self.peer_queued_requests = 0
+        self.predecessors: tuple[Backend, ...] = ()
         self.occupancy = occupancy
         self._find_activity: ActivityFinder | None = None
         self.activity = Activity()
@@ -583,6 +587,8 @@ class Backend:
     @property
     def node_connections(self) -> int:
         """How many exchanges and tunnels of this node use the backend now."""
+        if self.predecessors:
+            return self.connections + sum(old.connections for old in self.predecessors)
         return self.connections if self.occupancy is None else self.occupancy.node_total()
 
     @property
@@ -594,7 +600,8 @@ class Backend:
     def load(self) -> int:
         """How many exchanges and tunnels of all nodes, as far as known, use the backend now."""
         if self.occupancy is None:
-            return self.connections + self.peer_connections
+            own = self.node_connections if self.predecessors else self.connections
+            return own + self.peer_connections
         return self.occupancy.cluster_total()
 
     def share_activity(self, find_activity: ActivityFinder) -> None:

@@ -40,6 +40,8 @@ class BackendCounts:
         self._counters = counters
         self._replaced_backends: list[tuple[BackendId, Backend]] = []
         """Backends that a reload has replaced or removed while they had connections."""
+        self._successors: list[Backend] = []
+        """The backends that have some of those as their `predecessors`."""
 
     def keep_counting_replaced(self, in_use: Iterable[tuple[BackendId, Backend]]) -> None:
         """Keep counting the connections of the backends that a reload has just replaced.
@@ -51,10 +53,17 @@ class BackendCounts:
             for backend_id, old_backend in in_use
             if self._find_backend(*backend_id) is not old_backend
         ]
+        self._update_predecessors()
 
     def connections(self) -> dict[BackendId, int]:
         """Return the number of this node's requests and tunnels at each backend."""
-        counts = {backend_id: backend.node_connections for backend_id, backend in self._backends()}
+        self._update_predecessors()
+        return {backend_id: backend.node_connections for backend_id, backend in self._backends()}
+
+    def _update_predecessors(self) -> None:
+        """Have each replaced backend counted at its successor, as long as it has connections."""
+        while self._successors:
+            self._successors.pop().predecessors = ()
         self._replaced_backends = [
             (backend_id, old_backend)
             for backend_id, old_backend in self._replaced_backends
@@ -66,8 +75,8 @@ class BackendCounts:
             # Add the old connections to the new backend of the same name and address. With workers
             # that is not needed: `occupancy`, their counter in shared memory, has them already.
             if backend and backend.address == old_backend.address and backend.occupancy is None:
-                counts[backend_id] += old_backend.connections
-        return counts
+                backend.predecessors += (old_backend,)
+                self._successors.append(backend)
 
     def is_in_use(self, backend: Backend) -> bool:
         """Return whether any node has a request or a tunnel at `backend`, as far as is known."""

@@ -1,9 +1,12 @@
 """What a backend has at a time, and who waits for it."""
 
+from unittest.mock import Mock
+
 import pytest
 from h2 import events
 
 from meshlb.model import BackendState
+from meshlb.node.backends.backend_counts import BackendCounts
 from tests.runtime.proxy.http2_end import accepted, before_http2, client_of
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import eventually, scripted
@@ -125,3 +128,37 @@ async def test_a_reload_without_the_limit_lets_all_in(tmp_path):
         await rig.reload(("max_connections = 1", ""))
         backend = await rig.accept_request()
         await backend.answer(waiting)
+
+
+@pytest.mark.parametrize("is_same_server", [True, False])
+async def test_a_tunnel_of_a_replaced_backend_keeps_its_slot_at_that_server(
+    tmp_path, is_same_server
+):
+    async with scripted(tmp_path, pool=f'{ONE}"1m"') as rig:
+        ends = await tunnel(rig)
+        backend_id, port = ("app", "s1"), rig.origins["s1"].port
+        counts = BackendCounts(
+            Mock(),
+            Mock(),
+            backends=lambda: iter([(backend_id, rig.backend())]),
+            find_backend=lambda *_: rig.backend(),
+            counters=Mock(),
+        )
+        in_use = [(backend_id, rig.backend())]
+        await rig.reload(more=f"health = {{ port = {port} }}")
+        counts.keep_counting_replaced(in_use)
+        rig.add_backend("new")
+        new_port = rig.origins["new"].port
+        option = "port = " if is_same_server else "127.0.0.1:"
+        await rig.reload((f"{option}{port}", f"{option}{new_port}"))
+        counts.keep_counting_replaced([])
+        assert rig.backend().is_full == is_same_server
+        assert rig.backend().load == counts.connections()[backend_id] == is_same_server
+
+        waiting = await rig.exchange(get())
+        await waiting.silent()
+        for end in ends:
+            await end.close()
+        await (await rig.accept_request("s1" if is_same_server else "new")).answer(waiting)
+        assert counts.connections() == {backend_id: 0}
+        assert not rig.backend().predecessors
