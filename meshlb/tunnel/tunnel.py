@@ -47,6 +47,7 @@ from meshlb.net.sockets.tcp import (
     disconnect,
     is_receive_queue_empty,
     silent_s,
+    since_last_ack_s,
     stalled_s,
     unread_bytes,
 )
@@ -206,6 +207,7 @@ class TunnelEnd(ReactorStream):
             )
             and self.is_plain
             and self._tap is None
+            and not self._acked_bytes  # `count_slow_reading` still needs that count.
         )
 
     def hibernate(self) -> int:
@@ -235,6 +237,15 @@ class TunnelEnd(ReactorStream):
             and not self.undelivered_bytes
             and self.is_receive_queue_empty
         )
+
+    def count_slow_reading(self) -> None:
+        """Count as progress what the remote side has taken from the kernel's send buffer."""
+        if self._acked_bytes or self.undelivered_bytes:
+            # The kernel also keeps sending to a peer that has vanished, but gets no ACK from it.
+            last_ack_at = self._reactor.now - since_last_ack_s(self.sock)
+            self.progress_at = max(self.progress_at, min(self.poll_last_delivery(), last_ack_at))
+            if not self.undelivered_bytes:
+                self._acked_bytes = 0  # It has caught up, so the tunnel may hibernate again.
 
     @property
     def may_hand_over(self) -> bool:
@@ -788,6 +799,9 @@ class Tunnel:
             self.params.listener.count_use(self.params.backend, "active_s", active_s)
 
         params = self.params
+        if now >= self._progress_at + params.idle_s:
+            self.downstream.count_slow_reading()
+            self.upstream.count_slow_reading()
         idle_deadline = self._progress_at + params.idle_s
         if now >= idle_deadline:
             self.note_ended_by(EndedBy.TIMEOUT)

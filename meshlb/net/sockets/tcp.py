@@ -8,6 +8,7 @@ import contextlib
 import ctypes
 import errno
 import fcntl
+import math
 import os
 import select
 import socket
@@ -291,6 +292,7 @@ _ACCEPT_QUEUE: Final = struct.Struct("=24xI")  # `tcpi_unacked`: a listening soc
 _MILLISECONDS: Final = struct.Struct("=I")
 _LAST_SENT_OFFSET: Final = 44  # `tcpi_last_data_sent`
 _LAST_RECEIVED_OFFSET: Final = 52  # `tcpi_last_data_recv`
+_LAST_ACK_OFFSET: Final = 56  # `tcpi_last_ack_recv`
 _ACKED: Final = struct.Struct("=Q")
 _ACKED_OFFSET: Final = 120  # `tcpi_bytes_acked`
 _HANDSHAKE: Final = struct.Struct("=52xI44xI32xI")
@@ -414,6 +416,18 @@ def stalled_s(sock: socket.socket) -> float:
         return 0.0
     stalled_ms: int = _MILLISECONDS.unpack_from(info, _LAST_SENT_OFFSET)[0]
     return stalled_ms / 1_000
+
+
+def since_last_ack_s(sock: socket.socket) -> float:
+    """Return the seconds since the peer's last ACK; infinity for a Unix socket, which has none."""
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            raise
+        return math.inf
+    since_ms: int = _MILLISECONDS.unpack_from(info, _LAST_ACK_OFFSET)[0]
+    return since_ms / 1_000
 
 
 def silent_s(sock: socket.socket) -> float:

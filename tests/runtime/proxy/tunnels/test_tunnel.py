@@ -2,6 +2,7 @@
 
 import hashlib
 import random
+import socket
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
@@ -14,7 +15,7 @@ from meshlb.net.sockets.tcp import unacked_bytes, unread_bytes
 from meshlb.tunnel.tunnel import RECHECK_S_MAX, STALL_S_MAX, Tunnel
 from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.tunnels.rig import TunnelRig, running
-from tests.runtime.proxy.wire import reset
+from tests.runtime.proxy.wire import losing_packets, reset
 
 
 @pytest.fixture
@@ -381,3 +382,37 @@ async def test_a_tunnel_with_a_long_idle_time_out_asks_for_an_early_check(tmp_pa
         await rig.asked()
         (only,), now = rig.plane.tunnels, trio.current_time()
         assert only.check_deadline(now) == now + RECHECK_S_MAX
+
+
+@pytest.mark.parametrize("reader", ["client", "backend"])
+@pytest.mark.parametrize("behavior", ["reads", "stalls", "vanishes"])
+async def test_a_tunnel_is_not_idle_while_a_side_reads_from_the_send_buffer(
+    rig: TunnelRig, reader, behavior
+):
+    client, backend = rig.tunnel()
+    (tunnel,) = rig.tunnels
+    sink = client if reader == "client" else backend
+    sink.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
+    await trio.sleep(1)  # The last ACK, that of the handshake, is older than the time-out.
+
+    def check_after_idle_time() -> None:
+        tunnel.params.idle_s = 0.9
+        rig.reactor.update_time()
+        tunnel.downstream.progress_at = tunnel.upstream.progress_at = rig.reactor.now - 1
+        tunnel.check_deadline(rig.reactor.now)
+
+    end = tunnel.downstream if reader == "client" else tunnel.upstream
+    if behavior == "vanishes":
+        with losing_packets(sink.socket):
+            end.sock.send(bytes(1 << 20))
+            check_after_idle_time()
+    else:
+        end.sock.send(bytes(1 << 20))
+        await trio.sleep(2)
+        if behavior == "reads":
+            end = tunnel.downstream if reader == "client" else tunnel.upstream
+            queued_bytes = unacked_bytes(end.sock)
+            while unacked_bytes(end.sock) == queued_bytes:
+                await sink.receive_some()
+        check_after_idle_time()
+    assert tunnel.closed == (behavior != "reads")
