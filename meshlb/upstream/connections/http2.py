@@ -447,7 +447,10 @@ class StreamChannel(StreamState):
         if self._connection.backlog:  # The socket has yet to take earlier frames.
             return 0
         if chunk is not None and len(chunk) <= _TERMINATOR_BYTES_MAX and chunk in _BODY_TERMINATORS:
-            return len(chunk)
+            # Within a chunk, or in a body with a Content-Length, the same bytes are content.
+            chunks = self._request_chunks
+            if chunks is not None and chunks.is_behind_content:
+                return len(chunk)
         return self._connection.session.sendable_bytes(self)
 
     def send(self, chunk: bytes | bytearray | memoryview, /) -> int:

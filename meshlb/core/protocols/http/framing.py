@@ -322,6 +322,11 @@ class ChunkedReader:
         """Whether the reader is at a chunk boundary, where the body could end."""
         return self._state is _State.SIZE and not self._partial_line
 
+    @property
+    def is_behind_content(self) -> bool:
+        """Whether the content of the latest chunk is complete, and no other chunk has begun."""
+        return self._state is _State.CONTENT_END or self.is_between_chunks
+
     def resume(self, left_bytes: int) -> None:
         """Continue in the middle of a body that another reader, such as the C code, has started.
 

@@ -741,3 +741,26 @@ async def test_a_crowd_opens_a_second_connection_before_the_first_is_ready(rig: 
     first = await rig.accept()
     await (await accepted(rig)).request()
     await (await Http2End(first).greet()).request()
+
+
+@pytest.mark.parametrize("tail", [b"0\r\n\r\n", b"\r\n0\r\n\r\n"])
+@pytest.mark.parametrize("is_chunked", [False, True])
+async def test_content_that_looks_like_a_terminator_waits_for_the_window(
+    rig: Rig, tail, is_chunked
+):
+    body = bytes(65_535) + tail
+    request = post_chunked(body) if is_chunked else post(body)
+    end = request.index(bytes(8) + tail) + 8
+    client = await rig.exchange(request[:end])
+    backend = await accepted(rig)
+    stream_id, _ = await backend.request()
+    received_bytes = 0
+    while received_bytes < 65_535:
+        received_bytes += len((await backend.next(events.DataReceived)).data)
+    await client.say(tail)
+    with trio.move_on_after(SILENCE_S):
+        await backend.next(events.DataReceived)  # It raises if the window is overrun.
+    await client.say(request[end + len(tail) :])
+    backend.frames.acknowledge_received_data(received_bytes, stream_id)
+    await backend.flush()
+    assert await backend.body(stream_id) == tail
