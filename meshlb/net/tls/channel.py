@@ -307,6 +307,11 @@ class TlsChannel(socket.socket):
         super().close()
         self._tls = self.records = None
 
+    def stay_readable(self) -> None:
+        """Have epoll keep reporting the end that `recv` has returned, even without a FIN."""
+        with contextlib.suppress(OSError):  # Epoll reports a broken connection anyway.
+            super().shutdown(socket.SHUT_RD)
+
     def omit_close_notify(self) -> None:
         """Make `shutdown` and `close` send only a FIN."""
         self._has_sent_close_notify = True

@@ -537,6 +537,9 @@ class Upstream(ReactorStream):
 
     def _on_eof(self, client: ResponseReceiver) -> None:
         """Handle the end of the backend's stream."""
+        if self._held_response is not None and isinstance(self._sock, TlsChannel):
+            # The end has to be read again later, but epoll reports a close_notify only once.
+            self._sock.stay_readable()
         if self._scanner is not None:
             # Stop searching, and pass on the part that is held. Epoll reports the end of the
             # connection again afterwards.

@@ -1,12 +1,14 @@
 """TLS towards backends that the test plays."""
 
 import ssl
+from contextlib import suppress
 
 import pytest
 import trio
 
 from meshlb.config.schema import PoolTlsSettings
 from meshlb.net.tls.to_backends import UpstreamTls
+from tests.fakes.soap import GROUP_ID
 from tests.runtime.proxy.http2_end import Http2End
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
@@ -284,3 +286,15 @@ async def test_a_connection_has_the_host_of_its_requests_as_its_server_name(tmp_
             await wires[name].say(ok(b""))
             assert (await client.message()).status == 200
         assert names == ["a.test", "b.test", "unknown.test", NAME]
+
+
+async def test_a_held_response_ends_at_close_notify_without_a_fin(tmp_path, site):
+    sticky = f'[[pool.app.sticky]]\nby = "soap"\nname = "{GROUP_ID}"'
+    async with farm(tmp_path, site, sticky=sticky) as (rig, backends):
+        client = await rig.exchange(get())
+        backend = await backends.accept_request()
+        await backend.say(head(b"HTTP/1.1 200 OK", b"Content-Type: text/xml") + b"busy")
+        await client.silent()
+        with suppress(trio.BrokenResourceError):
+            await backend.stream.tls.unwrap()  # It waits for the proxy's close_notify.
+        assert (await client.message()).body == b"busy"
