@@ -744,7 +744,7 @@ class Exchange(ResponseReceiver):
         if self.buffered_response is not None:
             self.buffered_response.on_client_drained()
         elif self.upstream is not None:
-            self.upstream.watch_reading(True)
+            self.upstream.resume_reading()
 
     def on_response_end(self, upstream: Upstream, *, reusable: bool) -> None:
         """Finish the response; continue with the next request if both connections allow it."""

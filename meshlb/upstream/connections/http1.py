@@ -816,6 +816,11 @@ class Upstream(ReactorStream):
             # The backend may have sent everything, so its idle time-out may be running already.
             self._reusable = False
 
+    def resume_reading(self) -> None:
+        """Read on after `pause`, unless a head waits for its claim: `on_claimed` does it then."""
+        if self.response_started or self._held_response is None or self._scanner is not None:
+            self.watch_reading(True)
+
     def prepare(self) -> None:
         """Set TCP_NODELAY and TCP keepalive, for a connection that stays open.
 

@@ -314,3 +314,18 @@ async def test_a_header_of_http2_that_comes_too_slowly_gets_408(tmp_path, unhurr
     async with scripted(tmp_path, sticky=BY_CLIENT, listener=listener) as rig:
         client = await Http2Client.at(rig)
         assert (await client.answer(await client.ask(*HTTP2_POST, ends=False))).status == 408
+
+
+async def test_a_held_head_keeps_its_body_although_the_client_takes_its_backlog(tmp_path):
+    async with scripted(tmp_path, sticky=BY_SERVICE) as rig:
+        rig.table.answers = trio.Event()
+        client, backend = await rig.asked(post(PLAIN, XML))
+        response = ok(BEGUN + b"\r\n\r\n", XML)
+        await backend.say(response[:-4])
+        await eventually(lambda: bool(rig.table.claims))
+        (exchange,) = rig.downstreams[0].exchanges
+        exchange.on_client_drained()
+        await backend.say(response[-4:])
+        await client.silent()
+        rig.table.answers.set()
+        assert (await client.message()).body == BEGUN + b"\r\n\r\n"
