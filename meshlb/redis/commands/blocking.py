@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 import trio
 
-from meshlb.core.consensus.value import WAITS_SINCE_MS
+from meshlb.core.consensus.value import WAITS_SINCE_MS, client_check
 from meshlb.errors import MeshlbError, ValuesError
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.keys.changes import WRONG_TYPE, CommandError
@@ -98,7 +98,8 @@ async def block_until_reply(
         reply = await _attempt_once(attempt, has_waited)
         has_popped = reply is not None and not isinstance(reply, ErrorReply)
         if has_popped and undo_pop is not None and has_left():
-            await undo_pop(reply)
+            with client_check(None):  # Otherwise the change is refused, as its client has left.
+                await undo_pop(reply)
             reply = None
         is_blocked = True
         return reply

@@ -2,7 +2,8 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.redis.commands.blocking import POLL_KEYS_S, NoReplyError
+from meshlb.core.consensus.value import client_check, is_client_waiting
+from meshlb.redis.commands.blocking import POLL_KEYS_S, NoReplyError, block_until_reply
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
 
@@ -71,6 +72,27 @@ async def test_an_item_popped_for_a_disconnected_client_is_put_back(
         await client.ask(*take.split())
     assert await client.ask(*look.split()) == before
     assert await client.ask("EXISTS", "busy") == b":0\r\n"
+
+
+async def test_an_item_is_put_back_although_its_client_no_longer_waits_for_changes() -> None:
+    """The values refuse each change whose client has given up, as after a reset."""
+    client = RedisClient()
+    queue = [b"job"]
+    client.client.is_connected = lambda: bool(queue)  # It leaves during the pop.
+    client.client.wait_until_gone = trio.lowlevel.checkpoint
+
+    async def pop(has_waited: bool) -> bytes:
+        return queue.pop()
+
+    put_back = []
+
+    async def undo(reply: bytes) -> None:
+        if is_client_waiting():
+            put_back.append(reply)
+
+    with client_check(client.client.is_connected), pytest.raises(NoReplyError):
+        await block_until_reply(client.client, client.keyspace, [b"jobs"], pop, 0, undo)
+    assert put_back == [b"job"]
 
 
 async def test_a_blocked_client_that_is_drained_gets_no_reply_and_takes_nothing() -> None:
