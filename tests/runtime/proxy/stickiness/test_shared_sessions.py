@@ -70,3 +70,13 @@ async def test_a_persistent_cookie_lasts_for_the_longest_ttl_of_the_pools(
         rig.origins["ws"] = origin
         _, response = await served(rig, "s1")
         assert max_age in response["set-cookie"].split(b"; ")
+
+
+async def test_only_a_pool_with_persistent_cookies_renews_them_after_a_start(tmp_path):
+    origin = Origin()
+    ws = '\n[pool.ws]\nsessions_of = "app"\nhealth = false\nsticky = [{ by = "cookie" }]\n'
+    ws += f'backend = [{{ name = "s1", address = "127.0.0.1:{origin.port}" }}]\n'
+    async with scripted(tmp_path, "s1", sticky=BY_COOKIE_20M + "\npersistent = true" + ws) as rig:
+        rig.origins["ws"] = origin
+        pools = rig.plane.pools.items()
+        assert [name for name, pool in pools if pool.chooser.renews_cookies_before > 0] == ["app"]
