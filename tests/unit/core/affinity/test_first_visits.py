@@ -269,3 +269,9 @@ def test_new_keys_that_met_a_sorry_page_take_no_turns_from_later_visitors(balanc
         return [pool.ask().backend.name for _ in range(20)]
 
     assert later_backends(40) == later_backends(0)
+
+
+def test_an_inquiry_takes_no_turn_if_a_certificate_may_route_the_request():
+    pool = FakePool(KeyRule(StickyBy.CERTIFICATE, "subject", 1_200), COOKIE, ID_RULES[0][0])
+    _ask_with_inquiry(pool, target=b"/?session_id=7")
+    assert backend_name(pool.ask()) == "s1"
