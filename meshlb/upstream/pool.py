@@ -412,7 +412,8 @@ class Pool:
         """Return the table time until which persistent cookies may have got a shorter ttl."""
         was_persistent = old_pool is not None and persistent_ttl_s([old_pool.settings])
         if not (was_persistent or persistent_ttl_s([self.settings])):
-            return -math.inf  # This pool would turn a partner's cookie into a session cookie.
+            # A further renewal here would turn a partner's cookie into a session cookie.
+            return -math.inf if old_pool is None else old_pool.chooser.renews_cookies_before
         if old_pool is None or old_pool.group != self.group:
             # Earlier settings are not known. Cookies have whole seconds, and subtracting one
             # spares the cookies that this pool is about to set.
