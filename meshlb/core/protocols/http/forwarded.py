@@ -91,12 +91,14 @@ class ReportedClient:
             `UNKNOWN_CLIENT` in place of an item that is not an address.
         has_untrusted_hop: whether the search, from right to left, has ended at an untrusted hop, or
             at an item that is not an address. False if the header names only trusted proxies.
+        has_malformed_element: whether the search has ended at a malformed element of `Forwarded`.
         proto: the protocol that the client speaks; None if no proxy reports it.
         host: the host that the client asked for; None if no proxy reports it.
     """
 
     hops: list[bytes] = field(default_factory=list)
     has_untrusted_hop: bool = False
+    has_malformed_element: bool = False
     proto: bytes | None = None
     host: bytes | None = None
 
@@ -212,11 +214,15 @@ class Forwarding:
                 self._habits.observe(self._listener, proxy, _X_FORWARDED_FOR)
             return headers, from_xff
         from_forwarded = self._read_forwarded(forwarded_value)
+        if from_forwarded.has_malformed_element and (
+            xff_value is None or self._habits.header_of(self._listener, proxy) == _FORWARDED
+        ):
+            # A client can spoil the element that names it, if its proxy does not quote the host.
+            # It must gain neither a proxy's address, nor one that it has put in `X-Forwarded-For`.
+            return headers, ReportedClient.unknown()
         if xff_value is None:
             if is_new and from_forwarded.has_untrusted_hop:
                 self._habits.observe(self._listener, proxy, _FORWARDED)
-            if not from_forwarded.hops and _ends_in_malformed_element(forwarded_value):
-                return headers, ReportedClient.unknown()
             return headers, from_forwarded
 
         # Both headers are present, and the proxy may have passed one of them on unchecked.
@@ -257,6 +263,9 @@ class Forwarding:
         reported_client = ReportedClient()
         # A "node" is the RFC's word for the value of `for`: an address, perhaps with a port.
         for element in forwarded_elements_reversed(forwarded_value):
+            if element is None:
+                reported_client.has_malformed_element = True
+                break
             node = element.get(b"for")
             reported_client.proto = element.get(b"proto", reported_client.proto)
             if node is None:
@@ -466,16 +475,11 @@ _find_pairs = re.compile(
 _escaped = re.compile(rb"\\(.)", re.DOTALL)
 
 
-def _ends_in_malformed_element(value: bytes) -> bool:
-    """Return whether the nearest proxy has written something in `Forwarded` that is not valid."""
-    return bool(value.strip(b" \t,;")) and not any(forwarded_elements_reversed(value))
-
-
-def forwarded_elements_reversed(value: bytes) -> Iterator[dict[bytes, bytes]]:
+def forwarded_elements_reversed(value: bytes) -> Iterator[dict[bytes, bytes] | None]:
     """Yield the parameters of each element by lower-case name, starting with the last element.
 
-    Empty elements are skipped. A malformed element ends the search, because nobody knows who wrote
-    it.
+    Empty elements are skipped. A malformed element yields None and ends the search, because nobody
+    knows who wrote it.
 
     Args:
         value: the value of the field; several fields are joined by commas.
@@ -490,11 +494,15 @@ def forwarded_elements_reversed(value: bytes) -> Iterator[dict[bytes, bytes]]:
             if begin < 0 or _is_element(element):
                 break
         if not _is_element(element):
+            yield None
             return
-        pairs = {
-            name.lower(): _escaped.sub(rb"\1", quoted) or unquoted
-            for name, quoted, unquoted in _find_pairs(element)
-        }
+        pairs: dict[bytes, bytes] = {}
+        for written_name, quoted, unquoted in _find_pairs(element):
+            name = written_name.lower()
+            text = _escaped.sub(rb"\1", quoted) or unquoted
+            # If a proxy does not quote the host, `Host: a;for=10.0.0.1` adds a second client.
+            is_second_client = name == b"for" and pairs.get(name, text) != text
+            pairs[name] = b"unknown" if is_second_client else text
         if pairs:
             yield pairs
         end = begin

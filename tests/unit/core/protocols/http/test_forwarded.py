@@ -288,16 +288,18 @@ def test_other_fields_stay_as_they_are():
         (b"for=a;proto=x, For=b;BY=c", [{b"for": b"b", b"by": b"c"},
                                         {b"for": b"a", b"proto": b"x"}]),
         (b' for = "a,\\"b" ; ;proto=x;, ,', [{b"for": b'a,"b', b"proto": b"x"}]),
-        (b'for="a, for=b', [{b"for": b"b"}]),
-        (b"for=a, b, for=c", [{b"for": b"c"}]),
-        (b'for="' + b"," * 9 + b'"', []),
-        (b"for=a b", []),
+        (b'for="a, for=b', [{b"for": b"b"}, None]),
+        (b"for=a, b, for=c", [{b"for": b"c"}, None]),
+        (b'for="' + b"," * 9 + b'"', [None]),
+        (b"for=a b", [None]),
         (b'for=",,,,"', [{b"for": b",,,,"}]),
-        (b'for=",,,,,"', []),
+        (b'for=",,,,,"', [None]),
         (b"", []),
     ],
 )  # fmt: skip
-def test_elements_are_read_from_the_last(value: bytes, elements: list[dict[bytes, bytes]]) -> None:
+def test_elements_are_read_from_the_last(
+    value: bytes, elements: list[dict[bytes, bytes] | None]
+) -> None:
     assert list(forwarded_elements_reversed(value)) == elements
 
 
@@ -470,3 +472,22 @@ def test_the_recheck_of_an_open_connection_teaches_nothing():
 def test_a_forwarded_that_names_no_client_is_rewritten_for_the_backend(said, parameters):
     lines = trusting().facts(PROXY, request(LIST, f"Forwarded: {said}")).lines
     assert b"Forwarded: for=203.0.113.7%b, for=10.0.0.9" % parameters in lines.splitlines()
+
+
+@pytest.mark.parametrize("host", ["a;for=192.168.0.1", "a;FOR=10.1.1.1", "a;b"])
+@pytest.mark.parametrize("inner_element", ["", ", for=10.1.1.1"])
+@pytest.mark.parametrize("forged", [(), ("X-Forwarded-For: 192.168.0.1",)])
+def test_a_client_gains_no_address_by_a_host_that_its_proxy_does_not_quote(
+    host, inner_element, forged
+):
+    writer = trusting()
+    line = "Forwarded: for=203.0.113.7;host={};proto=http" + inner_element
+    assert origin_at(writer, PROXY, request(line.format("a"))) == STRANGER
+    assert origin_at(writer, PROXY, request(line.format(host), *forged)) == UNKNOWN_CLIENT
+
+
+@pytest.mark.parametrize("said", ["for=1.1.1.1;b", "for=1.1.1.1;for=2.2.2.2"])
+def test_a_faulty_forwarded_is_ignored_if_the_proxy_writes_the_other_header(said):
+    writer = trusting()
+    assert origin_at(writer, PROXY, request(LIST)) == STRANGER
+    assert origin_at(writer, PROXY, request(LIST, f"Forwarded: {said}")) == STRANGER
