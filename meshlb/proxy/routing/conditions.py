@@ -87,7 +87,7 @@ class FieldConditions:
                 yield matcher, [request.field(name) or b""]
         for name, matcher in self.cookies:
             if isinstance(matcher, Expression):
-                yield matcher, _parse_cookies(request.field(b"cookie") or b"").get(name, [])
+                yield matcher, _parse_cookies(request.cookies_as_sent()).get(name, [])
         for parameter, matcher in self.query:
             if isinstance(matcher, Expression):
                 yield matcher, _parse_query(request.target).get(parameter, [])
@@ -105,7 +105,7 @@ class FieldConditions:
             if value is None or not _matches(matcher, value):
                 return False
         if self.cookies:
-            cookies = _parse_cookies(request.field(b"cookie") or b"")
+            cookies = _parse_cookies(request.cookies_as_sent())
             if not all(
                 _any_matches(cookies.get(name, ()), matcher) for name, matcher in self.cookies
             ):

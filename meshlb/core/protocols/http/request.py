@@ -631,6 +631,11 @@ class RequestHead:
             looked_up[name] = value
         return value
 
+    def cookies_as_sent(self) -> bytes:
+        """Return the cookies of all Cookie fields as one list, with the load balancer's own."""
+        values = self._fields.cookies
+        return b"; ".join(values) if len(values) > 1 else self._cookies.as_sent or b""
+
     def as_sent(self) -> bytes:
         """Rebuild a head that parses to the same method, target, host and field values.
 
@@ -643,8 +648,8 @@ class RequestHead:
             # The host differs from the Host field, so it came from a target in absolute form.
             target = b"http://%b%b" % (self.host, b"" if target == b"*" else target)
         lines = fields.block[1:-2]  # without the leading LF and the empty line
-        if cookies is not None:
-            # The cached block may lack the value of Cookie.
+        if cookies is not None and len(fields.cookies) == 1:
+            # The cached block may lack the value of a single Cookie field.
             lines = without_fields(lines, (b"cookie",)) + b"Cookie: %b\r\n" % cookies
         return b"%b %b HTTP/1.%d\r\n%b\r\n" % (self.method, target, min(self.minor, 1), lines)
 

@@ -75,3 +75,12 @@ def test_every_expression_is_listed_with_the_texts_that_it_reads():
     ):
         expected = list(zip(conditions.field_expressions, texts, strict=True))
         assert list(conditions.regex_inputs(request)) == expected
+
+
+@pytest.mark.parametrize("name", ["a", "b"])
+def test_a_cookie_is_found_in_any_of_several_cookie_fields(name):
+    parse = RequestParser().parse
+    request = parse(b"GET / HTTP/1.1\r\nHost: shop\r\nCookie: a=1\r\nCookie: b=1\r\n\r\n")
+    conditions = FieldConditions(cookies=[(name, "1")])
+    assert conditions.are_met_by(request, b"10.0.0.1")
+    assert conditions.are_met_by(parse(request.as_sent()), b"10.0.0.1")
