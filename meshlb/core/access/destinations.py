@@ -22,7 +22,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Final, Self
 
 from meshlb.bounded import Memo
-from meshlb.core.access.networks import Networks
+from meshlb.core.access.networks import Networks, unmapped_network
 from meshlb.core.protocols.http.forwarded import Ip, as_ip, unmapped
 from meshlb.model import Address
 from meshlb.records import dataclass
@@ -111,7 +111,7 @@ class AllowedDestination:
 def _read_host(host: str) -> tuple[str, IPv4Network | IPv6Network | None]:
     """Parse the host of an entry into (name, None), or into ("", network) for an IP address."""
     if host.startswith("[") and host.endswith("]"):
-        return "", IPv6Network(host[1:-1])
+        return "", unmapped_network(IPv6Network(host[1:-1]))
     lowered = host.lower()
     if lowered.replace(".", "").replace("/", "").isdigit():
         return "", IPv4Network(host)

@@ -18,6 +18,9 @@ _match_common_ipv4 = re.compile(
 ).fullmatch
 _match_common_ipv6 = re.compile(r"((?:[1-9a-f][0-9a-f]{0,3}:){1,4}):/([1-6]?[0-9])").fullmatch
 
+_MAPPED_PREFIX_BITS: Final = 96
+"""The bits in front of the IPv4 address in an IPv4-mapped one (RFC 4291 2.5.5.2)."""
+
 _IPV6_OFFSET: Final = 1 << 33
 """The offset added to IPv6 addresses, so that both families fit into one list of numbers."""
 
@@ -29,8 +32,23 @@ def network_text(text: str) -> str:
         ValueError: `text` is neither, or has bits to the right of its mask.
     """
     if _fast_range(text) is None:
-        return str(ipaddress.ip_network(text))
+        return str(unmapped_network(ipaddress.ip_network(text)))
     return text if "/" in text else f"{text}/32"
+
+
+def unmapped_network(
+    network: ipaddress.IPv4Network | ipaddress.IPv6Network,
+) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+    """Return the IPv4 network for one such as `::ffff:192.0.2.1`, and any other one unchanged.
+
+    Servers log IPv4 clients in that form, but rules judge them by their IPv4 address.
+    """
+    # Lists of bogons have the whole of `::ffff:0:0/96`, and do not mean all IPv4 clients by it.
+    if isinstance(network, ipaddress.IPv4Network) or network.prefixlen <= _MAPPED_PREFIX_BITS:
+        return network
+    if (first := network.network_address.ipv4_mapped) is None:
+        return network
+    return ipaddress.IPv4Network((first, network.prefixlen - _MAPPED_PREFIX_BITS))
 
 
 def _fast_range(text: str) -> tuple[int, int] | None:

@@ -239,3 +239,8 @@ def test_a_public_address_is_open_to_an_allowed_name_but_cannot_be_named_itself(
     listed = allow("control.example:443")
     assert listed.allows_address(ip_address(PUBLIC[0]), 443)
     assert not listed.allows_host(Address(PUBLIC[0], 443))
+
+
+def test_an_entry_with_a_mapped_address_matches_the_ipv4_address():
+    listed = AllowList([AllowedDestination.parse("[::ffff:192.0.2.1]:443")])
+    assert listed.has_address(ip_address("192.0.2.1"), 443)

@@ -47,3 +47,11 @@ def test_a_network_reaches_exactly_from_its_first_address_to_its_last(text):
     first, last = ip_network(text)[0], ip_network(text)[-1]
     found = [Networks([text]).has(address) for address in (first - 1, first, last, last + 1)]
     assert found == [False, True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("text", "is_found"),
+    [("::ffff:192.0.2.1", True), ("::ffff:192.0.2.0/120", True), ("::ffff:0:0/96", False)],
+)
+def test_a_mapped_network_means_ipv4_addresses_unless_it_is_the_whole_range(text, is_found):
+    assert Networks([network_text(text)]).has(ip_address("192.0.2.1")) is is_found
