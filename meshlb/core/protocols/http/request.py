@@ -373,9 +373,9 @@ def _read_host(fields: FieldsByName) -> bytes | None:
 
 def _read_expect(fields: FieldsByName) -> bool:
     values = fields.get(b"expect")
-    if values is None:
+    if values is None or not (expectations := list_items(values)):
         return False
-    if list_items(values) != [b"100-continue"]:
+    if expectations != [b"100-continue"]:
         raise DownstreamError(417, "Expect has a value other than 100-continue")
     return True
 

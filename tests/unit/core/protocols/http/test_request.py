@@ -590,3 +590,7 @@ def test_a_connect_of_an_unknown_version_gets_505(version):
     with pytest.raises(DownstreamError) as caught:
         ForwardRequestParser().parse(head(start=f"CONNECT a:1 HTTP/{version}"))
     assert caught.value.status == 505
+
+
+def test_an_empty_expect_field_asks_for_nothing() -> None:
+    assert not parse("Content-Length: 1", "Expect:").expect_continue
