@@ -109,8 +109,8 @@ def segments_of(path: bytes) -> list[bytes] | None:
 
 def media_type(name: bytes) -> bytes:
     """Return the media type of a file, by the extension of its name."""
-    extension = name.rpartition(b".")[2].lower().decode("ascii", "replace")
-    return MEDIA_TYPES.get(extension, UNKNOWN_TYPE).encode()
+    _, dot, extension = name.lower().decode("ascii", "replace").rpartition(".")
+    return MEDIA_TYPES.get(extension if dot else "", UNKNOWN_TYPE).encode()
 
 
 class FileMetadata(NamedTuple):

@@ -122,3 +122,7 @@ def test_the_media_type_follows_the_file_extension() -> None:
 def test_a_part_states_its_first_and_its_last_byte():
     response = respond(b"\nRange: bytes=2-4\r\n", b"a.html", FileMetadata(10, 0))
     assert b"Content-Range: bytes 2-4/10\r\n" in response.lines
+
+
+def test_a_name_without_a_dot_is_not_an_extension() -> None:
+    assert media_type(b"html") == b"application/octet-stream"
