@@ -19,7 +19,7 @@ LIMIT_MAX: Final = 1_000
 """The most items that a request may ask for with the parameter `limit`."""
 
 BODY_BYTES_MAX: Final = 4_096
-"""The size limit of a JSON body."""
+"""The size limit of a JSON body, unless its route has another."""
 
 
 class Call:
@@ -81,10 +81,10 @@ class Call:
             raise bad_request(f"`limit` must be a number from 1 to {LIMIT_MAX}")
         return limit
 
-    async def json_body(self) -> dict[str, Any]:
+    async def json_body(self, bytes_max: int = BODY_BYTES_MAX) -> dict[str, Any]:
         """Return the JSON object that the request carries."""
         try:
-            body = json.loads(await self.read_body(BODY_BYTES_MAX))
+            body = json.loads(await self.read_body(bytes_max))
         except (ValueError, RecursionError):
             raise bad_request("the body is not valid JSON") from None
         if not isinstance(body, dict):

@@ -6,7 +6,7 @@ being replaced.
 """
 
 import re
-from typing import Annotated
+from typing import Annotated, Final
 
 from meshlb.admin.call import Call
 from meshlb.admin.confirming import ConfirmPolicy
@@ -21,6 +21,11 @@ from meshlb.views import (
     PoolStepView,
     RebalanceView,
 )
+
+STEP_BYTES_MAX: Final = 1 << 20
+"""The size limit of a step of a pool's rebalance, which names every backend of the pool. It has
+room for 10,000 backends with the longest names.
+"""
 
 
 @route("GET", "/v1/rebalance", role=READ, allowed_in_lockdown=True)
@@ -111,7 +116,7 @@ async def _plan_pool_rebalance(call: Call) -> PoolBalanceView:
 )
 async def _step_pool_rebalance(call: Call) -> PoolStepView:
     """Move some sessions of that plan, with their connections and flows."""
-    body = await call.json_body()
+    body = await call.json_body(STEP_BYTES_MAX)
     changes = body.pop("changes", None)
     after = body.pop("after", "")
     limit = body.pop("limit", None)

@@ -1,3 +1,4 @@
+import json
 import re
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -11,11 +12,14 @@ from meshlb.admin.api import build_app
 from meshlb.admin.call import LIMIT_MAX
 from meshlb.admin.routes.configuration import AUTHOR_CHARACTERS_MAX, PUSHED_BYTES_MAX
 from meshlb.admin.routes.pins import KEY_CHARACTERS_MAX
+from meshlb.admin.routes.rebalance import STEP_BYTES_MAX
 from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.core.load.rebalancing import RATE_MAX
 from meshlb.errors import AdminError
 from meshlb.model import WEIGHT_MAX, BackendState
 from meshlb.node.config.reloading import PartlyAppliedError
+from meshlb.wire.limits import NAME_BYTES_MAX
+from meshlb.workers.scoreboard import BACKENDS_MAX
 from tests.fakes.node import FakeNode
 
 
@@ -380,6 +384,17 @@ async def test_a_push_that_is_too_large_is_refused(client) -> None:
 async def post_to(parts: Any, path: str, content: Any = None) -> httpx.Response:
     async with httpx.AsyncClient(transport=httpx.ASGITransport(build_app(parts))) as client:
         return await client.post(f"http://127.0.0.1{path}", content=content)
+
+
+@pytest.mark.filterwarnings("ignore:Async generator .httpx")  # httpx abandons an unsent body.
+async def test_a_step_of_a_rebalance_can_name_all_backends_of_a_large_pool(node: FakeNode) -> None:
+    parts, path = node.parts(), "/v1/pools/app/rebalance"
+    parts.pool_rebalance = Mock(step=AsyncMock(return_value={}))
+    parts.audit_log = Mock()
+    changes = {f"{number:0{NAME_BYTES_MAX}}": -1_000_000 for number in range(BACKENDS_MAX)}
+    body = json.dumps({"changes": changes, "limit": 1})
+    assert (await post_to(parts, path, body)).status_code == 200
+    assert (await post_to(parts, path, body.ljust(STEP_BYTES_MAX + 1))).status_code == 413
 
 
 async def test_a_partly_applied_reload_does_not_deny_its_changes(node: FakeNode) -> None:
