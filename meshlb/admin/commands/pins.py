@@ -189,11 +189,33 @@ class PinCommands:
         # from before that option was set.
         was_pinned = False
         for sharing_pool in (session_pool, *session_pool.partners):
-            if (key_and_pin := self._find(sharing_pool, key)) is not None:
+            if (key_and_pin := self._find(sharing_pool, key)) is None:
+                continue
+            found_key = key_and_pin[0]
+            # The found key goes last, since the other nodes confirm only its removal.
+            for session_key in (*self._keys_of_same_id(sharing_pool, key, found_key), found_key):
                 # A second pin may bind the session to one of the backend's IP addresses.
-                self._mesh.table.unpin(endpoint_key(key_and_pin[0]))
-                was_pinned |= self._mesh.table.unpin(key_and_pin[0])
+                self._mesh.table.unpin(endpoint_key(session_key))
+                was_pinned |= self._mesh.table.unpin(session_key)
         return was_pinned
+
+    def _keys_of_same_id(self, pool: Pool, key: str, found_key: SessionKey) -> list[SessionKey]:
+        """Return the other session keys that `key` has under rules of the same name.
+
+        An id that is issued as the cookie `JSESSIONID` is also pinned for `;jsessionid=` in links,
+        and a client may use either pin. Under another name, or as a room, the same text may be
+        somebody else's key.
+        """
+        sessions = pool.chooser.sessions.find_by_text(
+            key.encode(errors="surrogateescape"), self._mesh.clock.now()
+        )
+        names = {
+            session.key: session.rule.name.lower()
+            for session in sessions
+            if session.rule.name and not session.rule.is_shared
+        }
+        found_name = names.pop(found_key, None)
+        return [other_key for other_key, name in names.items() if name == found_name]
 
     def _without_cookie_name(self, pool: Pool, text: str) -> str:
         """Return `text` if it is the key of a session, or else a sticky cookie in it that is."""
