@@ -177,7 +177,8 @@ def _parse_pushed_files(call: Call, body: bytes) -> tuple[bytes, dict[str, bytes
 
     A JSON body has all of them in base64. Any other body is the configuration file itself.
     """
-    if call.request.headers.get("content-type") != "application/json":
+    media_type = call.request.headers.get("content-type", "").partition(";")[0]
+    if media_type.strip().lower() != "application/json":
         return body, {}
     try:
         document = json.loads(body)

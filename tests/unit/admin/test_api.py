@@ -397,6 +397,19 @@ async def test_a_step_of_a_rebalance_can_name_all_backends_of_a_large_pool(node:
     assert (await post_to(parts, path, body.ljust(STEP_BYTES_MAX + 1))).status_code == 413
 
 
+@pytest.mark.parametrize("media_type", ["application/json; charset=utf-8", "Application/JSON"])
+async def test_a_push_in_json_is_recognised_by_its_media_type(node: FakeNode, media_type) -> None:
+    parts = node.parts()
+    parts.config.pusher = Mock(preview=AsyncMock(return_value={}))
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(build_app(parts))) as client:
+        await client.post(
+            "http://127.0.0.1/v1/configuration/preview",
+            content=json.dumps({"configuration": "IyBh", "files": {}}),
+            headers={"Content-Type": media_type},
+        )
+    assert parts.config.pusher.preview.call_args.args == (b"# a",)
+
+
 async def test_a_partly_applied_reload_does_not_deny_its_changes(node: FakeNode) -> None:
     parts = node.parts()
     parts.config.reloader.reload = AsyncMock(side_effect=PartlyAppliedError)
