@@ -184,6 +184,16 @@ def test_without_its_token_the_dashboard_says_where_it_is_and_shows_nothing_else
         assert page.evaluate("document.querySelectorAll('button.order').length") == 0
 
 
+def test_the_dashboard_asks_again_for_a_token_that_a_browser_cannot_send(
+    node: Child, port: int, tmp_path: Path
+) -> None:
+    with Browser(tmp_path) as browser, browser.open(f"http://127.0.0.1:{port}/") as page:
+        give_token(page, f"{TOKEN}\N{HORIZONTAL ELLIPSIS}")
+        page.wait_for(f"{shown('token-fault')}.includes('wrong token')")
+        give_token(page, TOKEN)
+        page.wait_for(f"{VISIBLE}.includes('Members')")
+
+
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
 def test_the_dashboard_says_as_of_when_it_is_once_the_node_is_silent(
     tmp_path: Path, port: int, number: signal.Signals

@@ -14,6 +14,8 @@ class Refused extends Error {}
 // empty message) or a wrong one, and `Refused` for other errors of the API.
 async function ask(path, query = {}, options = {}) {
   const token = sessionStorage.getItem(TOKEN_STORAGE_KEY);
+  // `fetch` would refuse such a header with the same error as for a node that does not answer.
+  if (/[^\0-\xff]/.test(token ?? "")) throw new Unauthorized("wrong token: it has characters outside ASCII");
   const search = String(new URLSearchParams(query));
   // The URL is relative, because a status page may be served below any path.
   const response = await fetch(`.${path}${search && `?${search}`}`, {
