@@ -123,7 +123,9 @@ async def _step_pool_rebalance(call: Call) -> PoolStepView:
 
     if body:
         raise bad_request("the body may only have `changes`, `after` and `limit`")
-    if not isinstance(changes, dict) or not all(type(change) is int for change in changes.values()):
+    if not isinstance(changes, dict) or not all(
+        name.isprintable() and type(change) is int for name, change in changes.items()
+    ):
         raise bad_request("`changes` must map backends to whole numbers, as in the plan")
     if not (isinstance(after, str) and re.fullmatch("|[0-9a-f]{32}", after)):
         raise bad_request("`after` must be empty, or the value that the last step has returned")

@@ -410,6 +410,11 @@ async def test_a_push_in_json_is_recognised_by_its_media_type(node: FakeNode, me
     assert parts.config.pusher.preview.call_args.args == (b"# a",)
 
 
+async def test_a_step_of_a_rebalance_with_a_lone_surrogate_is_refused(node: FakeNode) -> None:
+    body = json.dumps({"changes": {"\ud800": 1}, "limit": 1})
+    assert error_code(await post_to(node.parts(), "/v1/pools/app/rebalance", body)) == "bad_request"
+
+
 async def test_a_partly_applied_reload_does_not_deny_its_changes(node: FakeNode) -> None:
     parts = node.parts()
     parts.config.reloader.reload = AsyncMock(side_effect=PartlyAppliedError)
