@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from meshlb.bounded import cache
+from meshlb.bounded import cache, keep_newest
 from meshlb.config.certificates.dates import EXPIRY_WARNING_PERIOD, warning_period
 from meshlb.config.schema import PoolTlsSettings
 from meshlb.errors import ConfigError, UpstreamError
@@ -66,6 +66,10 @@ class ServerNameError(Exception):
     """
 
 
+class _HandshakeError(UpstreamError):
+    """A backend has accepted a connection, but its TLS handshake has failed."""
+
+
 class UpstreamTls:
     """The TLS settings of one pool, ready to use, with the latest session of each address.
 
@@ -104,6 +108,8 @@ class UpstreamTls:
             weakref.WeakValueDictionary()
         )
         """The latest connection for each address and SNI name, until its session has been saved."""
+        self._served_hosts: dict[str, None] = {}
+        """The hosts from requests with which a handshake has succeeded, at most `SESSIONS_MAX`."""
 
     def for_http1(self) -> "UpstreamTls":
         """Return a copy for HTTP/1, with TLS sessions of its own, without reading the files."""
@@ -136,6 +142,54 @@ class UpstreamTls:
             UpstreamError: the connection or the handshake has failed, or has timed out.
             ServerNameError: the backend has no certificate for `host`.
         """
+        if not host:
+            return await self._connect(address, timeout_s, first, scheduler, "")
+        channel = await self._connect_for_host(address, timeout_s, first, scheduler, host)
+        keep_newest(self._served_hosts, host, None, SESSIONS_MAX)
+        return channel
+
+    async def _connect_for_host(
+        self,
+        address: Address,
+        timeout_s: float,
+        first: Preamble,
+        scheduler: Scheduler | None,
+        host: str,
+    ) -> TlsChannel:
+        """Connect with a request's `host`; if that fails, find out whether the name is at fault."""
+        deadline = own_time.current_time() + timeout_s
+
+        async def connect_for(name: str) -> TlsChannel:
+            remaining_s = max(0.0, deadline - own_time.current_time())
+            return await self._connect(address, remaining_s, first, scheduler, name)
+
+        try:
+            return await self._connect(address, timeout_s, first, scheduler, host)
+        except _HandshakeError as error:
+            # An overloaded backend drops some handshakes, also for names that the pool serves.
+            if error.may_be_restart and host in self._served_hosts:
+                raise
+            # Some servers refuse an unknown name with a general alert, or close the connection. A
+            # broken backend does the same, but then also for the pool's own server name.
+            try:
+                (await connect_for("")).close()
+            except UpstreamError:
+                raise error from error.__cause__
+
+        try:
+            return await connect_for(host)  # The backend may have recovered just now.
+        except _HandshakeError as error:
+            raise ServerNameError(f"{error}, but only for the name {host}") from error
+
+    async def _connect(
+        self,
+        address: Address,
+        timeout_s: float,
+        first: Preamble,
+        scheduler: Scheduler | None,
+        host: str,
+    ) -> TlsChannel:
+        """Open one connection, and complete its handshake; see `connect`."""
         address_and_name = address, host or self.server_name_for(address)
         # This clock stands still while the process is stalled, which is not the backend's fault.
         deadline = own_time.current_time() + timeout_s
@@ -168,7 +222,7 @@ class UpstreamTls:
             if host and _may_be_unknown_name(error):
                 message = f"{describe_address(address)}: no certificate for {host}"
                 raise ServerNameError(f"{message}: {describe_handshake_error(error)}") from error
-            raise UpstreamError(
+            raise _HandshakeError(
                 502,
                 f"{describe_address(address)}: TLS handshake failed:"
                 f" {describe_handshake_error(error)}",

@@ -288,6 +288,24 @@ async def test_a_connection_has_the_host_of_its_requests_as_its_server_name(tmp_
         assert names == ["a.test", "b.test", "unknown.test", NAME]
 
 
+@pytest.mark.parametrize(
+    "alert", [ssl.ALERT_DESCRIPTION_INTERNAL_ERROR, ssl.ALERT_DESCRIPTION_HANDSHAKE_FAILURE]
+)
+async def test_a_backend_is_not_blamed_for_any_alert_that_only_one_host_gets(tmp_path, site, alert):
+    context = backend_context(site.files)
+    context.sni_callback = lambda tls, name, _: None if name == NAME else alert
+    lines = pool(site, use_request_host="true")
+    health = 'interval = "10m"'
+    async with farm(tmp_path, site, context=context, pool=lines, health=health) as (rig, _):
+        request = b"GET / HTTP/1.1\r\nHost: unknown.test\r\n\r\n"
+        assert (await rig.response_to(request)).status == 502
+        assert rig.plane.stats.counters.redispatches == 0
+
+        context.sni_callback = lambda *_: alert  # Now the backend itself is broken.
+        assert (await rig.response_to(request)).status == 502
+        assert rig.plane.stats.counters.redispatches == 1
+
+
 async def test_a_held_response_ends_at_close_notify_without_a_fin(tmp_path, site):
     sticky = f'[[pool.app.sticky]]\nby = "soap"\nname = "{GROUP_ID}"'
     async with farm(tmp_path, site, sticky=sticky) as (rig, backends):

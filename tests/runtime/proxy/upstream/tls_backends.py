@@ -2,7 +2,7 @@
 
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import trio
@@ -53,6 +53,8 @@ class Farm:
             wire = Wire(TlsEnd(tls))
             wire._heard += await tls.receive_some()
         except trio.BrokenResourceError:
+            with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                await raw.stream.send_all(tls._outgoing.read())  # trio drops the alert.
             return
         if wire._heard:
             await self._asking.send(wire)
