@@ -123,7 +123,9 @@ class UpstreamTls:
 
     def server_name_for(self, address: Address) -> str:
         """Return the name for SNI, which the certificate of the backend at `address` must have."""
-        return self._settings.server_name or address.host
+        # A final dot only bypasses the resolver's search domains. Neither SNI (RFC 6066 3) nor
+        # certificates have it.
+        return self._settings.server_name or address.host.removesuffix(".")
 
     async def connect(
         self,

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from meshlb.config.schema import PoolTlsSettings
+from meshlb.model import Address
 from meshlb.net.tls.to_backends import UpstreamTls
 from tests.fakes.soap import GROUP_ID
 from tests.runtime.proxy.http2_end import Http2End
@@ -304,6 +305,11 @@ async def test_a_backend_is_not_blamed_for_any_alert_that_only_one_host_gets(tmp
         context.sni_callback = lambda *_: alert  # Now the backend itself is broken.
         assert (await rig.response_to(request)).status == 502
         assert rig.plane.stats.counters.redispatches == 1
+
+
+def test_the_server_name_of_a_backend_lacks_the_final_dot_of_its_address():
+    tls = UpstreamTls(PoolTlsSettings(verify=False), pool="app")
+    assert tls.server_name_for(Address("app.test.", 443)) == "app.test"
 
 
 async def test_a_held_response_ends_at_close_notify_without_a_fin(tmp_path, site):
