@@ -291,7 +291,7 @@ class FileFolder:
             with os.scandir(fd) as entries:
                 visible = (entry for entry in entries if not entry.name.startswith("."))
                 names = [
-                    os.fsencode(entry.name) + (b"/" if entry.is_dir() else b"")
+                    os.fsencode(entry.name) + (b"/" if _is_folder(entry) else b"")
                     for entry in itertools.islice(visible, LISTED_MAX)
                 ]
         except OSError:
@@ -385,6 +385,14 @@ class FileFolder:
         return FileReply(
             _head(status, response_lines, len(body)) + (b"" if method == b"HEAD" else body)
         )
+
+
+def _is_folder(entry: os.DirEntry[str]) -> bool:
+    """Return whether `entry` leads to a folder; False for a link that cannot be followed."""
+    try:
+        return entry.is_dir()
+    except OSError:
+        return False
 
 
 def _listing(names: list[bytes], path: bytes, method: bytes) -> FileReply:

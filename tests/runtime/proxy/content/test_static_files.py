@@ -262,6 +262,13 @@ async def test_a_listing_shows_names_as_text_and_nothing_that_is_hidden(tmp_path
             assert (await client.response_to(get(path))).status == status, path
 
 
+async def test_a_link_that_cannot_be_followed_does_not_hide_a_listing(tmp_path, site):
+    (site / "docs" / "index.html").unlink()
+    (site / "docs" / "circle").symlink_to("circle")
+    async with scripted(tmp_path, listener=APPLICATION) as rig:
+        assert (await rig.response_to(get(b"/share/docs/"))).status == 200
+
+
 MIXED = f"""{LOGGED}
 headers.set_response.Cache-Control = "max-age=60"
 [[listener.routes]]
