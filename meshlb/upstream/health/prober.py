@@ -869,8 +869,10 @@ async def _probe_backend(
     on_waiting: Callable[[], None] | None,
 ) -> str | None:
     """Call `probe` with the address and the protocol settings of `backend` and its pool."""
+    # A reload probes a new backend before that has got the pool's version of the PROXY header.
+    clients_version = backend.configured_backend.proxy_protocol or pool.settings.proxy_protocol
     # A separate health-check port gets no PROXY header, unless the check asks for one.
-    inherited_version = backend.configured_backend.proxy_protocol if health.port is None else None
+    inherited_version = clients_version if health.port is None else None
     return await probe(
         backend.address if health.port is None else _at_port(health.port, backend.address),
         health,

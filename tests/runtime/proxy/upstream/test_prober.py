@@ -12,6 +12,7 @@ import trio
 from structlog.testing import capture_logs
 
 from meshlb.config.schema import BackendSettings, HealthSettings
+from meshlb.core.protocols.proxy_protocol import ProxyVersion
 from meshlb.model import Address, BackendState
 from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.upstream.backend import NOT_PROBED
@@ -340,3 +341,14 @@ async def test_refused_clients_take_a_backend_down_long_before_its_rare_probes_w
             while rig.backend().healthy:
                 await rig.response_to(get())
                 await trio.sleep(1)
+
+
+async def test_the_first_probe_of_a_reload_has_the_proxy_header_of_the_pool():
+    with closing(Origin()) as origin, closing((scene := DiscoveredPool()).reactor):
+        address = Address(origin.host, origin.port)
+        backend = BackendSettings.model_construct(name="s1", address=address)
+        pool = scene.make(backends=[backend], health=HTTP, proxy_protocol=ProxyVersion.V1)
+        async with running_tasks() as nursery:
+            nursery.start_soon(Prober([]).probe_new, [pool])
+            wire = await origin.accept()
+            assert (await wire.stream.receive_some()).startswith(b"PROXY ")
