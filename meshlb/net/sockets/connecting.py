@@ -157,6 +157,23 @@ def known_sockaddr(address: Address) -> SocketAddress | UnixSocketAddress | None
     return None
 
 
+def lacks_source_address(address: Address) -> bool:
+    """Return whether this machine has no source address for `address`, as with IPv6 turned off.
+
+    A TCP connect fails with the same error then as when no local port is left. A UDP connect tells
+    the two apart, and sends nothing.
+    """
+    if (sockaddr := known_sockaddr(address)) is None:
+        return False
+    family, target = sockaddr
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            sock.connect(target)
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
+
+
 def pack_sockaddr(sockaddr: SocketAddress | UnixSocketAddress) -> bytes:
     """Return `sockaddr` as a `struct sockaddr`; empty if it has an IPv6 zone, such as `%eth0`."""
     family, target = sockaddr

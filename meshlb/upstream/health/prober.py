@@ -62,6 +62,7 @@ from meshlb.net.sockets.connecting import (
     connect_failure,
     connect_unseen,
     describe_address,
+    lacks_source_address,
     status_of,
 )
 from meshlb.net.sockets.tcp import describe
@@ -1084,7 +1085,10 @@ async def probe(
         return conversation.fault or timeout_message
     except UpstreamError as error:
         # Status 503 means that this node is out of resources, which is not the backend's fault.
-        return None if error.status == 503 else str(error)
+        # But a missing source address may last for ever, and a start waits for each first result.
+        if error.status == 503 and not lacks_source_address(address):
+            return None
+        return str(error)
 
 
 async def _run_with_timeout(

@@ -151,6 +151,13 @@ async def no_port_is_left(folder: Path, _: str) -> None:
         assert {pin.backend for pin in rig.table.pins.values()} <= {"s1"}
 
 
+async def ipv6_is_turned_off(_: Path, protocol: str) -> None:
+    with suppress(FileNotFoundError):  # The kernel may have no IPv6 at all.
+        await trio.Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1")
+    fault = await probe(Address("::1", 80), HealthSettings(protocol=protocol))
+    assert fault, "a probe without a result keeps the node from starting"
+
+
 @pytest.mark.parametrize(
     ("story", "protocol"),
     [
@@ -161,6 +168,15 @@ async def no_port_is_left(folder: Path, _: str) -> None:
     ],
 )
 def test_a_node_with_few_ports_serves_on(tmp_path, story: Callable, protocol):
+    run_in_namespace(tmp_path, story, protocol)
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+def test_a_probe_of_an_ipv6_address_fails_if_ipv6_is_turned_off(tmp_path, protocol):
+    run_in_namespace(tmp_path, ipv6_is_turned_off, protocol)
+
+
+def run_in_namespace(tmp_path: Path, story: Callable, protocol: str) -> None:
     if not which("unshare") or subprocess.run([*UNSHARE, SET_UP], check=False).returncode:
         pytest.skip("this user cannot set up a network namespace")
     module = "tests.runtime.net.sockets.test_local_ports"
