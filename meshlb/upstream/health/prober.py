@@ -936,13 +936,17 @@ def _is_in_service(target: Backend) -> bool:
 def _can_do_without(backend: Backend, pool: Pool) -> bool:
     """Return whether at least half of `pool` goes on serving during a cooldown of `backend`.
 
-    Backends that only serve an error page are not counted.
+    Backends that only serve an error page are not counted. Nor are the IPv6 addresses that are down
+    next to an IPv4 one: many host names have an IPv6 address on which nothing listens.
     """
-    targets = [
-        target
-        for target in probe_targets(pool.backends.values())
-        if target.configured_backend.is_sticky
-    ]
+    targets = list[Backend]()
+    for member in (each for each in pool.backends.values() if each.is_sticky):
+        if not member.has_host_name:
+            targets.append(member)
+        elif any(":" not in endpoint.ip for endpoint in member.endpoints):
+            targets += (each for each in member.endpoints if each.healthy or ":" not in each.ip)
+        else:
+            targets += member.endpoints
     return 2 * sum(other.is_ready for other in targets if other is not backend) >= len(targets)
 
 

@@ -15,7 +15,7 @@ from meshlb.config.schema import BackendSettings, HealthSettings
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
 from meshlb.model import Address, BackendState
 from meshlb.net.dns.host_names import ResolvedAddress
-from meshlb.upstream.backend import NOT_PROBED
+from meshlb.upstream.backend import NOT_PROBED, set_addresses
 from meshlb.upstream.connections.http1 import INTERIM_RESPONSES_MAX
 from meshlb.upstream.health.outage import RESTART_S_MAX
 from meshlb.upstream.health.prober import PROBE_START_S_MAX, STARTING_PROBES_MAX, Prober, probe
@@ -352,3 +352,24 @@ async def test_the_first_probe_of_a_reload_has_the_proxy_header_of_the_pool():
             nursery.start_soon(Prober([]).probe_new, [pool])
             wire = await origin.accept()
             assert (await wire.stream.receive_some()).startswith(b"PROXY ")
+
+
+async def test_unused_ipv6_addresses_do_not_keep_failing_backends_in_service():
+    with closing((scene := DiscoveredPool()).reactor):
+        backends = [
+            BackendSettings.model_validate({"name": name, "address": f"{name}.test:80"})
+            for name in ("s1", "s2")
+        ]
+        pool = scene.make(backends=backends, health=HealthSettings(failures=1))
+        pool.replace(None)
+        for number, backend in enumerate(pool.backends.values(), start=1):
+            set_addresses(backend, [(f"192.0.2.{number}", 0), (f"2001:db8::{number}", 0)])
+            for endpoint in backend.endpoints:
+                endpoint.reason = "connection refused" if ":" in endpoint.ip else ""
+                endpoint.set_healthy(not endpoint.reason)
+
+        prober = Prober([pool])
+        for backend in pool.backends.values():
+            backend.endpoints[0].failures = 1
+            prober.report_failure(backend.endpoints[0])
+        assert [backend.healthy for backend in pool.backends.values()] == [False, True]
