@@ -692,8 +692,10 @@ class Endpoint(Backend):
 
     def __init__(self, configured_backend: Backend, ip: str, since_ms: int) -> None:
         """Create an endpoint that has not been probed yet."""
-        settings = {"name": configured_backend.name, "address": str(configured_backend.address)}
-        super().__init__(BackendSettings.model_validate(settings))
+        settings = BackendSettings.model_construct(
+            name=configured_backend.name, address=configured_backend.address
+        )
+        super().__init__(settings)
         self.address = ResolvedAddress(
             configured_backend.address.host, configured_backend.address.port, ip
         )

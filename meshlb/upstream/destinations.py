@@ -95,7 +95,7 @@ class HostHop:
         """
         # Make a valid backend name, which has at most 63 characters.
         name = _invalid_name_characters.sub("-", address.host)[-63:]
-        backend_settings = BackendSettings.model_validate({"name": name, "address": str(address)})
+        backend_settings = BackendSettings.model_construct(name=name, address=address)
         settings = PoolSettings().model_copy(
             update={"backends": (backend_settings,), "response_timeout_s": timeout_s}
         )

@@ -56,6 +56,13 @@ async def test_connect_leads_to_an_allowed_address(tmp_path, names):
         assert (line["target"], line["status"], line["backend"]) == (place, 200, place)
 
 
+async def test_a_host_may_be_named_unix(tmp_path, names):
+    names.answers["unix"] = [["127.0.0.1"]]
+    async with forwarding(tmp_path, names, '["unix:PORT", "127.0.0.1:PORT"]') as rig:
+        client, there = await tunnel(rig, connect(rig, "unix"))
+        await there.pass_to(client, b"hello")
+
+
 async def test_a_whole_url_leads_to_its_host_and_says_nothing_of_the_client(tmp_path, names):
     async with forwarding(tmp_path, names, '["127.0.0.1:PORT"]') as rig:
         place = b"127.0.0.1:%d" % port_of(rig)
