@@ -259,7 +259,10 @@ async def _connect_to_name(address: Address) -> socket.socket:
         raise OSError(str(error)) from error
     except OSError as error:
         if isinstance(error.__cause__, ExceptionGroup):  # Each address has a reason of its own.
-            raise error.__cause__.exceptions[-1] from error
+            # With IPv6 turned off, the error of an IPv6 address says nothing about the server.
+            causes = error.__cause__.exceptions
+            telling = [each for each in causes if getattr(each, "errno", 0) != errno.EADDRNOTAVAIL]
+            raise (telling or causes)[-1] from error
         raise
     sock = socket.socket(fileno=stream.socket.detach())
     sock.setblocking(False)

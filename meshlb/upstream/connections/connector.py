@@ -69,7 +69,7 @@ from meshlb.net import own_time
 from meshlb.net.containment import Abortable, abort_after_bug
 from meshlb.net.descriptors import left_to_requests
 from meshlb.net.reactor import Reactor
-from meshlb.net.sockets.connecting import begin_connecting
+from meshlb.net.sockets.connecting import begin_connecting, lacks_source_address
 from meshlb.net.sockets.tcp import address_pair_of, no_delay
 from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.channel import TlsChannel
@@ -780,10 +780,12 @@ class Connector:
                     ),
                 )
             except UpstreamError as endpoint_error:
-                # A 503 means that this node is overloaded, so no other address would help.
-                if endpoint_error.status == 503:
+                # A 503 means that this node is overloaded, so no other address would help. But if
+                # the node merely has no IPv6, the failure of the earlier address still applies.
+                if endpoint_error.status != 503:
+                    error = endpoint_error
+                elif not (failed_endpoints and lacks_source_address(endpoint.address)):
                     raise
-                error = endpoint_error
                 has_timed_out = error.outcome is Reason.CONNECT_TIMEOUT
                 if is_awaited and has_timed_out and not endpoint.configured_backend.healthy:
                     break  # The other addresses have gone down during the wait, too.

@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import count
 from pathlib import Path
 from shutil import which
@@ -21,9 +21,10 @@ from meshlb.model import Address
 from meshlb.net.sockets.connecting import begin_connecting
 from meshlb.upstream.health.prober import probe
 from tests.runtime.proxy.messages import get, post
-from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.rig import Rig, eventually, running, scripted
 from tests.runtime.proxy.sticky import BY_COOKIE
-from tests.runtime.proxy.wire import Wire
+from tests.runtime.proxy.wire import Origin, Wire
+from tests.unit.upstream.discovery.resolvers import FakeResolver
 
 ROOT = Path(__file__).parents[4]
 PORTS = range(40_000, 40_032)
@@ -151,9 +152,31 @@ async def no_port_is_left(folder: Path, _: str) -> None:
         assert {pin.backend for pin in rig.table.pins.values()} <= {"s1"}
 
 
-async def ipv6_is_turned_off(_: Path, protocol: str) -> None:
+def turn_off_ipv6() -> None:
     with suppress(FileNotFoundError):  # The kernel may have no IPv6 at all.
-        await trio.Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1")
+        Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1")
+
+
+async def the_ipv4_address_refuses(folder: Path, _: str) -> None:
+    turn_off_ipv6()
+    FakeResolver("127.0.0.1", "::1")
+    for _turn in range(2):  # The resolver rotates its addresses.
+        assert "refused" in await probe(Address("app.test", 80), HealthSettings())
+
+    with closing(Origin()) as first, closing(Origin()) as second:
+        backends = {"s1": f"app.test:{first.port}", "s2": f"127.0.0.1:{second.port}"}
+        async with running(folder, backends, health='interval = "10m"') as rig:
+            rig.origins = {"s2": second}
+            first.close()
+            for _turn in range(2):  # Round robin chooses `s1` once.
+                client = await asking(rig, get())
+                with trio.fail_after(30):
+                    backend = await rig.accept_request("s2")
+                await backend.answer(client, b"", b"Connection: close")
+
+
+async def ipv6_is_turned_off(_: Path, protocol: str) -> None:
+    turn_off_ipv6()
     fault = await probe(Address("::1", 80), HealthSettings(protocol=protocol))
     assert fault, "a probe without a result keeps the node from starting"
 
@@ -174,6 +197,10 @@ def test_a_node_with_few_ports_serves_on(tmp_path, story: Callable, protocol):
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
 def test_a_probe_of_an_ipv6_address_fails_if_ipv6_is_turned_off(tmp_path, protocol):
     run_in_namespace(tmp_path, ipv6_is_turned_off, protocol)
+
+
+def test_without_ipv6_a_client_leaves_a_name_whose_ipv4_address_refuses(tmp_path):
+    run_in_namespace(tmp_path, the_ipv4_address_refuses, "http")
 
 
 def run_in_namespace(tmp_path: Path, story: Callable, protocol: str) -> None:
