@@ -9,8 +9,8 @@ each wait has ended, and then carries out the next `step`:
   `recheck` or `fail`. Then let the pool choose a backend, and call `start_in_pool`.
 * CLAIM: have the cluster agree on the pin, and call `resume` or `fail`.
 * CONNECT: if this node does not know the backend yet, identify it, and call `resume`. Otherwise
-  queue if need be, connect, and call `recheck`, `on_unreachable`, `on_turned_away`, `use_stand_in`
-  or `fail`.
+  queue if need be, connect, and call `recheck`, `on_unreachable`, `on_pool_unreachable`,
+  `on_turned_away`, `use_stand_in` or `fail`.
 * START_OVER: admit the client by the new settings, and then do as for CHOOSE.
 * REFUSE: give the client the `error`.
 
@@ -235,6 +235,11 @@ class Dispatch(Generic[P, B]):
         self.failed[backend.name] = error
         self.on_turned_away()
         return True
+
+    def on_pool_unreachable(self, backend: B, error: UpstreamError) -> None:
+        """Give up in the pool, to which this node has no route; moving the pin would not help."""
+        self.failed[backend.name] = error
+        self._give_up_in_pool()
 
     def use_stand_in(self, backend: B, error: UpstreamError) -> None:
         """Continue at a temporary stand-in backend, and leave the pin as it is.

@@ -161,17 +161,27 @@ def lacks_source_address(address: Address) -> bool:
     """Return whether this machine has no source address for `address`, as with IPv6 turned off.
 
     A TCP connect fails with the same error then as when no local port is left. A UDP connect tells
-    the two apart, and sends nothing.
+    the two apart.
     """
+    return _local_errno(address) == errno.EADDRNOTAVAIL
+
+
+def lacks_route(address: Address) -> bool:
+    """Return whether this machine has no route or no source address for `address`."""
+    return _local_errno(address) in (errno.ENETUNREACH, errno.EADDRNOTAVAIL)
+
+
+def _local_errno(address: Address) -> int | None:
+    """Return the error of a UDP connect to `address`, which sends nothing; None without one."""
     if (sockaddr := known_sockaddr(address)) is None:
-        return False
+        return None
     family, target = sockaddr
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as sock:
             sock.connect(target)
     except OSError as error:
-        return error.errno == errno.EADDRNOTAVAIL
-    return False
+        return error.errno
+    return None
 
 
 def pack_sockaddr(sockaddr: SocketAddress | UnixSocketAddress) -> bytes:

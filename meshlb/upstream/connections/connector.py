@@ -69,7 +69,7 @@ from meshlb.net import own_time
 from meshlb.net.containment import Abortable, abort_after_bug
 from meshlb.net.descriptors import left_to_requests
 from meshlb.net.reactor import Reactor
-from meshlb.net.sockets.connecting import begin_connecting, lacks_source_address
+from meshlb.net.sockets.connecting import begin_connecting, lacks_route, lacks_source_address
 from meshlb.net.sockets.tcp import address_pair_of, no_delay
 from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.channel import TlsChannel
@@ -77,7 +77,7 @@ from meshlb.net.tls.to_backends import ServerNameError, UpstreamTls, connect
 from meshlb.net.tls.to_clients import describe_client_tls
 from meshlb.outcomes import Reason
 from meshlb.records import dataclass
-from meshlb.upstream.backend import Backend
+from meshlb.upstream.backend import Backend, probe_targets
 from meshlb.upstream.claimant import Claimant
 from meshlb.upstream.connections.connect_retries import (
     NewSessions,
@@ -649,8 +649,9 @@ class Connector:
         except ServerNameError as error:
             dispatch.fail(UpstreamError(502, str(error), outcome=Reason.HOST_UNKNOWN))
         except UpstreamError as error:
-            is_backend_at_fault = dispatch.on_unreachable(backend, error)
-            if is_backend_at_fault:
+            if error.outcome is Reason.CONNECT_FAILED and _has_no_route(dispatch, backend):
+                dispatch.on_pool_unreachable(backend, error)
+            elif dispatch.on_unreachable(backend, error):
                 on_failed(backend)
                 self._counters.redispatches += 1
         else:
@@ -1026,6 +1027,12 @@ def _has_no_session(decision: Decision[Backend]) -> bool:
     # `minted`: the key was generated just now, for a new load-balancer cookie. Without a `rule`,
     # the request has no session key at all.
     return decision.minted or decision.rule is None
+
+
+def _has_no_route(dispatch: Dispatch[Any, Backend], failed: Backend) -> bool:
+    """Return whether this node has a route neither to `failed` nor to the rest of its pool."""
+    targets = list(probe_targets((failed, *dispatch.pool.backends.values())))
+    return bool(targets) and all(lacks_route(target.address) for target in targets)
 
 
 def _is_only_way_to_session(endpoint: Backend, failed_endpoints: Collection[Backend]) -> bool:

@@ -152,6 +152,31 @@ async def no_port_is_left(folder: Path, _: str) -> None:
         assert {pin.backend for pin in rig.table.pins.values()} <= {"s1"}
 
 
+def change_address(verb: str) -> None:
+    subprocess.run(
+        ["sh", "-c", f"PATH=$PATH:/usr/sbin ip addr {verb} 192.0.2.1 dev lo"], check=True
+    )
+
+
+async def the_node_loses_its_address(folder: Path, _: str) -> None:
+    change_address("add")
+    with closing(Origin("192.0.2.1")) as first, closing(Origin("192.0.2.1")) as second:
+        backends = {"s1": f"192.0.2.1:{first.port}", "s2": f"192.0.2.1:{second.port}"}
+        async with running(folder, backends, sticky=BY_COOKIE) as rig:
+            rig.origins = {"s1": first, "s2": second}
+            rig.backend("s2").set_healthy(False)
+            client = await asking(rig, get())
+            backend = await rig.accept_request()
+            cookie = b"Cookie: " + (await backend.answer(client, b"", b"Connection: close")).cookie
+            await backend.close()
+            rig.backend("s2").set_healthy(True)
+
+            change_address("del")
+            response = await (await asking(rig, get(b"/", cookie))).message()
+            assert (response.status, "set-cookie" in response) == (502, False)
+            assert {pin.backend for pin in rig.table.pins.values()} == {"s1"}
+
+
 def turn_off_ipv6() -> None:
     with suppress(FileNotFoundError):  # The kernel may have no IPv6 at all.
         Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1")
@@ -201,6 +226,10 @@ def test_a_probe_of_an_ipv6_address_fails_if_ipv6_is_turned_off(tmp_path, protoc
 
 def test_without_ipv6_a_client_leaves_a_name_whose_ipv4_address_refuses(tmp_path):
     run_in_namespace(tmp_path, the_ipv4_address_refuses, "http")
+
+
+def test_a_session_keeps_its_pin_while_the_node_has_no_route_to_its_pool(tmp_path):
+    run_in_namespace(tmp_path, the_node_loses_its_address, "http")
 
 
 def run_in_namespace(tmp_path: Path, story: Callable, protocol: str) -> None:
