@@ -433,6 +433,9 @@ class AuthRequest(ResponseReceiver):
         self._upstream = upstream
         self.backend = upstream.backend
         self._sent_at = trio.current_time()
+        if self._login_request.request.authenticates_connection:
+            # The service may admit all further requests on the connection as this client's.
+            upstream.mark_connection_auth()
         # `send_request` also returns False if bytes are merely queued, which is no failure.
         if not upstream.send_request(self, head) and not upstream.backlog:
             error = UpstreamError(502, "the backend has closed the connection")

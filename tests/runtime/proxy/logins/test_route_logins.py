@@ -842,3 +842,17 @@ async def test_a_removed_login_adds_no_fields_to_a_buffered_upload(tmp_path):
         backend = await rig.accept()
         assert "x-user" not in await backend.message()
         assert "set-cookie" not in await backend.answer(client)
+
+
+@pytest.mark.parametrize("scheme", [b"Negotiate", b"Bearer"])
+async def test_a_connection_to_the_service_is_not_reused_after_a_login_by_negotiate(
+    rig: Rig, scheme
+):
+    _, service, _ = await asked(rig, get(b"/app/a", b"Authorization: %b abc" % scheme))
+    await service.say(ok(b""))
+    await rig.accept_request("s1")
+    if scheme == b"Negotiate":
+        await service.ended()
+    else:
+        await rig.exchange(get(b"/app/b"))
+        assert (await service.message())["x-original-uri"] == b"/app/b"
