@@ -262,15 +262,15 @@ class ServiceLogin:
         def is_dropped(name: bytes) -> bool:
             normalised = hyphenated(name)
             is_reserved = normalised in _RESERVED_FIELDS or _is_identity_field(normalised)
-            return bool(
-                is_reserved or _is_omitted_field(name) or (settings.host and normalised == b"host")
-            )
+            return bool(is_reserved or _is_omitted_field(name))
 
         fields = filter_fields(request.lines_to_forward, is_dropped)
         fields += with_safe_scheme(login_request.forwarding_lines, secure=login_request.secure)
         fields = with_client_address(without_fields(fields, _RESERVED_FIELDS), login_request.client)
         if self._edits is not None:
             fields = self._edits.edit_request(fields, login_request.variables)
+        if settings.host:  # It replaces the client's `Host`, and one that the edits have set.
+            fields = without_fields(fields, (b"host",))
 
         site = _requested_origin(login_request)
         path = (settings.path or "/").encode()

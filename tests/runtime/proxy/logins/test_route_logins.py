@@ -856,3 +856,10 @@ async def test_a_connection_to_the_service_is_not_reused_after_a_login_by_negoti
     else:
         await rig.exchange(get(b"/app/b"))
         assert (await service.message())["x-original-uri"] == b"/app/b"
+
+
+async def test_the_host_of_the_service_replaces_one_that_the_listener_sets(tmp_path):
+    asks = ASKS.replace('remove_request = ["X-Secret"]', 'set_request = {{ Host = "inner" }}')
+    async with asking(tmp_path, ', host = "login.example"', asks=asks) as rig:
+        _, _, question = await asked(rig, get(b"/app/a"))
+        assert question.all("host") == [b"login.example"]
