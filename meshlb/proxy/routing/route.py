@@ -51,6 +51,8 @@ class Route:
             these in place of `filters`.
         settings: its options; None for a built-in route, which is not configured.
         is_for_any_address: it also answers clients that the listener's address rules refuse.
+        is_bare_prefix_copy: it is a copy of a less specific route, for an exact path such as
+            `/app`, and so comes after the configured routes for that exact path.
         next_at_host_path: the next route with the same host and path, tried if this one is skipped.
         pool: the action's pool, copied here for quick access on each request.
         split: the action's weighted split between several pools, copied likewise.
@@ -72,6 +74,7 @@ class Route:
     action: Action = NOT_FOUND
     settings: RouteSettings | None = field(default=None, compare=False)
     is_for_any_address: bool = False
+    is_bare_prefix_copy: bool = False
     next_at_host_path: "Route | None" = None
     pool: Pool | None = field(init=False)
     split: Split[Pool] | None = field(init=False)

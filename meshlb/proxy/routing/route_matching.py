@@ -740,33 +740,38 @@ def skip_reason(
     return route.action.skip_reason(request, secure=secure)
 
 
+def conditional_routes_first(routes: Sequence[Route]) -> list[Route]:
+    """Keep the order of `routes`, but move conditional ones in front of their catch-all.
+
+    The catch-all of a host and path is its first route without conditions.
+    """
+    catch_all_indexes: dict[tuple[object, ...], int] = {}
+    for number, route in enumerate(routes):
+        if route.conditions is None:
+            catch_all_indexes.setdefault(route.host_path.key, number)
+
+    def sort_key(numbered: tuple[int, Route]) -> tuple[int, bool]:
+        number, route = numbered
+        is_catch_all = route.conditions is None
+        # A copy keeps the rank of its original, which has another path.
+        if is_catch_all or route.is_bare_prefix_copy:
+            return number, is_catch_all
+        return min(number, catch_all_indexes.get(route.host_path.key, number)), is_catch_all
+
+    return [route for _, route in sorted(enumerate(routes), key=sort_key)]
+
+
 def _chain_by_host_path(routes: Sequence[Route]) -> list[Route]:
     """Chain routes with the same host and path by `next_at_host_path`; return each chain's first.
 
     Among path patterns, the first one that accepts a request wins. Routes with the same pattern are
     therefore chained only if no other pattern of their host stands between them.
     """
-    # For each host and path, the index of its first route without conditions: its catch-all.
-    catch_all_indexes: dict[tuple[object, ...], int] = {}
-    keys = [route.host_path.key for route in routes]
-    for number, route in enumerate(routes):
-        if route.conditions is None:
-            catch_all_indexes.setdefault(keys[number], number)
-
-    def sort_key(numbered: tuple[int, Route]) -> tuple[int, bool]:
-        """Keep the file's order, but move conditional routes in front of their catch-all."""
-        number, route = numbered
-        is_catch_all = route.conditions is None
-        position = (
-            number if is_catch_all else min(number, catch_all_indexes.get(keys[number], number))
-        )
-        return position, is_catch_all
-
     # Group the routes by host and path. A run is a sequence of routes with the same path pattern.
     groups: dict[tuple[object, ...], list[Route]] = {}
     last_pattern_by_host: dict[bytes, Route] = {}
     run_count = 0
-    for number, route in sorted(enumerate(routes), key=sort_key):
+    for route in conditional_routes_first(routes):
         run = 0
         if route.host_path.is_pattern:
             previous = last_pattern_by_host.get(route.host_path.host)
@@ -774,7 +779,7 @@ def _chain_by_host_path(routes: Sequence[Route]) -> list[Route]:
                 run_count += 1
             last_pattern_by_host[route.host_path.host] = route
             run = run_count
-        groups.setdefault((*keys[number], run), []).append(route)
+        groups.setdefault((*route.host_path.key, run), []).append(route)
 
     # Link each group from its end, since routes are immutable. Routes behind an unconditional one
     # cannot be reached, and are dropped.

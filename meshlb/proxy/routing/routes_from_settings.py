@@ -61,7 +61,12 @@ from meshlb.proxy.routing.acme_exception import HttpsListener, HttpsTargets
 from meshlb.proxy.routing.address_rules import REFUSAL_NAME, AddressRules
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions, UnlessConditions
 from meshlb.proxy.routing.route import Route
-from meshlb.proxy.routing.route_matching import HostPathMatcher, PathTable, RouteTable
+from meshlb.proxy.routing.route_matching import (
+    HostPathMatcher,
+    PathTable,
+    RouteTable,
+    conditional_routes_first,
+)
 from meshlb.text.host_port import in_brackets
 from meshlb.upstream.pool import Pool
 
@@ -650,7 +655,9 @@ def _copy_for_bare_prefix(route: Route, path: bytes, number: int) -> Route:
     if _bare_prefix(route) and (prefix := filters.find(Prefix)) is not None:
         filters = filters.replacing(replace(prefix, redirects_to_slash=True))
     host_path = replace(route.host_path, path=path, is_exact=True, is_pattern=False)
-    return replace(route, id=b"%d\n" % number, host_path=host_path, filters=filters)
+    return replace(
+        route, id=b"%d\n" % number, host_path=host_path, filters=filters, is_bare_prefix_copy=True
+    )
 
 
 def _bare_prefix_routes(routes: Sequence[Route]) -> list[Route]:
@@ -680,8 +687,9 @@ def _bare_prefix_routes(routes: Sequence[Route]) -> list[Route]:
         matching_patterns = [route for paths, route in host_patterns if any(paths.matching(path))]
         if any(route.is_unconditional for route in matching_patterns):
             continue  # No request gets as far as the prefix.
+        originals = conditional_routes_first([*matching_patterns, *group])
         added += [
             _copy_for_bare_prefix(route, path, number)
-            for number, route in enumerate([*matching_patterns, *group], len(routes) + len(added))
+            for number, route in enumerate(originals, len(routes) + len(added))
         ]
     return added

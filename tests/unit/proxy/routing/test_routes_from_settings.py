@@ -291,3 +291,24 @@ def test_a_redirect_substitutes_the_wildcard_captures(route, target, location):
         request, client=b"192.0.2.1", secure=False
     )
     assert found.action.location(request).decode() == location
+
+
+@pytest.mark.parametrize(
+    "door",
+    [
+        '{ path = "/app", exact = true, refuse = 403 }',
+        '{ path = "/app", exact = true, redirect = "/elsewhere" }',
+        '{ path = "*/app", redirect = "/elsewhere" }',
+    ],
+)
+def test_a_conditional_route_that_strips_its_prefix_does_not_outrank_more_specific_ones(door):
+    stripping = '{ path = "/app", strip_prefix = "/app", method = ["GET"], pool = "app" }'
+    routes = routes_of(BARE % f"{stripping}, {door}")
+    assert not routes.select_route(ask("/app"), secure=False).pools
+    assert routes.select_route(ask("/app/a"), secure=False).pools
+
+
+def test_at_a_bare_prefix_a_conditional_route_precedes_an_earlier_one_without_conditions():
+    stripping = '{ path = "/app", strip_prefix = "/app", pool = "app" }'
+    routes = routes_of(BARE % f'{stripping}, {{ path = "/app", method = ["GET"], refuse = 403 }}')
+    assert routes.select_route(ask("/app"), secure=False).action.refuses
