@@ -98,12 +98,16 @@ class UrlMapper:
                 url_start = origin[0]
             elif not names_backend:
                 return reference
-            target = reference[origin.end() :] or b"/"
+            # The path of a URL may be empty, also in front of a query.
+            target = b"/" + reference[origin.end() :].removeprefix(b"/")
 
         path = _path_end.split(target, 1)[0]
         # No path begins with a NUL, so without `known_prefixes` each absolute path gets the prefix.
         if path.startswith(b"/") and not (path + b"/").startswith(self.known_prefixes or (b"\0",)):
             url_start += self.prefix
+        if origin is not None and not url_start and target.startswith((b"//", b"/\\")):
+            # Without the URL's own host, clients would take the first segment for a host.
+            url_start = b"/."
         return url_start + target
 
 

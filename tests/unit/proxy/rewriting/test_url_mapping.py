@@ -105,3 +105,16 @@ def test_a_file_is_moved_within_the_prefix(said, goes_on):
         lines, host=b"shop", to_backend_path=Prefix(b"/dav").backend_path
     )
     assert moved.lower() == b"host: shop\r\n" + goes_on.lower() + b"depth: 0\r\n"
+
+
+@pytest.mark.parametrize(
+    ("prefix", "url", "expected"),
+    [
+        (b"", b"http://backend//other.example/", b"/.//other.example/"),
+        (b"", b"http://backend/\\other.example/", b"/./\\other.example/"),
+        (b"", b"http://backend?a", b"/?a"),
+        (b"/wiki", b"http://shop?a", b"http://shop/wiki/?a"),
+    ],
+)
+def test_a_mapped_url_with_an_unusual_path_still_names_the_same_resource(prefix, url, expected):
+    assert UrlMapper(prefix, b"shop", [b"backend"]).map_reference(url) == expected
