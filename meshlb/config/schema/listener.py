@@ -197,6 +197,9 @@ class ListenerSettings(DeclaredTable):
     `zstandard`, and `isal` makes `gzip` three times as fast. The Debian package and the image
     include both; `pip install '.[compress]'` adds them.
 
+    A route whose `headers` set `Content-Encoding` compresses nothing. If they set `Vary`,
+    `Accept-Encoding` is added to it.
+
     If a page contains both a secret, such as a CSRF token, and text that an attacker controls, its
     compressed size can reveal the secret (BREACH). Set `compress = false` in the
     [routes](#listenerroutes) for such pages.

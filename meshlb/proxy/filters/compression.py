@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Self
 
 from meshlb.bounded import Memo
-from meshlb.config.schema import RouteSettings
+from meshlb.config.schema import HeaderSettings, RouteSettings
 from meshlb.core.protocols.http.fields import FieldsByName, list_items, weights_of
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
@@ -57,9 +57,8 @@ class Compression(Filter):
 
     @classmethod
     def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
-        compresses = source.listener.compress if settings.compress is None else settings.compress
         # The filter has no settings, so all routes of the listener share one instance.
-        return source.shared(cls, cls) if compresses and has_backends(settings) else None
+        return source.shared(cls, cls) if compresses(settings, source) else None
 
     def change_body(
         self, request: RequestHead, origin: Address, then: BodyEditor | None
@@ -79,6 +78,38 @@ class Compression(Filter):
 
     def explain(self) -> str:
         return "compresses responses"
+
+
+def compresses(settings: RouteSettings, source: RouteSource) -> bool:
+    """Return whether the route with these `settings` compresses responses."""
+    is_enabled = source.listener.compress if settings.compress is None else settings.compress
+    if not (is_enabled and has_backends(settings)):
+        return False
+    # Header rules apply after compression. One that states the coding, as for files that are stored
+    # compressed, would be wrong for a body that is compressed again.
+    return not any(
+        name.lower() == "content-encoding"
+        for level in (source.listener.headers, settings.headers)
+        for name, _ in (*_replacing_rules(level), *level.default_response)
+    )
+
+
+def replaces_vary(*levels: HeaderSettings) -> bool:
+    """Return whether a header rule replaces `Vary` by a value that lacks `Accept-Encoding`."""
+    return any(
+        name.lower() == "vary" and _needs_vary(list_items([value.encode()]))
+        for level in levels
+        for name, value in _replacing_rules(level)
+    )
+
+
+def _replacing_rules(level: HeaderSettings) -> list[tuple[str, str]]:
+    """Return the names and values that `level` sets in responses, for whichever status."""
+    return [*level.set_response, *(rule for _, rules in level.set_on_status for rule in rules)]
+
+
+def _needs_vary(vary_items: list[bytes]) -> bool:
+    return {b"*", b"accept-encoding"}.isdisjoint(vary_items)
 
 
 @cache
@@ -276,7 +307,7 @@ def _added_lines(status: int, fields: FieldsByName, coding: bytes) -> bytes:
         or b"no-transform" in _items_of(fields, b"cache-control")
     ):
         return b""
-    needs_vary = {b"*", b"accept-encoding"}.isdisjoint(_items_of(fields, b"vary"))
+    needs_vary = _needs_vary(_items_of(fields, b"vary"))
     vary_line = b"Vary: Accept-Encoding\r\n" if needs_vary else b""
     return b"Content-Encoding: %b\r\n%b" % (coding, vary_line) if coding else vary_line
 

@@ -4,10 +4,11 @@ The rules apply to backends, static files and this node's own responses. See `re
 """
 
 from collections.abc import Callable, Sequence
-from typing import Self
+from typing import Final, Self
 
 from meshlb.config.schema import HeaderSettings, RouteSettings
 from meshlb.core.protocols.http.request import RequestHead
+from meshlb.proxy.filters.compression import compresses, replaces_vary
 from meshlb.proxy.filters.filter import (
     Filter,
     FilteredRequest,
@@ -29,6 +30,11 @@ from meshlb.proxy.route_parts.plan_draft import PlanDraft
 from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.records import dataclass
 
+_VARY_BY_CODING: Final = HeaderSettings.model_validate(
+    {"add_response": {"Vary": "Accept-Encoding"}}
+)
+"""The rule that keeps caches from giving a compressed body to a client that cannot decode it."""
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ResponseHeaders(Filter):
@@ -49,7 +55,10 @@ class ResponseHeaders(Filter):
 
     @classmethod
     def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
-        levels = source.listener.headers, settings.headers
+        levels = [source.listener.headers, settings.headers]
+        restores_vary = compresses(settings, source) and replaces_vary(*levels)
+        if restores_vary:
+            levels.append(_VARY_BY_CODING)
         # A route with only files serves them through an internal pool, so they count as proxied.
         protected_in_proxied = (
             protected_in_file_response
@@ -65,7 +74,7 @@ class ResponseHeaders(Filter):
             return cls._make(levels, protected_in_proxied, protected_in_own)
         # Routes with no header rules of their own share one instance.
         shared_filter = source.shared(
-            (cls, protected_in_proxied, protected_in_own),
+            (cls, protected_in_proxied, protected_in_own, restores_vary),
             cls._make,
             levels,
             protected_in_proxied,

@@ -175,3 +175,22 @@ async def test_the_head_of_a_page_is_that_of_the_page_less_a_length_that_nobody_
             assert "content-length" not in answer
         else:
             assert (answer["content-length"], answer["etag"]) == (b"%d" % len(PAGE), b'"a"')
+
+
+@pytest.mark.parametrize("rule", ["set_response", "default_response", "set_on_status.2xx"])
+async def test_a_body_whose_coding_a_header_rule_states_is_not_compressed_again(tmp_path, rule):
+    listener = f'compress = true\nheaders.{rule} = {{ Content-Encoding = "br" }}'
+    async with scripted(tmp_path, listener=listener) as rig:
+        answer = await answered(rig, b"/", ASKED)
+        assert (answer["content-encoding"], answer.body) == (b"br", PAGE)
+
+
+@pytest.mark.parametrize(
+    ("vary", "expected"),
+    [("Origin", [b"Origin", b"Accept-Encoding"]), ("Accept-Encoding", [b"Accept-Encoding"])],
+)
+async def test_a_header_rule_for_vary_keeps_the_coding_in_it(tmp_path, vary, expected):
+    listener = f'compress = true\nheaders.set_response = {{ Vary = "{vary}" }}'
+    async with scripted(tmp_path, listener=listener) as rig:
+        answer = await answered(rig, b"/", ASKED)
+        assert (answer["content-encoding"], answer.all("vary")) == (b"gzip", expected)
