@@ -245,8 +245,9 @@ class LimitSettings(Table):
     there are any; for IPv6 it is the whole /64, which one customer usually has. `"session"` is a
     session known to one of the pool's `sticky` rules. `"header"` is the value of the header
     `name`, such as an API key; clients can invent values, so the backend must validate them. A
-    client without a session or without the header is identified by its address, and so is one whose
-    key is `shared`, from `url-path` or from a `jwt_claim`."""
+    client without a session or without the header is identified by its address, and so is one that
+    repeats the header with another value, or whose key is `shared`, from `url-path` or from a
+    `jwt_claim`."""
 
     name: Annotated[str, _HEADER_NAME] | None = if_unset("none")
     """The name of the header, for `by = "header"`."""

@@ -92,7 +92,7 @@ class RateLimit(Filter):
         """
         key: bytes | None = None
         if self._header_rule is not None:
-            if value := request.field(self._header_rule.token):
+            if value := _sole_value(request, self._header_rule.token):
                 hasher = _first_pool(destination).chooser.hasher
                 key = hasher.hash(self._header_rule, value, self._key_pool)
         elif self._params.by == "session":
@@ -123,7 +123,8 @@ class RateLimit(Filter):
         if self._params.by == "client":
             return [address]
         if self._header_rule is not None:
-            return [Piece(Fact.FIELD, self._header_rule.token), address]
+            # The lines, unlike their joined values, show whether the header is repeated.
+            return [Piece(Fact.FIELDS_FROM, self._header_rule.token + b":"), address]
         if self._params.by != "session" or session_facts is None:
             return None
         if not session_facts:  # No part of a request can name a session.
@@ -176,6 +177,23 @@ class RateLimit(Filter):
         params = self._params
         client_kind = f"value of {params.name}" if params.by == "header" else params.by
         return f"limits each {client_kind} to {params.requests:,} requests in {params.per_s:g} s"
+
+
+def _sole_value(request: RequestHead, name: bytes) -> bytes | None:
+    """Return the value of the header `name`; None if it is missing or sent with different values.
+
+    Backends may read only the first or the last of several lines. If the others were part of the
+    key, a client could use a valid API key without limit by adding a new line to each request.
+    """
+    joined = request.field(name)
+    if joined is None or b"," not in joined:  # Repeated lines are joined by a comma.
+        return joined
+    fields = (line.partition(b":") for line in request.lines_to_forward.split(b"\r\n"))
+    values = {value.strip(b" \t") for each, _, value in fields if each.lower() == name}
+    # The lines lack the headers that this node rewrites, such as the list `X-Forwarded-For`.
+    if not values:
+        return joined
+    return values.pop() if len(values) == 1 else None
 
 
 def _first_pool(destination: Pool | Split[Pool]) -> Pool:

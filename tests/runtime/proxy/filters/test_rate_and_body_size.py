@@ -357,3 +357,14 @@ async def test_a_group_counts_a_key_together_over_pools_splits_and_files(tmp_pat
             assert response.status == 429, path
         if by == "header":
             await served_by("a1", b"/api", b"bob")
+
+
+@pytest.mark.usefixtures("either_way")
+async def test_repeating_the_header_of_a_limit_gives_a_client_no_new_key(tmp_path):
+    key = b"X-Api-Key: 1"
+    async with limited(tmp_path, f'{SLOW}, by = "header", name = "X-Api-Key"') as running:
+        await used_up(running, key)
+        assert (await refused(running, get(b"/a", key, key))).status == 429
+        await used_up(running)
+        await served(running, get(b"/a", b"X-Api-Key: 1, 2"))
+        assert (await refused(running, get(b"/a", key, b"X-Api-Key: 2"))).status == 429
