@@ -5,7 +5,8 @@ numbers of tunnels and of queued requests, which are shown to operators. Changes
 a second, and sooner for backends with a connection limit.
 
 A lost or late message makes one balancing choice slightly worse, and the next message corrects
-that. So nothing waits for an acknowledgement, and a member's numbers are dropped when it leaves.
+that. So nothing waits for an acknowledgement. A member's numbers are dropped when it leaves, and
+when its next process first reports.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -19,7 +20,7 @@ import trio
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.reports import BackendReports, Until
 from meshlb.core.clock.ticks import next_tick
-from meshlb.model import BackendId, BackendName, NodeName, PoolName
+from meshlb.model import BackendId, BackendName, BootId, NodeName, PoolName
 from meshlb.net import alarms
 from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic
@@ -77,8 +78,8 @@ class BackendLoads:
             here: returns this node's load, by backend.
             on_change: called with a backend and the new sum over all other nodes.
             urgent: returns the part of `here` whose changes are sent without the usual delay.
-            reports_none: whether to send an empty report if there is no load, so that others can
-                tell an idle node from a silent one.
+            reports_none: whether to repeat an empty report while there is no load, so that others
+                can tell an idle node from a silent one.
         """
         self._mesh = mesh
         self._topic = topic
@@ -94,6 +95,8 @@ class BackendLoads:
         self._broadcast_at = -math.inf
         self._known_peers = frozenset[NodeName]()
         """The other members at the last regular broadcast."""
+        self._reporting_boot_ids: dict[NodeName, BootId | None] = {}
+        """The process of each member from which its stored numbers have come."""
         self._reports = BackendReports[int](
             mesh,
             topic,
@@ -128,8 +131,10 @@ class BackendLoads:
             sends_all = now >= self._repeat_at or not self._known_peers <= previous_peers
             pages = self.pages_to_send(everything=sends_all)
             if sends_all:
+                # The peer on a new stream may still have the numbers of this node's last process.
+                has_new_stream = self._repeat_at == -math.inf
                 self._repeat_at = next_tick(now, REPEAT_EVERY_S)
-                if not pages and self._reports_idle:
+                if not pages and (self._reports_idle or has_new_stream):
                     pages = [()]  # One empty report says that there is no load.
         if pages:
             self._mesh.best_effort.post(self._topic, *pages)
@@ -183,10 +188,16 @@ class BackendLoads:
             raise ValueError("a connection count is out of range")
         # None deletes the row of a backend without load.
         rows = {(load.pool, load.backend): load.number or None for load in loads}
-        self._notify_totals(self._reports.patch(sender, rows))
+        # A member that restarts quickly is never considered dead, and its new process does not name
+        # the backends on which only the old one had load.
+        boot_id = self._mesh.live_peers().get(sender)
+        is_new_process = boot_id != self._reporting_boot_ids.get(sender)
+        self._reporting_boot_ids[sender] = boot_id
+        self._notify_totals(self._reports.patch(sender, rows, is_first=is_new_process))
 
     def _on_member_gone(self, member: NodeName, loads: Collection[BackendId] | None) -> None:
         """Update the totals of the backends on which a departed member had load."""
+        self._reporting_boot_ids.pop(member, None)
         self._notify_totals(loads or ())
 
     def knows(self, member: NodeName, *, reports_none: bool) -> bool:

@@ -79,6 +79,27 @@ def test_the_counts_of_a_lost_member_are_dropped() -> None:
     assert scene.sums == {S1: 4}
 
 
+def test_the_first_report_of_a_restarted_member_replaces_the_counts_of_its_last_process() -> None:
+    scene = LoadReporter()
+    scene.hear("b", says([*S1, 3], [*S2, 1]))
+    scene.mesh.view[1] = a_member("b", boot_id=2)
+    scene.hear("b", says([*S2, 2]))
+    scene.hear("b", says())
+    assert scene.sums == {S1: 0, S2: 2}
+
+
+async def test_an_idle_node_reports_its_empty_queues_only_on_a_new_stream(
+    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
+) -> None:
+    scene = LoadReporter(WAITING)
+    nursery.start_soon(scene.loads.run)
+    await trio.sleep(BROADCAST_EVERY_S * 1.5)
+    scene.mesh.told.clear()
+    scene.mesh.opened("b")
+    await trio.sleep(3 * REPEAT_EVERY_S)
+    assert scene.told == [[]]
+
+
 @pytest.mark.parametrize(
     "payload",
     [
