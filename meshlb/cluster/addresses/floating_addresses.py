@@ -816,13 +816,14 @@ class FloatingAddresses:
 
     def _why_given_up(self, address: str, *, may_serve: bool) -> str:
         """Return why this member no longer holds `address`, for the log."""
+        release_reason = self._release_reasons.pop(address, "most voters do not answer")
         if self._is_away:
             return _DRAINED_REASON
         if reason := self.why_cannot_hold(address):
             return reason
         if not may_serve:
             return "this node does not serve clients"
-        return self._release_reasons.pop(address, "most voters do not answer")
+        return release_reason
 
     def announce(self, address: str) -> None:
         """Restart the announcements of an address, if this member holds it."""

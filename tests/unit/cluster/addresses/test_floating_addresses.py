@@ -466,6 +466,16 @@ async def test_clients_are_drained_before_an_address_is_released_and_it_can_retu
     assert member.floating.holders() == {VIP: "a"}
 
 
+async def test_a_lapsed_lease_is_not_blamed_on_an_earlier_drain(autojump_clock, member):
+    await member.floating.stay_away()
+    member.floating.come_back()
+    await trio.sleep(2 * LEASE_S)
+    member.voters = member.voters._replace(names=("a", "b", "c"))
+    with capture_logs() as logs:
+        await trio.sleep(2 * LEASE_S)
+    assert [line["reason"] for line in logs] == ["most voters do not answer"]
+
+
 async def test_an_address_that_another_member_gives_back_is_sought_at_once(autojump_clock, nursery):
     member = LeasingMember()
 
