@@ -508,7 +508,8 @@ class FloatingAddresses:
         if (
             address not in self._announcements.addresses
         ):  # This member has only just acquired the address.
-            self.takeover_count += 1
+            if address not in self._inherited:  # An upgrade moves nothing between nodes.
+                self.takeover_count += 1
             self._announcements.begin(address, self._now())
             reason = self._holder.history[address].why
             _log.info("this node acquired a floating address", address=address, reason=reason)

@@ -362,6 +362,16 @@ async def test_a_new_process_that_ends_before_it_serves_leaves_the_addresses(aut
     assert "remove" not in member.kinds()
 
 
+async def test_an_address_inherited_in_an_upgrade_is_not_counted_as_taken_over(autojump_clock):
+    member = LeasingMember(present=PRESENT)
+    member.serves = False
+    member.floating.restore({VIP: (0.0, "no node held it")})
+    async with running_tasks(member.floating.run):
+        await trio.sleep(1.5 * LEASE_S)
+    assert "announce" in member.kinds()
+    assert member.floating.takeover_count == 0
+
+
 async def begin_move(member):
     member.mesh.fitness.duties["a"] = Duty.ADDRESS
     member.floating.receive_request("b", peer_request(able=(VIP,)))
