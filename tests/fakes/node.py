@@ -267,7 +267,11 @@ class FakeNode:
             upgrade=self.upgrade,
             leave=self.leave,
             addresses=SimpleNamespace(
-                is_away=True, is_upgrading=False, stay_away=self._drain, come_back=self._undrain
+                is_away=True,
+                is_upgrading=False,
+                stay_away=self._drain,
+                wait_for_drain=self._wait_for_drain,
+                come_back=self._undrain,
             ),
             mesh=SimpleNamespace(
                 members=lambda: members,
@@ -649,6 +653,9 @@ class FakeNode:
 
     async def _drain(self) -> None:
         self.drained = True
+
+    async def _wait_for_drain(self) -> None:
+        """Return at once, because a drain takes no time here."""
 
     def _undrain(self) -> None:
         self.drained = False

@@ -208,9 +208,11 @@ async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
             " addresses, but keeps running"
         )
         await call.parts.addresses.stay_away()
-    elif call.parts.addresses.is_away:
-        log.info("this node is no longer draining, by an operator's command")
-        call.parts.addresses.come_back()
+    else:
+        await call.parts.addresses.wait_for_drain()
+        if call.parts.addresses.is_away:
+            log.info("this node is no longer draining, by an operator's command")
+            call.parts.addresses.come_back()
     return {"state": requested}
 
 

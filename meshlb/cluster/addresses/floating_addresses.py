@@ -231,6 +231,8 @@ class FloatingAddresses:
         self._in_use = set[str]()
         """The addresses at which this node may have connections."""
         self._move_lock = trio.Lock()
+        self._drain_lock = trio.Lock()
+        """Held while `stay_away` is under way."""
         self._due_to_move: tuple[str, ...] = ()
         """The addresses that should move to another member, as of the last step."""
         self._long_requests_scope = trio.CancelScope()
@@ -662,7 +664,13 @@ class FloatingAddresses:
 
     async def stay_away(self) -> None:
         """Drain and release this member's addresses, and hold none until `come_back`."""
-        await self._hand_over(self._holder.history, _DRAINED_REASON, then_stay_away=True)
+        async with self._drain_lock:
+            await self._hand_over(self._holder.history, _DRAINED_REASON, then_stay_away=True)
+
+    async def wait_for_drain(self) -> None:
+        """Wait until earlier calls of `stay_away` have ended, so that `come_back` undoes them."""
+        async with self._drain_lock:
+            pass
 
     @property
     def is_away(self) -> bool:

@@ -476,6 +476,16 @@ async def test_clients_are_drained_before_an_address_is_released_and_it_can_retu
     assert member.floating.holders() == {VIP: "a"}
 
 
+async def test_a_drain_that_is_under_way_can_be_awaited_and_undone(autojump_clock, member, nursery):
+    member.clients.long_s = 2.0
+    nursery.start_soon(member.floating.stay_away)
+    await trio.sleep(0.1)
+    await member.floating.wait_for_drain()
+    member.floating.come_back()
+    await trio.sleep(2 * LEASE_S)
+    assert member.floating.holders() == {VIP: "a"}
+
+
 async def test_a_lapsed_lease_is_not_blamed_on_an_earlier_drain(autojump_clock, member):
     await member.floating.stay_away()
     member.floating.come_back()
