@@ -223,7 +223,7 @@ class Holder:
         self._last_holders: dict[str, NodeName] = {}
         """The holder of each address, or its last holder if it is free; it may be this member."""
         self._free_since: dict[str, float] = {}
-        """Since when each address has been free, while it is left to a healthier or slow member."""
+        """Since when each address has been free, while it is left to another member."""
         self._keep_orphan_s: dict[str, float] = {}
         """How many seconds this member keeps each orphaned address that it has taken."""
         self._site = NO_SITE
@@ -346,7 +346,7 @@ class Holder:
 
         self._unfit = unfit
         self._slow = slow
-        for_healthier = self._leave_to_healthier(members, now)
+        for_healthier = self._leave_to_healthier(members, voters, now)
         # At first, leave a share to the voters that have not reported yet.
         expected_members = voters.names if now < self._able_since + STARTUP_GRACE_S else ()
         self._choose_free_addresses(members, expected_members, now)
@@ -381,7 +381,9 @@ class Holder:
             ),
         )
 
-    def _leave_to_healthier(self, members: dict[NodeName, _PeerState], now: float) -> list[str]:
+    def _leave_to_healthier(
+        self, members: dict[NodeName, _PeerState], voters: VotersList, now: float
+    ) -> list[str]:
         """Return the addresses that this member, if it is sick, leaves to healthier members.
 
         Also record since when an address that is left to another member has been free.
@@ -396,11 +398,25 @@ class Holder:
             for a, keep_s in self._keep_orphan_s.items()
             if a in for_healthier and a not in held_by_peers
         }
-        # While others are slow, any address may have been left to one that fails to take it.
-        watched = self._able if self._slow and self._me not in self._slow else for_healthier
+        # Any address may have been left to a member that fails to take it, because that member is
+        # slow, reaches too few voters, or sees other members and leaves the address to one of them.
+        may_stand_in = self._me not in self._slow and (self._slow or self._can_win_leases(voters))
+        watched = self._able if may_stand_in else for_healthier
         free = {*watched}.difference(held_by_peers, self._leased_at)
         self._free_since = {address: self._free_since.get(address, now) for address in free}
         return for_healthier
+
+    def _can_win_leases(self, voters: VotersList) -> bool:
+        """Return whether this member reaches a majority of three or more voters that stay the same.
+
+        Otherwise a free address does not show that another member fails to take it. If all members
+        wanted it once leases are granted again, the addresses would be spread unevenly.
+        """
+        return (
+            len(voters.names) > TWO_VOTERS
+            and not self._site.is_cut_off
+            and all(request.voters == voters for request in self._requests.values())
+        )
 
     def _is_orphaned(self, address: str, now: float) -> bool:
         return now >= self._free_since.get(address, now) + ORPHANED_AFTER_S
@@ -460,10 +476,11 @@ class Holder:
             self._able_since + STABLE_AFTER_S, self._moved_at + MOVE_EVERY_S
         ):
             return ()
+        without_leases = {*self._slow, *self._site.cut_off_peers}
         stable_peers = {
             name: peer
             for name, peer in members.items()
-            if now >= peer.able_since + STABLE_AFTER_S and name not in self._slow
+            if now >= peer.able_since + STABLE_AFTER_S and name not in without_leases
         }
         able = {
             self._me: self._able,

@@ -48,6 +48,8 @@ class Site(NamedTuple):
     """Whether the site may keep its addresses without a majority of the voters."""
     is_cut_off: bool = False
     """Whether this member reaches no majority of the voters."""
+    cut_off_peers: frozenset[NodeName] = frozenset()
+    """The members that report that they reach no majority, while this member does."""
 
 
 NO_SITE: Final = Site()
@@ -69,13 +71,17 @@ class Sites:
         """From when this member's view counts as the majority's; infinity while it is cut off."""
         self._out_of_majority: set[NodeName] = set()
         """The members that no majority reaches, as far as this one knows."""
+        self._cut_off: set[NodeName] = set()
+        """The members whose last report says that they are cut off."""
 
     def receive(self, sender: NodeName, report: SiteReport) -> None:
         """Store another member's report."""
         keep_newest(self.reports, sender, report._replace(is_cut_off=False), MEMBERS_MAX)
         self._out_of_majority.discard(sender)
+        self._cut_off.discard(sender)
         if report.is_cut_off:
             self._out_of_majority.add(sender)
+            self._cut_off.add(sender)
 
     def members_on_network(self, address: str) -> frozenset[NodeName]:
         """Return the other members that are on the network of `address`."""
@@ -119,4 +125,10 @@ class Sites:
         rivals = {
             address: self.members_on_network(address) - self._out_of_majority for address in local
         }
-        return Site(rivals, may_keep=not unknown, is_cut_off=own.is_cut_off)
+        self._cut_off.intersection_update(others)
+        return Site(
+            rivals,
+            may_keep=not unknown,
+            is_cut_off=own.is_cut_off,
+            cut_off_peers=frozenset(() if own.is_cut_off else self._cut_off),
+        )

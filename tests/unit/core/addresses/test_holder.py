@@ -5,6 +5,7 @@ import pytest
 from meshlb.core.addresses.holder import (
     LEASE_USABLE_S,
     MOVE_EVERY_S,
+    ORPHANED_AFTER_S,
     REPORT_VALID_S,
     REQUESTS_MAX,
     STABLE_AFTER_S,
@@ -13,6 +14,7 @@ from meshlb.core.addresses.holder import (
     Holder,
 )
 from meshlb.core.addresses.leases import LeaseRequest
+from meshlb.core.addresses.sites import Site, SiteReport, Sites
 from meshlb.core.consensus.value import VotersList
 
 VOTERS = VotersList(1, 7, ("a", "b", "c"), may_lease=True)
@@ -77,6 +79,41 @@ def test_an_address_of_another_member_is_left_to_it():
     member = holder()
     member.receive("b", LeaseRequest(1, (1, 7), 2, (X,), (), (X, Y)), 10.0)
     assert ask(member, 10.0, X, Y).sought == (Y,)
+
+
+@pytest.mark.parametrize(
+    ("is_cut_off", "do_voters_change", "sought_count"),
+    [(False, False, 2), (True, False, 1), (False, True, 1)],
+)
+def test_an_address_that_another_member_fails_to_take_is_sought_if_leases_can_be_won(
+    is_cut_off, do_voters_change, sought_count
+):
+    member = holder()
+    site = Site(is_cut_off=is_cut_off)
+    counts = []
+    for second in range(1, 1 + round(ORPHANED_AFTER_S)):
+        voters = VOTERS._replace(number=second) if do_voters_change else VOTERS
+        member.receive("b", LeaseRequest(second, (voters.number, 7), 2, (), (), (X, Y)), second)
+        step = member.step(second, able=(X, Y), alive=EVERYBODY, voters=voters, site=site)
+        counts.append(len(step.request.sought))
+    assert set(counts[:-1]) == {1}, "one address is left to the other member at first"
+    assert counts[-1] == sought_count
+
+
+@pytest.mark.parametrize(("is_cut_off", "surplus"), [(False, (X, Y)), (True, ())])
+def test_no_address_is_handed_to_a_member_that_reaches_no_majority(is_cut_off, surplus):
+    member = holder(present=[X, Y])
+    sites = Sites({}, 0.0)
+    report = SiteReport((X, Y), is_witness=False, is_cut_off=False)
+    for second in range(2 + round(STABLE_AFTER_S)):
+        sites.receive("b", report._replace(is_cut_off=is_cut_off))
+        site = sites.review(report, second, others=("b", "c"), live=("b", "c"), unsupporting=())
+        member.receive("b", LeaseRequest(second, (1, 7), 2, (), (), (X, Y)), second)
+        step = member.step(second, able=(X, Y), alive=EVERYBODY, voters=VOTERS, site=site)
+        for voter in "ac":
+            member.on_lease_reply(voter, step.request.number, [X, Y], second)
+    assert step.request.held == (X, Y)
+    assert step.surplus == surplus
 
 
 def test_a_starting_member_seeks_only_its_share_until_it_hears_from_the_others():

@@ -14,7 +14,7 @@ def test_a_member_is_no_rival_while_it_reports_that_it_is_cut_off() -> None:
     sites = Sites({"c": THERE}, 0.0)
     assert not review(sites).may_keep, "b may be anywhere"
     sites.receive("b", CUT_OFF)
-    assert review(sites, CUT_OFF) == ({"x": set()}, True, True)
+    assert review(sites, CUT_OFF) == Site({"x": set()}, may_keep=True, is_cut_off=True)
     assert review(Sites(sites.reports, 0.0), CUT_OFF).rivals == {"x": {"b"}}, "after a restart"
     sites.receive("b", HERE)
     assert review(sites, CUT_OFF).rivals == {"x": {"b"}}
