@@ -198,9 +198,9 @@ def register_text_type(new_type: Any) -> None:
 class CodecGenerator:
     """Generates and compiles readers and writers. Those of shared types are compiled only once."""
 
-    def __init__(self, *, items_max: int = VALUES_PER_FIELD_MAX) -> None:
-        """Create a generator; `items_max` limits the arrays of item types without a limit."""
-        self._items_max = items_max
+    def __init__(self, *, limits_arrays: bool = True) -> None:
+        """Create a generator; with `limits_arrays`, readers apply the array limits of messages."""
+        self._limits_arrays = limits_arrays
         self._namespace: dict[str, Any] = {
             "WireError": WireError,
             "UnsendableError": UnsendableError,
@@ -374,12 +374,14 @@ def {name}(values):
         """Generate a reader for an array whose items all have one type, and return its name."""
         name = f"read_each_{_identifier_for(item_hint)}"
         check, conversion = self._check_and_conversion(item_hint, "item")
-        count_max = _ARRAY_LENGTH_MAX.get(item_hint, self._items_max)
+        count_max = _array_length_max(item_hint)
+        is_too_long = f"len(values) > {count_max}" if self._limits_arrays else "False"
+        expected = f"an array of at most {count_max}" if self._limits_arrays else "an array"
         # If the items need no conversion, the reader returns the parsed tuple without copying it.
         self._function_sources[name] = f"""
 def {name}(values):
-    if type(values) is not tuple or len(values) > {count_max}:
-        raise WireError("expected an array of at most {count_max}")
+    if type(values) is not tuple or {is_too_long}:
+        raise WireError("expected {expected}")
     if {f"not all([{check} for item in values])" if check else "False"}:
         raise WireError("a value in an array is invalid")
     return {"values" if conversion == "item" else f"tuple([{conversion} for item in values])"}
@@ -437,7 +439,7 @@ def {name}(value):{guards}
             ]
         elif typing.get_origin(hint) is tuple:
             item_hint = typing.get_args(hint)[0]
-            checks = [f"len({value}) <= {_ARRAY_LENGTH_MAX.get(item_hint, self._items_max)}"]
+            checks = [f"len({value}) <= {_array_length_max(item_hint)}"]
             # An item that is a dataclass is checked by its own writer.
             if not dataclasses.is_dataclass(item_hint) and (
                 item_check := self._range_check(item_hint, "item")
@@ -487,6 +489,11 @@ def completed(
     if len(values) < required:
         raise WireError(f"fields of a {name} are missing")
     return values[:count] + defaults[len(values[:count]) - required :]
+
+
+def _array_length_max(item_hint: Any) -> int:
+    """Return how many items of the type `item_hint` an array in a message may have."""
+    return _ARRAY_LENGTH_MAX.get(item_hint, VALUES_PER_FIELD_MAX)
 
 
 def _construction_source(cls: type[Any], fields: Mapping[str, str]) -> str:

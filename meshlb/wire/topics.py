@@ -88,7 +88,8 @@ class PayloadCodec(Generic[T]):
 
         It expects arrays to have been parsed as tuples.
         """
-        generator = CodecGenerator(items_max=PAYLOAD_BYTES_MAX)
+        # Only its size in bytes limits a payload's arrays, since `pack` does not check them.
+        generator = CodecGenerator(limits_arrays=False)
         read: Callable[[Any], T] = generator.compile_function(
             generator.generate_any_reader(self._payload_type)
         )

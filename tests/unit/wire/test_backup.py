@@ -2,7 +2,9 @@
 
 import pytest
 
-from meshlb.wire.backup import pack_content, unpack_content
+from meshlb.wire.backup import CLUSTER_CODEC, SavedCluster, pack_content, unpack_content
+from meshlb.wire.limits import KEY_OVERRIDES_MAX, KEYRING_SECRETS_MAX
+from meshlb.wire.messages import CookieKey
 
 
 def test_only_the_order_of_a_list_matters() -> None:
@@ -26,3 +28,9 @@ def test_only_the_order_of_a_list_matters() -> None:
 def test_a_content_that_no_command_could_make_is_refused(kind: str, body: object) -> None:
     with pytest.raises(ValueError, match="malformed"):
         unpack_content(pack_content(kind, body))
+
+
+def test_a_backup_holds_the_cookie_keys_of_all_current_and_retired_secrets() -> None:
+    cookie_keys = (CookieKey(bytes(32), 1),) * (KEYRING_SECRETS_MAX + KEY_OVERRIDES_MAX)
+    saved = SavedCluster(None, b"", cookie_keys)
+    assert CLUSTER_CODEC.unpack(CLUSTER_CODEC.pack(saved)) == saved

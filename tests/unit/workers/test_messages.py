@@ -76,3 +76,8 @@ def a_touch(*fields: object) -> bytes:
 def test_a_malformed_batch_is_a_worker_error(batch: bytes) -> None:
     with pytest.raises(WorkerError):
         decode(batch)
+
+
+def test_one_command_closes_the_tunnels_of_any_number_of_sessions():
+    command = messages.CloseTunnels(S1, 0, (a_key(1),) * 50_000)
+    assert decode(encode(command)) == [command]
