@@ -61,7 +61,7 @@ class LocalHealth:
         self.score = 0
         self._unhealthy_lag_s = unhealthy_lag_s
         """The lag that raises the score, because peers' pings go unanswered for this long."""
-        self._lag_counted_until = float("-inf")
+        self.lag_counted_until = float("-inf")
         """The end of the last lag that was counted."""
 
     @property
@@ -91,10 +91,10 @@ class LocalHealth:
         The event loop's periodic tick and a late timer may both report the same stall, which is
         counted only once.
         """
-        lag_s = now - max(since, self._lag_counted_until)
+        lag_s = now - max(since, self.lag_counted_until)
         if now - since < LAG_THRESHOLD_S or lag_s <= 0:
             return 0.0
-        self._lag_counted_until = now
+        self.lag_counted_until = now
         if lag_s >= self._unhealthy_lag_s:
             self._add_to_score(1)
         return lag_s

@@ -525,6 +525,7 @@ class Membership:
 
     def _compensate_for_lag(self, *, since: float, now: float) -> None:
         """Delay probes and suspicions after this node's own lag, so that no peer is blamed."""
+        punctual_s = max(0.0, since - self._health.lag_counted_until)
         lag_s = self._health.record_lag(since=since, now=now)
         if lag_s > 0:
             self._prober.resume_normal_probing(now)
@@ -535,8 +536,10 @@ class Membership:
             for suspect in self._suspicions.start_over(self._name, now):
                 self._prober.rotation.expedite(suspect)
         elif lag_s > 0:
-            # The extra time allows for a fresh answer, once the queues have been read.
-            grace_s = lag_s + self._timings.ping_timeout_s
+            # The extra time allows for a fresh answer, once the queues have been read. It is at
+            # most half the time since the previous lag, or frequent lags would postpone the
+            # deadlines faster than time passes, and a crash would never be detected.
+            grace_s = lag_s + min(self._timings.ping_timeout_s, punctual_s / 2)
             self._prober.postpone(grace_s)
             self._suspicions.postpone(grace_s)
 

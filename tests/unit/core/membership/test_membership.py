@@ -251,6 +251,15 @@ class TestLag:
         assert ("b", "died") in effects[0.0]
         assert ("b", "died") not in effects[0.5]
 
+    def test_a_node_that_lags_again_and_again_still_detects_a_crash(self):
+        machine = knowing("b")
+        for step in range(1, 300):
+            now = step * 0.2
+            machine.receive(Lagged(0.1), now)
+            machine.handle_timer(now)
+            run(machine, now + 0.1)
+        assert state_of(machine, "b") is DEAD
+
 
 def test_messages_of_other_machines_are_only_signs_of_life():
     machine = knowing("b")
