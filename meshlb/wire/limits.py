@@ -117,5 +117,5 @@ REPLAY_WINDOW_BITS = 2_048
 REPLAY_SENDERS_MAX = 1_024
 """The number of senders, each with its boot id, for which a node holds keys and replay windows.
 
-If one more is added, the sender that was added first is forgotten.
+If one more is added, the sender that has been silent for longest is forgotten.
 """

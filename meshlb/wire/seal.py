@@ -244,7 +244,7 @@ class DatagramOpener:
         self._cached_cipher.cache_clear()
 
     def introduce(self, sender: NodeName, boot_id: BootId) -> None:
-        """Accept datagrams from this boot of `sender`; at the limit, forget the oldest sender."""
+        """Accept datagrams from this boot of `sender`; at the limit, forget the longest idle."""
         if (sender, boot_id) in self._windows:
             return
         keep_newest(self._windows, (sender, boot_id), None, REPLAY_SENDERS_MAX)
@@ -296,6 +296,8 @@ class DatagramOpener:
         # The window moves only now, so that a forged counter cannot affect it.
         if window is not None:
             window.accept(counter)
+            # A sender that is in use must outlast the past boots of other members.
+            keep_newest(self._windows, (sender, boot_id), window, REPLAY_SENDERS_MAX)
         return OpenedDatagram(NodeName(sender), BootId(boot_id), counter, window is not None, plain)
 
 

@@ -147,6 +147,14 @@ def test_introductions_are_bounded_and_the_oldest_makes_room() -> None:
     assert (LB_1, BootId(1_000)) in receiver._windows
 
 
+def test_a_sender_that_is_in_use_outlasts_the_restarts_of_other_members() -> None:
+    receiver, steady = opener(), sealer()
+    for boot_id in range(2 * REPLAY_SENDERS_MAX):
+        receiver.introduce(NodeName("lb-2"), BootId(boot_id))
+        assert receiver.open(steady.seal(b"hello")).is_proven
+    assert len(receiver._windows) == REPLAY_SENDERS_MAX
+
+
 def test_a_keyring_hides_its_secrets() -> None:
     assert "ooo" not in repr(Keyring((OLD,)))
 
