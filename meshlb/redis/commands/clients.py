@@ -10,6 +10,7 @@ from operator import attrgetter
 from typing import Final
 
 from meshlb import __version__
+from meshlb.core.clock.restart import DRIFT_MS
 from meshlb.redis.clients.client import USER, ClientState
 from meshlb.redis.commands.table import MANY, CommandTable
 from meshlb.redis.keys.changes import CommandError
@@ -55,12 +56,21 @@ def _ping(client: ClientState, arguments: Request) -> Reply:
 COMMANDS.command("ECHO", 1)(lambda client, arguments: arguments[0])
 
 
-def time_of_day() -> Reply:
-    """Return the reply of TIME: the seconds since 1970, and the microseconds within the second."""
-    return [b"%d" % part for part in divmod(time.time_ns() // 1_000, 1_000_000)]
+def time_of_day(cluster_date_ms: int | None) -> Reply:
+    """Return the reply of TIME: the seconds since 1970, and the microseconds within the second.
+
+    Clients compute expiry times from it, so it has to agree with the cluster's date, if the node
+    has one. The wall clock is used while it does agree, because only that has microseconds.
+    """
+    now_us = time.time_ns() // 1_000
+    if cluster_date_ms is not None and abs(now_us // 1_000 - cluster_date_ms) > DRIFT_MS:
+        now_us = cluster_date_ms * 1_000
+    return [b"%d" % part for part in divmod(now_us, 1_000_000)]
 
 
-COMMANDS.command("TIME")(lambda client, arguments: time_of_day())
+@COMMANDS.command("TIME")
+def _time(client: ClientState, arguments: Request) -> Reply:
+    return time_of_day(None if client.keyspace is None else client.keyspace.clock_ms())
 
 
 @COMMANDS.command("AUTH", 1, 2, no_auth=True)

@@ -408,7 +408,7 @@ class _ScriptEffects:
 
     def redis_call(self, request: list[bytes], *, is_read_only: bool) -> Reply:
         """Execute one command of the script completely, or not at all if it fails."""
-        plan = _plan_redis_call(request, is_read_only=is_read_only)
+        plan = _plan_redis_call(request, self._now_ms, is_read_only=is_read_only)
         self._command_bytes += sum(map(len, request))
         if self._command_bytes > OUTPUT_BYTES_MAX:
             raise UncaughtError(
@@ -493,7 +493,7 @@ def _copy_document(document: Document | None) -> Document | None:
     return document._replace(content=document.content.copied())
 
 
-def _plan_redis_call(request: Request, *, is_read_only: bool) -> CommandPlan:
+def _plan_redis_call(request: Request, now_ms: int, *, is_read_only: bool) -> CommandPlan:
     """Return the plan of a command that a script calls; raise an error if it is not allowed."""
     if not request:
         raise CommandError("ERR Please specify at least one argument for this redis.call()")
@@ -504,7 +504,7 @@ def _plan_redis_call(request: Request, *, is_read_only: bool) -> CommandPlan:
 
     # These three commands use no keys, so their plans have no steps.
     if name == "TIME":
-        return CommandPlan([], lambda replies: clients.time_of_day())
+        return CommandPlan([], lambda replies: clients.time_of_day(now_ms))
     if name == "PING" and len(request) <= 2:
         reply = request[1] if len(request) == 2 else StatusReply("PONG")
         return CommandPlan([], lambda replies: reply)

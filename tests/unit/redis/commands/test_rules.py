@@ -55,3 +55,11 @@ async def test_the_rule_holds(rule: str) -> None:
             raise AssertionError(f"{expected}, got {error!r}") from error
         if not agrees(outcome, step.outcome):
             pytest.fail(f"{expected}, got {outcome}", pytrace=False)
+
+
+async def test_time_gives_the_clusters_date_if_the_wall_clock_is_wrong() -> None:
+    values = ValuesAtOneMoment()
+    client = RedisClient(values, nobody())
+    seconds = b"\r\n%d\r\n" % (values.clock_ms() // 1_000)
+    assert seconds in await client.ask("TIME")
+    assert seconds in await client.ask("EVAL", "return redis.call('time')", "0")
