@@ -260,12 +260,33 @@ class CopyPass:
         if writes:
             # Record the writes as pending first, in case this process is killed.
             self._state.commit((write.value for write in writes), self._target.name)
-            for write, outcome in zip(writes, self._target.write(writes), strict=True):
+            outcomes = self._target.write(writes)
+            already_present = [
+                write.value.key
+                for write, outcome in zip(writes, outcomes, strict=True)
+                if outcome == CopyOutcome.UNCHANGED and not write.expected
+            ]
+            for write, outcome in zip(writes, outcomes, strict=True):
                 value, _ = changed[write.value.key]
                 if tally.add_value(value.key, outcome):
                     self._state.put(value.key, KeyVersion.of(value))
+            self._note_earlier_expiries(already_present)
         if changed:
             self._state.commit()
+
+    def _note_earlier_expiries(self, keys: Sequence[bytes]) -> None:
+        """Give the bases of `keys` the target's expiry, where that is earlier than the source's.
+
+        The target already had these new keys with the same content, as from an earlier attempt to
+        move, and has kept its own expiry. Later passes would take that expiry for a logout. With
+        this base, they see that the source has renewed the key.
+        """
+        for target_value in _read_values(self._target, keys):
+            target = KeyVersion.of(target_value)
+            base = self._state.get(target_value.key)
+            expires_earlier = _expiry_or_infinity(target) < _expiry_or_infinity(base)
+            if target.digest == base.digest and expires_earlier:
+                self._state.put(target_value.key, target)
 
 
 def _size_bytes(value: SavedValue) -> int:

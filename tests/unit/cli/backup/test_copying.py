@@ -177,3 +177,26 @@ def test_keys_are_written_in_their_order_whatever_that_of_the_source_is(tmp_path
     with closing(CopyState(tmp_path / "state", None)) as state:
         CopyPass(old, new, state, lambda: 1).run(Tally())
     assert [*new.contents] == sorted(old.contents)
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_an_earlier_expiry_that_a_first_pass_finds_at_the_target_is_not_taken_for_a_logout(
+    tmp_path: Path, has_expired: bool
+) -> None:
+    renewed = FIRST._replace(expires_at_ms=4 * HOUR_MS)
+    old, new = OneKey("old", renewed), OneKey("new", FIRST)
+    assert copy(old, new, tmp_path) == FIRST  # A first pass only adds keys.
+    if has_expired:
+        new.value = GONE
+    assert copy(old, new, tmp_path, now_ms=2 * HOUR_MS if has_expired else 1) == renewed
+
+
+@pytest.mark.parametrize("now_ms", [1, 2 * HOUR_MS], ids=["logout", "expiry"])
+def test_only_a_logout_goes_back_if_the_target_had_the_key_before_the_first_pass(
+    tmp_path: Path, now_ms: int
+) -> None:
+    renewed = FIRST._replace(expires_at_ms=4 * HOUR_MS)
+    old, new = OneKey("old", renewed), OneKey("new", FIRST)
+    copy(old, new, tmp_path)
+    new.value = GONE
+    assert bool(copy(new, old, tmp_path, now_ms).content) == (now_ms > HOUR_MS)
