@@ -168,9 +168,14 @@ async def _read_range(call: Call) -> MsgpackResponse:
         return value_range
 
     with _keyspace(call) as keyspace:
-        from meshlb.redis.keys.saved_values import values_after
+        from meshlb.redis.keys.saved_values import own_values_after, values_after
 
-        values = tuple(await values_after(keyspace, read_range, after))
+        assert call.parts.stores.ports.values is not None
+        shared = call.parts.stores.ports.values.shared
+        if call.flag("force") and shared.consensus.refuses_reads and shared.consensus.has_all_keys:
+            values = tuple(await own_values_after(keyspace, shared.read_own_range, after))
+        else:
+            values = tuple(await values_after(keyspace, read_range, after))
     return _page_response(
         call, backup.VALUES_CODEC.pack(backup.ValuePage(values, keyspace.clock_ms()))
     )

@@ -532,7 +532,10 @@ class ReplicatedValues(Machine[Effect]):
             keys = self.keys(after, RANGE_KEYS_MAX, upto)
             upto = keys[-1] if len(keys) == RANGE_KEYS_MAX else upto
             return ValueRange([(key, None) for key in keys], upto)
+        return self.read_own_range(after, upto)
 
+    def read_own_range(self, after: bytes | None, upto: bytes | None = None) -> ValueRange:
+        """Return the next values from this member's store, which may be out of date."""
         found: list[tuple[bytes, Value | None]] = []
         size_bytes = 0
         offset_ms = self.frame.offset_ms

@@ -269,6 +269,11 @@ class Agreement:
         return self._proposer.is_in_minority or (delegated is not None and delegated.is_alone)
 
     @property
+    def refuses_reads(self) -> bool:
+        """Whether this member is in a minority that serves no client, as in strict mode."""
+        return self._proposer.is_in_minority and self._proposer.refuses_in_minority
+
+    @property
     def has_all_voters(self) -> bool:
         """Whether all voters are connected and vote."""
         others = set(self._member.quorum.names) - {self._name}

@@ -166,9 +166,16 @@ class Parts:
     """
 
     def __init__(
-        self, values: SharedValues, cache: PartCache | None = None, sweeper: Sweeper | None = None
+        self,
+        values: SharedValues,
+        cache: PartCache | None = None,
+        sweeper: Sweeper | None = None,
+        *,
+        reads_own_records: bool = False,
     ) -> None:
         self._values = values
+        self._reads_own_records = reads_own_records
+        """Whether parts come from this node's store without a vote, as for a forced backup."""
         self.clock_ms = values.clock_ms
         self.cache = PartCache() if cache is None else cache
         self.sweeper = Sweeper(values) if sweeper is None else sweeper
@@ -226,7 +233,7 @@ class Parts:
 
     async def _fetch_chunk(self, owner: bytes, name: ChunkName) -> PartContent | None:
         """Return the entries of a chunk, from its shared key or else from its private one."""
-        value = await self._values.change(shared_key(owner, name), read_unchanged)
+        value = await self._read_value(shared_key(owner, name))
         # Another node may have stored more entries than belong to this chunk.
         entries = _chunk_entries(value)[: name.entry_count]
         if name.tag and not name.matches(entries):
@@ -235,8 +242,13 @@ class Parts:
 
     async def _read_part(self, key: bytes) -> Value | None:
         if self._snapshot is None:
-            return await self._values.change(key, read_unchanged)
+            return await self._read_value(key)
         return await self._snapshot.read_part(key)
+
+    async def _read_value(self, key: bytes) -> Value | None:
+        if self._reads_own_records:
+            return next(iter(self._values.peek(key)), None)
+        return await self._values.change(key, read_unchanged)
 
     async def _write_part(self, key: bytes, value: Value) -> None:
         if self._snapshot is None:

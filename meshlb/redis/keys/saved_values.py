@@ -12,18 +12,28 @@ from typing import Any, Final, cast
 
 import msgpack
 
-from meshlb.core.consensus.value import ValueRange
+from meshlb.core.consensus.value import Value, ValueRange
 from meshlb.errors import ValuesError
 from meshlb.net.callbacks import await_callbacks
 from meshlb.redis.keys.attempts import NeedsTask, decode_undivided
 from meshlb.redis.keys.changes import DELETED_BY_NAME, CommandError, KeyOutcome, KeyStep
-from meshlb.redis.keys.document import Content, Document, HashFields, SetMembers, encode, type_name
-from meshlb.redis.keys.elements import Elements
+from meshlb.redis.keys.document import (
+    Content,
+    Document,
+    DocumentError,
+    HashFields,
+    SetMembers,
+    decode,
+    encode,
+    type_name,
+)
+from meshlb.redis.keys.elements import Elements, MissingError, PartContent
 from meshlb.redis.keys.keyspace import DATABASES, Keyspace
 from meshlb.redis.keys.list_items import ListItems
+from meshlb.redis.keys.parts import Parts
 from meshlb.redis.keys.scores import Scores
 from meshlb.redis.keys.stream import FIRST_ID, LAST_ID, Entry, EntryId, EntryStream
-from meshlb.redis.time_slices import TaskPace, for_each_concurrently
+from meshlb.redis.time_slices import TaskPace, for_each_concurrently, run_in_time_slices
 from meshlb.wire.backup import (
     PAGE_BYTES,
     PAGE_KEYS,
@@ -99,6 +109,51 @@ async def values_after(
             page.append(saved_value)
             size_bytes += len(saved_value.content)
     return page
+
+
+async def own_values_after(
+    keyspace: Keyspace, read_own_range: Callable[[bytes], ValueRange], after: bytes | None
+) -> list[SavedValue]:
+    """Return a page like `values_after`, but only from this node's store, without any vote.
+
+    This is for a forced backup in a minority that refuses all reads, as in strict mode.
+    """
+    page: list[SavedValue] = []
+    size_bytes = 0
+    parts = Parts(keyspace.values, reads_own_records=True)
+    pace = TaskPace()
+    while after is not None:
+        values, after = read_own_range(after)
+        for key, value in values:
+            if key >= _CLIENT_KEYS_END or len(page) == PAGE_KEYS or size_bytes >= PAGE_BYTES:
+                return page
+            assert value is not None
+            page.append(await _assemble(key, value, parts))
+            size_bytes += len(page[-1].content)
+            await pace.yield_if_due()
+        await pace.yield_if_due()
+    return page
+
+
+async def _assemble(key: bytes, value: Value, parts: Parts) -> SavedValue:
+    """Return the stored `value` of `key` with the elements of its parts, or with a `fault`."""
+    contents: dict[bytes, PartContent] = {}
+    try:
+        document = decode(value, contents.get)
+        while True:
+            try:
+                return _to_saved_value(key, document, parts.clock_ms())
+            except MissingError as missing:
+                if missing.work is not None:  # A large sorted set has to be put in order first.
+                    await run_in_time_slices(missing.work)
+                    continue
+                names = {*missing.parts, *missing.all_parts} - contents.keys()
+                contents.update(await parts.fetch(key, names))
+                if not contents.keys() >= {*missing.parts}:
+                    return SavedValue(key, fault="this node lacks a part of the value")
+    except DocumentError:
+        # Only a majority can tell the outcome of a transaction that has locked the key.
+        return SavedValue(key, fault="the value is locked by a transaction, or is damaged")
 
 
 async def read_page(keyspace: Keyspace, keys: Sequence[bytes]) -> list[SavedValue]:

@@ -211,6 +211,26 @@ def test_a_node_that_was_away_saves_all_sessions_or_refuses_also_next_to_0_5_1(
     assert saved(file) == expected
 
 
+def test_a_forced_backup_saves_all_types_at_the_last_node_of_a_strict_cluster(
+    start_backends: StartBackends, tmp_path: Path, file: tuple[str, ...]
+) -> None:
+    def saved_values() -> list[SavedValue]:
+        with open(file[0], "rb") as opened:
+            frames = read_frames(opened, base64.b64decode(Path(file[2]).read_text()))
+            pages = [record for section, record in frames if section == Section.VALUES]
+        return [value for page in pages for value in VALUES_CODEC.unpack(page).values]
+
+    mesh = new_cluster(tmp_path / "mesh", start_backends("plain", 1), 2, mode="strict")
+    last, other = mesh.nodes
+    fill(mesh.plan.redis_port)
+    run(last, "backup", *file)
+    expected = saved_values()
+    other.kill()
+    wait_until(lambda: other.name not in alive(last), "the node is missed")
+    run(last, "backup", *file, "--force")
+    assert saved_values() == expected
+
+
 def test_a_cluster_with_pins_of_its_own_keeps_them_and_takes_the_values(
     start_backends: StartBackends, tmp_path: Path, file: tuple[str, ...]
 ) -> None:
