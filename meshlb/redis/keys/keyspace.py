@@ -260,7 +260,7 @@ class Keyspace:
         Args:
             changes: the changes of each key.
             read_bytes_max: the limit of the values' total size, in which a value counts once for
-                each change that reads it.
+                each change that reads it. It also limits the total size of the new values.
 
         Returns:
             The replies for each key, in the order of `changes`. None means that nothing was
@@ -275,12 +275,16 @@ class Keyspace:
         attempts = [self._new_attempt(key, change) for key, change in changes.items()]
         change_count = sum(map(len, changes.values()))
         value_bytes_max = read_bytes_max // change_count
+        new_bytes = 0  # Short commands such as SETRANGE can make large values.
 
         def with_limits(attempt: ChangeAttempt) -> Change[KeyOutcome]:
             def change(current: Value | None) -> tuple[Value | None, KeyOutcome]:
-                if current is not None and len(current.data) > value_bytes_max:
+                nonlocal new_bytes
+                is_too_large = current is not None and len(current.data) > value_bytes_max
+                if is_too_large or new_bytes > read_bytes_max:
                     raise _TooMuchError
                 new_value, outcome = attempt(current)
+                new_bytes += 0 if new_value is None else len(new_value.data)
                 if not isinstance(outcome, KeyOutcome):  # It is a `NeedsTask` or an error.
                     raise _TooMuchError
                 return new_value, outcome

@@ -152,6 +152,9 @@ def loop(body: str) -> tuple:
 PAD = "redis.pcall('SETRANGE', {}, 1000000, 'x')"
 WRITES_OF_A_GIGABYTE = {
     "padding": transaction(*[("SETRANGE", key, 10**6, "x") for key in range(1000)]),
+    "padding without a snapshot": transaction(
+        *[("SETRANGE", key, 10**6, "x") for key in range(500)]
+    ),
     "copies": transaction(*[("SUNIONSTORE", key, "set") for key in range(1000)]),
     "scripts with a key": transaction(
         *[("EVAL", PAD.format("KEYS[1]"), 1, key) for key in range(1000)]
