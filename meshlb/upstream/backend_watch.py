@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import trio
 
+from meshlb.hooks import Notification
 from meshlb.model import PoolName
 from meshlb.net.containment import keep_running
 from meshlb.upstream.backend import Backend
@@ -35,6 +36,7 @@ class BackendWatch:
         resolver: resolves the host names of backends.
         discoverer: resolves the service names of pools, to find their backends.
         slow_start: warms up backends that are new or have returned.
+        on_backends_changed: notified when backends or their addresses may have come or gone.
     """
 
     def __init__(
@@ -63,6 +65,7 @@ class BackendWatch:
         self.resolver = BackendResolver(self.follow_backends)
         self.discoverer = Discoverer(pools, self._on_backends_discovered, table_now)
         self.slow_start = SlowStart(pools)
+        self.on_backends_changed: Notification[()] = Notification()
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Probe the backends and resolve their names, until `stop`."""
@@ -142,6 +145,7 @@ class BackendWatch:
         """Probe the current backends and addresses of the pools from now on."""
         self.health.follow(select_changed_pools(self._pools(), changed_pools), changed_pools)
         self.slow_start.follow(changed_pools)
+        self.on_backends_changed.notify()
 
     # Hot upgrades
 

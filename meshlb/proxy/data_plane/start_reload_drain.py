@@ -257,6 +257,7 @@ class DataPlane:
         """Closes the backend connections that have been idle for too long."""
         accepts = bool(self._role.accepts_max)
         self.listeners = ListenerSet(self._reactor, self._counters, accepts=accepts)
+        self.backend_watch.on_backends_changed.subscribe(self._forget_plans)
         self._nursery: trio.Nursery | None = None
         self.accepting = trio.Event()
         self.draining = False
@@ -505,7 +506,6 @@ class DataPlane:
         if change.sites_change is None:
             with Contained("reloads"):
                 self.tunnels.count_bytes()
-        self.tunnels.forget_params()  # Their caches would keep replaced backends in memory.
         with Contained("reloads"):
             self.samples.deferred.run()  # Take the samples of sessions that were deferred.
 
@@ -652,6 +652,12 @@ class DataPlane:
         pools = {**self._settings.pools, name: pool.current_settings}
         self._settings = self._settings.model_copy(update={"pools": pools})
         self.backend_watch.follow_backends({name})
+
+    def _forget_plans(self) -> None:
+        """Empty the caches that would keep retired backends, and their pools, in memory."""
+        self.tunnels.forget_params()
+        for listener in self.stream_listeners:
+            listener.protocol_choice.forget_plans()
 
     def _identify_backend(self, pool: Pool, unknown: UnknownBackend) -> None:
         """Find out whether a backend exists that a pin names, but that this process does not know.

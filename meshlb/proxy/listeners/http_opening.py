@@ -217,6 +217,10 @@ class HttpOpening:
             cache(self._websocket_plans, key, plan, PLANS_MAX)
         return plan
 
+    def forget_plans(self) -> None:
+        """Drop the cached plans of WebSockets, which keep their backends in memory."""
+        self._websocket_plans.clear()
+
     # Building the Python objects that take over from C. The arguments are fields of C's
     # `HttpClient`: `progress_at` is when the connection was last active, and `check_at` is when its
     # time-outs are due to be checked.

@@ -118,6 +118,12 @@ class ProtocolChoice(ClientSetup):
         if self._http_plan and not needs_python_check:
             context.clients.opening_plan = self._http_plan
 
+    def forget_plans(self) -> None:
+        """Drop the cached plans for single backends; each is made again when it is needed."""
+        self._tcp_plan.forget_plans()
+        if self._http_plan is not None:
+            self._http_plan.forget_plans()
+
     def _can_use_http_plan(self) -> bool:
         """Return whether C can set up this listener's HTTP or TLS connections."""
         if self._reactor.fast_path is None:

@@ -230,6 +230,11 @@ class TcpPlan:
         self._is_sticky = any(rule.by == StickyBy.SOURCE_IP for rule in pool.settings.sticky)
         return True
 
+    def forget_plans(self) -> None:
+        """Drop the cached plans, which keep their backends in memory."""
+        self.pinned_plans.clear()
+        self._plans.cache_clear()
+
     def plan_for(self, pool: Pool, decision: Decision[Backend]) -> TcpTunnelPlan | None:
         """Return the plan for the backend of `decision`.
 
