@@ -86,7 +86,7 @@ from meshlb.redis.protocol.resp import (
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX
 from meshlb.redis.time_slices import TIME_SLICE_S_MAX
-from meshlb.redis.transactions.atomic import execute_pipelined
+from meshlb.redis.transactions.atomic import execute_pipelined, may_succeed_separately
 from meshlb.redis.upgrade.client_handover import (
     ParkedClient,
     restore,
@@ -838,7 +838,7 @@ class Connection:
     ) -> None:
         """Give each request of `batch` its part of `outcome`, or leave them all to the task."""
         # If a combined change fails as a whole, some of its requests may still succeed separately.
-        has_batch_failed = len(batch) > 1 and isinstance(outcome, CommandError)
+        has_batch_failed = len(batch) > 1 and may_succeed_separately(outcome)
         # `NeedsTask` means that nothing was changed: the change has to wait, or takes too long.
         if isinstance(outcome, NeedsTask) or has_batch_failed:
             self._hand_batch_to_task(batch)

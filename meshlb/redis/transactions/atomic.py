@@ -67,7 +67,7 @@ _REFUSAL_CODES: Final = frozenset({"BUSY", "ERR", "OOM", "TRYAGAIN"})
 """The codes of a `ValuesError` after which it is certain that nothing was changed."""
 
 _SIZE_LIMITS: Final = frozenset({RedisLimit.VALUE, RedisLimit.ATOMIC_VALUE, RedisLimit.STORE})
-"""The limits that a lock may exceed, because it holds its key's value twice."""
+"""The limits on the size of values. A lock may exceed them, as it holds its key's value twice."""
 
 SendReplies: TypeAlias = Callable[[Sequence[Reply]], Awaitable[None]]
 """Sends replies to the client, and waits if the client has too much left to read."""
@@ -189,6 +189,12 @@ async def execute_pipelined(
 def _may_take_effect(error: CommandError | ValuesError) -> bool:
     """Return whether a change may take effect despite `error`, so that it must not run again."""
     return isinstance(error, ValuesError) and error.code not in _REFUSAL_CODES
+
+
+def may_succeed_separately(outcome: object) -> bool:
+    """Return whether a combined change was refused for a reason that may concern only a part."""
+    is_too_large = isinstance(outcome, ValuesError) and outcome.limit in _SIZE_LIMITS
+    return is_too_large or isinstance(outcome, CommandError)
 
 
 async def _execute_as_transactions(
@@ -373,7 +379,5 @@ async def _as_one_change(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> li
     try:
         replies = cast("list[Reply]", await keyspace.change(plans[0].steps[0].key, combined))
         return [plan_reply(plan, [reply]) for plan, reply in zip(plans, replies, strict=True)]
-    except CommandError:
-        return None  # Single plans may still succeed.
-    except ValuesError as error:
-        return [error_reply(error)] * len(plans)
+    except (CommandError, ValuesError) as error:
+        return None if may_succeed_separately(error) else [error_reply(error)] * len(plans)

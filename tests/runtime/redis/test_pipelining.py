@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, Change, Resolve, T, Value
-from meshlb.errors import NoMajorityError, ValuesError
+from meshlb.errors import NoMajorityError, StoreFullError, ValuesError
 from meshlb.redis.clients.connection import READ_AHEAD_BYTES_MAX
 from meshlb.redis.clients.pipeline import READS_IN_FLIGHT_MAX
 from meshlb.redis.keys.changes import with_expiry
@@ -206,6 +206,21 @@ async def test_an_error_of_one_request_undoes_no_other_one() -> None:
         replies = b"+OK\r\n" + wrong_type + b"+OK\r\n:3\r\n+OK\r\n"
         assert await client.read_until(b"+PONG\r\n") == replies + b"+PONG\r\n"
         assert await client.ask("MGET", "a", "b", "c") == b"*3\r\n" + bulk(b"1") + bulk(b"3") * 2
+
+
+async def test_a_write_that_a_full_store_refuses_fails_no_other_request_on_its_key() -> None:
+    class Full(ValuesInMemory):
+        def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+            value, _ = change(self._live(key))
+            if value is not None and len(value.data) > 100:
+                raise StoreFullError
+            return super()._do(key, change, since)
+
+    async with serving(values=Full()) as address, connected(address) as client:
+        await send(client, "SET a 1", f"SET a {'x' * 100}", "GET a", "PING")
+        refusal = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
+        replies = b"+OK\r\n" + refusal + bulk(b"1") + b"+PONG\r\n"
+        assert await client.read_until(b"+PONG\r\n") == replies
 
 
 REQUESTS = (
