@@ -3,7 +3,9 @@
 Clients in Node.js send the requests of all their users over one connection, without waiting for
 replies, so reads do not wait for each other. A request that changes at most a key's expiry counts
 as a read here. Each request comes as a `CommandPlan`, whose only step names its key, and whose
-`may_run_concurrently` says whether it is a read.
+`may_run_concurrently` says whether it is a read. Only reads that use the expiry of the same key,
+such as EXPIRE and TTL, wait for each other: one that meets a commit in progress is repeated later,
+so the other could overtake it.
 
 A write starts once all requests before it are done, and the requests after it wait for it. If a
 client sends a write and then releases a lock, the write is therefore complete before anybody else
@@ -57,7 +59,14 @@ class PendingReply:
 class Pipeline:
     """The requests on keys of one connection; `len` counts those whose reply has not been sent."""
 
-    __slots__ = ("_awaits_task", "_in_flight", "_is_write_in_flight", "_requests", "_waiting")
+    __slots__ = (
+        "_awaits_task",
+        "_expiry_keys",
+        "_in_flight",
+        "_is_write_in_flight",
+        "_requests",
+        "_waiting",
+    )
 
     def __init__(self) -> None:
         self._requests: deque[PendingReply] = deque()
@@ -68,6 +77,8 @@ class Pipeline:
         """The number of requests that have started, and have no reply yet."""
         self._is_write_in_flight = False
         """Whether the requests that are in flight include a write."""
+        self._expiry_keys: set[bytes] = set()
+        """The keys whose expiry a read in flight uses."""
         self._awaits_task = False
         """Whether a reply is `Work` for the task, which `pop_ready` has yet to return.
 
@@ -100,9 +111,14 @@ class Pipeline:
         """
         if not self._waiting or self._awaits_task:
             return ()
-        if self._waiting[0].plan.may_run_concurrently:  # A read may overlap other reads.
+        first = self._waiting[0]
+        if first.plan.may_run_concurrently:  # A read may overlap other reads.
             if self._is_write_in_flight or self._in_flight >= READS_IN_FLIGHT_MAX:
                 return ()
+            if first.plan.uses_expiry:
+                if first.key in self._expiry_keys:
+                    return ()
+                self._expiry_keys.add(first.key)
             count = 1
         elif self._in_flight:  # A write waits for all requests before it.
             return ()
@@ -136,6 +152,8 @@ class Pipeline:
     def set_reply(self, request: PendingReply, reply: bytes | Work) -> None:
         """Record the reply to a request that was in flight, or the `Work` that will produce it."""
         request.reply = reply
+        if request.plan.uses_expiry:
+            self._expiry_keys.discard(request.key)
         self._awaits_task = self._awaits_task or not isinstance(reply, bytes)
         self._in_flight -= 1
         self._is_write_in_flight = self._is_write_in_flight and self._in_flight > 0

@@ -139,7 +139,9 @@ def _expire_planner(command: str, unit_ms: int, *, is_absolute: bool) -> Planner
 
         # A change that only moves the expiry may run concurrently with the client's pipelined
         # reads; a change that might delete the key may not.
-        return CommandPlan([KeyStep(key, change)], may_run_concurrently=expiry.is_in_future)
+        return CommandPlan(
+            [KeyStep(key, change)], may_run_concurrently=expiry.is_in_future, uses_expiry=True
+        )
 
     return plan
 
@@ -188,7 +190,9 @@ def _ttl_planner(unit_ms: int, *, is_absolute: bool) -> Planner:
         rounded = (reply_ms + unit_ms // 2) // unit_ms
         return KeyOutcome(document, rounded)
 
-    return lambda arguments: read_only_plan(arguments[0], read_ttl)
+    return lambda arguments: CommandPlan(
+        [KeyStep(arguments[0], read_ttl)], may_run_concurrently=True, uses_expiry=True
+    )
 
 
 COMMANDS.plan("TTL", 1)(_ttl_planner(1_000, is_absolute=False))

@@ -117,6 +117,11 @@ class CommandPlan(NamedTuple):
     """Messages that are published once all steps are done."""
     transaction: MultiKeyChange | None = None
     """The transaction to run instead if the step raises `SeveralKeysError`, or there is no step."""
+    uses_expiry: bool = False
+    """Whether a command that may run concurrently reads or changes the expiry, as TTL and EXPIRE.
+
+    A client's requests of this kind on the same key wait for each other.
+    """
 
     @property
     def keys(self) -> Sequence[bytes]:

@@ -76,6 +76,20 @@ async def test_reads_do_not_wait_for_each_other_and_are_answered_in_their_order(
         await client.read_until(b"+OK\r\n+OK\r\n$1\r\n1\r\n:1\r\n$-1\r\n:1\r\n")
 
 
+async def test_requests_on_the_expiry_of_one_key_wait_for_each_other() -> None:
+    values = SlowValues()
+    async with serving(values=values) as address, connected(address) as client:
+        await send(client, "SET a 1")
+        await values.answer(b"a")
+        await send(client, "EXPIRE a 500", "TTL b", "GETEX a EX 900", "TTL a")
+        await values.are_asked(b"a", b"b")
+        await values.answer(b"b", b"a")
+        for _ in range(2):
+            await values.are_asked(b"a")
+            await values.answer(b"a")
+        await client.read_until(b"+OK\r\n:1\r\n:-2\r\n$1\r\n1\r\n:")
+
+
 async def test_a_change_waits_for_all_before_it_and_what_follows_waits_for_the_change() -> None:
     values = SlowValues()
     async with serving(values=values) as address, connected(address) as client:

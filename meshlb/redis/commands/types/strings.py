@@ -274,7 +274,9 @@ def _get_and_expire(arguments: Request) -> CommandPlan:
     # A change that only moves the expiry may run concurrently with the client's pipelined reads.
     # But an absolute time may be in the past, which deletes the key.
     may_delete = options.expiry is not None and not options.expiry.is_in_future
-    return CommandPlan([KeyStep(key, change)], may_run_concurrently=not may_delete)
+    return CommandPlan(
+        [KeyStep(key, change)], may_run_concurrently=not may_delete, uses_expiry=bool(option_words)
+    )
 
 
 # `b""` stands in for a missing key. `ON_DEMAND` says that no elements have to be loaded first.
