@@ -69,6 +69,7 @@ from meshlb.core.consensus.value import (
     WAITS_SINCE_MS,
     Ballot,
     Change,
+    MayFreeSpace,
     Resolve,
     Standing,
     Value,
@@ -1156,7 +1157,9 @@ class _Command(ChangeRequested):
             )
         added_bytes = value_bytes + (len(self.key) if stored is None else -len(stored.data))
         if added_bytes > 0 and self._values.size_bytes + added_bytes > limits.total_bytes:
-            return StoreFullError()
+            change: object = self.change
+            frees_space = isinstance(change, MayFreeSpace) and change.frees_space
+            return None if frees_space else StoreFullError()
         return None
 
     def _is_late(self) -> bool:

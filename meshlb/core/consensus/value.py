@@ -12,7 +12,7 @@ majority can be reached, and loses to an attempt that did not see it (see `upkee
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from meshlb.errors import MeshlbError
 from meshlb.hooks import Notification
@@ -215,6 +215,16 @@ Change = Callable[[Value | None], tuple[Value | None, T]]
 It may be called several times and only the last call is used, so it must have no side effects. A
 change that returns the very object that it was given is a read.
 """
+
+
+@runtime_checkable
+class MayFreeSpace(Protocol):
+    """A `Change` whose new value may be larger than the old one, although the store will shrink."""
+
+    @property
+    def frees_space(self) -> bool:
+        """Whether that holds for the latest call, so that a full store has to accept the value."""
+
 
 Resolve = Callable[[Value], Value | None]
 """Returns the value that a stored one stands for, or raises an error if that is not known yet."""

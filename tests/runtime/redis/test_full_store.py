@@ -1,0 +1,46 @@
+"""Commands that free space work although the store is full."""
+
+import pytest
+
+from meshlb.core.consensus.value import DECISION_PREFIX, Ballot, Change, MayFreeSpace, T, Value
+from meshlb.errors import StoreFullError
+from meshlb.redis.protocol.resp import bulk
+from tests.fakes import values as fakes
+from tests.runtime.redis.kit import connected, serving
+
+
+class FullValues(fakes.ValuesInMemory):
+    """Once `is_full` is set, it refuses what the real store refuses at its quota."""
+
+    is_full = False
+
+    def _within_quota(self, key: bytes, change: Change[T], resolve=None) -> Change[T]:
+        def checked(stored: Value | None) -> tuple[Value | None, T]:
+            value, answer = fakes.resolving(change, resolve)(stored)
+            grows = value is not None and (stored is None or len(value.data) > len(stored.data))
+            frees_space = isinstance(change, MayFreeSpace) and change.frees_space
+            if self.is_full and grows and not frees_space and not key.startswith(DECISION_PREFIX):
+                raise StoreFullError
+            return value, answer
+
+        return checked
+
+    def change_soon(self, key, change, take, *, since=None, resolve=None) -> None:
+        super().change_soon(key, self._within_quota(key, change, resolve), take, since=since)
+
+    async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
+        return await super().change(key, self._within_quota(key, change), since=since)
+
+
+@pytest.mark.parametrize(("count", "size_bytes"), [(60, 800), (400, 800), (6, 20_000)])
+async def test_a_long_queue_can_be_emptied_but_not_lengthened(count: int, size_bytes: int) -> None:
+    values = FullValues()
+    items = [b"%0*d" % (size_bytes, number) for number in range(count)]
+    async with serving(values=values) as address, connected(address) as client:
+        await client.ask("RPUSH", "jobs", *items[:-2])
+        for item in items[-2:]:
+            await client.ask("RPUSH", "jobs", item)
+        values.is_full = True
+        assert (await client.ask("RPUSH", "jobs", "more")).startswith(b"-OOM")
+        for item in items:
+            assert await client.ask("LPOP", "jobs") == bulk(item)
