@@ -122,6 +122,28 @@ class _WriteIntent(NamedTuple):
     after: Value | None
 
 
+class _CommitChange:
+    """A change that may store a write intent, which holds the old value next to the new one."""
+
+    __slots__ = ("_change", "_new_value")
+
+    def __init__(self, change: Change[Any]) -> None:
+        self._change = change
+        self._new_value: Value | None = None
+
+    def __call__(self, current: Value | None) -> tuple[Value | None, Any]:
+        self._new_value, answer = self._change(current)
+        return self._new_value, answer
+
+    @property
+    def frees_space(self) -> bool:
+        """Whether it is an intent to delete or shrink a value; see `MayFreeSpace`."""
+        if self._new_value is None or not self._new_value.data.startswith(_INTENT_PREFIX):
+            return False
+        _, before, after = _unpack_intent(self._new_value)
+        return after is None or (before is not None and len(after.data) < len(before.data))
+
+
 class _UndecidedError(MeshlbError):
     """Nothing was done, because the key holds a write intent of `commit_id`, which is undecided."""
 
@@ -503,7 +525,7 @@ class Commits(ValueLayer[SharedValues]):
                 after, answer = change(current)
                 return _pack_intent(_WriteIntent(commit_id, current, after)), answer
 
-            return write_intent
+            return _CommitChange(write_intent)
 
         try:
             answers = await self._run_all(
@@ -549,7 +571,7 @@ class Commits(ValueLayer[SharedValues]):
                     return current, False
                 return (current if value is before else value), True
 
-            self._values.change_soon(key, swap, on_done, since=version)
+            self._values.change_soon(key, _CommitChange(swap), on_done, since=version)
 
         calls = [partial(put, key, value) for key, value in values.items()]
         return await self._run_all(calls) is not None

@@ -6,7 +6,7 @@ from meshlb.core.consensus.value import DECISION_PREFIX, Ballot, Change, MayFree
 from meshlb.errors import StoreFullError
 from meshlb.redis.protocol.resp import bulk
 from tests.fakes import values as fakes
-from tests.runtime.redis.kit import connected, serving
+from tests.runtime.redis.kit import connected, request, serving
 
 
 class FullValues(fakes.ValuesInMemory):
@@ -44,3 +44,19 @@ async def test_a_long_queue_can_be_emptied_but_not_lengthened(count: int, size_b
         assert (await client.ask("RPUSH", "jobs", "more")).startswith(b"-OOM")
         for item in items:
             assert await client.ask("LPOP", "jobs") == bulk(item)
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+async def test_a_transaction_can_delete_keys_but_not_add_one(is_watched: bool) -> None:
+    values = FullValues()
+    async with serving(values=values) as address, connected(address) as client:
+        await client.ask("SET", "a", "1")
+        await client.ask("SET", "b", "1")
+        values.is_full = True
+        for words, reply in ((("INCR", "c"), b"-OOM"), (("DEL", "b"), b"*2\r\n:1\r\n:1\r\n")):
+            if is_watched:
+                await client.ask("WATCH", "a")
+            for queued in (("MULTI",), ("DEL", "a"), words):
+                await client.stream.send_all(request(*queued))
+            await client.read_until(b"+OK\r\n+QUEUED\r\n+QUEUED\r\n")
+            assert (await client.ask("EXEC")).startswith(reply)
