@@ -149,6 +149,7 @@ class Membership:
         self._dial_schedule = DialSchedule(seeds, timings, rng)
         self._push_pull_at = now + self._push_pull_wait_s()
         self._has_left = False
+        self._started_at = now
         self._dial_schedule.update(self._view, self._outbox.streams, now)
 
     # Queries by the node.
@@ -554,6 +555,11 @@ class Membership:
             return
 
         known = self._view.get(update.name)
+        may_have_forgotten = now > self._started_at + self._timings.left_kept_s
+        if known is None and update.state is MemberState.LEFT and may_have_forgotten:
+            # Members forget at different times, and would remind each other for ever.
+            return
+
         is_about_sender = update.name == path.peer
         if known is not None and is_name_conflict(known, update.boot_id, update.address):
             # Two nodes use one name, and the member that is already live keeps it.
@@ -677,7 +683,10 @@ class Membership:
     def _push_pull(self, now: float) -> None:
         """Exchange views with one peer, and forget members that left long ago."""
         self._push_pull_at = now + self._push_pull_wait_s()
-        self._view.forget_left(since_before=now - self._timings.left_kept_s)
+        # A member that is absent may not know who has left, and would report them as dead.
+        if self.has_all_members:
+            self._view.forget_left(since_before=now - self._timings.left_kept_s)
+            self._dial_schedule.update(self._view, self._outbox.streams, now)
         if self._outbox.streams:
             self._send_view(self._rng.choice(list(self._outbox.streams)), wants_reply=True)
 

@@ -324,6 +324,23 @@ def test_a_member_that_has_left_is_forgotten_after_a_while():
     assert state_of(machine, "b") is None
 
 
+def test_a_peer_that_forgets_later_does_not_bring_back_a_member_that_has_left():
+    machine = knowing("b")
+    tell(machine, "b", told("b", LEFT))
+    later = 2 * LAN.left_kept_s
+    run(machine, later)
+    assert only(DialAddress, run(machine, later + 10.0)) == []
+    machine.receive(StreamReceived(NodeName("c"), (PushPull((told("b", LEFT),), False),)), later)
+    assert state_of(machine, "b") is None
+
+
+def test_a_member_that_has_left_is_remembered_while_another_one_is_dead():
+    machine = knowing("b", "c")
+    tell(machine, "b", told("b", LEFT))
+    run(machine, 2 * LAN.left_kept_s)
+    assert (state_of(machine, "b"), state_of(machine, "c")) == (LEFT, DEAD)
+
+
 def test_an_address_stops_counting_once_its_machine_has_long_said_that_nobody_listens():
     machine = knowing("b", seeds=[ELSEWHERE, address_of("b")])
     machine.on_seed_met(address_of("b"), 0.0)
