@@ -198,8 +198,13 @@ def decode(
 
 
 def _unpack_value(value: Value) -> Any:
+    # Only the value's size limits the deleted ids of a stream, and the fields of an entry.
+    is_stream = value.data.startswith(_PACKED_STREAM_LETTER, _LETTER_OFFSET)
     return msgpack.unpackb(
-        value.data, max_map_len=ELEMENTS_MAX, max_array_len=ELEMENTS_MAX, strict_map_key=False
+        value.data,
+        max_map_len=ELEMENTS_MAX,
+        max_array_len=VALUE_BYTES_MAX if is_stream else ELEMENTS_MAX,
+        strict_map_key=False,
     )
 
 
@@ -309,3 +314,6 @@ _CODECS_BY_TYPE: Final[dict[type, _Codec]] = {
 }
 _CODECS_BY_LETTER: Final = {codec.letter: codec for codec in _CODECS_BY_TYPE.values()}
 _packer = msgpack.Packer(autoreset=True)
+_PACKED_STREAM_LETTER: Final[bytes] = _packer.pack(_CODECS_BY_TYPE[EntryStream].letter)
+_LETTER_OFFSET: Final = 2
+"""Where the type's letter is in a value: the list's header and the version take a byte each."""

@@ -9,7 +9,7 @@ The two sides of a partition may put different entries at the same position of a
 reference to a chunk has a tag, by which a reader recognizes the right entries (see `part_keys`).
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from itertools import accumulate
 from operator import itemgetter
@@ -258,7 +258,10 @@ class EntryStream:
         # Only the first chunk has trimmed entries.
         trimmed_count = 0 if chunk_index else self.trimmed_count
         entries = self._all_entries(chunk_index)[trimmed_count:]
-        deleted_ids = {*self.deleted_ids}
+        if not entries:
+            return []
+        start = bisect_left(self.deleted_ids, entries[0].id)
+        deleted_ids = {*self.deleted_ids[start : start + len(entries)]}
         return [entry for entry in entries if entry.id not in deleted_ids]
 
     def _all_entries(self, chunk_index: int) -> Sequence[Entry]:
@@ -284,9 +287,30 @@ class EntryStream:
 
     def delete(self, ids: Iterable[EntryId]) -> None:
         """Delete the entries with these ids; ids without an entry are ignored."""
-        found = {entry.id for entry_id in ids for entry in self.between(entry_id, entry_id)}
+        wanted = {*ids}
+        start_ids = self._start_ids()
+        chunk_indexes = {bisect_right(start_ids, entry_id) - 1 for entry_id in wanted} - {-1}
+        found = {
+            entry.id
+            for chunk_index in chunk_indexes
+            for entry in self._live_entries(chunk_index)
+            if entry.id in wanted
+        }
         self.deleted_ids = sorted({*self.deleted_ids, *found})
         self.trim_to(self.length, is_exact=False)  # This drops leading chunks that are now empty.
+        self._drop_empty_chunks()
+
+    def _drop_empty_chunks(self) -> None:
+        """Drop the chunks after the first whose entries are all deleted, and forget their ids.
+
+        Otherwise one old entry that stays in a queue would keep the ids of all later ones.
+        """
+        start_ids = self._start_ids()
+        for chunk_index in reversed(range(1, len(self.chunks))):
+            start = bisect_left(self.deleted_ids, start_ids[chunk_index])
+            stop = bisect_left(self.deleted_ids, start_ids[chunk_index + 1])
+            if stop - start == self.chunks[chunk_index].entries:
+                del self.chunks[chunk_index], self.deleted_ids[start:stop]
 
     def trim_to(self, length: int, *, is_exact: bool) -> None:
         """Remove the oldest entries until `length` remain, as XTRIM with MAXLEN does.

@@ -72,3 +72,12 @@ def test_a_value_with_too_many_elements_is_not_unpacked(kind) -> None:
     value = Value(msgpack.packb(kind(range(ELEMENTS_MAX + 1))))
     with allocating_below(len(value.data)), pytest.raises(DocumentError):
         decode(value)
+
+
+def test_a_stream_with_many_deleted_ids_or_fields_can_be_read_again() -> None:
+    stream = EntryStream(
+        b"uid",
+        tail=[Entry(EntryId(1, 0), [b"a"] * (ELEMENTS_MAX + 2))],
+        deleted_ids=[EntryId(0, number) for number in range(ELEMENTS_MAX // 2 + 1)],
+    )
+    assert decode(encode(Document(stream))).content == stream

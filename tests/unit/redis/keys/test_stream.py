@@ -134,3 +134,11 @@ def test_a_chunk_is_limited_in_entries_and_bytes(size_bytes: int, most: int) -> 
     tail = [Entry(EntryId(n + 1, 0), [b"a", bytes(size_bytes)]) for n in range(most + 1)]
     new = chunking(EntryStream(b"uid", tail[-1].id, tail=tail))
     assert [len(content) for content in new.contents.values()] == [most, 1]
+
+
+def test_an_emptied_chunk_behind_an_old_entry_is_dropped_with_its_deleted_ids() -> None:
+    stream = divided([1, 2], [3, 4], [5, 6], [7, 8])
+    stream.delete(EntryId(number, 0) for number in (0, 2, 3, 4, 5, 7, 8))
+    assert (ids_of(stream), stream.length) == ([1, 6], 2)
+    assert [entry_id.ms for entry_id in stream.deleted_ids] == [2, 5]
+    assert [chunk.first.ms for chunk in stream.chunks] == [1, 5]
