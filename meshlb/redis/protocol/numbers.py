@@ -24,7 +24,8 @@ NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
 NOT_A_FLOAT: Final = "ERR value is not a valid float"
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
-_FLOAT: Final = re.compile(rb"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?")
+_FLOAT: Final = re.compile(rb"[+-]?(?:\d++\.?\d*+|\.\d++)(?:[eE][+-]?\d++)?")
+"""Its quantifiers are possessive, because backtracking in many digits would take minutes."""
 _NOT_ZERO: Final = re.compile(rb"[+-]?[0.]*[1-9]")
 """Matches a number that has a digit other than 0 before its exponent."""
 _INFINITE: Final = re.compile(rb"[+-]?inf(?:inity)?", re.IGNORECASE)
@@ -65,7 +66,7 @@ def decimal(text: bytes, error: str = NOT_A_FLOAT) -> Decimal:
         # Zero and infinity are valid; any other number has to fit into a `long double`.
         if (
             not (number and number.is_finite())
-            or _SMALLEST_MAGNITUDE <= abs(number) <= _LARGEST_MAGNITUDE
+            or _SMALLEST_MAGNITUDE <= number.copy_abs() <= _LARGEST_MAGNITUDE
         ):
             return number
     raise CommandError(error)

@@ -10,6 +10,7 @@ from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX
 from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX, SUBSCRIPTION_OVERHEAD_BYTES
 from tests.fakes.peer_links import NoLinks
+from tests.fakes.redis_client import RedisClient
 
 
 class LocalClient:
@@ -83,3 +84,8 @@ async def test_a_message_beyond_the_limit_is_refused() -> None:
     rig = LocalClient()
     assert await rig.ask(b"PUBLISH", b"ab", bytes(MESSAGE_BYTES_MAX - 2)) == b":0\r\n"
     assert b"at most" in await rig.ask(b"PUBLISH", b"ab", bytes(MESSAGE_BYTES_MAX - 1))
+
+
+async def test_a_very_long_malformed_score_is_refused_without_backtracking() -> None:
+    reply = await RedisClient().ask("ZADD", "z", "1" * 500_000 + "x", "m")
+    assert reply == b"-ERR value is not a valid float\r\n"
