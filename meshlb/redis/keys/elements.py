@@ -433,6 +433,7 @@ class Elements(dict[bytes, V], Generic[V]):
         # Another writer may have reset a merged element to its value in the old part. It is then
         # no longer inline, but differs from the new part, so it has to be in this dict.
         self.load(rewrite.merged_elements)
+        merged = {*rewrite.merged_elements}
 
         # Work out again what is loaded and deleted, now relative to the new list of parts.
         old_division = self.division or Division(NO_PARTS, rewrite.contents.get)
@@ -440,7 +441,6 @@ class Elements(dict[bytes, V], Generic[V]):
         if old_division.is_fully_loaded or self.division is None:
             # Only the merged elements differ between the old and the new parts. Handling them in
             # bulk saves finding the part of each element.
-            merged = {*rewrite.merged_elements}
             division.loaded = {
                 name: value for name, value in old_division.loaded.items() if name not in merged
             }
@@ -452,6 +452,8 @@ class Elements(dict[bytes, V], Generic[V]):
         for name in {*self, *old_division.loaded, *old_division.deleted, *rewrite.merged_elements}:
             # This is None if the element's part was not rewritten.
             content = rewrite.contents.get(division.part_of(name))
+            if content is None and name in merged:
+                continue  # Its part has become empty, and a neighbour has taken over that range.
             if content is None and name in old_division.loaded:
                 division.loaded[name] = old_division.loaded[name]
             elif content is None and name in old_division.deleted:

@@ -10,7 +10,7 @@ import trio.testing
 
 from meshlb.core.consensus.value import Ballot, Change, Standing, T, Value
 from meshlb.redis.keys import attempts, elements, list_items, parts
-from meshlb.redis.keys.document import decode, encode
+from meshlb.redis.keys.document import SetMembers, decode, decode_part, encode
 from meshlb.redis.keys.elements import INLINE_BYTES_MAX, PART_LIST_ENTRY_BYTES, PARTS_MAX
 from meshlb.redis.keys.part_keys import PART_KEY_PREFIX
 from meshlb.redis.keys.sweeper import Sweeper
@@ -504,3 +504,27 @@ def test_the_cache_forgets_the_oldest_of_too_many_parts() -> None:
         contents.put(b"%d" % number, {})
     assert contents.get(b"0") is None
     assert contents.get(b"%d" % parts.CACHED_PARTS_MAX) == {}
+
+
+@pytest.mark.usefixtures("small_parts")
+async def test_a_member_that_is_added_again_while_its_emptied_part_is_dropped_stays() -> None:
+    values = ValuesInMemory()
+    node = RedisClient(values)
+    await node.ask("SADD", "s", *(f"member-{number:020}" for number in range(50)))
+    contents = {
+        key[-8:]: decode_part(value)[1]
+        for key, value in values.stored.items()
+        if key.startswith(PART_KEY_PREFIX)
+    }
+    first, retry = (decode(values.stored[b"\0s"], contents.get).content for _ in range(2))
+    assert isinstance(first, SetMembers)
+    assert isinstance(retry, SetMembers)
+    members = [*contents[first.parts.names[1]]]
+    for version, removed in (first, members), (retry, members[1:]):
+        version.load(removed)
+        for member in removed:
+            del version[member]
+
+    retry.adopt_parts(await run_in_time_slices(first.plan_parts(parts.new_part_name)))
+    assert len(retry.parts.names) == len(contents) - 1
+    assert retry.diff_from_parts() == ({members[0]: None}, [])
