@@ -8,6 +8,7 @@ from typing import Self
 import trio
 
 from meshlb.core.consensus.value import (
+    VALUE_BYTES_MAX,
     Ballot,
     Change,
     ChangedError,
@@ -58,6 +59,7 @@ class ValuesInMemory(SharedValues):
     def clock_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
+    value_bytes_max = VALUE_BYTES_MAX
     may_divide = True
     standing = Standing(
         epoch=0, is_final=True, has_all_voters=True, is_isolated=True, has_all_records=True

@@ -584,6 +584,11 @@ class ReplicatedValues(Machine[Effect]):
         return self.size_limits.total_bytes
 
     @property
+    def value_bytes_max(self) -> int:
+        """The configured limit on the size of one value."""
+        return self.size_limits.value_bytes
+
+    @property
     def may_divide(self) -> bool:
         """Whether all members can read a Redis key that is spread over several values."""
         return self._may_divide()

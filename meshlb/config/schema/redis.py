@@ -69,4 +69,4 @@ class RedisSettings(PubsubSettings):
     )
     """The limit on the size of one value, such as a string. Each change sends the whole value to
     the other members. Hashes and sets may be larger, because their elements are divided among
-    several values."""
+    several values. That needs a limit of at least 64KiB."""

@@ -287,6 +287,10 @@ class SharedValues(Protocol):
         """The quota for `size_bytes`; beyond it, writes are refused."""
 
     @property
+    def value_bytes_max(self) -> int:
+        """The limit on the size of one value, which may be lower than `VALUE_BYTES_MAX`."""
+
+    @property
     def may_divide(self) -> bool:
         """Whether all members' releases can read a Redis key that is split among several values."""
 

@@ -199,7 +199,7 @@ class Parts:
 
         A transaction stores the old and the new value together, also a later one on this key.
         """
-        room_bytes = VALUE_BYTES_MAX - SPLIT_VALUE_BYTES
+        room_bytes = min(VALUE_BYTES_MAX - SPLIT_VALUE_BYTES, self._values.value_bytes_max)
         if self._snapshot is None:
             return room_bytes
         return min(room_bytes, self._snapshot.room_for_new_value(owner))

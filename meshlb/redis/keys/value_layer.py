@@ -31,6 +31,11 @@ class ValueLayer(SharedValues, Generic[Wrapped]):
         return self._values.room_bytes
 
     @property
+    def value_bytes_max(self) -> int:
+        """The limit on the size of one value."""
+        return self._values.value_bytes_max
+
+    @property
     def may_divide(self) -> bool:
         """Whether all cluster members can read a key that is divided among several values."""
         return self._values.may_divide

@@ -528,3 +528,12 @@ async def test_a_member_that_is_added_again_while_its_emptied_part_is_dropped_st
     retry.adopt_parts(await run_in_time_slices(first.plan_parts(parts.new_part_name)))
     assert len(retry.parts.names) == len(contents) - 1
     assert retry.diff_from_parts() == ({members[0]: None}, [])
+
+
+async def test_bulk_writes_divide_a_key_before_it_exceeds_a_low_max_value() -> None:
+    values = ValuesInMemory()
+    values.value_bytes_max = 64 * 1024
+    node = RedisClient(values)
+    for _ in range(6):
+        await node.ask("RPUSH", "l", *["x" * 100] * 250)
+        assert len(values.stored[b"\0l"].data) <= values.value_bytes_max
