@@ -14,7 +14,7 @@ waits for a Lua script, or splits a large value into parts.
 """
 
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import islice
@@ -32,10 +32,12 @@ from meshlb.core.consensus.value import (
 from meshlb.errors import RedisLimit, StoreFullError
 from meshlb.records import dataclass
 from meshlb.redis.keys.changes import (
+    REMOVAL_EVENTS,
     CommandError,
     KeyChange,
     KeyOutcome,
     NeedsLockError,
+    PutBackChange,
     SeveralKeysError,
     is_script,
     retry_until_loaded,
@@ -145,6 +147,7 @@ class ChangeAttempt:
 
     __slots__ = (
         "_change",
+        "_events",
         "_new_parts",
         "_now_ms",
         "_part_contents",
@@ -191,6 +194,16 @@ class ChangeAttempt:
         """All results for consensus that refer to parts; an earlier proposal may be the winner."""
         self._prepare_tries = 0
         """How often a task has begun to prepare the change."""
+        self._events: Sequence[object] = ()
+        """The events of the latest write that was computed, whether or not it took effect."""
+
+    @property
+    def _adds_no_data(self) -> bool:
+        """Whether the latest write that was computed only removes elements, or puts some back."""
+        if isinstance(self._change, PutBackChange):
+            return True
+        names = {event for event in self._events if isinstance(event, str)}
+        return bool(names) and names <= REMOVAL_EVENTS
 
     # Inside consensus --------------------------------------------------------------------
 
@@ -261,6 +274,7 @@ class ChangeAttempt:
         new_document = outcome.document
         if new_document is document:  # The command has only read the key.
             return _ChangeResult(current, current, outcome)
+        self._events = outcome.events
         if new_document is None or new_document.has_expired(self._now_ms):
             return _ChangeResult(current, None, outcome, parts_before)
         content = new_document.content
@@ -299,12 +313,14 @@ class ChangeAttempt:
 
     @property
     def frees_space(self) -> bool:
-        """Whether the latest result drops parts of a list; see `MayFreeSpace`.
+        """Whether the latest result adds no data, or drops parts of a list; see `MayFreeSpace`.
 
         A pop may move the other items of a part into the key's value before that part is removed.
         """
         result = self._result
-        return result is not None and _drops_list_parts(result.parts_before, result.parts_after)
+        return result is not None and (
+            self._adds_no_data or _drops_list_parts(result.parts_before, result.parts_after)
+        )
 
     def _find_part(self, part_name: bytes) -> PartContent | None:
         """Return the content of the part with this name, or None if it is not in memory."""
@@ -495,6 +511,7 @@ class ChangeAttempt:
             replaced = {*new_parts.before.names} - {*new_parts.after.names}
             self._part_contents.update(elements.part_contents(replaced))
         self._stored = self._stored or self._parts.begin_storing()
+        self._stored.frees_space = self._adds_no_data
         await self._parts.store(self.key, new_parts, self._stored)
         self._new_parts = new_parts
         elements.adopt_parts(new_parts)  # type: ignore[arg-type]  # built by their own `plan_parts`

@@ -13,6 +13,7 @@ from types import FunctionType
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from meshlb.errors import RedisLimit, RefusalError
+from meshlb.records import dataclass
 from meshlb.redis.keys.document import Content, Document, HashFields, SetMembers
 from meshlb.redis.keys.elements import Elements, MissingError
 from meshlb.redis.keys.list_items import ListItems
@@ -49,6 +50,18 @@ cluster's clock is set, such a value could come back.
 """
 
 
+REMOVAL_EVENTS: Final = frozenset(
+    {"del", DELETED_BY_NAME, "expire", "persist", "hdel", "srem", "spop", "xdel", "xtrim"}
+    | {"lpop", "rpop", "lrem", "ltrim", "zrem", "zpopmin", "zpopmax"}
+    | {"zremrangebylex", "zremrangebyrank", "zremrangebyscore"}
+)
+"""The events of the commands that add no data. As in Redis, they also work in a full store.
+
+Such a command may need space at first: a pop moves the items of a part into the key's value before
+the part is deleted, and a hash notes its deleted fields until their parts are rewritten.
+"""
+
+
 class KeyOutcome(NamedTuple):
     """The result of a command on one key."""
 
@@ -69,6 +82,17 @@ The document is None if the key does not exist. The time is in milliseconds sinc
 may be called several times. It may raise a `CommandError`, or a `MissingError` to be retried once
 the missing parts of a large key are loaded. Either way, it has changed nothing.
 """
+
+
+@dataclass(frozen=True, slots=True)
+class PutBackChange:
+    """A `KeyChange` that undoes a pop. A full store accepts it, or the elements would be lost."""
+
+    change: KeyChange
+
+    def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
+        """Apply the change."""
+        return self.change(document, now_ms)
 
 
 class KeyStep(NamedTuple):

@@ -153,6 +153,19 @@ class StoredParts:
     """The keys under which the change may have created them."""
     private_chunks: dict[bytes, Value] = field(default_factory=dict)
     """The chunks, by their private keys, that a transaction stores if its commit is not final."""
+    frees_space: bool = False
+    """Whether the change adds no data, so that even a full store has to accept its parts."""
+
+
+@dataclass(frozen=True, slots=True)
+class _PartWrite:
+    """A change for consensus that stores a part; see `MayFreeSpace`."""
+
+    value: Value
+    frees_space: bool
+
+    def __call__(self, current: Value | None) -> tuple[Value | None, None]:
+        return self.value, None
 
 
 class Parts:
@@ -250,9 +263,9 @@ class Parts:
             return next(iter(self._values.peek(key)), None)
         return await self._values.change(key, read_unchanged)
 
-    async def _write_part(self, key: bytes, value: Value) -> None:
+    async def _write_part(self, key: bytes, value: Value, *, frees_space: bool = False) -> None:
         if self._snapshot is None:
-            await self._values.change(key, partial(_put, value))
+            await self._values.change(key, _PartWrite(value, frees_space))
         else:
             self._snapshot.add_part(key, value)
 
@@ -274,7 +287,8 @@ class Parts:
             if isinstance(name, ChunkName):
                 await self._store_chunk(owner, name, [*content.values()], stored)
             else:
-                await self._write_part(part_key(owner, name), encode_part(owner, content))
+                value = encode_part(owner, content)
+                await self._write_part(part_key(owner, name), value, frees_space=stored.frees_space)
             self.cache.contents.put(name, content)
             await pace.yield_if_due()
 
@@ -343,7 +357,7 @@ class Parts:
                 # A partition has begun during the commit, which cannot be taken back any more.
                 with suppress(ValuesError), client_check(None), trio.CancelScope(shield=True):
                     for key, value in stored.private_chunks.items():
-                        await values.change(key, partial(_put, value))
+                        await values.change(key, _PartWrite(value, frees_space=False))
             # A command that has failed may have taken some of its parts back.
             written = (key for key in stored.keys if values.peek(key))
             self.sweeper.note_created(written, stored.standing)
@@ -393,7 +407,3 @@ def _put_shared(
         return current, False
     # A change that failed long ago has left this chunk, which would expire before its entries do.
     return Value(current.data, new.expires_at_ms), False
-
-
-def _put(new: Value, current: Value | None) -> tuple[Value | None, None]:
-    return new, None

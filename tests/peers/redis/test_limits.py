@@ -1,6 +1,7 @@
 """What an operator sees when the Redis port refuses something for a limit."""
 
 import json
+from contextlib import suppress
 
 import pytest
 from redis import RedisError
@@ -41,3 +42,21 @@ def test_refusals_are_counted_logged_once_and_in_the_status(start_values: StartM
     wait_until(lambda: shown() == expected, "the status has both limits")
     wait_until(lambda: logged() == sorted(expected), "the log has each limit once")
     assert "secret key" not in node.output() + json.dumps(node.status())
+
+
+def test_a_queue_that_has_filled_the_store_can_be_drained(start_values: StartMesh) -> None:
+    mesh = start_values(size=1, redis='max_total = "1MiB"')
+    client = mesh.redis(mesh.nodes[0])
+    client.rpush("jobs", *["x" * 1_000] * 100)
+    client.sadd("members", *range(10_000))
+    client.set("filling", "")
+    step_bytes = 1 << 19
+    while step_bytes:  # This leaves no byte free.
+        with suppress(RedisError):
+            client.append("filling", "x" * step_bytes)
+        step_bytes //= 2
+
+    assert client.srem("members", 5) == 1
+    with pytest.raises(RedisError, match="maxmemory"):
+        client.sadd("members", "new")
+    assert all(client.lpop("jobs") for _ in range(100))

@@ -1,11 +1,14 @@
 """Commands that free space work although the store is full."""
 
 import pytest
+import trio.testing
 
 from meshlb.core.consensus.value import DECISION_PREFIX, Ballot, Change, MayFreeSpace, T, Value
 from meshlb.errors import StoreFullError
+from meshlb.redis.commands.types import lists, queues
 from meshlb.redis.protocol.resp import bulk
 from tests.fakes import values as fakes
+from tests.fakes.redis_client import RedisClient
 from tests.runtime.redis.kit import connected, request, serving
 
 
@@ -60,3 +63,24 @@ async def test_a_transaction_can_delete_keys_but_not_add_one(is_watched: bool) -
                 await client.stream.send_all(request(*queued))
             await client.read_until(b"+OK\r\n+QUEUED\r\n+QUEUED\r\n")
             assert (await client.ask("EXEC")).startswith(reply)
+
+
+async def test_a_large_sorted_set_can_be_drained_and_gives_up_its_space() -> None:
+    values = FullValues()
+    async with serving(values=values) as address, connected(address) as client:
+        await client.ask("ZADD", "jobs", *(b"%0200d" % (number // 2) for number in range(1_000)))
+        full_bytes = values.size_bytes
+        values.is_full = True
+        assert (await client.ask("ZADD", "jobs", "1", "more")).startswith(b"-OOM")
+        for _ in range(49):
+            assert (await client.ask("ZPOPMIN", "jobs", "10")).startswith(b"*20")
+        await trio.testing.wait_all_tasks_blocked()
+        assert values.size_bytes < full_bytes / 2
+
+
+async def test_an_item_that_is_put_back_is_accepted() -> None:
+    values = FullValues()
+    values.is_full = True
+    keyspace = RedisClient(values).keyspace
+    await queues._undo_pop_with(keyspace, lists._PUT_BACK[b"LEFT"])([b"jobs", b"job"])
+    assert b"\0jobs" in values.stored

@@ -15,7 +15,14 @@ from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.blocking import UndoPop, block_until_reply, first_reply_from
 from meshlb.redis.commands.running import Call, run
 from meshlb.redis.commands.table import AsyncHandler, Command, Planner
-from meshlb.redis.keys.changes import SYNTAX_ERROR, CommandError, CommandPlan, KeyOutcome, KeyStep
+from meshlb.redis.keys.changes import (
+    SYNTAX_ERROR,
+    CommandError,
+    CommandPlan,
+    KeyOutcome,
+    KeyStep,
+    PutBackChange,
+)
 from meshlb.redis.keys.document import Document
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol.numbers import INTEGER_MAX, decimal, integer
@@ -98,7 +105,8 @@ def _undo_pop_with(keyspace: Keyspace, put_back: PutBack) -> UndoPop:
     async def undo_pop(reply: Reply) -> None:
         assert isinstance(reply, list)
         key, *popped = reply
-        await keyspace.execute(put_back(key, popped))
+        (step,) = put_back(key, popped).steps
+        await keyspace.change(key, PutBackChange(step.change))
 
     return undo_pop
 
