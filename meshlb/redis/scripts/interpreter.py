@@ -86,7 +86,8 @@ class Interpreter:
             lambda words, count: self._redis_call(*(words[n + 1] for n in range(count))),
             lambda *words: self._defer(self._build_request(words)),
             formats.to_json,
-            lambda text: formats.from_json(_to_bytes(text)),
+            # The value goes into a list, because an object may have the fields of an error table.
+            lambda text: self._lua.table_from([formats.from_json(_to_bytes(text))]),
             formats.pack,
             lambda data, *numbers: formats.unpack(_to_bytes(data), *map(_to_int, numbers)),
             _sha1,

@@ -125,13 +125,16 @@ end
 local null_metatable = getmetatable(null)
 null_metatable.__tostring, null_metatable.__metatable = function() return "null" end, false
 
--- Wraps a function like `raising`, and also requires exactly one argument.
+-- Wraps a function so that it requires exactly one argument.
 local function unary(wrapped)
   return function(...)
     if select("#", ...) ~= 1 then error("wrong number of arguments", 2) end
-    return raise_if_error(wrapped((...)))
+    return wrapped((...))
   end
 end
+
+-- Implements `cjson.decode`. Python returns the value in a list, so that it cannot look like an error.
+local function decode_json(text) return raise_if_error(json_decode(text))[1] end
 
 -- Lua's `unpack`, with a check against `UNPACKED_MAX`.
 local function safe_unpack(list, first, last)
@@ -160,7 +163,7 @@ local function unpack_one(data, offset) return unpack_limit(data, 1, offset) end
 local redis = {
   call = raising(call_command),
   pcall = call_command,
-  sha1hex = unary(sha1),
+  sha1hex = unary(raising(sha1)),
   error_reply = function(text) return {err = with_error_code(text)} end,
   status_reply = function(text) return {ok = tostring(text)} end,
   log = function() end,
@@ -197,7 +200,7 @@ local globals = {
   redis = read_only(redis), server = read_only(redis),
   string = read_only(string), table = read_only(table), math = read_only(math),
   os = read_only({clock = os.clock}), bit = read_only(bit),
-  cjson = read_only({encode = unary(json_encode), decode = unary(json_decode), null = null}),
+  cjson = read_only({encode = unary(raising(json_encode)), decode = unary(decode_json), null = null}),
   cmsgpack = read_only({pack = raising(msgpack_pack), unpack = unpack_all,
     unpack_one = unpack_one, unpack_limit = unpack_limit}),
   assert = assert, error = error, ipairs = ipairs, next = next, pairs = pairs,

@@ -63,3 +63,8 @@ def test_large_tables_and_numbers_of_each_size_come_back_from_messagepack() -> N
 def test_a_table_that_is_too_deep_or_too_sparse_is_not_encoded(table: str, error: str) -> None:
     with pytest.raises(ScriptError, match=error):
         returned(f"return cjson.encode({table})", b"")
+
+
+@pytest.mark.parametrize("field", [b'"err":"timeout"', b'"err":null', b'"ends":1700000000'])
+def test_a_json_object_with_the_fields_of_an_error_is_decoded(field: bytes) -> None:
+    assert returned("return cjson.decode(ARGV[1]).id", b'{%b,"id":7}' % field) == 7
