@@ -294,13 +294,17 @@ def _unescaped(match: re.Match[bytes]) -> bytes:
 
 def simple_string(text: str) -> bytes:
     """Encode a simple string, such as `PONG`."""
-    return b"+%b\r\n" % text.encode()
+    return b"+%b\r\n" % _one_line(text)
 
 
 def error(text: str) -> bytes:
     """Encode an error; its first word is the code that programs check."""
-    one_line = text.replace("\r", " ").replace("\n", " ")
-    return b"-%b\r\n" % one_line.encode(errors="replace")
+    return b"-%b\r\n" % _one_line(text)
+
+
+def _one_line(text: str) -> bytes:
+    """Encode `text` with spaces for line breaks, after which a client would read another reply."""
+    return text.replace("\r", " ").replace("\n", " ").encode(errors="replace")
 
 
 def integer(number: int) -> bytes:

@@ -19,6 +19,7 @@ from meshlb.redis.protocol.resp import (
     array,
     bulk,
     error,
+    simple_string,
 )
 
 LIMITS = RequestLimits(arguments_max=4, size_bytes_max=100)
@@ -148,3 +149,7 @@ def test_a_request_that_is_too_large_to_hand_over_is_not_copied() -> None:
 def test_limits_apply_also_to_a_request_that_arrives_in_one_piece(sent: bytes) -> None:
     with pytest.raises(RequestError):
         read(RequestReader(RequestLimits(arguments_max=4, size_bytes_max=1 << 20)), sent)
+
+
+def test_a_status_is_one_line_whatever_a_script_puts_into_it() -> None:
+    assert simple_string("saved\r\n:1") == b"+saved  :1\r\n"
