@@ -73,7 +73,8 @@ VALUES_FOLDER: Final = "values"
 
 GIVEN_UP_FOLDER: Final = "given-up"
 """The folder for values that only this node had, and that the cluster has not accepted. Each
-incident gets a subfolder, named by its time, that can be used as a data directory."""
+process gets a subfolder, named by the time of its first incident, that can be used as a data
+directory."""
 
 GIVEN_UP_KEPT_S: Final = 30 * 24 * 3600.0
 """How long the values in `GIVEN_UP_FOLDER` are kept for an operator to inspect."""
@@ -218,13 +219,21 @@ def _remove_old_given_up(given_up_folder: Path, data_file: Path) -> None:
     with contextlib.suppress(OSError):
         now = min(time.time(), data_file.stat().st_mtime)
         for folder in given_up_folder.iterdir():
-            if now - folder.stat().st_mtime > GIVEN_UP_KEPT_S:
+            if now - _last_given_up_at(folder) > GIVEN_UP_KEPT_S:
                 _log.info(
                     "deleting an expired backup of this node's key-value data that the cluster"
                     " had replaced",
                     folder=str(folder),
                 )
                 shutil.rmtree(folder, ignore_errors=True)  # Continue with the others on failure.
+
+
+def _last_given_up_at(folder: Path) -> float:
+    """Return when a value was last added to `folder`, which can be long after its creation."""
+    try:
+        return (folder / VALUES_FOLDER / DATA_FILE).stat().st_mtime
+    except OSError:  # The store in it was never created, or an operator has moved it.
+        return folder.stat().st_mtime
 
 
 def _open_given_up_keys(given_up_folder: Path, keyring: Keyring) -> Iterator[ValueKey]:

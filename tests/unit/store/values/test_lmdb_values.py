@@ -426,7 +426,7 @@ def test_set_aside_values_are_kept_in_their_own_directory_until_they_age_out(
     assert record.value == a_record(b"old").value
     kept.close()
     long_ago = time.time() - GIVEN_UP_KEPT_S - 60
-    for path in (folder, *tmp_path.glob("*/data.mdb")):
+    for path in (folder, *tmp_path.rglob("data.mdb")):
         os.utime(path, (long_ago, long_ago))
     open_values(tmp_path, owner, KEYRING, on_unusable="stop").close()
     assert folder.exists(), "only the clock of this start says that it is old"
@@ -720,3 +720,19 @@ def test_a_store_has_the_second_format_only_while_its_journal_is_in_use(tmp_path
         store.open_journal()  # Only a durable store gets one.
         commit_keys(store, b"bob")
         assert format_of(store) == b"1"
+
+
+def test_values_that_are_set_aside_long_after_the_first_do_not_age_out_early(
+    tmp_path: Path,
+) -> None:
+    opened = partial(open_values, tmp_path, Owner("shop", "lb-1"), KEYRING, on_unusable="stop")
+    with closing(opened()) as store:
+        assert store.set_aside(b"first", a_record(b"old"))
+        store.commit()
+        (folder,) = (tmp_path / GIVEN_UP_FOLDER).iterdir()
+        long_ago = time.time() - GIVEN_UP_KEPT_S - 60
+        for path in (folder, *folder.rglob("data.mdb")):
+            os.utime(path, (long_ago, long_ago))
+        assert store.set_aside(b"second", a_record(b"new"))
+    opened().close()
+    assert folder.exists()
