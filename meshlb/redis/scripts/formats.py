@@ -174,7 +174,9 @@ def _to_jsonable(value: Any, depth: int = 0) -> Any:
             return value.decode(errors=_KEEP_INVALID_BYTES)
         case float():
             if math.isfinite(value):
-                return float(f"{value:.{JSON_DIGITS}g}")
+                text = f"{value:.{JSON_DIGITS}g}"
+                # Rounding may leave a whole number, which `cjson` writes without a fraction.
+                return int(text) if text.lstrip("-").isdigit() else float(text)
             raise ScriptError("ERR Cannot serialise number: must not be NaN or Inf")
     kind = lua51.lua_type(value)
     if kind == "userdata":  # The only userdata is null.

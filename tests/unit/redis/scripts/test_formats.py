@@ -68,3 +68,7 @@ def test_a_table_that_is_too_deep_or_too_sparse_is_not_encoded(table: str, error
 @pytest.mark.parametrize("field", [b'"err":"timeout"', b'"err":null', b'"ends":1700000000'])
 def test_a_json_object_with_the_fields_of_an_error_is_decoded(field: bytes) -> None:
     assert returned("return cjson.decode(ARGV[1]).id", b'{%b,"id":7}' % field) == 7
+
+
+def test_a_float_that_rounds_to_a_whole_number_is_written_as_an_integer() -> None:
+    assert returned("return cjson.encode({1.1 * 100, -1.1 * 100, 0.5})", b"") == b"[110,-110,0.5]"
