@@ -76,9 +76,19 @@ local function refuse_write() error("Attempt to modify a readonly table", 2) end
 -- What `getmetatable` returns for a table that a script may not change.
 local read_only_marker = setmetatable({}, {__newindex = refuse_write, __metatable = false})
 
+-- The set of the read-only tables that all scripts share.
+local shared = {[read_only_marker] = true}
+
 -- Returns a read-only proxy for the table `library`.
 local function read_only(library)
-  return setmetatable({}, {__index = library, __newindex = refuse_write, __metatable = read_only_marker})
+  local proxy = setmetatable({}, {__index = library, __newindex = refuse_write, __metatable = read_only_marker})
+  shared[proxy] = true
+  return proxy
+end
+
+local function safe_rawset(table, key, value)
+  if shared[table] then error("Attempt to modify a readonly table", 2) end
+  return rawset(table, key, value)
 end
 
 local function safe_setmetatable(table, metatable)
@@ -205,7 +215,7 @@ local globals = {
     unpack_one = unpack_one, unpack_limit = unpack_limit}),
   assert = assert, error = error, ipairs = ipairs, next = next, pairs = pairs,
   pcall = function(...) return with_error_text(pcall(...)) end,
-  rawequal = rawequal, rawget = rawget, rawset = rawset, select = select, tonumber = tonumber,
+  rawequal = rawequal, rawget = rawget, rawset = safe_rawset, select = select, tonumber = tonumber,
   tostring = tostring, type = type, unpack = safe_unpack, xpcall = xpcall, _VERSION = _VERSION,
   setmetatable = safe_setmetatable, getmetatable = getmetatable, __without_reply = without_reply,
 }

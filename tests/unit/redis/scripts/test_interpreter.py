@@ -85,3 +85,10 @@ def test_a_reply_ignores_the_metatable_of_its_table() -> None:
 def test_a_script_just_beyond_a_limit_gets_an_error(script: str, error: str) -> None:
     with pytest.raises(ScriptError, match=error):
         run(Interpreter(), script)
+
+
+def test_a_script_cannot_replace_a_library_function_for_later_scripts() -> None:
+    interpreter = Interpreter()
+    with pytest.raises(ScriptError, match="readonly table"):
+        run(interpreter, "rawset(math, 'floor', function() return 42 end)")
+    assert run(interpreter, "return rawset({}, 1, math.floor(1.5))") == [1]
