@@ -6,6 +6,7 @@ defaults of this release.
 """
 
 import hashlib
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
@@ -32,8 +33,10 @@ PER_NODE_OPTIONS: Final = {
 }
 """The options in which nodes may differ, by the key of their table; "" is the top level."""
 
-ORDERED_LISTS: Final = frozenset(("sticky", "step", "access", "parents", "routes"))
+ORDERED_LISTS: Final = frozenset(("sticky", "step", "access", "parents", "routes", "server"))
 """The keys of the lists whose order matters. Other lists are sorted before hashing."""
+
+_is_wildcard_host = re.compile(r"\*\*?\.[^*]+").fullmatch
 
 
 class _Option(NamedTuple):
@@ -108,6 +111,10 @@ def _normalized_table(table: type[Table], raw_table: Mapping[str, Any], key: str
     # Without `first_route_wins` the most specific route wins, so most of the order is irrelevant.
     if isinstance(normalized.get("routes"), list) and not normalized.get("first_route_wins"):
         normalized["routes"].sort(key=_route_sort_key)
+    # If `old_proxy` lists no servers, its hash depends on the order of the pool's backends.
+    old_proxy = normalized.get("old_proxy")
+    if isinstance(old_proxy, dict) and "hash" in old_proxy and "server" not in old_proxy:
+        old_proxy["server"] = [str(name) for _, name in paths.find(raw_table, "backend.*.name")]
     return normalized
 
 
@@ -116,8 +123,12 @@ def _route_sort_key(route: object) -> list[str]:
 
     Routes with equal keys keep their order.
     """
-    texts = [str(route.get(key, "")) for key in ("host", "path")] if isinstance(route, dict) else []
-    return ["" if "*" in text else text for text in texts]
+    if not isinstance(route, dict):
+        return []
+    host = str(route.get("host", ""))
+    if "host_regex" in route or ("*" in host and not _is_wildcard_host(host)):
+        return []  # Patterns of hosts are tried in the order of the file, whatever their paths.
+    return ["" if "*" in text else text for text in (host, str(route.get("path", "")))]
 
 
 def _normalized_value(kind: Any, raw: Any, key: str, collection: str = "") -> Any:

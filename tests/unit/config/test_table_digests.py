@@ -116,3 +116,30 @@ def test_included_files_are_compared_and_the_own_file_is_not(tmp_path: Path) -> 
 )
 def test_witnesses_and_pods_compare_nothing(tmp_path: Path, text: str) -> None:
     assert tables_of(tmp_path, text) == {}
+
+
+@pytest.mark.parametrize(
+    ("host", "tables"),
+    [
+        ('host = "*-eu"', ["listener.web"]),
+        ('host_regex = "eu"', ["listener.web"]),
+        ('host = "*.eu"', []),
+    ],
+)
+def test_the_order_of_host_patterns_matters_whatever_their_paths(
+    host: str, tables: list[str]
+) -> None:
+    first = '{ host = "shop-*", path = "/", pool = "app" }'
+    second = f'{{ {host}, path = "/cart", pool = "app" }}'
+    text = FILE.replace(CART, f"{first}, {second}")
+    assert changed(f"{first}, {second}", f"{second}, {first}", text) == tables
+
+
+def test_the_order_of_the_servers_in_the_hash_of_an_old_proxy_matters() -> None:
+    text = FILE + 'old_proxy = { hash = "haproxy" }'
+    assert changed(f"{S1}, {S2}", f"{S2}, {S1}", text) == ["pool.app"]
+
+    servers = '{ name = "s1" }, { name = "s2" }'
+    text = FILE + f'old_proxy = {{ hash = "haproxy", server = [{servers}] }}'
+    assert changed(servers, '{ name = "s2" }, { name = "s1" }', text) == ["pool.app"]
+    assert changed(f"{S1}, {S2}", f"{S2}, {S1}", text) == []
