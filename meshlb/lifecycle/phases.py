@@ -33,6 +33,7 @@ from meshlb.monitoring.facts.client_outcomes import (
 from meshlb.monitoring.history_files import restore_events, restore_moves
 from meshlb.native import is_compiled
 from meshlb.net.containment import Contained, keep_running, run_once
+from meshlb.net.start_progress import has_start_ended
 from meshlb.node.garbage_collector import freeze_gc
 from meshlb.node.supervision import sd_notify
 from meshlb.node.upgrade.handoff import NodeState
@@ -247,14 +248,18 @@ class Phases:
         self._reloads_due += 1
         if node.serving.handover.is_paused and node.stage.serving_started.is_set():
             return  # The node is paused for an upgrade.
-        sd_notify.notify_reloading()
+        # A reload ends with `READY=1`, which is not true of a node that is starting or stopping.
+        is_reported = has_start_ended() and not node.stage.stop_requested.is_set()
+        if is_reported:
+            sd_notify.notify_reloading()
         try:
             await node.reloader.reload()
         except ConfigError:
             if node.serving.handover.is_paused and node.stage.serving_started.is_set():
                 return  # An upgrade has begun meanwhile, so the reload stays due.
         finally:
-            sd_notify.notify_ready()
+            if is_reported and not node.stage.stop_requested.is_set():
+                sd_notify.notify_ready()
         self._reloads_due -= 1
 
     async def _pause(self, successor: Successor) -> None:
