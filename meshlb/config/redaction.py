@@ -20,8 +20,9 @@ LEFT_OUT: Final = "(left out)"
 HIDDEN_CHARACTERS_MIN: Final = 6
 """The shortest piece of a redacted value to search for elsewhere; shorter ones are common words."""
 
-_url_userinfo = re.compile(r"(?<=://)[^/\s\"']*@")
-_query_or_fragment = re.compile(r"(?<=\S)[?#][^\s\"'?#]+")
+_url_userinfo = re.compile(r"(?<=://)[^/\s\"]*@")
+# A URL may contain an apostrophe, so only one at the end of a word is taken for a closing quote.
+_query_or_fragment = re.compile(r"(?<=\S)[?#](?:[^\s\"'?#]|'(?![,.:;)\]}]*(?:[\s\"]|\Z)))+")
 _is_placeholder = re.compile(r"\{[a-z_]+\}").fullmatch
 _split_into_words = re.compile(r"[^\s\"'?#&=,;/]+").findall
 

@@ -80,6 +80,8 @@ def test_only_known_harmless_values_escape_redaction():
     ("text", "seen"),
     [
         ("/healthz?hush", "/healthz?…"),
+        ("https://me:hu'sh@login.test/?key=hu'sh&a=hush", "https://…@login.test/?key=…&a=…"),
+        ("['/a?key=hush', '/b?key=hush']", "['/a?key=…', '/b?key=…']"),
         ("/start?rd={path}&key=hush&a=", "/start?rd={path}&key=…&a=…"),
         ("https://me:hu@sh@login.test/a#token=hush b", "https://…@login.test/a#token=… b"),
         ("Is that so? Yes: 10.0.0.1:80", "Is that so? Yes: 10.0.0.1:80"),
