@@ -868,7 +868,7 @@ def _read_client_address(raw: Any, directory: Path) -> str:
     address = ipaddress.ip_address(_require_string(raw))
     if address.is_unspecified or address.is_multicast or address.is_link_local:
         raise ValueError("not an address that clients can reach")
-    return str(address)
+    return str(address).partition("%")[0]  # A DNS record cannot have a zone, such as `%eth0`.
 
 
 CLIENT_ADDRESS: Final = public_kind(

@@ -90,3 +90,7 @@ def test_a_reload_changes_all_but_the_ports() -> None:
         (difference,) = differences(old, settings(FULL_FILE + other))
         assert difference.needs_restart
         assert not difference.changes_identity
+
+
+def test_an_address_for_clients_loses_its_ipv6_zone() -> None:
+    assert CLIENT_ADDRESS.read("2001:db8::1%eth0", Path()) == "2001:db8::1"
