@@ -35,7 +35,7 @@ MEDIA_TYPES: Final[Mapping[str, bytes]] = {".html": HTML, ".htm": HTML, ".json":
 
 _match_response_head = re.compile(rb"HTTP/[0-9.]+ .*?\n\r?\n", re.DOTALL).match
 _find_redirect_location = re.compile(
-    rb"(?is)^HTTP/[0-9.]+ 30[12378] .*?\nlocation:[ \t]*([^\s]+)"
+    rb"(?is)^HTTP/[0-9.]+ 30[12378]\b.*?\nlocation:[ \t]*([^\s]+)"
 ).search
 _find_content_type = re.compile(rb"(?im)^content-type:[ \t]*([a-z0-9.+-]+/[a-z0-9.+-]+)").search
 

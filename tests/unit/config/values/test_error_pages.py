@@ -100,3 +100,8 @@ def test_a_huge_page_is_refused_without_being_read_whole(tmp_path) -> None:
     path = sparse_file(tmp_path / "busy.html", 8 * PAGE_BYTES_MAX)
     with allocating_below(4 * PAGE_BYTES_MAX), pytest.raises(ValueError, match="larger than"):
         read_page(path)
+
+
+def test_a_redirect_needs_no_reason_phrase(tmp_path) -> None:
+    (tmp_path / "503.http").write_bytes(b"HTTP/1.1 302\r\nLocation: /sorry\r\n\r\n")
+    assert read_page(tmp_path / "503.http").leads_to == "/sorry"
