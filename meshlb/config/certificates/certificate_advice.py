@@ -127,6 +127,12 @@ def _leaf_warnings(path: Path, leaf: x509.Certificate) -> Iterator[str]:
         )
 
 
+def lacks_public_issuer(chain: Certificates) -> bool:
+    """Return whether `chain` lacks the issuer of its leaf, and that issuer seems to be public."""
+    leaf, *chain_cas = chain
+    return bool(_issuer_url(leaf)) and _lacks_issuer(leaf, chain_cas)
+
+
 def _lacks_issuer(leaf: x509.Certificate, known_cas: Certificates) -> bool:
     """Return whether the issuer of `leaf` is neither in `known_cas` nor a CA of the system."""
     if is_root(leaf) or any(is_issued_by(leaf, ca) for ca in known_cas):

@@ -21,7 +21,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from meshlb.config.certificates import loading, tls_faults
+from meshlb.config.certificates import certificate_advice, loading, tls_faults
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.certificates.issuer import Issuer
 from meshlb.config.certificates.loading import Authorities, Certificates, issuer_of, subject_of
@@ -185,8 +185,7 @@ class Replacements:
         # A file that was overwritten in place may not have been written to its end yet.
         is_shorter = len(new_intermediates) < len(old_intermediates)
         may_be_truncated = cert not in self._renamed and is_shorter
-        dropped = old_intermediates - new_intermediates
-        if may_be_truncated or issuer_of(new_chain[0]) in dropped:
+        if may_be_truncated or _loses_issuer(old_chain, new_chain):
             raise ValueError(f"{cert}: the chain lacks an intermediate certificate; {_IF_INTENDED}")
 
         old_leaf = old_chain[0]
@@ -324,6 +323,22 @@ def _may_issue(certificate: x509.Certificate) -> bool:
 def _intermediates(chain: Certificates) -> set[x509.Name]:
     """Return the subjects of the intermediate CAs in a chain."""
     return {subject_of(ca) for ca in chain[1:] if not loading.is_root(ca)}
+
+
+def _loses_issuer(old_chain: Certificates, new_chain: Certificates) -> bool:
+    """Return whether `new_chain` lacks its leaf's intermediate, although `old_chain` had one."""
+    old_intermediates = _intermediates(old_chain)
+    issuer = issuer_of(new_chain[0])
+    if issuer in old_intermediates - _intermediates(new_chain):
+        return True
+    # Public CAs choose among several intermediates, so a renewal may need one that is new here.
+    # An issuer above the old intermediates is one that clients have had to know already.
+    old_anchors = set(map(issuer_of, old_chain)) - old_intermediates
+    return (
+        issuer_of(old_chain[0]) in old_intermediates
+        and issuer not in old_anchors
+        and certificate_advice.lacks_public_issuer(new_chain)
+    )
 
 
 def _loses_all_names(old: x509.Certificate, new: x509.Certificate) -> bool:

@@ -161,3 +161,21 @@ def test_a_bad_list_does_not_hold_back_the_revocations_of_another_ca(
         judged.judge(site.settings)
         assert (judged.accepted, [*judged.refused]) == (expected, [crl])
         site.settings = with_contents(site.settings, judged.accepted)
+
+
+def test_a_renewal_from_another_intermediate_needs_that_intermediate(tmp_path: Path) -> None:
+    site = CertificateFolder(tmp_path)
+    sibling = Authority(tmp_path, "sibling", issuer=site.one)
+
+    def faults(issuer: Authority, *chain: Authority, url: str = "http://ca.example/") -> str:
+        files = issuer.sign("www.shop.example", issuer_url=url)
+        cert = files.cert.read_bytes() + b"".join(each.ca.read_bytes() for each in chain)
+        return site.faults({"cert": cert, "key": files.key.read_bytes()}, is_renamed=True)
+
+    assert "lacks an intermediate" in faults(sibling)
+    assert "lacks an intermediate" in faults(sibling, site.middle)
+    assert not faults(sibling, sibling)
+    # A root may sign directly.
+    assert not faults(site.one)
+    assert not faults(site.two, site.two)
+    assert not faults(site.two, url="")
