@@ -89,7 +89,9 @@ def expiring_files_in(table: Table) -> Iterator[ExpiringFile]:
             if content is not FileContent.AUTHORITIES:
                 yield ExpiringFile(content, value)
             elif options.get("verify", True):  # With `verify = false`, a pool's CAs do not matter.
-                yield ExpiringFile(content, value, options.get("client_crl"))
+                # The table may also have an `issuer_file`, to which the CRLs do not apply.
+                crl = options.get("client_crl") if option == "client_ca" else None
+                yield ExpiringFile(content, value, crl)
         elif option != "admin":  # The node only compares admin tokens, and ignores their dates.
             # The value may be a table, a list of tables, or a mapping of tables by name.
             items = value.values() if isinstance(value, Mapping) else (value,)

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 import meshlb
 from meshlb.config import parse, paths
 from meshlb.config.certificates.dates import utc_now
+from meshlb.config.certificates.issuer import new_authority
 from meshlb.config.certificates.register import CONTENT_BY_OPTION
 from meshlb.config.certificates.tokens import tokens_in
 from meshlb.config.certificates.trust_reading import WATCHED_CAS_MAX
@@ -142,3 +143,12 @@ def test_the_token_of_the_webhook_is_reported(tmp_path: Path) -> None:
     (tmp_path / "bearer").write_text(f"Bearer {jwt(exp=1)}")
     known = dates(tmp_path, '[webhook]\nurl = "https://127.0.0.1/"\nauthorization_file = "bearer"')
     assert [each.path.name for each in known.trust_warnings_at(utc_now())] == ["bearer"]
+
+
+def test_the_ca_in_issuer_file_needs_no_revocation_list(tmp_path: Path) -> None:
+    issuer = new_authority()
+    (tmp_path / "issuer.pem").write_bytes(issuer.chain + issuer.key)
+    clients = Authority(tmp_path)
+    (tmp_path / "crl").write_bytes(clients.revoking())
+    tls = f'[admin.tls]\nissuer_file = "issuer.pem"\nclient_ca = "{clients.ca}"\nclient_crl = "crl"'
+    assert dates(tmp_path, tls).trust_warnings_at(utc_now()) == []
