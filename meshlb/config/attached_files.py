@@ -95,9 +95,12 @@ def _file_options(table: type[Table]) -> tuple[_FileOption, ...]:
 
 def path_inside(name: str, folder: Path) -> Path | None:
     """Return the path of a file that a configuration in `folder` names; None if it is outside."""
+    # The folder has `..` too if the configuration was given as `../node.toml`. The result keeps
+    # that spelling, which may lead through a symbolic link.
+    plain_folder = Path(os.path.normpath(folder))
     path = Path(os.path.normpath(folder / name))
-    is_inside = path != folder and path.is_relative_to(folder) and "\0" not in name
-    return path if is_inside else None
+    is_inside = path != plain_folder and path.is_relative_to(plain_folder) and "\0" not in name
+    return folder / path.relative_to(plain_folder) if is_inside else None
 
 
 def read_attachments(document: Mapping[str, Any], folder: Path) -> dict[str, bytes]:

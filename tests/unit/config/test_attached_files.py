@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.config.attached_files import attachments_named_in, read_attachments
+from meshlb.config.attached_files import attachments_named_in, path_inside, read_attachments
 
 TEXT = """
 node = { own_file = "own.toml", data_dir = "data" }
@@ -70,3 +70,13 @@ def test_a_symlink_owned_by_another_user_is_refused(tmp_path: Path) -> None:
     os.chown(tmp_path / "key", 7946, 7946, follow_symlinks=False)
     with pytest.raises(ValueError, match="refusing to read"):
         read_attachments(document, tmp_path)
+
+
+def test_files_are_attached_if_the_path_of_the_folder_has_two_dots(tmp_path: Path) -> None:
+    (tmp_path / "conf.d").mkdir()
+    (tmp_path / "site.pem").write_bytes(b"certificate")
+    folder = tmp_path / "conf.d/.."
+    document = {"listener": [{"tls": {"cert": "site.pem"}}]}
+    assert read_attachments(document, folder) == {"site.pem": b"certificate"}
+    for name in (".", "..", "../site.pem", "conf.d/../../site.pem"):
+        assert path_inside(name, folder) is None
