@@ -6,10 +6,13 @@ with them.
 """
 
 import os
+from base64 import b64encode
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from meshlb.config import paths
+
+_PLACEHOLDER_SECRET: Final = b64encode(bytes(range(32))).decode()
 
 
 class Checkout:
@@ -26,6 +29,9 @@ class Checkout:
         """Invent the required options that the absent `own_file` at `path` would usually set."""
         self.absent.add(path)
         document["node"].setdefault("data_dir", "/var/lib/meshlb")
+        for _, cluster in paths.find(document, "cluster"):
+            if isinstance(cluster, dict) and "secrets_file" not in cluster:
+                cluster.setdefault("secrets", [_PLACEHOLDER_SECRET])
         # The addresses are from the ranges for documentation, in the IP family of the seeds. Each
         # table gets another port, so that no two of them collide.
         is_ipv6 = any("[" in str(seed) for _, seed in paths.find(document, "cluster.join.*"))

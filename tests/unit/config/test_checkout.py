@@ -29,3 +29,10 @@ def test_a_copy_of_the_first_file_can_be_checked_elsewhere(tmp_path: Path, addre
     assert f"{tmp_path}/k, " in invoke("check", str(copy), "--checkout").stdout
     (tmp_path / "k").write_text("not a key")
     assert invoke("check", str(copy), "--checkout").exit_code == 2
+
+
+def test_a_checkout_need_not_have_the_secrets_of_the_own_file(tmp_path: Path) -> None:
+    config = tmp_path / "node.toml"
+    config.write_text('node.own_file = "own.toml"\ncluster.name = "shop"\n')
+    done = invoke("check", str(config), "--checkout")
+    assert done.exit_code == 0, done.stderr
