@@ -57,6 +57,8 @@ _NUMBER_AND_UNIT: Final = re.compile(r"([0-9.]+)\s*([A-Za-z]*)", re.ASCII)
 
 _TOMLLIB_POSITION: Final = re.compile(r" \(at line (\d+), column (\d+)\)$")
 
+_BARE_KEY: Final = re.compile(r"\s*([\w.-]+)\s*=", re.ASCII)
+
 _UNQUOTED_ASSIGNMENT: Final = re.compile(
     r"\s*([\w.-]+)\s*=\s*([^\s\"'\[{#][^\"'#]*?)\s*(#.*)?", re.ASCII
 )
@@ -235,7 +237,9 @@ def _syntax_hint(line: str, character: str, reason: str) -> str:
         name = unicodedata.name(character, "unknown").lower()
         return f"found a non-ASCII character ({name}); retype it in ASCII"
     if "overwrite" in reason:
-        return f"`{line.partition('=')[0].strip()}` is already set"
+        # The error is at the end of the value, so the line may be the rest of a list of secrets.
+        key = _BARE_KEY.match(line)
+        return f"`{key[1]}` is already set" if key else "this key or table is already set"
     if not character and line.count('"') % 2:
         return "the closing quote is missing"
     unquoted = _UNQUOTED_ASSIGNMENT.fullmatch(line)

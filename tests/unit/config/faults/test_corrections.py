@@ -92,6 +92,7 @@ def test_a_table_of_the_wrong_shape_is_one_fault_without_missing_options() -> No
         ("name\u00a0= 'lb'", "(no-break space); retype it in ASCII"),
         ('name = "lb', "the closing quote is missing"),
         ("name = 'a'\nname = 'b'", "`name` is already set"),
+        ("keys = []\nkeys = [\n'c2VjcmV0cw==']", "; this key or table is already set"),
     ],
 )
 def test_a_text_that_is_no_toml_is_told_what_to_write(line: str, hint: str) -> None:
