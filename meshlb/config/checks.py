@@ -980,7 +980,8 @@ def _check_rules_without_failover(document: Document) -> Iterator[str]:
     """Refuse `failover = false` in a sticky rule whose pins something else would move."""
     pools = _as_table(document.get("pool"))
     for option_path, rule in paths.find(document, "pool.*.sticky.*"):
-        if _fails_over(_as_table(rule)):
+        # Without `pools`, the file has `[[pool]]`, which the schema reports.
+        if _fails_over(_as_table(rule)) or not pools:
             continue
         where = paths.show(option_path, "failover")
         name = str(option_path[1])  # The path is ("pool", NAME, "sticky", INDEX).

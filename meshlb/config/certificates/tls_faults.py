@@ -303,7 +303,7 @@ def _duplicate_name_faults(document: Document) -> Iterator[str]:
 
 def _unknown_sni_pool_faults(document: Document) -> Iterator[str]:
     """Yield an error for each `sni` rule that names a pool which does not exist."""
-    pools = document.get("pool", {})
+    pools = {option_path[1] for option_path, _ in paths.find(document, "pool.*")}
     for option_path, name in paths.find(document, "listener.*.sni.*.pool"):
         if isinstance(name, str) and name not in pools:
             yield f'{paths.show(option_path)} = "{name}": there is no such pool'

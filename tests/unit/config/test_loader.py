@@ -336,3 +336,15 @@ def test_a_secret_in_the_wrong_shape_is_not_quoted(line: str, tmp_path: Path) ->
 def test_an_absent_file_of_the_webhook_gets_a_warning(tmp_path: Path) -> None:
     text = f'{MINIMAL}\n[webhook]\nurl = "https://a.example/"\nauthorization_file = "absent"'
     assert "authorization_file: cannot find" in str([*warnings(parse(text, directory=tmp_path))])
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'pool = 5\nlistener = [{ sni = [{ names = ["a.example"], pool = "app" }] }]',
+        '[[pool]]\nsticky = [{ by = "cookie", failover = false }]',
+    ],
+)
+def test_pools_of_a_wrong_type_are_a_fault_and_no_crash(tmp_path: Path, text: str) -> None:
+    with pytest.raises(ConfigError, match="expected tables with a name"):
+        parse(text, directory=tmp_path)
