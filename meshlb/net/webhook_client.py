@@ -5,6 +5,7 @@ it is needed.
 """
 
 import re
+import ssl
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -77,9 +78,22 @@ def _url(settings: WebhookSettings) -> str:
     )
 
 
+class _MonitorAdapter(TrustingAdapter):
+    """Trusts the system's CAs in addition to those in the file.
+
+    `ca_file` is for the receiver. The monitor may share that CA, or be a public service.
+    """
+
+    def _new_context(self) -> ssl.SSLContext:
+        context = super()._new_context()
+        if self._ca_file is not None:
+            context.load_default_certs()
+        return context
+
+
 def ping(settings: WebhookSettings) -> PostFailure | None:
     """Request `heartbeat_url`, without the receiver's credentials; return any failure."""
-    return _request(settings, "GET", str(settings.heartbeat_url), {}, None)
+    return _request(settings, "GET", str(settings.heartbeat_url), {}, None, _MonitorAdapter)
 
 
 def _send_mail(
@@ -105,7 +119,12 @@ def _send_mail(
 
 
 def _request(
-    settings: WebhookSettings, method: str, url: str, headers: dict[str, str], body: Any
+    settings: WebhookSettings,
+    method: str,
+    url: str,
+    headers: dict[str, str],
+    body: Any,
+    adapter_class: type[TrustingAdapter] = TrustingAdapter,
 ) -> PostFailure | None:
     """Make one request, without following redirects."""
     headers = headers | {"User-Agent": f"meshlb/{__version__}"}
@@ -114,7 +133,7 @@ def _request(
             session.trust_env = False  # It would send passwords from ~/.netrc.
             session.proxies = {"all": settings.proxy} if settings.proxy else {}
             if any(target.startswith("https") for target in (url, settings.proxy or "")):
-                adapter = TrustingAdapter(settings.ca_file)
+                adapter = adapter_class(settings.ca_file)
                 session.mount("https://", adapter)
                 session.mount("http://", adapter)
             request = session.prepare_request(requests.Request(method, url, headers, json=body))

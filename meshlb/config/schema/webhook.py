@@ -94,7 +94,10 @@ class WebhookSettings(Table):
     """How often the cluster sends a [heartbeat](monitoring/notifications.md#a-heartbeat)."""
 
     heartbeat_url: Annotated[str, SECRET_URL] | None = None
-    """A monitor that gets the heartbeat as a GET, in place of the receiver. It is a secret too."""
+    """A monitor that gets the heartbeat as a GET, in place of the receiver. It is a secret too.
+
+    Its certificate may come from the system's CAs or from those in `ca_file`.
+    """
 
     def mail_conflict(self, url: str) -> str:
         """Return why the other options do not fit a mail `url`; empty if they do, or for HTTP."""
