@@ -23,6 +23,7 @@ class NameServer:
         ttl_s: of all records.
         rcode: answers everything with this code.
         is_silent: answers nothing.
+        refers: offers no recursion, and only names a root server.
         on_edns: what becomes of questions with EDNS: an answer, `refused` or `dropped`.
         asked: the names and types that were asked for.
     """
@@ -32,6 +33,7 @@ class NameServer:
         self.ttl_s = 1
         self.rcode = dns.rcode.NOERROR
         self.is_silent = False
+        self.refers = False
         self.on_edns = "answered"
         self.asked: list[tuple[str, str]] = []
         self.by_tcp = 0
@@ -92,6 +94,9 @@ class NameServer:
         if question.edns >= 0 and self.on_edns == "refused":
             answer.use_edns(False)
             answer.set_rcode(dns.rcode.FORMERR)
+            return answer
+        if self.refers:
+            answer.authority.append(dns.rrset.from_text(".", 1, "IN", "NS", "root.test."))
             return answer
         answer.flags |= dns.flags.RA
         records = self.records.get(key)

@@ -18,6 +18,7 @@ from typing import Any, Final
 import dns.asyncbackend
 import dns.asyncresolver
 import dns.exception
+import dns.flags
 import dns.message
 import dns.name
 import dns.nameserver
@@ -210,8 +211,25 @@ class _NameServer(dns.nameserver.Do53Nameserver):
                 self._lacks_edns = True
                 raise
             if answer.rcode() not in _NO_EDNS_RCODES:
-                return answer
-        return await super().async_query(request_without_edns, *args, **options)
+                return _unless_referral(answer)
+        return _unless_referral(await super().async_query(request_without_edns, *args, **options))
+
+
+def _unless_referral(answer: dns.message.Message) -> dns.message.Message:
+    """Return `answer`; raise `OSError` if it only names other servers (RFC 2308 section 2.2).
+
+    The system's resolver then asks its next server. Dnspython would report an empty answer.
+    """
+    authority_types = {rrset.rdtype for rrset in answer.authority}
+    if (
+        answer.rcode() == dns.rcode.NOERROR
+        and not answer.answer
+        and not answer.flags & (dns.flags.AA | dns.flags.RA)
+        and dns.rdatatype.NS in authority_types
+        and dns.rdatatype.SOA not in authority_types
+    ):
+        raise OSError("with a referral, because it does not offer recursion")
+    return answer
 
 
 _NO_EDNS_RCODES: Final = (dns.rcode.FORMERR, dns.rcode.NOTIMP, dns.rcode.BADVERS)

@@ -213,3 +213,14 @@ async def test_a_long_time_out_of_the_system_does_not_delay_the_second_try(
         mock_clock.jump(asking.SERVER_TIMEOUT_S_MAX)
         while len(server.asked) < 2:
             await trio.testing.wait_all_tasks_blocked(0.01)
+
+
+async def test_the_next_server_is_asked_after_a_referral(server: NameServer) -> None:
+    server.records["app.test", "A"] = ["10.0.0.1"]
+    first = NameServer()
+    first.refers = True
+    answer = await look_up(APP, [*at(first), *at(server)])
+    assert [s.ip for s in answer.services] == ["10.0.0.1"]
+    with pytest.raises(NameServerError, match="referral"):
+        await look_up(APP, at(first))
+    first.close()
