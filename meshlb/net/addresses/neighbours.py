@@ -12,6 +12,7 @@ neighbour advertisement (RFC 4861, 7.2.6), and a neighbour solicitation (7.2.2) 
 address. All of this needs CAP_NET_RAW.
 """
 
+import errno
 import fcntl
 import os
 import socket
@@ -276,6 +277,9 @@ class Neighbours:
 
         Old messages must not be taken for answers to the next request.
         """
+        # A packet socket remembers that its interface was down, even after that has come up again.
+        # This clears that error. If the interface is still down, the next send fails.
+        sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         recent_senders = self._recent_senders[index]
         for _ in range(_QUEUED_MESSAGES_MAX):
             try:
@@ -487,7 +491,16 @@ def own_hardware_addresses() -> list[bytes]:
 
     Each interface may answer for the addresses of the others, so none of them is another machine.
     """
-    return [mac for _, name in socket.if_nameindex() if (mac := _hardware_address(name))]
+    macs = []
+    for _, name in socket.if_nameindex():
+        try:
+            if mac := _hardware_address(name):
+                macs.append(mac)
+        except OSError as error:
+            # The interface may have been removed meanwhile, as when a container ends.
+            if error.errno != errno.ENODEV:
+                raise
+    return macs
 
 
 def _hardware_address(name: str) -> bytes | None:

@@ -19,6 +19,7 @@ from meshlb.net.addresses.neighbours import (
     _arp_frame,
     _open_arp_socket,
     _receive,
+    own_hardware_addresses,
 )
 from tests.peers.harness.backends import tool
 from tests.peers.harness.child import wait_until
@@ -242,3 +243,27 @@ def test_a_truncated_arp_frame_is_ignored() -> None:
                 assert _receive(sock) == (b"", "")
             sock.send(frame)
             assert _receive(sock) == (frame, "10.77.0.9")
+
+
+def test_an_interface_that_has_just_been_removed_is_skipped(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(socket, "if_nameindex", lambda: [(999, "removed0")])
+    assert own_hardware_addresses() == []
+
+
+def test_a_probe_fails_while_its_interface_is_down_but_not_afterwards() -> None:
+    with Network() as network, closing(Neighbours()) as neighbours:
+        here = network.host()
+
+        def probe() -> NeighbourMachine | None:
+            with here.entered():
+                index = socket.if_nametoindex("eth0")
+                return trio.run(neighbours.probe, ip_address("10.77.0.101"), index, 0.01)
+
+        assert probe() is None
+        here.ip("link set eth0 down", "link set eth0 up")
+        assert probe() is None
+        here.ip("link set eth0 down")
+        with pytest.raises(OSError, match="Network is down"):
+            probe()
