@@ -96,13 +96,16 @@ class CrashCleanup:
             self._sock = None
 
     def _start_helper(self) -> None:
+        environment = {"MESHLB_PROGRAM": _HELPER_SOURCE}
+        if "LD_LIBRARY_PATH" in os.environ:  # Some Pythons find their libpython only there.
+            environment["LD_LIBRARY_PATH"] = os.environ["LD_LIBRARY_PATH"]
         own_end, helper_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         null_fd = os.open(os.devnull, os.O_RDWR)
         try:
             self._helper_pid = os.posix_spawn(
                 sys.executable,
                 [sys.executable, "-I", "-S", "-c", _HELPER_BOOTSTRAP],
-                {"MESHLB_PROGRAM": _HELPER_SOURCE},
+                environment,
                 file_actions=[
                     (os.POSIX_SPAWN_DUP2, helper_end.fileno(), 0),
                     (os.POSIX_SPAWN_DUP2, null_fd, 1),

@@ -7,11 +7,13 @@ import subprocess
 import sys
 import time
 from ipaddress import ip_interface
+from pathlib import Path
 
 import pytest
 
 from meshlb.net.addresses.interfaces import Interfaces, removal_request
 from meshlb.net.crash_cleanup import INSTRUCTIONS_BYTES_MAX, CrashCleanup
+from tests.peers.harness.child import wait_until
 from tests.peers.harness.network import Network
 
 ADDRESS = ip_interface("10.77.0.101/24")
@@ -102,3 +104,15 @@ def test_a_will_that_is_too_long_is_refused_and_leaves_none(member):
     with pytest.raises(OSError, match="too long"):
         will.write([], bytes(INSTRUCTIONS_BYTES_MAX), [place_of(member)])
     assert_nothing_arrives(member)
+
+
+def test_the_helper_finds_the_libraries_of_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LD_LIBRARY_PATH", "/opt/python/lib")
+    cleanup = CrashCleanup()
+    cleanup.write([], b"", [])
+    try:
+        environment = Path(f"/proc/{cleanup._helper_pid}/environ")
+        wait_until(lambda: b"MESHLB_PROGRAM=" in environment.read_bytes(), "the helper runs")
+        assert b"LD_LIBRARY_PATH=/opt/python/lib" in environment.read_bytes().split(b"\0")
+    finally:
+        cleanup.revoke()
