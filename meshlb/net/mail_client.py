@@ -20,6 +20,9 @@ CONFIRM_TIMEOUT_S: Final = 600.0
 """How long a relay may take to confirm the mail's content (same section). A client that gives up
 sooner sends duplicates."""
 
+AUTHENTICATED: Final = 235
+"""The reply code for an accepted login (RFC 4954)."""
+
 HEAD_BYTES_MAX: Final = 8_192
 """The longest response of a proxy to CONNECT."""
 
@@ -103,7 +106,7 @@ def send(
             if relay.scheme == "smtp+starttls":
                 client.starttls(context=tls)
             if relay.username:
-                client.login(unquote(relay.username), unquote(relay.password or ""))
+                _log_in(client, unquote(relay.username), unquote(relay.password or ""))
             refused = client.send_message(mail, to_addrs=recipients)
             with contextlib.suppress(OSError):  # The mail has been accepted.
                 client.quit()
@@ -120,13 +123,27 @@ def send(
         ) from error
 
 
+def _log_in(client: smtplib.SMTP, user: str, password: str) -> None:
+    """Log in at the relay. Smtplib sends only ASCII, but PLAIN takes UTF-8 (RFC 4616)."""
+    if user.isascii() and password.isascii():
+        client.login(user, password)
+        return
+    client.ehlo_or_helo_if_needed()
+    credentials = base64.b64encode(f"\0{user}\0{password}".encode()).decode()
+    code, reply = client.docmd("AUTH", f"PLAIN {credentials}")
+    if code != AUTHENTICATED:
+        raise smtplib.SMTPAuthenticationError(code, reply)
+
+
 def _build_mail(query: str, text: str) -> EmailMessage:
     # A "+" in a mail address must not be decoded as a space.
     addresses = parse_qs(query.replace("+", "%2B"))
     mail = EmailMessage()
     mail["From"], mail["To"] = addresses["from"][0], addresses["to"][0]
+    # The mail library refuses a header with any line separator of Unicode.
+    subject = " ".join(text.partition("\n")[0].splitlines())
     # "=?" would begin a MIME encoded word, which may hold a line break.
-    mail["Subject"] = text.partition("\n")[0].replace("=?", "= ?")
+    mail["Subject"] = subject.replace("=?", "= ?")
     mail["Date"] = formatdate(usegmt=True)
     mail["Message-ID"] = make_msgid(domain=addresses["from"][0].partition("@")[2])
     mail["Auto-Submitted"] = "auto-generated"

@@ -16,10 +16,12 @@ import pytest
 from tests.fakes.certificates import Files
 from tests.peers.harness.ports import free_port
 
+LOGINS = ((b"me@x", b"s3cret"), (b"me@x", "Größe".encode()))
+
 
 @contextlib.contextmanager
 def relaying(scheme: str = "smtp", tls: Files | None = None) -> Iterator[tuple[str, list[Message]]]:
-    """Yield the URL and the mails; with `tls`, the URL has the only login that is accepted."""
+    """Yield the URL and the mails; with `tls`, the URL has the first of `LOGINS`."""
     pytest.importorskip("aiosmtpd")
     from aiosmtpd.controller import Controller
     from aiosmtpd.smtp import AuthResult
@@ -45,7 +47,7 @@ def relaying(scheme: str = "smtp", tls: Files | None = None) -> Iterator[tuple[s
             return "250 OK"
 
     def check(server, session, envelope, mechanism, login):
-        return AuthResult(success=login == (b"me@x", b"s3cret"), handled=False)
+        return AuthResult(success=login in LOGINS, handled=False)
 
     how = {"authenticator": check, "auth_require_tls": scheme != "smtps"}
     if tls is not None:

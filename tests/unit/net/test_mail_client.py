@@ -61,3 +61,19 @@ def test_a_relay_may_take_longer_to_confirm_than_to_accept_the_connection() -> N
     with relaying() as (url, _):
         url = url.replace("a+b", "slow")
         assert mail_client.send(url, TEXT, (), proxy=None, tls=None, timeout_s=1) == {}
+
+
+@pytest.mark.parametrize("scheme", ["smtps", "smtp+starttls"])
+def test_a_password_may_have_letters_beyond_ascii(scheme: str, tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    ca = str(authority.ca)
+    with relaying(scheme, authority.sign("localhost")) as (url, _):
+        assert send(url.replace("s3cret", "Gr%C3%B6%C3%9Fe"), ca_file=ca) is None
+        wrong = send(url.replace("s3cret", "%C3%B6"), ca_file=ca)
+        assert wrong == PostFailure("the relay refuses the login with code 535")
+
+
+def test_other_line_separators_become_spaces_in_the_subject() -> None:
+    with relaying() as (url, mails):
+        mail_client.send(url, "a\rb\u2028c\nd", (), proxy=None, tls=None, timeout_s=5)
+    assert mails[0]["Subject"] == "a b c"
