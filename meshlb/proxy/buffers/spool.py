@@ -225,6 +225,11 @@ class Spool:
         assert self._file is not None
         limits = self._limits
         start = self._read_offset
+        if start >= self._file_bytes:
+            # The reader has found the rest of the file in the page cache meanwhile. That is usual
+            # on XFS, where `_read_cached` fails for as long as the file is being written.
+            self._must_read = False
+            return
         async with limits.disk_threads:
             wanted_bytes = min(limits.settings.body_memory_bytes // 4, limits.free_memory_bytes)
             # Even if memory is short, read enough for one piece.
