@@ -470,7 +470,9 @@ class EarlierProcesses:
         below `upto`, or if its key is in `keys`. `streams` applies to their HTTP requests.
         """
         for process in self.all:
-            if not process.channel.is_flushed:
+            # Only a process that hangs is skipped. Commands for several pools or backends come in a
+            # row, so the previous one may still be in the queue.
+            if not process.channel.has_capacity:
                 continue
             if streams is StreamAction.KEEP:
                 # Releases up to 0.8.1 ignore `streams`, and would end the event streams at once.

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from meshlb.model import POSITIONS, BackendName, PoolName
 from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.node.upgrade.earlier_processes import (
     ANSWER_S_MAX,
@@ -16,6 +17,7 @@ from meshlb.node.upgrade.earlier_processes import (
     EarlierProcesses,
 )
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
+from meshlb.proxy.upgrade.staying_connections import BackendRef
 from tests.descriptors import allow_descriptors
 from tests.runtime.proxy.rig import PATIENCE_S, eventually, scripted
 from tests.tasks import running_tasks
@@ -112,3 +114,18 @@ async def test_a_process_stays_for_a_day_by_default(tmp_path):
         assert sum(each.is_stopping for each in earlier.all) == 1
         for channel in channels:
             channel.close()
+
+
+async def test_a_process_is_told_to_close_the_tunnels_of_each_pool_that_shares_a_backend(tmp_path):
+    async with running(tmp_path) as (earlier, _):
+        channel = await greeted(earlier)
+        await eventually(lambda: earlier.all[0].channel.is_flushed)
+        pools = [PoolName("app"), PoolName("sockets")]
+        for pool in pools:
+            earlier.close_tunnels(BackendRef(pool, BackendName("s1"), "10.0.0.1:80"), POSITIONS)
+        earlier.all[0].stop(0)
+        closed_pools = []
+        while (message := await channel.receive()).what == "close":
+            closed_pools.append(message.payload["backend"][0])
+        assert closed_pools == pools
+        channel.close()
