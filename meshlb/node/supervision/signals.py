@@ -225,6 +225,8 @@ class Supervision:
         """Resume after a failed handover to a new process."""
         self._send_to_interim(stand_in.UPGRADE_FAILED)
         if self._stand_in_channel is not None:
+            # The failed process may have sent its PID, and the stand-in would report its status.
+            _send_own_pid(self._stand_in_channel)
             self._attach_stand_in(self._stand_in_channel)
 
     async def finish_handover(
@@ -322,9 +324,8 @@ class Supervision:
         """Begin to receive the signals of the process that the supervisor watches so far."""
         assert self._nursery is not None
         (channel,) = message.sockets
-        # Tell that process the node's new PID. For the message and `stays`, see `begin_handover`.
-        with contextlib.suppress(OSError):
-            channel.send(os.getpid().to_bytes(4, "big"))
+        _send_own_pid(channel)
+        # For the message and `stays`, see `begin_handover`.
         if message.payload["stays"]:
             self._attach_stand_in(channel)
         else:
@@ -390,6 +391,12 @@ async def _start_interim(node_pid: int, *, fallback_pid: int) -> socket.socket:
     with trio.move_on_after(MAIN_PID_S_MAX):
         await _receive(own_end)  # The stand-in reports that it has told systemd.
     return own_end
+
+
+def _send_own_pid(channel: socket.socket) -> None:
+    """Tell the process at the other end of `channel` that this process is the node."""
+    with contextlib.suppress(OSError):
+        channel.send(os.getpid().to_bytes(4, "big"))
 
 
 def _stand_in_env() -> dict[str, str]:

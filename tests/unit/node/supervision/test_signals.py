@@ -101,3 +101,16 @@ async def test_signals_beyond_the_limit_are_dropped_while_none_is_handled() -> N
     supervision = Supervision(flood())
     await supervision.run(is_first=False)
     assert supervision.queue.statistics().current_buffer_used == QUEUED_MAX
+
+
+async def test_the_stand_in_follows_the_node_again_after_a_failed_handover(
+    channel: tuple[socket.socket, socket.socket],
+) -> None:
+    here, there = channel
+    async with supervised(there, stays=True) as (_, supervision):
+        supervision.begin_handover()
+        there.send((os.getpid() + 1).to_bytes(4, "big"))  # The new process names itself, and dies.
+        await trio.testing.wait_all_tasks_blocked()
+        supervision.abort_handover()
+        pids = [int.from_bytes(here.recv(4, socket.MSG_DONTWAIT), "big") for _ in range(3)]
+        assert pids[-1] == os.getpid()
