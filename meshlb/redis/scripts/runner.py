@@ -246,6 +246,9 @@ class _Process:
         self._is_within_message = False
         self._sock, child_sock = socket.socketpair()
         paths = [str(Path(meshlb.__file__).parents[1]), *filter(None, sys.path)]
+        environment = {"PYTHONPATH": os.pathsep.join(paths)}
+        if "LD_LIBRARY_PATH" in os.environ:  # Some Pythons find their libpython only there.
+            environment["LD_LIBRARY_PATH"] = os.environ["LD_LIBRARY_PATH"]
         # The options: keep the working directory off the path, skip `site`, write no bytecode.
         # The child may need `inherited_fds` to read the node's saved copy of its program files.
         python, inherited_fds = child_python("-P", "-S", "-B")
@@ -254,7 +257,7 @@ class _Process:
             self._pid = os.posix_spawn(
                 python[0],
                 [*python, "-m", "meshlb.redis.scripts.process"],
-                {"PYTHONPATH": os.pathsep.join(paths)},
+                environment,
                 file_actions=[
                     (os.POSIX_SPAWN_DUP2, child_sock.fileno(), 0),
                     # Make each descriptor inheritable by copying it to 1 and back. Before glibc

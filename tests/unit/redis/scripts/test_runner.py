@@ -184,3 +184,14 @@ async def test_a_process_that_runs_out_of_memory_outside_lua_is_counted() -> Non
     text = "local s = ('x'):rep(2^20) local r = {} for i = 1, 8 do r[i] = s end return r"
     assert b"or crashed Lua" in (await client.ask("EVAL", text, 0))[:99]
     assert client.client.counters.beyond_limits == {RedisLimit.SCRIPT_MEMORY: 1}
+
+
+async def test_a_script_process_finds_the_libraries_of_the_node(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("LD_LIBRARY_PATH", "/opt/python/lib")
+    await end_processes(signal.SIGKILL)
+    assert await RedisClient(ValuesInMemory()).ask("EVAL", "return 1", 0) == b":1\r\n"
+    (pid,) = processes()
+    environment = await trio.Path(f"/proc/{pid}/environ").read_bytes()
+    assert b"LD_LIBRARY_PATH=/opt/python/lib" in environment.split(b"\0")
