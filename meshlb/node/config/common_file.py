@@ -677,7 +677,31 @@ class PushParticipant:
                 is_forced=is_forced,
             )
         )
-        return {**attachment_changes, **include_changes}
+        overdue_writes = await _in_thread(self._overdue_attachment_writes, agreed, file)
+        return {**overdue_writes, **attachment_changes, **include_changes}
+
+    def _overdue_attachment_writes(
+        self, agreed: AgreedFile, file: PushedFile
+    ) -> Mapping[Path, FileChange]:
+        """Return the attachments of `file` that this node lacks because it has missed pushes.
+
+        `attachment_writes` takes their old content for a local edit, and would keep it. This
+        blocks.
+        """
+        if agreed.file is None or agreed.number <= self._handled_push[0]:
+            return {}
+        never_missed = tuple(name for name in file.carried_over if name in agreed.file.carried_over)
+        return missed_attachment_writes(
+            self.file.path,
+            file._replace(carried_over=never_missed),
+            agreed.number + 1,
+            has_previous_push=self._runs_push_before(agreed),
+        )
+
+    def _runs_push_before(self, agreed: AgreedFile) -> bool:
+        """Return whether this node runs the push that directly precedes the last one."""
+        # A push that the node has skipped counts as handled, but has another digest.
+        return self._handled_push[0] == agreed.number - 1 and self.file.digest in agreed.earlier[:1]
 
     def _refuse_to_overwrite_edits(
         self, agreed: AgreedFile, file: PushedFile, *, is_forced: bool
@@ -831,16 +855,12 @@ class PushParticipant:
                 find_include_changes = partial(
                     include_changes_for, path, file, number, previous_push=None, is_forced=True
                 )
-                # A push that the node has skipped counts as handled, but has another digest.
-                has_previous_push = (
-                    self._handled_push[0] == number - 1 and self.file.digest in agreed.earlier[:1]
-                )
                 find_attachment_writes = partial(
                     missed_attachment_writes,
                     path,
                     file,
                     number,
-                    has_previous_push=has_previous_push,
+                    has_previous_push=self._runs_push_before(agreed),
                 )
                 file_changes = {
                     **await _in_thread(find_attachment_writes),

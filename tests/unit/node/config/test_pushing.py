@@ -634,6 +634,32 @@ async def test_a_returning_member_takes_pushed_files_but_keeps_newer_local_ones(
     assert users_at(cluster) == [ALI, ALI, BEA]
 
 
+@pytest.mark.parametrize("sent", [{"lists/users": ALI}, {}])
+@pytest.mark.parametrize("is_edited_later", [False, True])
+async def test_a_member_that_has_refused_a_missed_push_gets_its_files_with_the_next_one(
+    mock_clock: MockClock, cluster: Cluster, sent: dict[str, bytes], is_edited_later: bool
+) -> None:
+    first, _, away = cluster.members.values()
+    await first.push(WITH_USERS, attachments={"lists/users": ALI + BEA})
+    place = away.file.path.parent / "lists/users"
+    os.utime(place, (0, 0))  # The real time is later than every push on the mock clock.
+    cluster.live.remove(away.name)
+    away.is_deaf = away.is_cut_off = True
+    await first.push(WITH_USERS + b"# more", attachments={"lists/users": ALI})
+    away.refusal = ["a port is taken"]
+    away.is_deaf = away.is_cut_off = False
+    cluster.live.append(away.name)
+    cluster.greet(away)
+    await trio.sleep(2)
+    assert users_at(cluster) == [ALI, ALI, ALI + BEA]
+
+    if is_edited_later:
+        place.write_bytes(BEA)
+    away.refusal = []
+    await first.push(WITH_USERS + b"# with another port", attachments=sent)
+    assert users_at(cluster) == [ALI, ALI, BEA if is_edited_later else ALI]
+
+
 async def test_a_push_with_files_names_members_that_are_too_old_for_them(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
