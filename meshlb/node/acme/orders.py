@@ -506,6 +506,10 @@ class CertificateIssuer:
 
         def apply_step(stored: Value | None) -> tuple[Value | None, tuple[Issuance, bool]]:
             """Return (the value to store, (the resulting state, whether `step` gave one))."""
+            if stored is None:
+                # A non-voter that is cut off finds no value, and a cluster may have lost its
+                # values. The certificate on this node's disk has to stay in use then.
+                stored = self._local_copies.get(wanted.key)
             before = Issuance() if stored is None else _unpack_issuance(stored)
             after = step(before, self._values.clock_ms())
             if after is None or after == before:

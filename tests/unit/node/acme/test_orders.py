@@ -292,6 +292,21 @@ async def test_a_restarted_node_serves_its_stored_certificate_at_once(
     assert meet(tmp_path, authority, size=1)[0].shown == member.shown
 
 
+async def test_a_stored_certificate_stays_in_use_if_the_cluster_has_lost_its_values(
+    clock: MockClock, tmp_path: Path
+) -> None:
+    authority = Played()
+    (member,) = meet(tmp_path, authority, size=1)
+    async with running_tasks(member.issuing.run):
+        await until(lambda: member.has_certificate)
+        await trio.sleep(10)
+    restarted, new = meet(tmp_path, authority, size=2)
+    async with running_tasks(restarted.issuing.run, new.issuing.run):
+        await trio.sleep(60)
+    assert restarted.shown.pairs == new.shown.pairs == member.shown.pairs
+    assert len(authority.orders) == 1
+
+
 async def test_challenges_for_unknown_certificates_or_names_are_ignored(tmp_path: Path) -> None:
     (member,) = meet(tmp_path, Played(), size=1)
     (ident,) = wanted_certificates(settings())
