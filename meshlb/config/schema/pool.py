@@ -460,8 +460,9 @@ class HealthSettings(Table):
     """Passive health checking: after this many failed requests in a row, from any clients, a
     backend is taken down for the time `rest`. `5` is a common choice. A request fails if the
     backend does not accept the connection, sends an incomplete response, or responds with a 5xx
-    status other than 501 and 505. Each worker counts separately. At most half of a pool's backends
-    are taken down this way, because if all of them fail, the cause is something that they share."""
+    status other than 501 and 505. A time-out does not count if the backend may be waiting for more
+    of the request's body. Each worker counts separately. At most half of a pool's backends are
+    taken down this way, because if all of them fail, the cause is something that they share."""
 
     rest_s: Annotated[float, duration("1s", "1h")] = Field(default=30.0, alias="rest")
     """How long a backend stays down after too many `failures`. It gets no new requests and no

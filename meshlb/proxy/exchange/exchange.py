@@ -1107,6 +1107,13 @@ class Exchange(ResponseReceiver):
             self.state.phase is AWAITING_DOWNLOAD if upstream is None else upstream.response_started
         )
 
+    def may_backend_await_body(self) -> bool:
+        """Return whether the backend has taken all that it was sent, and lacks some of the body."""
+        if self.upstream is None or self.upstream.backlog:
+            return False
+        expectation = self._expect_continue
+        return self.connection.uploading or (expectation is not None and expectation.holds_body)
+
     def drop_upstream(self, outcome: BackendOutcome | None = None) -> None:
         """Close the backend connection of the current request, and free its buffered response.
 

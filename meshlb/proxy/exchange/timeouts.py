@@ -46,6 +46,8 @@ class TimedExchange(RunningExchange, Protocol):
 
     def is_response_in_progress(self) -> bool: ...
 
+    def may_backend_await_body(self) -> bool: ...
+
     def reject(self, error: DownstreamError) -> None: ...
 
     def drop_upstream(self, outcome: BackendOutcome | None = None) -> None: ...
@@ -155,7 +157,8 @@ def time_out(exchange: TimedExchange) -> None:
         reason = f"the backend sent nothing for `{option}` in the middle of its response"
         error = UpstreamError(504, reason, outcome=Reason.BODY_STALLED)
         reporting.log_failure(exchange.state, error, upstream.backend.name)
-        exchange.drop_upstream(FAILED)  # This counts against the backend's health.
+        # `FAILED` counts against the backend's health; None leaves that to the response's status.
+        exchange.drop_upstream(None if exchange.may_backend_await_body() else FAILED)
         connection.abort()
     elif connection.is_body_due() and not (upstream.backlog or upstream.is_full_duplex):
         # The backend has taken all that the client has sent, so the client is the slow one.
@@ -163,7 +166,13 @@ def time_out(exchange: TimedExchange) -> None:
     else:
         reason = "the backend did not answer in time"
         error = UpstreamError(504, reason, outcome=Reason.BACKEND_TIMEOUT)
-        exchange.upstream_failed(upstream, error)
+        if exchange.may_backend_await_body():
+            # This does not count against the backend's health, or any client could take it down.
+            reporting.log_failure(exchange.state, error, upstream.backend.name)
+            exchange.drop_upstream()
+            exchange.refuse(504, failed=upstream.backend)
+        else:
+            exchange.upstream_failed(upstream, error)
 
 
 def do_periodic_work(exchange: TimedExchange, now: float) -> None:

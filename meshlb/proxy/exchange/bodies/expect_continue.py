@@ -63,6 +63,11 @@ class ExpectContinue:
                 self._body_holder.release()
 
     @property
+    def holds_body(self) -> bool:
+        """Whether a part of the body has arrived, and is kept from the backend."""
+        return self._body_holder is not None and bool(self._body_holder.held)
+
+    @property
     def forbids_reuse(self) -> bool:
         """Whether the backend connection has to be closed after the response.
 
@@ -71,8 +76,9 @@ class ExpectContinue:
         logged in (NTLM, Negotiate) serves no other client, so it stays open unless a part of the
         body is still held.
         """
-        is_held = self._body_holder is not None and bool(self._body_holder.held)
-        return not self._got_continue and (is_held or not self._upstream.has_connection_auth)
+        return not self._got_continue and (
+            self.holds_body or not self._upstream.has_connection_auth
+        )
 
     def close(self) -> None:
         """Discard the held body, because the request has left this backend connection."""

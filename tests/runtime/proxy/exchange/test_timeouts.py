@@ -292,6 +292,32 @@ async def test_an_expectation_that_the_backend_never_meets_is_the_backends_fault
         assert (await client.message()).status == 504
 
 
+@pytest.mark.parametrize(
+    ("body", "failures"), [(b"", 0), (b"GET / HTTP/1.1\r\n\r\n", 0), (b"x" * 18, 1)]
+)
+async def test_a_time_out_counts_against_a_backend_only_if_it_has_the_whole_body(
+    tmp_path, unhurried, body, failures
+):
+    async with scripted(tmp_path, pool='response_timeout = "300ms"') as rig:
+        client = await rig.exchange(post(b"", b"Expect: 100-continue").replace(b": 0", b": 18"))
+        await rig.accept_head()
+        await client.say(body)
+        assert (await client.message()).status == 504
+        assert rig.backend().failures == failures
+
+
+async def test_a_pause_in_an_early_response_to_a_stalled_upload_is_not_a_failure(
+    tmp_path, unhurried
+):
+    async with scripted(tmp_path, listener=SHORT_IDLE) as rig:
+        client = await rig.exchange(post(b"").replace(b": 0", b": 5"))
+        backend = await rig.accept_head()
+        await backend.say(head(b"HTTP/1.1 200 OK", b"Transfer-Encoding: chunked"))
+        await client.head()
+        await rig.settled()
+        assert rig.backend().failures == 0
+
+
 async def test_a_silent_tunnel_is_closed(tmp_path, unhurried):
     async with scripted(
         tmp_path, protocol="tcp", listener='timeouts = { tunnel_idle = "1s" }'
