@@ -800,7 +800,7 @@ class SniHandshake(Handshake[ServerNameResult]):
     A client that does not open with a ClientHello is disconnected.
     """
 
-    __slots__ = ("_client", "_hello")
+    __slots__ = ("_client", "_hello", "_listener_handshakes")
 
     def __init__(
         self,
@@ -809,12 +809,20 @@ class SniHandshake(Handshake[ServerNameResult]):
         on_done: Callable[[ServerNameResult], None],
         *,
         client: str,
+        listener_handshakes: ListenerHandshakes,
     ) -> None:
-        """Own `sock`, and start reading from it. `client` is the client's IP address."""
+        """Own `sock`, and start reading from it.
+
+        Args:
+            client: the client's IP address.
+            listener_handshakes: the handshakes of the same listener, which this one joins.
+        """
         super().__init__(context, sock, on_done)
         self._client = client
         self._hello = ClientHelloReader()
+        self._listener_handshakes = listener_handshakes
         self.open()
+        listener_handshakes.add(self)
 
     def _read(self) -> None:
         try:
@@ -847,6 +855,11 @@ class SniHandshake(Handshake[ServerNameResult]):
         self._context.listener_counters.handshakes_failed[reason] += 1
         self._record_failure(self._client, _outcome_of(reason), reason)
         self.abort()
+
+    def spend(self) -> None:
+        """Give up the socket, which is handed on or closed, and stop tracking the handshake."""
+        super().spend()
+        self._listener_handshakes.remove(self)
 
 
 def _outcome_of(failure: str) -> Reason:

@@ -263,7 +263,12 @@ class ProtocolChoice(ClientSetup):
         on_done = partial(
             self._pass_through, sock, client, address_pair, began_at=self._reactor.now
         )
-        self._start_stream(sock, lambda: SniHandshake(self._context, sock, on_done, client=client))
+        self._start_stream(
+            sock,
+            lambda: SniHandshake(
+                self._context, sock, on_done, client=client, listener_handshakes=self._handshakes
+            ),
+        )
 
     def _pass_through(
         self,

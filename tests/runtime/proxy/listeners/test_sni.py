@@ -5,7 +5,13 @@ import ssl
 import pytest
 import trio
 
-from meshlb.proxy.listeners.handshakes import BROKEN_OFF, PLAIN_TEXT, TIMED_OUT, SniHandshake
+from meshlb.proxy.listeners.handshakes import (
+    BROKEN_OFF,
+    CROWDED_OUT,
+    PLAIN_TEXT,
+    TIMED_OUT,
+    SniHandshake,
+)
 from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, OTHER_NAME, TlsSite, client_hello, exchange, sni_routes
@@ -74,6 +80,22 @@ async def test_a_client_without_tls_is_disconnected_and_counted(tmp_path):
         client = await rig.exchange(b"GET / HTTP/1.1\r\n\r\n")
         await client.gone()
         assert dict(rig.tally.handshakes_failed) == {PLAIN_TEXT: 1}
+        other.close()
+
+
+async def test_a_stalled_hello_makes_room_at_a_full_listener(tmp_path, site):
+    other = Origin()
+    async with scripted(tmp_path, **sni_routes(other, "max_connections = 2")) as rig:
+        said = client_hello(site, OTHER_NAME)
+        oldest = await rig.exchange(said[:100])
+        slow = await rig.exchange(said[:100])
+        await eventually(lambda: rig.tally.connections == 2)
+        await rig.exchange(said)
+        await (await other.accept()).hear(said)
+        await oldest.gone()
+        await slow.say(said[100:])
+        await (await other.accept()).hear(said)
+        assert dict(rig.tally.handshakes_failed) == {CROWDED_OUT: 1}
         other.close()
 
 
