@@ -194,7 +194,8 @@ class Acceptor:
         if not self._accepts_per_event_max:  # Other processes accept at this socket.
             return
         self._accepting = True
-        self._watch(READ)
+        # A full listener would be woken for ever by its queue. `check_deadline` ends the pause.
+        self._watch(0 if self._paused else READ)
 
     def _watch(self, interest: int) -> None:
         """Have the reactor report the events in `interest` for the socket; 0 means no events."""

@@ -5,6 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 import trio
+import trio.testing
 from structlog.testing import capture_logs
 
 from meshlb.upstream.health.prober import probe
@@ -36,6 +37,22 @@ async def test_clients_beyond_the_limit_wait_and_are_served_later(tmp_path):
         for client in (third, fourth):
             assert (await client.message()).status == 200
         assert rig.tally.accepted == 4
+
+
+async def test_a_full_listener_is_not_woken_by_its_queue_after_a_failed_upgrade(tmp_path):
+    async with scripted(tmp_path, listener="max_connections = 1") as rig:
+        rig.record()
+        first = await rig.exchange(get())
+        assert (await first.message()).status == 200
+        waiting = await rig.exchange(get())
+        await eventually(lambda: rig.tally.pauses == 1)
+        acceptor = rig.plane.stream_listeners[0].acceptor
+        acceptor.pause_accepting()
+        acceptor.listen()
+        with trio.fail_after(PATIENCE_S):  # A reactor that is woken for ever never blocks.
+            await trio.testing.wait_all_tasks_blocked(0.01)
+        await first.close()
+        assert (await waiting.message()).status == 200
 
 
 async def test_a_client_opens_so_many_connections_in_a_time(tmp_path):
