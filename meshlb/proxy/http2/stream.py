@@ -576,7 +576,8 @@ class Http2Stream(RequestStream, ClientConnection):
         """Tell the client that its WebSocket is open, by a 200 in place of the 101 (RFC 8441 5).
 
         `early` has the bytes that the backend sent after its 101; they are queued here. The result,
-        the bytes that the client has already sent in the new protocol, is always empty.
+        the bytes that the client has already sent in the new protocol, is always empty, because
+        `become_tunnel` passes those on.
         """
         fields = [(b":status", b"200"), *field_list(response.lines_to_forward + added)]
         self._head_block = encode(
@@ -592,6 +593,13 @@ class Http2Stream(RequestStream, ClientConnection):
         context = self._connection.context
         state = self.exchange.state
         self._pipe, tunnel_end = pipe_to_tunnel(context.reactor, self)
+        # The client may have sent data, or ended its side, without waiting for the response.
+        if size_bytes := self._held_window_bytes:
+            self._held_window_bytes = 0
+            self._pipe.forward(b"".join(self._held_body), size_bytes)
+            self._held_body.clear()
+        if self.has_received_end:
+            self._pipe.end()
         context.start_tunnel(
             tunnel_end,
             upstream,

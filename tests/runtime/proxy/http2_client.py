@@ -158,11 +158,17 @@ class Http2Client:
         return await self.answer(await self.ask("GET", path, *fields))
 
 
-async def opened_websocket(rig, client):
-    """The stream of a WebSocket, and the backend, which has said hello."""
+async def opened_websocket(rig, client, *, all_at_once: bytes = b""):
+    """The stream of a WebSocket, and the backend, which has said hello.
+
+    The client sends `all_at_once`, if any, and ends its side before it has the response.
+    """
     fields = [(":method", "CONNECT"), (":protocol", "websocket"), (":path", "/ws")]
     fields += [(":scheme", "http"), (":authority", "shop"), ("sec-websocket-version", "13")]
-    stream = await client.send_fields(fields, ends=False)
+    stream = client.begin(fields, ends=False)
+    if all_at_once:
+        client.h2.send_data(stream, all_at_once, end_stream=True)
+    await client.flush()
     backend = await rig.accept()
     request = await backend.message()
     assert request["upgrade"] == b"websocket"

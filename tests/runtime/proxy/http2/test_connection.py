@@ -513,6 +513,13 @@ async def test_a_websocket_that_is_given_up_leaves_its_room_to_others(rig: Rig):
         await client.flush()
 
 
+async def test_what_a_client_sends_before_its_websocket_opens_reaches_the_backend(rig: Rig):
+    client = await Http2Client.at(rig)
+    _, backend = await opened_websocket(rig, client, all_at_once=b"early")
+    await backend.hear(b"early")
+    await backend.ended()
+
+
 async def test_a_websocket_is_a_tunnel(rig: Rig):
     client = await Http2Client.at(rig)
     stream, backend = await opened_websocket(rig, client)
