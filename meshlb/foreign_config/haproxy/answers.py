@@ -24,7 +24,7 @@ from meshlb.foreign_config.draft import (
 from meshlb.foreign_config.haproxy.conditions import ConditionContext
 from meshlb.foreign_config.haproxy.fields import PLACEHOLDER_EXPRESSIONS
 from meshlb.foreign_config.haproxy.rules import NO_LOGIN_REQUIRED, RuleLogin, Target
-from meshlb.foreign_config.haproxy.syntax import Line
+from meshlb.foreign_config.haproxy.syntax import Line, last_line
 from meshlb.foreign_config.haproxy.users import User
 from meshlb.foreign_config.notes import ROUTE_LOST, Notes, UsedLines
 
@@ -156,12 +156,13 @@ _OTHER_STATS_KEYWORDS: Final = frozenset(("socket", "timeout", "maxconn", "bind-
 
 
 def stats_page_of(
-    lines: Sequence[Line], notes: Notes, used_lines: UsedLines
+    lines: Sequence[Line], notes: Notes, used_lines: UsedLines, *, serves: bool
 ) -> tuple[str, Target] | None:
     """Return the path of a section's statistics page, and the target of the route for it.
 
     The target holds the route's options and the login that it requires. None means that the section
-    has no such page, or that its path is invalid. `notes` get what is left out.
+    has no such page, or that its path is invalid. `notes` get what is left out. `serves` says
+    whether the section also passes requests to servers.
     """
     stats = [line for line in lines if line.words[0] == "stats" and line.words[1:]]
     stats = [line for line in stats if line.words[1] not in _OTHER_STATS_KEYWORDS]
@@ -186,6 +187,16 @@ def stats_page_of(
         # The line counts as converted only for this section, which `lines` identifies.
         used_lines.mark(line, at=lines)
     source_line = stats[0].place
+    uri_line = last_line(stats, "stats", "uri")
+    if serves and uri_line and path not in (uri_line.words[-1], DEFAULT_STATS_URI):
+        # HAProxy told `/admin?stats` from the application's `/admin`, but the dashboard takes a
+        # whole folder. At the root, that would be the whole site.
+        if path == "/":
+            path = DEFAULT_STATS_URI
+            notes.add_for_line(uri_line, f"the page needs a path of its own, and is now at {path}")
+        else:
+            advice = f"the page hides the application's {path}: change the `path` of its route"
+            notes.add_for_line(uri_line, ROUTE_LOST + advice)
     if not is_valid_option("listener.*.routes.*.path", path):
         notes.add(source_line, "stats uri", ROUTE_LOST + "is not a valid path of a route; left out")
         return None

@@ -554,8 +554,11 @@ class ListenerRoutes:
         used_lines = self.global_state.used_lines
         switches_mode = any(access.action_of(rule) == "switch-mode" for rule in section.rules)
         parses_http = self.is_http or section.is_http or switches_mode
+        serves = section.can_serve or any(
+            rule.words[0] in _SWITCHING_RULES for rule in section.rules
+        )
         # This is the (path, target) of the statistics page, or None.
-        stats = stats_page_of(section.lines, self.draft.notes, used_lines)
+        stats = stats_page_of(section.lines, self.draft.notes, used_lines, serves=serves)
         at_stats = all_of([precondition, one_of([Criterion("path", stats[0])])]) if stats else NEVER
 
         for line in sorted(section.lines, key=access.rule_phase_of):
@@ -601,9 +604,6 @@ class ListenerRoutes:
             # HAProxy's page took every path that begins with `stats uri`, so none of them reached a
             # backend. The route for the page matches fewer, so refuse the others.
             uri = last_line(section.lines, "stats", "uri")
-            serves = section.can_serve or any(
-                rule.words[0] in _SWITCHING_RULES for rule in section.rules
-            )
             if serves and uri and uri.words[-1] == stats_path != "/":
                 refusal = Target("", {"refuse": 404}, title=uri.text, place=uri.place)
                 self._add_routes(

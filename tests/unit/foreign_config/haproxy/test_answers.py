@@ -100,3 +100,15 @@ def test_the_error_files_of_haproxy_are_pages_where_they_are_there(tmp_path) -> 
     (_, (page,)), (status, _) = served(found, tmp_path).error_pages
     assert status == "504"
     assert (page.kind, page.text) == (b"text/html", b"<h1>busy")
+
+
+def test_a_stats_page_in_the_query_of_the_root_does_not_take_the_whole_site(tmp_path) -> None:
+    route, found = read("stats uri /?stats\nstats auth ali:open", tmp_path)
+    assert (route["path"], listener_of(found)["pool"]) == ("/haproxy", "app")
+    assert "is now at /haproxy" in "".join(found.notes.lines())
+
+
+def test_a_stats_page_that_hides_a_path_of_the_application_is_noted(tmp_path) -> None:
+    route, found = read("stats uri /admin?stats\nstats auth ali:open", tmp_path)
+    assert route["path"] == "/admin"
+    assert "hides the application's /admin" in "".join(found.notes.lines())
