@@ -91,6 +91,13 @@ def header_edit_of(
         # because later rules see its result.
         return ()
 
+    # This comes before the placeholders, because `{host}` lacks the port that Host may have.
+    copies_itself = re.fullmatch(
+        rf"%\[(?:req\.)?f?hdr\({re.escape(name)}\)\]", value, re.IGNORECASE
+    )
+    if copies_itself and not name.lower().startswith("x-forwarded-"):
+        return ()  # The header is set to its own value, which meshlb passes on anyway.
+
     value = re.sub(r"%\[dst_port\]|%fp\b", str(context.port), value)
     for placeholder, pattern in PLACEHOLDER_EXPRESSIONS.items():
         value = pattern.sub(placeholder, value)
@@ -104,11 +111,6 @@ def header_edit_of(
     }
     if action in ("add_request", "set_request") and sent_by_default.get(name.lower()) == value:
         return ()  # meshlb sends the field anyway.
-    copies_itself = re.fullmatch(
-        rf"%\[(?:req\.)?f?hdr\({re.escape(name)}\)\]", value, re.IGNORECASE
-    )
-    if copies_itself and not name.lower().startswith("x-forwarded-"):
-        return ()  # The header is set to its own value, which meshlb passes on anyway.
     if action == "remove_request" and name.lower().startswith(("forwarded", "x-forwarded-")):
         return ()  # meshlb removes the client's value anyway.
     return action, name, value.replace("%%", "%")

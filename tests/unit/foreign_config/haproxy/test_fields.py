@@ -28,6 +28,7 @@ from tests.unit.migration.importing import imported
         ("http-request set-header X-Port %[dst_port]", ("set_request", "X-Port", "443")),
         ("http-request set-header X-Forwarded-Proto https", ()),
         ("http-request del-header Forwarded", ()),
+        ("http-request set-header Host %[req.hdr(host)]", ()),
         ("http-request deny", None),
     ],
 )
