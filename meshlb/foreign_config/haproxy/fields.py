@@ -111,7 +111,7 @@ def header_edit_of(
     }
     if action in ("add_request", "set_request") and sent_by_default.get(name.lower()) == value:
         return ()  # meshlb sends the field anyway.
-    if action == "remove_request" and name.lower().startswith(("forwarded", "x-forwarded-")):
+    if action == "remove_request" and re.fullmatch(r"forwarded\*?|x-forwarded-.*", name.lower()):
         return ()  # meshlb removes the client's value anyway.
     return action, name, value.replace("%%", "%")
 

@@ -29,6 +29,7 @@ from tests.unit.migration.importing import imported
         ("http-request set-header X-Forwarded-Proto https", ()),
         ("http-request del-header Forwarded", ()),
         ("http-request set-header Host %[req.hdr(host)]", ()),
+        ("http-request del-header Forwarded-User", ("remove_request", "Forwarded-User", "")),
         ("http-request deny", None),
     ],
 )
