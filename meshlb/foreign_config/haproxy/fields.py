@@ -149,9 +149,9 @@ def path_rewrite_of(line: Line) -> tuple[str, str] | None:
             regsub = _REPLACES_PREFIX.fullmatch(replacement)
             if regsub is None:
                 return "", ""
-            new_prefix = regsub["new"].rstrip("/")
             if regsub["slash"] == "/":
-                return f"{regsub['path']}/(.*)", f"{new_prefix}/\\1"
+                return f"{regsub['path']}/(.*)", f"{regsub['new'] or '/'}\\1"
+            new_prefix = regsub["new"].rstrip("/")
             return f"{regsub['path']}(/.*)?$", f"{new_prefix}\\1"
         case ("reqrep" | "reqirep", pattern, replacement, *_) if (
             request_line := _REQUEST_LINE.match(pattern)

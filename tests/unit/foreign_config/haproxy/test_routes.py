@@ -62,6 +62,7 @@ def test_each_haproxy_way_of_stripping_a_prefix_is_imported(rule: str, is_bare_k
     [
         (r"http-request replace-path /old/(.*) /new/\1", "/old/a", "/new/a"),
         ("http-request set-path /a%[path]", "/b/c", "/a/b/c"),
+        ("http-request set-path %[path,regsub(^/img/,/img_)]", "/img/a", "/img_a"),
         (r"reqrep ^([^\ :]*)\ /foo/(.*) \1\ /bar/\2", "/foo/a", "/bar/a"),
     ],
 )
