@@ -109,6 +109,9 @@ _APPROXIMATED_ADVICE: Final = (
     "routes only approximate this test, such as the name in TLS by Host, and a later backend denies"
 )
 _AFTER_EDIT_ADVICE: Final = "tests the request after a change, but routes match what clients send"
+_OVERRIDDEN_EDIT_ADVICE: Final = (
+    "no longer overrides another rule that sets this header: remove that value from `headers`"
+)
 
 HEADER_EDIT_CASES_MAX: Final = 10
 """The most cases in the condition of a header edit, as each can multiply the later routes."""
@@ -285,6 +288,10 @@ class ListenerRoutes:
         elif any(_has_path(case) for case, target in self.rules.routes if target.backend_name):
             # Only certain paths have a backend, and `..` must not lead into them.
             self._refuse_dot_segments(self.listener.place)
+
+        if self.is_http:
+            for name in backend_names or [self.frontend.name]:
+                self._note_reordered_header_edits(self.backends.get(name, self.frontend))
 
     def _refuse_dot_segments(self, source_line: SourceLine) -> None:
         """Refuse the paths with a `..` segment, unless an earlier route matches them as written.
@@ -1019,6 +1026,43 @@ class ListenerRoutes:
                 self._leave_out_rewrite(line, section, precondition, _NO_REWRITE_ADVICE)
 
     # Header fields ---------------------------------------------------------------------------
+
+    def _note_reordered_header_edits(self, backend: ProxySection) -> None:
+        """Add a note on each edit of a header that overrode another in HAProxy, but loses here.
+
+        In HAProxy the last edit wins. meshlb first removes headers, and then sets those of the
+        listener, those of a backend, and those that have a condition.
+        """
+        frontend_rules = [(rule, self.frontend) for rule in self.frontend.rules]
+        backend_rules = [
+            (rule, backend) for rule in backend.rules if rule.place not in self._frontend_positions
+        ]
+        # A response passes the backend's rules first.
+        for keyword, rules in (
+            ("http-request", [*frontend_rules, *backend_rules]),
+            ("http-response", [*backend_rules, *frontend_rules]),
+        ):
+            # For each header, the edits so far: (precedence in meshlb, value, condition).
+            edits_by_name: dict[str, list[tuple[int, str, Condition]]] = {}
+            for rule, section in rules:
+                edit = header_edit_of(rule, self.context) if rule.words[0] == keyword else None
+                if not edit or edit[0] == "add_response":  # An added value overrides nothing.
+                    continue
+                action, name, value = edit
+                condition = self._condition(rule, section)
+                if action.startswith("remove"):
+                    precedence = 0
+                elif condition != ALWAYS:
+                    precedence = 3
+                else:
+                    precedence = 1 if section is self.frontend else 2
+                earlier_edits = edits_by_name.setdefault(name.lower(), [])
+                if any(
+                    other > precedence and other_value != value and all_of([where, condition])
+                    for other, other_value, where in earlier_edits
+                ):
+                    self.draft.notes.add_for_line(rule, _OVERRIDDEN_EDIT_ADVICE)
+                earlier_edits.append((precedence, value, condition))
 
     def _edit_headers(self, line: Line, options: Options, section: ProxySection) -> None:
         """Convert a line that sets or removes a header field; do nothing for any other line.

@@ -175,3 +175,21 @@ def test_a_field_with_too_many_conditions_is_left_out_with_a_note() -> None:
     )
     found = imported(HAPROXY % f"http-request set-header X-Api yes if {cases}")
     assert "routes that need it" in " ".join(found.notes.lines())
+
+
+@pytest.mark.parametrize(
+    ("in_frontend", "in_backend", "is_noted"),
+    [
+        ("http-request set-header X-Key a", "http-request del-header X-Key", True),
+        ("http-response del-header X-Key", "http-response set-header X-Key b", True),
+        ("http-response set-header X-Key a", "http-response set-header X-Key b", True),
+        ("http-request set-header X-Key a if METH_GET", "http-request set-header X-Key b", True),
+        ("http-request set-header X-Key a", "http-request set-header X-Key b", False),
+        ("http-request del-header X-Key", "http-request set-header X-Key b", False),
+    ],
+)
+def test_a_header_edit_that_no_longer_comes_last_is_noted(
+    in_frontend: str, in_backend: str, is_noted: bool
+) -> None:
+    found = imported(HAPROXY % in_frontend + f"    {in_backend}\n")
+    assert ("no longer overrides" in "".join(found.notes.lines())) == is_noted
