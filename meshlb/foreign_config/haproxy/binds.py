@@ -169,6 +169,12 @@ def addresses_of(lines: Sequence[Line], draft: Draft) -> Iterator[tuple[Line, Ad
         yield line, address
 
 
+def _is_certificate_file(path: Path) -> bool:
+    """Return whether HAProxy loads an entry of a `crt` folder as a certificate."""
+    is_companion = path.suffix in (".issuer", ".key", ".ocsp", ".sctl")
+    return not (is_companion or path.name.startswith(".") or os.path.isdir(path))
+
+
 class BindReader:
     """Reads the options after the address of a `bind` into its listener."""
 
@@ -289,7 +295,7 @@ class BindReader:
         files = [path]
         try:
             if path.is_dir():
-                files = sorted(file for file in path.iterdir() if file.suffix in (".pem", ".crt"))
+                files = sorted(filter(_is_certificate_file, path.iterdir()))
         except (OSError, ValueError):
             pass  # `Draft.finish` adds a note on each certificate that cannot be read.
         for file in files or [path]:

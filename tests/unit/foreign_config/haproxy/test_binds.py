@@ -48,3 +48,14 @@ def test_a_list_of_certificates_is_read(tmp_path: Path) -> None:
     (rule,) = draft.lost
     assert rule.what == "crt-list list: c.pem [verify required] c.example"
     assert rule.places() == [listener]
+
+
+def test_certificates_in_a_folder_may_have_any_ending(tmp_path: Path) -> None:
+    for name in ("a.pem", "a.pem.key", "a.pem.ocsp", "b.example", "c.cer", ".hidden"):
+        (tmp_path / name).touch()
+    draft = Draft()
+    listener = draft.add_listener(SourceLine("x", 1), "www", Address("0.0.0.0", 443), "")
+    reader = BindReader(draft, GlobalState(tmp_path), is_http=True)
+    reader.read(line(f"bind :443 ssl crt {tmp_path}"), listener)
+    names = [Path(row.options["cert"]).name for row in listener.certificates]
+    assert names == ["a.pem", "b.example", "c.cer"]
