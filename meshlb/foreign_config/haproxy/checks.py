@@ -243,6 +243,7 @@ def _read_http_check(check: Line, lines: Sequence[Line], health: Options, notes:
         }
 
     host = "".join(fields.pop("host", ()))
+    connect_count = sum(line.words[:2] == ("http-check", "connect") for line in lines)
     set_by_probe = ("connection", "content-length")
     request: Options = {
         "path": path,
@@ -255,6 +256,7 @@ def _read_http_check(check: Line, lines: Sequence[Line], health: Options, notes:
     request = {option: value for option, value in request.items() if value}
     if (
         len(send_lines) > 1
+        or connect_count > 1
         or "path" not in request
         # The request is computed by a log-format expression.
         or any(word.endswith("-lf") or "%[" in word for line in send_lines for word in line.words)

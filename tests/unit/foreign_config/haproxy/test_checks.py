@@ -141,3 +141,8 @@ def test_the_end_of_a_pattern_allows_one_line_feed(pattern: str) -> None:
     ):
         found = map(expression_of(text).matches, (b"OK", b"OK\n", b"OK\n\n", b"OK\nno"))
         assert list(found) == [True, True, False, False]
+
+
+def test_a_request_is_not_sent_to_the_port_of_a_second_connection() -> None:
+    rules = "http-check connect port 81; http-check send uri /a; http-check connect port 82"
+    assert health(f"option httpchk; {rules}") == ({"port": 82}, 1)
