@@ -31,6 +31,8 @@ def backend_address(text: str, port: int | None = None) -> Address | None:
     host, port_text = split_port(text)
     if unix_match is None and not port_text and port is None:
         return None
+    if unix_match is None and port_text.startswith("+"):
+        return None  # HAProxy adds such an offset to the port to which the client has connected.
     try:
         if unix_match:
             address_text = f"unix:{unix_match[1]}"
