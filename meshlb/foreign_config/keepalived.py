@@ -171,7 +171,7 @@ def _read_virtual_server(server: Directive, groups: dict[str, Directive], draft:
     """
     # `use_value` returns the first argument of that directive, or an empty text.
     protocol = Scope((server,)).use_value("protocol").lower() or "tcp"
-    addresses = list(_addresses_of(server, groups))
+    addresses = list(_addresses_of(server, groups, draft))
     if not addresses or protocol not in ("tcp", "udp"):
         advice = "expected an address, a port, and TCP or UDP; left out"
         draft.notes.add_route_lost(server, advice)
@@ -188,6 +188,9 @@ def _read_virtual_server(server: Directive, groups: dict[str, Directive], draft:
     _read_balancing(server, pool, draft)
     for real_server in server.find_all("real_server"):
         _read_real_server(real_server, server, addresses[0].port, pool, draft)
+        if not real_server.words[1:] and len({address.port for address in addresses}) > 1:
+            advice = f"gets all clients at port {addresses[0].port}: write a pool for each port"
+            draft.notes.add_route_lost(real_server, advice)
     # A sorry server gets clients only while the real servers are down, so they must not stick.
     for sorry_server in server.find_all("sorry_server"):
         # With `sticky = false`, a backend does not keep the sessions that it gets.
@@ -228,16 +231,19 @@ def _keep_tcp_checks(server: Directive, pool: PoolDraft, draft: Draft) -> None:
     draft.notes.add(server.place, "TCP checks of only some servers, or of other addresses", advice)
 
 
-def _addresses_of(server: Directive, groups: dict[str, Directive]) -> Iterator[Address]:
+def _addresses_of(
+    server: Directive, groups: dict[str, Directive], draft: Draft
+) -> Iterator[Address]:
     """Yield the addresses of a `virtual_server`: its own, or those of the group that it names."""
     if server.words[:1] == ("group",):
         group = groups.get(" ".join(server.words[1:]))
-        entries = [(entry.name, *entry.words) for entry in (group.block or () if group else ())]
-    else:
-        entries = [server.words]
-    for words in entries:
-        if len(words) > 1:  # The words are an address and a port.
-            yield from listener_addresses(f"[{words[0]}]:{words[1]}")
+        for entry in group.block or () if group else ():
+            addresses = listener_addresses(f"[{entry.name}]:{entry.value}")
+            if not addresses:
+                draft.notes.add_route_lost(entry, "expected one address and a port; left out")
+            yield from addresses
+    elif len(server.words) > 1:  # The words are an address and a port.
+        yield from listener_addresses(f"[{server.words[0]}]:{server.words[1]}")
 
 
 def _read_balancing(server: Directive, pool: PoolDraft, draft: Draft) -> None:
@@ -312,7 +318,13 @@ def _read_health(
                 # The innermost of these blocks that has the keyword decides.
                 text = Scope((url, check, real_server, server)).use_value(keyword)
                 if text and is_valid_option(f"pool.*.health.{option}", text):
-                    pool.options.setdefault("health", {})[option] = text
+                    health = pool.options.setdefault("health", {})
+                    if health.get(option, text) != text:
+                        advice = f"all servers are now probed with this {keyword}: see `health`"
+                        draft.notes.add(url.place, f"{keyword} {text}", advice)
+                    health[option] = text
+            for digest in url.find_all("digest"):
+                draft.notes.add_for_line(digest, _OTHER_CHECK_ADVICE)
             statuses = ",".join(word for line in url.find_all("status_code") for word in line.words)
             health = pool.options.get("health", {})
             if "path" in health and is_valid_option("pool.*.health.status", statuses):
@@ -327,6 +339,11 @@ def _read_health(
         seconds = text if is_valid else _CHECK_TIMEOUT_S
         # The pool has one time-out for all its backends, so the longest is used.
         health["timeout"] = max(float(seconds), health.get("timeout", 0))
+        connect_ip = check.find_last("connect_ip")
+        is_udp = Scope((server,)).use_value("protocol").lower() == "udp"  # See `_keep_tcp_checks`.
+        if connect_ip and connect_ip.value != real_server.value and not is_udp:
+            advice = "meshlb probes the address of the backend itself: check its `health`"
+            draft.notes.add_for_line(connect_ip, advice)
         connect_port = check.find_last("connect_port")
         port = None if connect_port is None else parse_number("".join(connect_port.words))
         # The check needs a port only if that is not the server's own.

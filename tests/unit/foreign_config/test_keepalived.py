@@ -204,3 +204,22 @@ def test_only_a_missing_persistence_timeout_silently_becomes_the_default(
     (pool,) = tomllib.loads(found.text)["pool"].values()
     assert [rule["ttl"] for rule in pool.get("sticky", ())] == ttls
     assert any("persistence_timeout" in note for note in found.notes.lines()) == has_note
+
+
+@pytest.mark.parametrize(
+    "noted",
+    ["10.0.0.2-5 80", "a pool for each port", "connect_ip 10.2.0.1", "path /two", "digest abc"],
+)
+def test_addresses_and_checks_that_are_not_carried_over_are_noted(noted: str) -> None:
+    found = read("""
+        virtual_server_group web {
+            10.0.0.1 80
+            10.0.0.1 443
+            10.0.0.2-5 80
+        }
+        virtual_server group web {
+            real_server 10.1.0.1 { TCP_CHECK { connect_ip 10.2.0.1 } }
+            real_server 10.1.0.2 80 { HTTP_GET { url { path /one\ndigest abc } } }
+            real_server 10.1.0.3 80 { HTTP_GET { url { path /two } } }
+        }""")
+    assert noted in "".join(found.notes.lines())
