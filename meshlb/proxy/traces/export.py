@@ -39,6 +39,7 @@ Further ones are dropped and counted.
 
 BATCH_SPANS: Final = 512
 BATCH_EVERY_MS: Final = 5_000
+EXPORT_TIMEOUT_S: Final = 10.0
 """OpenTelemetry's defaults, which also replace values that the SDK would refuse."""
 
 _SCOPE: Final = InstrumentationScope("meshlb", __version__)
@@ -78,7 +79,7 @@ class SpanExport(SpanExporter):
             endpoint = endpoint.removesuffix("/") + "/v1/traces"
         self._counters = counters
         self._resource = _resource(service)
-        self._exporter = OTLPSpanExporter(endpoint, session=_session())
+        self._exporter = OTLPSpanExporter(endpoint, timeout=_timeout_s(), session=_session())
         self._spans_max = int(variable("OTEL_BSP_MAX_QUEUE_SIZE") or SPANS_MAX)
         # The difference is the length of the queue. The event loop writes only `_queued`, and the
         # SDK's thread only `_dequeued`.
@@ -159,6 +160,15 @@ class SpanExport(SpanExporter):
         if self._shutdown_thread.is_alive():
             self._shutdown_thread.join(timeout_s)
         return not self._shutdown_thread.is_alive()
+
+
+def _timeout_s() -> float:
+    """Return how long an export may take. The SDK would accept 0, and then fail every export."""
+    return float(
+        variable("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT")
+        or variable("OTEL_EXPORTER_OTLP_TIMEOUT")
+        or EXPORT_TIMEOUT_S
+    )
 
 
 def _session() -> requests.Session | None:

@@ -15,7 +15,7 @@ _POSITIVE_INTEGER: Final = r"[1-9][0-9]{0,8}", "a whole number above 0"
 _EXPORTER_SETTINGS: Final = {
     "PROTOCOL": ("http/protobuf", '"http/protobuf", for which collectors usually have port 4318'),
     "COMPRESSION": ("gzip|deflate|none", '"gzip", "deflate" or "none"'),
-    "TIMEOUT": (r"[0-9]+(?:\.[0-9]*)?", "a number"),
+    "TIMEOUT": (r"(?=.*[1-9])[0-9]+(?:\.[0-9]*)?", "a number above 0"),
 }
 """The exporter's settings. Each has a general variable, and one for traces that overrides it."""
 _SUPPORTED: Final = {

@@ -198,6 +198,8 @@ async def test_a_reload_turns_tracing_on_and_off(tmp_path, collector):
         ("OTEL_TRACES_SAMPLER_ARG", "nan", "from 0 to 1"),
         ("OTEL_BSP_MAX_QUEUE_SIZE", "-1", "above 0"),
         ("OTEL_BSP_SCHEDULE_DELAY", "0", "above 0"),
+        ("OTEL_EXPORTER_OTLP_TIMEOUT", "0", "above 0"),
+        ("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "0.0", "above 0"),
         ("OTEL_PROPAGATORS", "b3", "tracecontext"),
     ],
 )
