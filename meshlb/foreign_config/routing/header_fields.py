@@ -96,6 +96,12 @@ _PLACEHOLDER_BY_VARIABLE: Final = {
 }
 """The placeholder of meshlb, such as `{client}`, for each variable of nginx that has one."""
 
+_is_relayed_by_own_name: Final = re.compile(
+    r"content-type|x-forwarded-(?:port|prefix|protocol|scheme|ssl)"
+).fullmatch
+"""Matches the fields for which a variable of the same name, such as `$content_type`, stands for the
+incoming value. With others, such as `Remote-User $remote_user`, nginx overwrites that value.
+"""
 _forbids_cache: Final = re.compile(r"no-store|no-cache|private|max-age=0\b", re.IGNORECASE).search
 _has_placeholder: Final = re.compile(IN_FIELDS.pattern).search
 """Finds a placeholder, such as `{client}`, that meshlb would replace in the value of a field."""
@@ -230,8 +236,10 @@ def _edit_field(
 ) -> str:
     """Apply nginx's edit of one field; return the advice for a note, or "" if none is needed."""
     lower_name = name.lower()
-    if _has_placeholder(value):
+    if _has_placeholder(value.replace("${", "$")):
         # nginx sends a text such as `{client}` as it is; meshlb would replace it.
+        if action == "set_request":
+            return handle_unsupported_value(options, name, value)
         return UNSUPPORTED_VALUE_ADVICE
     if action == "set_request":
         # The default, `(?!)`, matches nothing.
@@ -239,9 +247,9 @@ def _edit_field(
             return ""
         # A field that is set to its own value, as in `X-Id $http_x_id`, needs no edit. But meshlb
         # believes incoming `X-Forwarded-*` fields only from trusted proxies.
-        if value.strip("${}") in (
-            f"http_{lower_name}".replace("-", "_"),
-            lower_name.replace("-", "_"),
+        variable = lower_name.replace("-", "_")
+        if value == f"$http_{variable}" or (
+            value == f"${variable}" and _is_relayed_by_own_name(lower_name)
         ):
             return TRUSTED_PROXIES_ADVICE if lower_name.startswith("x-forwarded-") else ""
 

@@ -1,6 +1,8 @@
 """The options that routes and pools get from the locations of nginx."""
 
-from tests.unit.migration.importing import imported
+import pytest
+
+from tests.unit.migration.importing import imported, listener_of
 
 
 def test_locations_that_share_a_pool_get_the_longest_connect_timeout() -> None:
@@ -9,3 +11,23 @@ def test_locations_that_share_a_pool_get_the_longest_connect_timeout() -> None:
         for n in (1, 9, 2)
     )
     assert 'connect_timeout = "9s"' in imported(f"server {{ listen 80; {locations} }}").text
+
+
+@pytest.mark.parametrize(
+    ("header", "edits"),
+    [
+        ("Remote-Addr $remote_addr", {"set_request": {"Remote-Addr": "{client}"}}),
+        ("Remote-User $remote_user", {"remove_request": ["Remote-User"]}),
+        ("Https https", {"set_request": {"Https": "https"}}),
+        ("X-Site ${host}-a", {"set_request": {"X-Site": "{host}-a"}}),
+        ("X-Site 'a{client}'", {"remove_request": ["X-Site"]}),
+        ("X-Id $http_x_id", None),
+        ("Content-Type $content_type", None),
+    ],
+)
+def test_clients_cannot_send_a_header_that_nginx_overwrote(header: str, edits: object) -> None:
+    headers = f"proxy_set_header Host $host; proxy_set_header {header};"
+    listener = listener_of(
+        imported(f"server {{ {headers} location / {{ proxy_pass http://a; }} }}")
+    )
+    assert listener.get("routes", [listener])[0].get("headers", listener.get("headers")) == edits
