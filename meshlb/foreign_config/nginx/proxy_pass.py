@@ -35,6 +35,10 @@ from meshlb.foreign_config.routing.path_prefixes import prefix_to_strip, prefixe
 _BACKEND_REDIRECTS_ADVICE: Final = (
     "the backend's redirects keep its own path: have it use the public one"
 )
+_REWRITTEN_AGAIN_ADVICE: Final = (
+    "nginx changed the path again after a `rewrite`, but a route changes it only once: check its "
+    "`rewrite` or `strip_prefix`"
+)
 _QUERY: Final = re.compile(r"(?:\$is_args|\?)\$(?:args|query_string)\Z")
 """Matches the query at the end of a URL, which backends get anyway."""
 
@@ -161,7 +165,15 @@ def _add_backend_routes(
         server, pool, location_chain, branches, url[2], module
     )
     keeps_redirects = _keeps_redirects(scope)
-    path_changes = [*_path_changes(server, scope, pass_directive, url[3])]
+    whole_path = None
+    if "$" in pass_directive.value:
+        whole_path = _whole_path_change(
+            server, scope, pass_directive, url, keeps_query=url[0] != target
+        )
+    if whole_path is None:
+        path_changes = [*_path_changes(server, scope, pass_directive, url[3])]
+    else:
+        path_changes = [(ALWAYS, whole_path)]
     # The backend gets the path from `try_files`, unless the URL ends with the original one.
     if path_changed_by is not None and url[4] != "$request_uri":
         change = _rewrite_to_fallback(path_changed_by.words[-1])
@@ -197,6 +209,43 @@ def _add_backend_routes(
                     server.http.notes.add_for_line(pass_directive, PATH_UNCHANGED_ADVICE)
                     del route["rewrite"]
             server.add_with_access_rules((case,), route, branches, *location_chain)
+
+
+def _whole_path_change(
+    server: ServerDraft,
+    scope: Scope,
+    pass_directive: Directive,
+    url: re.Match[str],
+    *,
+    keeps_query: bool,
+) -> Options | None:
+    """Return the options for the path in a `proxy_pass` that has a variable.
+
+    nginx sends such a path in place of the whole requested one, and not of the location's prefix.
+    `url` is a match of `_BACKEND_URL`. None means that `_path_changes` decides.
+    """
+    path = url[3] or ""
+    variable = url[4]
+    if "$" in path or not (path or variable):
+        return None
+    prefix = path.rstrip("/")
+    rewrites = scope.blocks[0].find_all("rewrite")
+    if variable == "$uri" and not all(map(is_redirecting_rewrite, rewrites)):
+        # Unlike `$request_uri`, this variable has the rewritten path.
+        if prefix:
+            server.http.notes.add_for_line(pass_directive, _REWRITTEN_AGAIN_ADVICE)
+        return None
+    if variable and not prefix:
+        return {}
+
+    expression = path_expression("^(/.*)")
+    assert expression is not None
+    # In a rewrite, a final `?` drops the query.
+    fixed_path = path if keeps_query else f"{path}?"
+    options = expression.rewrite_to(f"{prefix}$1" if variable else fixed_path)
+    if options is None:
+        server.http.notes.add_for_line(pass_directive, PATH_UNCHANGED_ADVICE)
+    return options or {}
 
 
 def _path_changes(

@@ -26,6 +26,18 @@ location ~ ^/a/(.*)$ { proxy_pass http://app/$1?$args; }
     /a/b: app-80:/b
 location ~ ^/a/(.*)$ { proxy_pass http://app/x/$1$is_args$args; }
     /a/b: app-80:/x/b
+location /a/ { proxy_pass http://app/v1$request_uri; }
+    /a/b?q: app-80:/v1/a/b?q
+location /a/ { proxy_pass http://app/$request_uri; }
+    /a/b: app-80
+location / { proxy_pass http://app/site$uri$is_args$args; }
+    /a/b: app-80:/site/a/b
+location /a/ { rewrite ^/a/(.*) /$1 break; proxy_pass http://app$request_uri; }
+    /a/b: app-80
+location /a/ { proxy_pass http://app/x$is_args$args; }
+    /a/b?q: app-80:/x?q
+location /a/ { set $b app; proxy_pass http://$b/x/; }
+    /a/b?q: app-80:/x/
 location ~ ^/a(/.*)$ { proxy_pass http://app$1; }
     /a/b: app-80:/b
 """
