@@ -14,7 +14,7 @@ from meshlb.foreign_config.nginx.internal_redirects import (
     follow_fallback_and_index,
     refuse_if_target_restricted,
 )
-from meshlb.foreign_config.nginx.locations import location_regex
+from meshlb.foreign_config.nginx.locations import location_regex, paths_matching
 from meshlb.foreign_config.nginx.logins import AccessBranches
 from meshlb.foreign_config.nginx.redirects import is_redirecting_rewrite
 from meshlb.foreign_config.nginx.rewrite_script import APPROXIMATE_ADVICE, PATH_UNCHANGED_ADVICE
@@ -264,6 +264,8 @@ def _path_changes(
         if is_redirecting_rewrite(rewrite):
             continue
         replacement = "".join(rewrite.words[1:2])
+        if _is_changed_again(server, scope, rewrite, uri):
+            server.http.notes.add_for_line(rewrite, _REWRITTEN_AGAIN_ADVICE)
         # Prefer `strip_prefix` to a regex, if the `rewrite` only removes a prefix.
         if (
             regex is None
@@ -307,12 +309,32 @@ def _path_changes(
             yield one_of([Criterion("path", f"{location_path}*")]), {"rewrite": f"{uri}{{1}}"}
 
 
+def _is_changed_again(
+    server: ServerDraft, scope: Scope, rewrite: Directive, uri: str | None
+) -> bool:
+    """Return whether another `rewrite`, or `uri` of `proxy_pass`, changes a rewritten path."""
+    if rewrite.words[2:] == ("break",) or _leaves_location(server, scope, rewrite):
+        return False
+    location = scope.blocks[0]
+    if uri not in (None, "".join(location.words[-1:])) and not location.find_last("break"):
+        return True
+    new_path = one_of([Criterion("path", _sample_path(rewrite), is_exact=True)])
+    server.count_steps(len(location.block or ()))
+    return any(
+        other is not rewrite and all_of([new_path, paths_matching(other.value)])
+        for other in location.find_all("rewrite")
+    )
+
+
+def _sample_path(rewrite: Directive) -> str:
+    """Return a sample of the new path of a `rewrite`; any text will do for the groups."""
+    return re.sub(r"\$\{?\d\}?", "x", "".join(rewrite.words[1:2]).partition("?")[0])
+
+
 def _leaves_location(server: ServerDraft, scope: Scope, rewrite: Directive) -> bool:
     """Return whether nginx lets another location answer after a `rewrite`."""
-    # Any text will do for the groups, to get a sample of the new path.
-    path = re.sub(r"\$\{?\d\}?", "x", "".join(rewrite.words[1:2]).partition("?")[0])
     stays = rewrite.words[2:] == ("break",) or (scope.use_own("break") and not rewrite.words[2:])
-    return not stays and server.locations.find(path) is not scope
+    return not stays and server.locations.find(_sample_path(rewrite)) is not scope
 
 
 def _cookie_path_option(

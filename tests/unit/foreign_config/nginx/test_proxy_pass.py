@@ -49,3 +49,16 @@ def test_requests_end_where_the_locations_of_nginx_lead_them(server: str, answer
     assert ends(imported(f"server {{ proxy_redirect off; {server} }}"), *expected) == [
         *expected.values()
     ]
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_noted"),
+    [
+        ("rewrite ^/a/(.*) /b/$1; rewrite ^/b/(.*) /c/$1 break; proxy_pass http://app;", True),
+        ("rewrite ^/a/(.*) /b/$1 last; proxy_pass http://app/p/;", True),
+        ("rewrite ^/a/(.*) /b/$1; rewrite ^/d/(.*) /c/$1; proxy_pass http://app;", False),
+    ],
+)
+def test_a_path_that_nginx_changed_twice_gets_a_note(lines: str, is_noted: bool) -> None:
+    notes = imported(f"server {{ location / {{ {lines} }} }}").notes
+    assert ("changed the path again" in "".join(notes.lines())) == is_noted
