@@ -46,8 +46,9 @@ ADD_HEADER_DIRECTIVES: Final = ("add_header", "more_set_headers")
 def listener_overrides(server: ServerDraft, scope: Scope) -> Options:
     """Return the route options for tracing and compression that differ from the listener's."""
     options = trace_option(scope, server.listener)
-    if "on" in (scope.use_value("gzip"), scope.use_value("brotli")) and not server.http.is_snippet:
-        options |= {} if "compress" in server.listener.options else {"compress": True}
+    compresses = "on" in (scope.use_value("gzip"), scope.use_value("brotli"))
+    if compresses != ("compress" in server.listener.options) and not server.http.is_snippet:
+        options["compress"] = compresses
     return options
 
 

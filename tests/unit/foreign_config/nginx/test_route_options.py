@@ -31,3 +31,12 @@ def test_clients_cannot_send_a_header_that_nginx_overwrote(header: str, edits: o
         imported(f"server {{ {headers} location / {{ proxy_pass http://a; }} }}")
     )
     assert listener.get("routes", [listener])[0].get("headers", listener.get("headers")) == edits
+
+
+def test_a_location_with_gzip_off_is_not_compressed() -> None:
+    locations = (
+        "location /a { gzip off; proxy_pass http://a; } location /b { proxy_pass http://a; }"
+    )
+    listener = listener_of(imported(f"server {{ gzip on; {locations} }}"))
+    assert listener["compress"]
+    assert [route.get("compress") for route in listener["routes"]] == [False, None]
