@@ -75,7 +75,11 @@ def read(stream: Directive, draft: Draft, directory: Path) -> None:
 def _addresses_of(listen: Directive) -> list[Address]:
     """Return the addresses of a `listen`, which may have only a port or a range of ports."""
     text = listen.value
-    return listener_addresses(f"*:{text}" if re.fullmatch(r"[\d-]+", text) else text)
+    addresses = listener_addresses(f"*:{text}" if re.fullmatch(r"[\d-]+", text) else text)
+    if "ipv6only=off" in listen.words:
+        # nginx accepts IPv4 clients on this IPv6 socket, for which meshlb needs a second listener.
+        addresses += [Address("0.0.0.0", each.port) for each in addresses if each.host == "::"]
+    return addresses
 
 
 class _StreamReader:
@@ -196,6 +200,8 @@ class _StreamReader:
             listener = self.draft.add_listener(listen.place, name, address, f"listen {address}")
             listener.options["protocol"] = protocol
             self.listeners[address, protocol] = listener
+            if address.host == "0.0.0.0" and addresses[0].host == "::":
+                self.draft.mapped_ipv4_binds.add(address)
             if "proxy_protocol" in flags and protocol == "tcp":
                 listener.options["proxy_protocol"] = True
             self._read_access_rules(scope, listener)

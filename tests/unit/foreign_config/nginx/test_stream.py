@@ -97,3 +97,9 @@ def test_a_server_without_a_timeout_does_not_get_a_short_one(timeouts: str, shar
     )
     (pool,) = tomllib.loads(imported(f"stream {{ {servers} }}").text)["pool"].values()
     assert pool.get("connect_timeout", "5s") == shared
+
+
+def test_a_socket_for_both_families_also_gets_a_listener_for_ipv4() -> None:
+    found = imported("stream { server { listen [::]:5432 ipv6only=off; proxy_pass a:1; } }")
+    binds = {listener["bind"] for listener in tomllib.loads(found.text)["listener"]}
+    assert binds == {"[::]:5432", "0.0.0.0:5432"}
