@@ -58,6 +58,9 @@ _SNI_NOT_READ_ADVICE: Final = (
 _SHARED_ADDRESS_ADVICE: Final = (
     "another `server` already listens on this address, and gets all of its clients; left out"
 )
+_ONE_LABEL_ADVICE: Final = (
+    "`*.` matches only one label in `sni`, and deeper names get the default pool: add them there"
+)
 _HUNDRED_PERCENT: Final = 10_000
 """100 %, in the hundredths of a percent that `split_clients` uses."""
 _SEVERAL_POOLS_ADVICE: Final = (
@@ -265,6 +268,8 @@ class _StreamReader:
                 listener.options["pool"] = pool.name
             elif is_valid_option("listener.*.sni.*.names", entry.name):
                 hosts_by_pool.setdefault(pool.name, []).append(entry.name)
+                if entry.name.startswith("*."):
+                    self.draft.notes.add_for_line(entry, _ONE_LABEL_ADVICE)
             else:
                 self.draft.notes.add_route_lost(
                     entry, "expected a host name, or `*.` and a name; left out"

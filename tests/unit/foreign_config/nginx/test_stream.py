@@ -103,3 +103,11 @@ def test_a_socket_for_both_families_also_gets_a_listener_for_ipv4() -> None:
     found = imported("stream { server { listen [::]:5432 ipv6only=off; proxy_pass a:1; } }")
     binds = {listener["bind"] for listener in tomllib.loads(found.text)["listener"]}
     assert binds == {"[::]:5432", "0.0.0.0:5432"}
+
+
+def test_a_wildcard_that_no_longer_matches_deeper_names_gets_a_note() -> None:
+    names = "map $ssl_preread_server_name $u { hostnames; *.a.test a:1; default b:1; }"
+    found = imported(
+        f"stream {{ {names} server {{ listen 443; ssl_preread on; proxy_pass $u; }} }}"
+    )
+    assert "only one label" in "".join(found.notes.lines())
