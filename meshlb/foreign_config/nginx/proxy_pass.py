@@ -165,15 +165,7 @@ def _add_backend_routes(
         server, pool, location_chain, branches, url[2], module
     )
     keeps_redirects = _keeps_redirects(scope)
-    whole_path = None
-    if "$" in pass_directive.value:
-        whole_path = _whole_path_change(
-            server, scope, pass_directive, url, keeps_query=url[0] != target
-        )
-    if whole_path is None:
-        path_changes = [*_path_changes(server, scope, pass_directive, url[3])]
-    else:
-        path_changes = [(ALWAYS, whole_path)]
+    path_changes = _backend_paths(server, scope, pass_directive, url, target)
     # The backend gets the path from `try_files`, unless the URL ends with the original one.
     if path_changed_by is not None and url[4] != "$request_uri":
         change = _rewrite_to_fallback(path_changed_by.words[-1])
@@ -209,6 +201,18 @@ def _add_backend_routes(
                     server.http.notes.add_for_line(pass_directive, PATH_UNCHANGED_ADVICE)
                     del route["rewrite"]
             server.add_with_access_rules((case,), route, branches, *location_chain)
+
+
+def _backend_paths(
+    server: ServerDraft, scope: Scope, pass_directive: Directive, url: re.Match[str], target: str
+) -> list[tuple[Condition, Options]]:
+    """Return (condition, route options) for the paths that the backend at `target` gets."""
+    if "$" in pass_directive.value:
+        keeps_query = _QUERY.search(target) is not None
+        change = _whole_path_change(server, scope, pass_directive, url, keeps_query=keeps_query)
+        if change is not None:
+            return [(ALWAYS, change)]
+    return [*_path_changes(server, scope, pass_directive, url[3])]
 
 
 def _whole_path_change(

@@ -321,9 +321,7 @@ def _read_response(
     limits = () if keeps_clients_out else outer_scope.blocks[0].find_all("limit_except")
     methods = all_of(map(exempt_methods, limits))
     for response_where, options in responses:
-        if "redirect" in options and not server.http.is_snippet:
-            set_response_headers(server, options, scope)
-            _note_lost_port(server, line, options["redirect"])
+        _complete_redirect(server, line, scope, options)
         if "answer" in options:
             set_response_headers(server, options, scope)
         elif "redirect" in options and may_restrict and not server.http.is_snippet:
@@ -360,8 +358,14 @@ def _read_response(
     return bool(responses) and responses[0][0] == ALWAYS == methods
 
 
-def _note_lost_port(server: ServerDraft, line: Directive, target: str) -> None:
-    """Note a redirect in which nginx repeated an unusual port, which `{host}` does not have."""
+def _complete_redirect(
+    server: ServerDraft, line: Directive, scope: Scope, options: Options
+) -> None:
+    """Add the headers of `scope` to `options` if these redirect, and note a port that is lost."""
+    target = options.get("redirect")
+    if target is None or server.http.is_snippet:
+        return
+    set_response_headers(server, options, scope)
     repeats_port = re.search(r"\$(?:http_host|server_port)\b", line.text)
     if repeats_port and "{host}" in target and server.listener.bind.port not in (80, 443):
         advice = "`{host}` has no port: add the one that clients use to `redirect` of the route"
