@@ -39,6 +39,10 @@ _REWRITTEN_AGAIN_ADVICE: Final = (
     "nginx changed the path again after a `rewrite`, but a route changes it only once: check its "
     "`rewrite` or `strip_prefix`"
 )
+_FILES_AND_NEW_PATH_ADVICE: Final = (
+    "a route cannot try files and then change the path, so the backend gets these requests: write "
+    "a route with `files` for the paths of the files"
+)
 _QUERY: Final = re.compile(r"(?:\$is_args|\?)\$(?:args|query_string)\Z")
 """Matches the query at the end of a URL, which backends get anyway."""
 
@@ -181,7 +185,7 @@ def _add_backend_routes(
 
     for where, change in path_changes:
         for case in all_of([in_location, where]):
-            route = {**options, **change}
+            route = _with_path_change(server, location_chain[0], options, change)
             # By default, nginx rewrites only the redirects to the name by which it knows the
             # backend. `map_locations`, which rewrites a backend's redirects, does the same with
             # `OWN_PLACES`.
@@ -201,6 +205,21 @@ def _add_backend_routes(
                     server.http.notes.add_for_line(pass_directive, PATH_UNCHANGED_ADVICE)
                     del route["rewrite"]
             server.add_with_access_rules((case,), route, branches, *location_chain)
+
+
+def _with_path_change(
+    server: ServerDraft, first_scope: Scope, options: Options, change: Options
+) -> Options:
+    """Return a route's `options` with the `change` of its path, and then without `files`.
+
+    nginx looked for a file under the client's path, but a route would use the changed one. It could
+    thus send a protected file, or the source code of `/index.php`.
+    """
+    route = {**options, **change}
+    if change and route.pop("files", None):
+        route.pop("ending", None)
+        server.http.notes.add_route_lost(first_scope.blocks[0], _FILES_AND_NEW_PATH_ADVICE)
+    return route
 
 
 def _backend_paths(

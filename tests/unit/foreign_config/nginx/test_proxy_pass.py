@@ -1,8 +1,10 @@
 """The pools and paths at which requests arrive after an import of nginx."""
 
+from pathlib import Path
+
 import pytest
 
-from tests.unit.migration.importing import ends, imported
+from tests.unit.migration.importing import ends, imported, listener_of
 from tests.unit.transcript import rows
 
 SITES = r"""
@@ -62,3 +64,16 @@ def test_requests_end_where_the_locations_of_nginx_lead_them(server: str, answer
 def test_a_path_that_nginx_changed_twice_gets_a_note(lines: str, is_noted: bool) -> None:
     notes = imported(f"server {{ location / {{ {lines} }} }}").notes
     assert ("changed the path again" in "".join(notes.lines())) == is_noted
+
+
+def test_files_are_not_looked_up_under_the_path_for_the_backend(tmp_path: Path) -> None:
+    found = imported(
+        f"server {{ root {tmp_path}; location / {{ try_files $uri @app; }}"
+        " location @app { rewrite ^/a/(.*) /index.php?p=$1 break; proxy_pass http://app; } }"
+    )
+    routes = listener_of(found)["routes"]
+    assert [("rewrite" in route, "files" in route) for route in routes] == [
+        (True, False),
+        (False, True),
+    ]
+    assert "ROUTE LOST" in "".join(found.notes.lines())
