@@ -22,6 +22,7 @@ from meshlb.cli.exit_codes import (
     CommandUsageError,
     ConnectionLostError,
     NodeRefusedError,
+    NodeTimeoutError,
     NodeUnreachableError,
     print_error,
 )
@@ -331,7 +332,7 @@ class AdminClient:
                 response = connection.getresponse()
                 return response.status, response.read()
         except TimeoutError:
-            raise NodeRefusedError(f"{self.address}: no answer within {timeout_s:g} s") from None
+            raise NodeTimeoutError(f"{self.address}: no answer within {timeout_s:g} s") from None
         except (OSError, UnicodeError) as error:
             if isinstance(error, ssl.SSLError) and (explanation := _explain_tls_error(error)):
                 raise NodeRefusedError(

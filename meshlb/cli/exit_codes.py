@@ -58,6 +58,10 @@ class ConnectionLostError(NodeUnreachableError):
     """The connection ended without a response, so the node may have carried out the request."""
 
 
+class NodeTimeoutError(NodeRefusedError):
+    """The node has not answered in time, so it may have carried out the request."""
+
+
 class IncompleteChangeError(click.ClickException):
     """A live node has not applied a change yet, or a copy or a list is incomplete; exit code 4."""
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 import click
 
 from meshlb.cli.client import AdminClient
-from meshlb.cli.exit_codes import NodeUnreachableError
+from meshlb.cli.exit_codes import NodeTimeoutError, NodeUnreachableError
 from meshlb.cli.inspect import health
 from meshlb.cli.queries import fetch_status
 from meshlb.monitoring.findings.finding import ERROR
@@ -42,7 +42,8 @@ class PluginCommand(click.Command):
         except click.ClickException as error:
             if not ctx.params["is_plugin"]:
                 raise
-            state = CRITICAL if isinstance(error, NodeUnreachableError) else UNKNOWN
+            is_silent = isinstance(error, NodeUnreachableError | NodeTimeoutError)
+            state = CRITICAL if is_silent else UNKNOWN
             return _print_result(state, error.format_message())
 
 

@@ -1,5 +1,6 @@
 """Findings and recent events in the terminal."""
 
+import socket
 from dataclasses import asdict
 
 import pytest
@@ -67,3 +68,11 @@ def test_status_has_groups_whose_rows_begin_with_their_names(ask: Invoke) -> Non
     names = [line.partition("  ")[0] for line in ask("status").stdout.splitlines()]
     firsts = [group.partition("\n")[0] for group in "\n".join(names).split("\n\n")]
     assert firsts == ["node", "ready", "cluster", "listener web"]
+
+
+def test_a_frozen_node_is_critical_for_nagios(invoke: Invoke, monkeypatch) -> None:
+    monkeypatch.setattr("meshlb.cli.client.TIMEOUT_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        result = invoke("status", "--nagios", "--admin", f"127.0.0.1:{frozen.getsockname()[1]}")
+    assert result.exit_code == 2
+    assert result.stdout.startswith("MESHLB CRITICAL")
