@@ -224,10 +224,10 @@ def init(
             tls=tls_line,
         )
         + (REDIS_TEMPLATE.format(wildcard=wildcard, tls=tls_line) if redis else "")
-        # The starter listener binds only IPv4, so a floating IPv6 address needs a second one.
+        # The starter listener binds only IPv4, so an IPv6 address needs a second one.
         + (
             IPV6_LISTENER_TEMPLATE.format(port=port)
-            if any(":" in floating_ip for floating_ip in floating)
+            if any(":" in ip for ip in (local_ip, *floating))
             else ""
         )
         + listener_and_pool(

@@ -276,3 +276,10 @@ def test_a_shared_redis_key_travels_unless_it_is_also_the_members_own(tmp_path: 
     for encoding in ("ascii", "utf-16"):
         (tmp_path / "redis.key").write_text(both, encoding)
         assert {*collect_node_files(config, "10.0.0.1").content} == {"node.toml"}
+
+
+def test_a_first_node_with_an_ipv6_address_serves_clients_there(invoke, tmp_path: Path):
+    done = invoke("init", "--folder", str(tmp_path), *INIT, "--address", "fd00::1")
+    assert "IN AAAA fd00::1" in done.stderr
+    binds = {str(listener.bind) for listener in load(tmp_path / "node.toml").listeners}
+    assert binds == {"0.0.0.0:80", "[::]:80"}
