@@ -711,6 +711,15 @@ def _make_join_token(config: Path, settings: "Settings") -> str:
     admin = settings.admin.bind
     if cluster is None:
         raise NodeRefusedError(f"{config} has no [cluster] that another node could join")
+    if isinstance(admin, Address) and admin.host in ("0.0.0.0", "::"):
+        # A wildcard would lead the next machine to itself, so name this one as members know it.
+        member_host = (cluster.advertise or cluster.bind).host
+        if (":" in member_host) != (":" in admin.host):
+            raise NodeRefusedError(
+                f"{config}: admin.bind has to be an address that the next machine can reach, but"
+                f" {admin.host} does not include {member_host}"
+            )
+        admin = Address(member_host, admin.port)
     if not isinstance(admin, Address) or admin.host.startswith("127.") or admin.host == "::1":
         raise NodeRefusedError(
             f"{config}: admin.bind has to be an address that the next machine can reach"

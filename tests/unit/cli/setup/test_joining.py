@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.admin.commands.invitations import InvitationFiles, collect_node_files
+from meshlb.admin.commands.invitations import InvitationFiles, JoinToken, collect_node_files
 from meshlb.cli.client import ClientTls
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.own_node import read_variables
@@ -283,3 +283,11 @@ def test_a_first_node_with_an_ipv6_address_serves_clients_there(invoke, tmp_path
     assert "IN AAAA fd00::1" in done.stderr
     binds = {str(listener.bind) for listener in load(tmp_path / "node.toml").listeners}
     assert binds == {"0.0.0.0:80", "[::]:80"}
+
+
+def test_a_token_names_the_member_even_if_its_admin_api_binds_a_wildcard(invoke, tmp_path: Path):
+    invoke("init", "--folder", str(tmp_path), *INIT)
+    own = tmp_path / "own.toml"
+    own.write_text(own.read_text().replace("10.0.0.1:7900", "0.0.0.0:7900"))
+    token = invoke("invite", "--folder", str(tmp_path)).stdout.strip()
+    assert [*JoinToken.parse(token).members] == ["http://10.0.0.1:7900"]
