@@ -222,7 +222,7 @@ def _startup_faults(document: "Document", directory: Path) -> Iterator[str]:
     for option_text, path in (
         log for table in tables for log in file_options(f"{table}.access_log")
     ):
-        if not os.path.isdir(path.parent):
+        if path.parent not in created_at_start and not os.path.isdir(path.parent):
             yield f"{option_text}: there is no directory {path.parent}"
         elif os.path.isdir(path):
             yield f"{option_text}: expected a file, but found a directory"

@@ -291,3 +291,11 @@ def test_a_token_names_the_member_even_if_its_admin_api_binds_a_wildcard(invoke,
     own.write_text(own.read_text().replace("10.0.0.1:7900", "0.0.0.0:7900"))
     token = invoke("invite", "--folder", str(tmp_path)).stdout.strip()
     assert [*JoinToken.parse(token).members] == ["http://10.0.0.1:7900"]
+
+
+def test_check_accepts_an_access_log_in_the_data_dir_before_the_first_start(invoke, tmp_path: Path):
+    invoke("init", "--folder", str(tmp_path), *INIT)
+    config = tmp_path / "node.toml"
+    with_log = 'pool = "app"\naccess_log = "data/access.log"'
+    config.write_text(config.read_text().replace('pool = "app"', with_log))
+    assert invoke("check", str(config)).exit_code == 0
