@@ -269,9 +269,10 @@ def _listener_and_pool_toml(
         # If all servers are on one remote host, send them that name instead of the proxy's.
         if not are_all_local and len(hosts) == 1:
             (host,) = hosts
-            listener_lines.append(
-                f'headers = {{ set_request = {{ Host = "{in_brackets(host)}" }} }}'
-            )
+            # Servers build the URLs of redirects from it, so it needs an unusual port too.
+            has_unusual_port = len(origins) == 1 and origins[0].port != DEFAULT_PORTS["https"]
+            authority = origins[0].address if has_unusual_port else in_brackets(host)
+            listener_lines.append(f'headers = {{ set_request = {{ Host = "{authority}" }} }}')
     addresses = [origin.address for origin in origins]
     return listener_and_pool(
         str(listen_at),

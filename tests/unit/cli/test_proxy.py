@@ -107,3 +107,8 @@ def test_with_rooms_the_path_is_a_shared_key(invoke: Invoke) -> None:
     pool = printed(invoke, "1234", "1235", "--rooms")["pool"]["app"]
     assert pool["sticky"] == [{"by": "url-path", "shared": True, "ttl": "1d"}]
     assert pool["balance"] == "rendezvous"
+
+
+def test_a_remote_server_gets_its_port_in_the_host_field(invoke: Invoke) -> None:
+    (listener,) = printed(invoke, "https://shop.example:8443")["listener"]
+    assert listener["headers"]["set_request"] == {"Host": "shop.example:8443"}
