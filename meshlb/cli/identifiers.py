@@ -60,9 +60,9 @@ def resolve_pool(
     )
 
 
-def resolve_pool_for_url(client: AdminClient, url: str) -> str:
-    """Return the pool to which the node routes a request for `url`."""
-    routes = fetch_routes(client, url)
+def resolve_pool_for_url(client: AdminClient, url: str, source: str = "") -> str:
+    """Return the pool to which the node routes a request for `url` from the IP `source`."""
+    routes = fetch_routes(client, url, source)
     pool_names = list(dict.fromkeys(route.pool for route in routes if route.protocol != "forward"))
     if routes and not pool_names:  # Only forward proxies accept the URL.
         return FORWARD_PROXY_POOL
@@ -74,9 +74,9 @@ def resolve_pool_for_url(client: AdminClient, url: str) -> str:
     )
 
 
-def has_split_route(client: AdminClient, url: str) -> bool:
+def has_split_route(client: AdminClient, url: str, source: str = "") -> bool:
     """Return whether a route for `url` splits sessions between pools, as for a canary."""
-    return any(route.split for route in fetch_routes(client, url))
+    return any(route.split for route in fetch_routes(client, url, source))
 
 
 def _describe_pools(route: RouteView) -> str:

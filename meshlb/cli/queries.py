@@ -33,6 +33,6 @@ def fetch_pools(client: AdminClient) -> list[PoolView]:
     return decode_each(PoolView, client.get("/v1/pools")["pools"])
 
 
-def fetch_routes(client: AdminClient, url: str) -> list[RouteView]:
-    """Return the route that a request for `url` takes at each listener."""
-    return decode_each(RouteView, client.get("/v1/routes", url=url)["routes"])
+def fetch_routes(client: AdminClient, url: str, source: str = "") -> list[RouteView]:
+    """Return the route that a request for `url` from the IP `source` takes at each listener."""
+    return decode_each(RouteView, client.get("/v1/routes", url=url, client=source)["routes"])

@@ -371,9 +371,11 @@ def explain(
     if url is not None and "://" not in url and url.find("/") > 0:
         url = f"http://{url}"  # Accept HOST/PATH, the form in which routes are shown.
 
+    source = address or ""
+
     # With `--json` only one document is printed, and that is the key's if there is a key.
     if url is not None and not (as_json and key is not None):
-        routes = client.get("/v1/routes", url=url, client=address or "")
+        routes = client.get("/v1/routes", url=url, client=source)
         if as_json:
             show_json(routes)
         else:
@@ -382,11 +384,11 @@ def explain(
         return
 
     # If the route splits sessions between pools, the URL does not say which pool has the pin.
-    if pool is None and url is not None and not has_split_route(client, url):
-        pool = resolve_pool_for_url(client, url)
+    if pool is None and url is not None and not has_split_route(client, url, source):
+        pool = resolve_pool_for_url(client, url, source)
         if pool == FORWARD_PROXY_POOL and " " not in key:
             # A forward proxy's key is `CLIENT HOST:PORT`, and its route is that destination.
-            key += " " + fetch_routes(client, url)[0].route
+            key += " " + fetch_routes(client, url, source)[0].route
 
     response = _fetch_explanation(client, pool, key)
     if as_json:

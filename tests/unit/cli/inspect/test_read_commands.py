@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
+from meshlb.cli.client import AdminClient
 from meshlb.cli.inspect import show
 from meshlb.model import BackendState
 from meshlb.views import (
@@ -225,3 +226,17 @@ def test_members_says_how_the_last_comparison_ended(ask: Invoke, monkeypatch) ->
     assert "in sync as of 3 s ago" in ask("members").stdout
     monkeypatch.setitem(SYNC, "lb-2", replace(SYNC["lb-2"], differing_keys=4))
     assert "4 keys differed" in ask("members").stdout
+
+
+def test_explain_finds_the_pool_of_a_key_by_the_clients_address(ask: Invoke, monkeypatch) -> None:
+    sources = set()
+    get = AdminClient.get
+
+    def recording_get(self, path, **params):
+        if path == "/v1/routes":
+            sources.add(params.get("client"))
+        return get(self, path, **params)
+
+    monkeypatch.setattr(AdminClient, "get", recording_get)
+    ask("explain", "alice", "--url", "https://shop.example/", "--from", "10.0.0.9")
+    assert sources == {"10.0.0.9"}
