@@ -540,6 +540,8 @@ class SplitPoolView:
     """The part of this node's new sessions that it gets now, from 0 to 1."""
     is_available: bool = False
     """Whether one of its backends takes new sessions."""
+    is_backup: bool = False
+    """Whether it is configured to get new sessions if no other pool can."""
     moves_sessions: bool = False
     pins: int = 0
     """The pins of the whole cluster, from whichever route."""

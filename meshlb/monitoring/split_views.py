@@ -86,6 +86,7 @@ def _split_pool_views(split: Split[Pool], pins: Mapping[PoolName, int]) -> Itera
             configured_weight=max(0, split.configured_weights[pool.name]),
             share=shares[pool.name],
             is_available=pool.chooser.balancer.accepts_sessions,
+            is_backup=split.configured_weights[pool.name] < 0,
             moves_sessions=split.loses_sessions(pool),
             pins=pins.get(pool.name, 0),
         )

@@ -19,6 +19,7 @@ from meshlb.cli.rollout.report import (
     ScarceTrafficError,
 )
 from meshlb.cli.rollout.watch import ReleaseWatch, TrafficMeter
+from meshlb.cli.steer.backend_states import POOL_STATE_TIMEOUT_S
 from meshlb.monitoring.decoded_views import decode_each
 from meshlb.views import SplitPoolView, SplitView
 
@@ -183,10 +184,26 @@ class CanaryRelease:
         """Give the canary weight 0, and describe the result; `move` also moves its sessions."""
         if not self._can_roll_back():
             return "it was not rolled back, as no other pool takes sessions"
-        self._set_weights({**self._progress.weights, self._pool: 0}, move=move)
+        weights = {**self._progress.weights, self._pool: 0}
         if not move:
+            self._set_weights(weights, move=False)
             return "it gets no new sessions, and keeps those that it has"
-        return "it was rolled back, and its sessions move at their next request"
+
+        result = "it was rolled back, and its sessions move at their next request"
+        # The `move` of a split applies to every pool with weight 0. It would also take the sessions
+        # of an earlier version, and put a backup pool out of use. Maintenance affects one pool.
+        must_spare_others = any(
+            name != self._pool and not weights[name] and (pool.pins or pool.is_backup)
+            for name, pool in self._checked_pools().items()
+        )
+        self._set_weights(weights, move=not must_spare_others)
+        if not must_spare_others:
+            return result
+        path = f"/v1/pools/{quote_path_segment(self._pool)}/state"
+        self._cluster.send(
+            "PUT", path, body={"state": "maintenance"}, timeout_s=POOL_STATE_TIMEOUT_S
+        )
+        return f"{result}; it stays in maintenance until `meshlb ready --pool {self._pool} --all`"
 
     def _set_weights(self, weights: dict[str, int], *, move: bool) -> None:
         self._checked_pools()  # This raises if somebody else has changed the split.

@@ -56,3 +56,41 @@ def test_a_resumed_rollback_treats_sessions_as_the_first_attempt_did(monkeypatch
     with pytest.raises(BadReleaseError):
         CanaryRelease(cluster, "new", watch, journal, narrator, [5]).run()
     assert cluster.moves == [moves, moves]
+
+
+class ClusterWithThirdPool(FakeCluster):
+    """The split also has a pool with weight 0, whose view has the given `fields`."""
+
+    def __init__(self, fields) -> None:
+        super().__init__()
+        self.weights["third"] = 0
+        self.fields = fields
+        self.states: dict[str, str] = {}
+
+    def send(self, method, path, body=None, timeout_s=None):
+        if path.endswith("/state"):
+            self.states[path] = body["state"]
+        elif method == "PUT":
+            self.weights = body["weights"]
+            self.moves.append(body["move"])
+        answer = super().send("GET", path)
+        for pool in answer["splits"][0]["pools"]:
+            pool |= self.fields if pool["name"] == "third" else {}
+        return answer
+
+
+@pytest.mark.parametrize("fields", [{"pins": 3}, {"is_backup": True}, {}])
+def test_a_rollback_spares_another_pool_of_weight_zero_that_is_in_use(monkeypatch, fields):
+    def judge(*arguments, **keywords):
+        raise BadReleaseError("failed", "all requests fail")
+
+    monkeypatch.setattr("meshlb.cli.rollout.canary.TrafficMeter", ignore)
+    cluster = ClusterWithThirdPool(fields)
+    watch = SimpleNamespace(until_healthy=ignore, measure_before_rollout=ignore, judge=judge)
+    narrator = SimpleNamespace(record_step=ignore, record_event=ignore)
+    journal = SimpleNamespace(progress=RolloutProgress(), save=ignore)
+    with pytest.raises(BadReleaseError):
+        CanaryRelease(cluster, "new", watch, journal, narrator, [5]).run()
+    assert cluster.weights == {"old": 100, "new": 0, "third": 0}
+    assert cluster.moves == [False, not fields]
+    assert cluster.states == ({"/v1/pools/new/state": "maintenance"} if fields else {})
