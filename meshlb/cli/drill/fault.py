@@ -9,7 +9,8 @@ import re
 import signal
 import subprocess
 import tempfile
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Final
 
 import trio
@@ -25,9 +26,15 @@ GRACE_S: Final = 2.0
 OUTPUT_BYTES_MAX: Final = 2_000
 """How much of a failed command's output is printed, from its end."""
 
-WAITING_SHELL: Final = """
+WAITING_SHELL: Final = f"""
 trap '' HUP INT TERM
-read -r _
+meshlb_pid=
+while read -r meshlb_line; do meshlb_pid=$meshlb_line; done
+for meshlb_signal in TERM KILL; do
+    [ -n "$meshlb_pid" ] && kill -0 "$meshlb_pid" || break
+    sleep {GRACE_S:.0f}
+    kill -0 "$meshlb_pid" && kill "-$meshlb_signal" "-$meshlb_pid"
+done 2>/dev/null
 trap - HUP INT TERM
 command=$MESHLB_DRILL_COMMAND
 unset MESHLB_DRILL_COMMAND
@@ -35,6 +42,9 @@ exec /bin/sh -c "$command" </dev/null
 """
 """A shell script that runs a command once its stdin is closed, and ignores stop signals until then.
 The kernel closes that pipe even if the drill is killed.
+
+If the last line from the pipe is a process id (see `ShellCommand.run_after`), the script first
+gives that command time to finish, and then stops it, as an interrupted drill does.
 
 The command is passed in the environment. Among the arguments, a fault such as `pkill -f` would
 match it, and kill the waiting shell.
@@ -89,6 +99,20 @@ class ShellCommand:
     def exit_status(self) -> int | None:
         """The exit status, negative for a signal; None while the process waits or runs."""
         return self._process.poll()
+
+    @contextmanager
+    def run_after(self, other: "ShellCommand") -> Iterator[None]:
+        """Make this command wait for the end of `other` if the drill is killed inside the block."""
+        self._send_line(str(other.pid))
+        try:
+            yield
+        finally:
+            self._send_line("")  # The process id may be reused from now on.
+
+    def _send_line(self, line: str) -> None:
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):  # A fault may kill the waiting shell.
+            os.write(self._process.stdin.fileno(), f"{line}\n".encode())
 
     def release(self) -> None:
         """Let the command run, by closing the stdin of the waiting shell."""
@@ -161,7 +185,8 @@ class CommandedFault:
         try:
             fault = ShellCommand("fault", self._fault)
             self._recorder.begin_fault(trio.current_time())
-            await self._run(fault)
+            with repair.run_after(fault) if repair else nullcontext():
+                await self._run(fault)
             if not self.problem:
                 await trio.sleep(seconds)
         finally:

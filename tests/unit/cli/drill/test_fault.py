@@ -88,6 +88,23 @@ trio.run(fault.hold, 86_400)
     wait_until(lambda: log() == ["repair"], "the repair has run")
 
 
+@pytest.mark.parametrize(("pause_s", "lines"), [(0.3, ["fault", "repair"]), (3600, ["repair"])])
+def test_the_repair_of_a_killed_drill_does_not_overtake_the_fault(
+    pause_s: float, lines: list[str]
+) -> None:
+    program = f"""
+import trio
+from meshlb.cli.drill.fault import CommandedFault, TimelineRecorder
+slow = "echo $$ > pid; kill -KILL $PPID; sleep {pause_s}; echo fault >> log"
+fault = CommandedFault(slow, "echo repair >> log", TimelineRecorder(0), timeout_s=600)
+trio.run(fault.hold, 86_400)
+"""
+    subprocess.run([sys.executable, "-c", program], check=False)
+    wait_until(lambda: "repair" in log(), "the repair has run")
+    assert log() == lines
+    wait_until(lambda: not is_there(int(Path("pid").read_text())), "the fault command has ended")
+
+
 @pytest.mark.parametrize(
     ("command", "program"),
     [
