@@ -307,7 +307,7 @@ class SessionGroup:
             if failure := await self._send_request(session, url):
                 if isinstance(failure, ProbeError) and (output := failure.output.strip()):
                     echo(f"meshlb: the probe printed:\n{output[-OUTPUT_BYTES_MAX:]}", err=True)
-                raise self._error(f"{url}: {reason_of(failure)}")
+                raise self._error(f"{redact_url(str(url))}: {reason_of(failure)}")
             if self._has_pins:
                 await self._find_key_source(session, url)
 
@@ -390,9 +390,9 @@ class SessionGroup:
                 " --send"
             )
         raise self._error(
-            f"{url}: the nodes at --admin have no pin for the test session; check that this URL"
-            f" belongs to their cluster and that {advice}. If it is not meant to be sticky, use"
-            " --no-sticky"
+            f"{redact_url(str(url))}: the nodes at --admin have no pin for the test session; check"
+            f" that this URL belongs to their cluster and that {advice}. If it is not meant to be"
+            " sticky, use --no-sticky"
         )
 
     def _key_from(self, session: DrillSession, key_source: str) -> str:
@@ -588,6 +588,6 @@ class SessionGroup:
         record.record_failure(since)
         outcome = "worse" if is_bad_response(failure) else "unanswered"
         self.recorder.record_outcome(outcome, since, trio.current_time())
-        description = f"{url}: {reason_of(failure)}"
+        description = f"{redact_url(str(url))}: {reason_of(failure)}"
         if description in self._errors or len(self._errors) < ERRORS_MAX:
             self._errors[description] += 1

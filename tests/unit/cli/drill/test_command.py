@@ -155,6 +155,7 @@ def test_a_fault_after_which_sessions_are_sent_to_the_login_fails_and_no_report_
     assert [check["name"] for check in told["checks"] if not check["passed"]] == ["responses"]
     assert {each["what"] for each in told["violations"]} == {"got status 302 after 200"}
     assert not fault.exists()
+    assert "hunter2" not in result.output
     for name in ("drill.html", "drill.xml"):
         assert "got status 302 after 200" in (tmp_path / name).read_text()
         assert not re.search(r"hunter2|session-\d", (tmp_path / name).read_text())
