@@ -48,6 +48,15 @@ async def websocket_over(
     stream: trio.abc.Stream, host: str, path: str, *, fields: Mapping[str, str], timeout_s: float
 ) -> AsyncIterator[Any]:
     """Open a WebSocket like `open_websocket`, on a stream that is closed with it."""
+    headers = []
+    subprotocols = []
+    for name, text in fields.items():
+        # The library accepts only a subprotocol that it has offered itself.
+        if name.lower() == "sec-websocket-protocol":
+            subprotocols += text.replace(",", " ").split()
+        else:
+            headers.append((name.encode(), text.encode()))
+
     async with stream, trio.open_nursery() as nursery:
         with trio.fail_after(timeout_s), trio.CancelScope() as handshake:
             socket = await wrap_client_stream(
@@ -55,7 +64,8 @@ async def websocket_over(
                 _WatchedStream(stream, on_end=handshake.cancel),  # type: ignore[arg-type]  # any stream will do
                 host,
                 path,
-                extra_headers=[(name.encode(), text.encode()) for name, text in fields.items()],
+                subprotocols=subprotocols,
+                extra_headers=headers,
                 max_message_size=MESSAGE_BYTES_MAX,
             )
         if handshake.cancelled_caught:

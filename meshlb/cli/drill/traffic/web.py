@@ -158,7 +158,7 @@ async def open_websocket(
 ) -> AsyncIterator[Any]:
     """Yield a WebSocket of `trio_websocket`, and store the cookies of its handshake."""
     host = options.destination or options.host or f"{in_brackets(url.host)}:{port_of(url)}"
-    path = with_session_key(path.encode(), session).decode()
+    path = at_path(url, with_session_key(path.encode(), session).decode()).raw_path.decode()
     fields = _request_headers(options, session)
     # With `--connect`, the login is for the forward proxy, and `open_stream` sends it.
     if url.username and options.connect is None:

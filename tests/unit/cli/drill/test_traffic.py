@@ -215,3 +215,17 @@ def test_a_read_returns_the_last_confirmed_write_or_one_that_got_no_reply(
 def test_each_version_of_soap_gets_its_media_type() -> None:
     assert media_type_of(envelope().encode()).startswith("text/xml")
     assert media_type_of(envelope(version=SOAP_12).encode()).startswith("application/soap+xml")
+
+
+async def test_a_websocket_may_have_a_subprotocol_and_any_letters_in_its_path() -> None:
+    async def serve(stream: trio.SocketStream) -> None:
+        async with trio.open_nursery() as nursery:
+            request = await wrap_server_stream(nursery, stream)
+            assert request.path == "/r%C3%A4ume%201?a=b"
+            assert request.proposed_subprotocols == ("mqtt", "v12.stomp")
+            socket = await request.accept(subprotocol="v12.stomp")
+            with suppress(ConnectionClosed):
+                await socket.get_message()
+
+    fields = [("Sec-WebSocket-Protocol", "mqtt, v12.stomp")]
+    assert await results("http://", serve, websocket="/räume 1?a=b", fields=fields) == [""]
