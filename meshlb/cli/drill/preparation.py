@@ -32,7 +32,7 @@ from meshlb.cli.identifiers import (
     resolve_pool,
     resolve_pool_for_url,
 )
-from meshlb.cli.queries import fetch_members, fetch_pools, fetch_routes
+from meshlb.cli.queries import fetch_members, fetch_pools, fetch_routes, fetch_status
 from meshlb.testbed.judgement import Limits
 
 
@@ -191,8 +191,10 @@ def untested_nodes_warning(client: AdminClient, options: DrillOptions) -> str:
     # A host name may lead to all nodes.
     if options.site is not None or not all(map(_has_ip_address, options.urls)):
         return ""
-    live_members = sum(member.state in ("alive", "suspect") for member in fetch_members(client))
-    return coverage_warning_for(len(options.urls), live_members)
+    live = {member.name for member in fetch_members(client) if member.state in ("alive", "suspect")}
+    # A witness only votes, so it has no address for clients.
+    serving = live.difference(fetch_status(client).witnesses)
+    return coverage_warning_for(len(options.urls), len(serving))
 
 
 def _has_ip_address(url: httpx.URL) -> bool:

@@ -17,6 +17,8 @@ from meshlb.cli.drill.nodes import (
     site_url,
     with_path,
 )
+from meshlb.cli.drill.options import DrillOptions
+from meshlb.cli.drill.preparation import untested_nodes_warning
 from meshlb.cli.drill.timeline import TimelineRecorder
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.model import BackendState
@@ -239,3 +241,15 @@ def test_the_site_url_takes_the_given_host_and_path() -> None:
     assert site_url(url, "", "") == "http://10.0.0.1:8080/a?b"
     assert site_url(url, "shop.example", "") == "http://shop.example:8080/a?b"
     assert site_url(url, "shop.example:80", "/chat") == "http://shop.example:80/chat"
+
+
+@pytest.mark.parametrize(("witnesses", "is_warned"), [([], True), (["c"], False)])
+def test_a_witness_is_not_an_untested_node(witnesses: list[str], is_warned: bool) -> None:
+    class ThreeMembers(AdminClient):
+        def send(self, *arguments: Any, **params: Any) -> Any:
+            members = [{"name": name, "state": "alive"} for name in "abc"]
+            return {"witnesses": witnesses} if "/v1/status" in arguments else {"members": members}
+
+    options = DrillOptions(urls=parse_urls(["192.0.2.1", "192.0.2.2"]))
+    warning = untested_nodes_warning(ThreeMembers(UNREACHABLE, token=None), options)
+    assert bool(warning) == is_warned
