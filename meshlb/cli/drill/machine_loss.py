@@ -225,14 +225,15 @@ async def _drill(
 async def _start_stub_backends(nursery: trio.Nursery, config: DrilledConfig, host: str) -> str:
     """Start a stub on `host` for each backend; return the pool's table as TOML."""
     rule = ", ".join(f"{option} = {json.dumps(value)}" for option, value in config.sticky.items())
-    lines = [f"[pool.{config.pool}]", f"sticky = [{{ {rule} }}]"]
-    lines += [f"[pool.{config.pool}.health]", 'interval = "500ms"', "rise = 1"]
+    table = f'pool."{config.pool}"'  # The name may have a dot.
+    lines = [f"[{table}]", f"sticky = [{{ {rule} }}]"]
+    lines += [f"[{table}.health]", 'interval = "500ms"', "rise = 1"]
     cookie = config.sticky["name"] if config.sticky["by"] == StickyBy.APP_COOKIE else ""
     for name in config.backends:
         listeners = await trio.open_tcp_listeners(0, host=host)
         port = listeners[0].socket.getsockname()[1]
         nursery.start_soon(trio.serve_listeners, partial(_serve_as_stub, name, cookie), listeners)
-        lines += [f"[[pool.{config.pool}.backend]]", f'name = "{name}"']
+        lines += [f"[[{table}.backend]]", f'name = "{name}"']
         lines += [f'address = "{Address(host, port)}"']
     return "\n".join(lines)
 

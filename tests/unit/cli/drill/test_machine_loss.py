@@ -38,7 +38,9 @@ def drill(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 def test_a_drill_takes_a_machine_away_and_every_session_keeps_its_backend(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
-    file.write_text(CONFIG)
+    # The name of a pool may have a dot.
+    text = CONFIG.replace('pool = "shop"', 'pool = "shop.eu"')
+    file.write_text(text.replace("[pool.shop]", '[pool."shop.eu"]'))
     options = ["--json", "--sessions=10", "--rate=10", "--hold=2", "--timeout=10", "--max-gap=600"]
     done = drill(str(file), *options)
     if "create a network namespace" in done.stderr or "set up the simulated" in done.stderr:
