@@ -316,12 +316,13 @@ def _nearest_existing_folder(folder: Path) -> Path:
 
 def file_system_type(path: Path, mounts: Path) -> str:
     """Return the type of the file system that `path` is on; empty if unknown."""
+    real_path = Path(os.path.realpath(path))  # A symlink may lead to another file system.
     best_mount = Path()
     best_type = ""
     with contextlib.suppress(OSError):
         for mount, fs_type in mounts_in(mounts):
             # The deepest mount point wins, and among equal ones the last.
-            if path.absolute().is_relative_to(mount) and len(mount.parts) >= len(best_mount.parts):
+            if real_path.is_relative_to(mount) and len(mount.parts) >= len(best_mount.parts):
                 best_mount = mount
                 best_type = fs_type
     return best_type

@@ -56,6 +56,13 @@ def test_a_data_dir_in_memory_or_on_a_network_file_system_is_reported(tmp_path, 
     assert any(word in each for each in troubles(diagnosis.check_disk(tmp_path / "data", mounts)))
 
 
+def test_a_symlink_has_the_file_system_of_its_target(tmp_path):
+    mounts = tmp_path / "mounts"
+    mounts.write_text("a / ext4 rw 0 0\nb /shared nfs4 rw 0 0\n")
+    (tmp_path / "data").symlink_to("/shared/meshlb")
+    assert diagnosis.file_system_type(tmp_path / "data", mounts) == "nfs4"
+
+
 def test_a_mount_point_may_have_spaces_and_any_letters(tmp_path):
     mounts = tmp_path / "mounts"
     mounts.write_bytes("a / ext4 rw 0 0\nb /schöne\\040Daten tmpfs rw 0 0\n".encode())
