@@ -3,6 +3,7 @@
 import ssl
 import time
 from codecs import BOM_UTF8
+from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
@@ -110,9 +111,12 @@ def backend_of(options: DrillOptions, response: httpx.Response) -> str:
 
 def _request_headers(options: DrillOptions, session: DrillSession) -> dict[str, str]:
     """Return the request headers: the session's own, and those of `--field`, which win."""
+    values: dict[str, list[str]] = defaultdict(list)
+    for name, text in options.fields:
+        values[name.title()].append(with_session_key(text.encode(), session).decode())
+    # The values of a repeated header are combined into one line.
     flag_headers = {
-        name.title(): with_session_key(text.encode(), session).decode()
-        for name, text in options.fields
+        name: ("; " if name == "Cookie" else ", ").join(texts) for name, texts in values.items()
     }
     headers = {"User-Agent": USER_AGENT, **session.header_fields, **flag_headers}
     # A Cookie from `--field` has replaced the session's cookies, so add those again.

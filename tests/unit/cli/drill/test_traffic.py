@@ -229,3 +229,11 @@ async def test_a_websocket_may_have_a_subprotocol_and_any_letters_in_its_path() 
 
     fields = [("Sec-WebSocket-Protocol", "mqtt, v12.stomp")]
     assert await results("http://", serve, websocket="/räume 1?a=b", fields=fields) == [""]
+
+
+async def test_a_repeated_field_keeps_all_its_values() -> None:
+    async def echo_head(stream: trio.SocketStream) -> None:
+        await stream.send_all(http(await receive_until(stream, b"\r\n\r\n")))
+
+    fields = [("Cookie", "a=1"), ("cookie", "b=2")]
+    assert await results("http://", echo_head, fields=fields, expect=b"Cookie: a=1; b=2") == [""]
