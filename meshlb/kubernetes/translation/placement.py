@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from meshlb.kubernetes.translation import locations
+from meshlb.kubernetes.translation import locations, snippets
 from meshlb.kubernetes.translation.drafts import (
     REFUSE_WITH_503,
     HostState,
@@ -276,9 +276,26 @@ def _auth_option(host: HostState, ingress: IngressState, service: LoginService) 
             # The application itself might answer, and so let everybody in.
             advice = f"expected an object without a login that serves {path} of this host"
             raise RejectedError("auth-url", advice)
-        if location.target.keys() == {"pool"} and not location.owner.restricts_access:
+        if (
+            location.target.keys() == {"pool"}
+            and not location.owner.restricts_access
+            and not _is_taken_by_snippet(host, location, path)
+        ):
             return {**service.options, **location.target}
     return service.auth_with_own_pool(ingress.manifest, host.context)
+
+
+def _is_taken_by_snippet(host: HostState, location: Location, path: str) -> bool:
+    """Return whether a `server-snippet` answers at `path`, in place of the pods of `location`.
+
+    These pods are then not the login service, and may answer 200 to everybody.
+    """
+    for ingress in host.ingresses:
+        routes, _ = snippets.split_at_pods(ingress.snippets.get(snippets.SERVER_SNIPPET, []))
+        preceding = snippets.indexes_preceding(routes, location)
+        if any(snippets.shadows(routes[index], path) for index in preceding):
+            return True
+    return False
 
 
 def _path_with_slash(match: Options) -> str:
