@@ -53,6 +53,7 @@ from meshlb.kubernetes.translation.objects import (
     external_backends,
     may_refuse_clients,
 )
+from meshlb.kubernetes.translation.routes import TO_HTTPS
 from meshlb.kubernetes.translation.snippets import with_condition
 from meshlb.migration.ingress import clouds
 from meshlb.migration.ingress.yaml_nodes import YamlNode, documents
@@ -247,7 +248,7 @@ class _Reader:
         )
         http_listener.options["headers"] = ingress_nginx_headers(config, has_tls=False)
         http_listener.routes = self._route_rows(
-            {host: host_draft.http_routes for host, host_draft in drafts.items()}
+            {host: self._http_routes(host_draft) for host, host_draft in drafts.items()}
         )
         tls_routes = {
             host: host_draft.https_routes
@@ -630,6 +631,36 @@ class _Reader:
         return routes
 
     # Listeners -------------------------------------------------------------------------------
+
+    def _http_routes(self, host_draft: HostDraft) -> list[RouteDraft]:
+        """Return a host's routes for the listener without TLS.
+
+        A redirect to HTTPS skips clients for which a trusted proxy has terminated TLS. So the
+        routes for HTTPS follow it, or they would get a shorter path without access rules, or 404.
+        """
+        secure_routes: dict[tuple[str, int], list[RouteDraft]] = {}
+        for route in host_draft.https_routes:
+            host = route.options.get("host", "")
+            # A redirect without a location stands for all routes of its host.
+            for location_id in {id(None), id(route.location)}:
+                secure_routes.setdefault((host, location_id), []).append(route)
+        needs_certificate = any("certificate" in route.options for route in host_draft.https_routes)
+
+        routes = []
+        for route in host_draft.http_routes:
+            hidden = secure_routes.get((route.options.get("host", ""), id(route.location)), [])
+            # A redirect without a location hides no shorter path, so it matters only if this
+            # annotation suggests a proxy in front.
+            forces_https = _annotation(self.ingresses[route.owner], "force-ssl-redirect")
+            matters = route.location is not None or forces_https.text.lower() == "true"
+            if route.options.get("redirect") != TO_HTTPS or route in hidden or not matters:
+                routes.append(route)
+                continue
+            if needs_certificate:  # No client of this listener can show one.
+                match = {key: route.options[key] for key in CONDITIONS if key in route.options}
+                hidden = [route._replace(options={**match, "refuse": 400})]
+            routes += [route._replace(options={**route.options, "scheme": "http"}), *hidden]
+        return routes
 
     def _route_rows(self, hosts: dict[str, list[RouteDraft]]) -> list[Row]:
         """Return all hosts' routes, with a 404 wherever one would fall through to a wider host."""

@@ -1,6 +1,7 @@
 """What an Ingress with several objects becomes: whom a route asks for a login, and where."""
 
 import re
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -181,3 +182,15 @@ def test_an_internal_object_without_routes_of_its_own_is_closed(annotation: str,
     says = f"kubernetes.io/ingress.class: internal, nginx.ingress.kubernetes.io/{annotation}: true"
     found = imported(INGRESS.format(annotations=says).replace("/oauth2", "/"))
     assert re.search(rf"remove the next line.\n.*{line}", found.text)
+
+
+OFFICE = "nginx.ingress.kubernetes.io/allowlist-source-range: 10.0.0.0/8"
+
+
+def test_clients_of_a_proxy_that_terminates_tls_get_the_routes_behind_a_redirect() -> None:
+    says = f"{OFFICE}, nginx.ingress.kubernetes.io/force-ssl-redirect: true"
+    text = INGRESS.format(annotations=says).replace("path: /\n", "path: /admin\n")
+    listener = served(imported(text.replace("/oauth2", "/")))
+    assert http_answer(listener, "app.example", "/admin") == "https://app.example/admin"
+    routes = [(route.path, route.refuse or route.pool) for route in listener.routes]
+    assert routes == [("/admin", None), ("/admin", 403), ("/admin", "app"), (None, "login")]
