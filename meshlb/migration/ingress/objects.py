@@ -250,11 +250,7 @@ class _Reader:
         http_listener.routes = self._route_rows(
             {host: self._http_routes(host_draft) for host, host_draft in drafts.items()}
         )
-        tls_routes = {
-            host: host_draft.https_routes
-            for host, host_draft in drafts.items()
-            if host_draft.has_tls
-        }
+        tls_routes = _https_routes(drafts)
         if tls_routes:
             self._add_https(source_line, tls_routes, ingress_nginx_headers(config, has_tls=True))
             self._add_client_checks([drafts[host] for host in tls_routes])
@@ -685,10 +681,9 @@ class _Reader:
                     (ingress_name, f"path {path}"), self.ingresses[ingress_name]
                 ).place
                 rows.append(Row(source_line, _draft_options(options), str(ingress_name)))
-            wider_hosts = {"", f"*.{route_host.partition('.')[2]}"} - {route_host}
             if (
                 route_host
-                and routes_by_host.keys() & wider_hosts
+                and routes_by_host.keys() & _wider_hosts(route_host)
                 and not any(map(_is_catch_all, routes_by_host[route_host]))
             ):
                 rows.append(
@@ -753,6 +748,29 @@ class _Reader:
         ]
         if "" in self.passthrough_pools:
             listener.options["pool"] = self.passthrough_pools[""]
+
+
+def _wider_hosts(host: str) -> set[str]:
+    """Return the wildcard and the default host, which also match the requests for `host`."""
+    return {"", f"*.{host.partition('.')[2]}"} - {host}
+
+
+def _https_routes(drafts: dict[str, HostDraft]) -> dict[str, list[RouteDraft]]:
+    """Return the routes of each host that belongs on the HTTPS listener.
+
+    That includes a host without TLS if a wider host has TLS, which would otherwise get its
+    requests without its access rules.
+    """
+    names_by_host = {
+        host: {route.options.get("host", "") for route in draft.https_routes}
+        for host, draft in drafts.items()
+    }
+    tls_names = {name for host in drafts if drafts[host].has_tls for name in names_by_host[host]}
+    return {
+        host: draft.https_routes
+        for host, draft in drafts.items()
+        if draft.has_tls or any(_wider_hosts(name) & tls_names for name in names_by_host[host])
+    }
 
 
 def _is_catch_all(route: RouteDraft) -> bool:

@@ -194,3 +194,12 @@ def test_clients_of_a_proxy_that_terminates_tls_get_the_routes_behind_a_redirect
     assert http_answer(listener, "app.example", "/admin") == "https://app.example/admin"
     routes = [(route.path, route.refuse or route.pool) for route in listener.routes]
     assert routes == [("/admin", None), ("/admin", 403), ("/admin", "app"), (None, "login")]
+
+
+def test_a_wildcard_with_tls_does_not_take_the_requests_of_a_host_without(tmp_path: Path) -> None:
+    first, second = INGRESS.format(annotations=OFFICE).split("---")
+    second = second.replace("app.example", "'*.example'")
+    second = second.replace("spec:", "spec:\n  tls: [{secretName: app}]")
+    found = imported(f"{first}---{second}", tmp_path)
+    https_listener = found.text.partition('name = "https"')[2]
+    assert 'host = "app.example", not_from' in https_listener
