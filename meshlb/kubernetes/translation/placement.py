@@ -50,9 +50,33 @@ def add_locations(host: HostState) -> None:
     host.locations = sorted(
         location_by_match.values(), key=partial(_location_sort_key, host), reverse=True
     )
+    _restore_cloud_order(host)
     if not host.has_regex_paths:
         _check_wildcard_paths(host)
         _widen_access_rules(host)
+
+
+def _restore_cloud_order(host: HostState) -> None:
+    """Put patterns such as `/*/admin` and `/shop/*` back into the order of their Ingress.
+
+    The load balancers that accept a `*` within a path try patterns in the order in which they are
+    listed. Neither pattern is more specific, and the first one may refuse requests.
+    """
+    for ingress in host.ingresses:
+        if not any(
+            path.kind == locations.WILDCARDS and "*" in path.text[:-1] for path in ingress.paths
+        ):
+            continue
+        patterns = {
+            index: location
+            for index, location in enumerate(host.locations)
+            if location.owner is ingress
+            and location.path.kind == locations.WILDCARDS
+            and location.match  # `/*` stays last.
+        }
+        listed = sorted(patterns.values(), key=lambda location: ingress.paths.index(location.path))
+        for index, location in zip(patterns, listed, strict=True):
+            host.locations[index] = location
 
 
 def _location_sort_key(host: HostState, location: Location) -> tuple[bool, int, str]:

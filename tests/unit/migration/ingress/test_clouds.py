@@ -125,3 +125,11 @@ def test_a_redirect_that_only_names_port_80_does_not_become_a_loop() -> None:
     action = json.dumps({"type": "redirect", "redirectConfig": {"port": "80"}})
     with pytest.raises(UnreadableError, match=r"actions\.a: cannot be converted"):
         annotated("alb.ingress.kubernetes.io/actions.a", action, "a", "name: use-annotation")
+
+
+def test_a_pattern_that_is_listed_first_wins_over_a_longer_one() -> None:
+    text = TYPED % (ALB, "/*/admin/*", "ImplementationSpecific")
+    text += "      - {path: /customers/*, backend: {service: {name: web, port: {number: 80}}}}\n"
+    listener = served(imported(text))
+    answers = [http_answer(listener, "x", path) for path in ("/customers/admin/a", "/customers/a")]
+    assert answers == ["shop", "web"]
