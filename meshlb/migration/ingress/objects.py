@@ -173,6 +173,11 @@ def _name_of(manifest: YamlNode) -> Name:
     return Name(metadata["namespace"].text or "default", metadata["name"].text)
 
 
+def _age_key(manifest: YamlNode) -> tuple[bool, str]:
+    created = manifest.at("metadata", "creationTimestamp").text
+    return not created, created
+
+
 def _class_of(ingress: YamlNode) -> YamlNode:
     by_annotation = ingress.at("metadata", "annotations", "kubernetes.io/ingress.class")
     return ingress.at("spec", "ingressClassName") or by_annotation
@@ -227,7 +232,8 @@ class _Reader:
 
     def read(self, ingresses: Sequence[YamlNode]) -> None:
         """Translate the Ingresses, and add listeners for HTTP, HTTPS and TLS passthrough."""
-        for ingress in ingresses:
+        # The oldest Ingress wins a conflict. One that was never applied counts as the newest.
+        for ingress in sorted(ingresses, key=_age_key):
             self._read_ingress(ingress)
 
         # ingress-nginx buffers requests by default, whereas meshlb does not.

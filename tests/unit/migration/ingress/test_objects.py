@@ -203,3 +203,10 @@ def test_a_wildcard_with_tls_does_not_take_the_requests_of_a_host_without(tmp_pa
     found = imported(f"{first}---{second}", tmp_path)
     https_listener = found.text.partition('name = "https"')[2]
     assert 'host = "app.example", not_from' in https_listener
+
+
+def test_the_older_object_gets_a_path_wherever_it_stands_in_the_file() -> None:
+    text = INGRESS.format(annotations="").replace("/oauth2", "/")
+    text = text.replace("  name: app\n", "  name: app\n  creationTimestamp: 2025-01-01T00:00:00Z\n")
+    text = text.replace("name: login }", "name: login, creationTimestamp: '2020-01-01T00:00:00Z' }")
+    assert http_answer(served(imported(text)), "app.example", "/") == "login"
