@@ -430,11 +430,18 @@ class _Reader:
         is_headless = manifest.at("spec", "clusterIP").text == "None"
         is_external = manifest.at("spec", "type").text == "ExternalName"
         port_number = parse_number(port)
+        port_name = port
         for service_port in manifest.at("spec", "ports").elements():
             if port in (service_port["name"].text, service_port["port"].text):
                 # A headless or external Service has no cluster IP that forwards to `targetPort`.
                 target = service_port["targetPort"].text if is_headless or is_external else ""
                 port_number = parse_number(target or service_port["port"].text)
+                if is_external:  # It has no pods that could give a named `targetPort` its number.
+                    port_number = port_number or parse_number(service_port["port"].text)
+                port_name = service_port["name"].text
+        if not (port_number or port_name):
+            advice = "expected a name for its port, or a number as its `targetPort`"
+            raise RejectedError(f"service {service}", advice)
 
         host = f"{service}.{name.namespace}.svc.cluster.local"
         host = manifest.at("spec", "externalName").text if is_external else host
@@ -450,7 +457,7 @@ class _Reader:
         ):
             return self.add_static_pool(ingress, {**options, "backend": backends})
         # A port whose number is unknown is looked up by its name, in an SRV record.
-        source = f"dns:{host}:{port_number}" if port_number else f"srv:_{port}._tcp.{host}"
+        source = f"dns:{host}:{port_number}" if port_number else f"srv:_{port_name}._tcp.{host}"
         if not is_valid_option("pool.*.discover", source):
             raise RejectedError(f"service {service}", "expected a valid name and port")
 

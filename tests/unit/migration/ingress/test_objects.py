@@ -210,3 +210,17 @@ def test_the_older_object_gets_a_path_wherever_it_stands_in_the_file() -> None:
     text = text.replace("  name: app\n", "  name: app\n  creationTimestamp: 2025-01-01T00:00:00Z\n")
     text = text.replace("name: login }", "name: login, creationTimestamp: '2020-01-01T00:00:00Z' }")
     assert http_answer(served(imported(text)), "app.example", "/") == "login"
+
+
+@pytest.mark.parametrize(
+    ("spec", "source"),
+    [
+        ("clusterIP: None", "srv:_web._tcp.app.default.svc.cluster.local"),
+        ("type: ExternalName, externalName: b.example", "dns:b.example:80"),
+    ],
+)
+def test_a_service_with_a_named_target_port_is_found_in_dns(spec: str, source: str) -> None:
+    ports = "ports: [{name: web, port: 80, targetPort: http}]"
+    service = f"---\n{{kind: Service, metadata: {{name: app}}, spec: {{{spec}, {ports}}}}}"
+    found = imported(INGRESS.format(annotations="") + service)
+    assert tomllib.loads(found.text)["pool"]["app"]["discover"] == source
