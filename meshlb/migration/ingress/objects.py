@@ -291,11 +291,11 @@ class _Reader:
 
         annotations = self._read_annotations(name, ingress)
         default_backend = spec["defaultBackend"] or spec["backend"]
-        common_spec: Options = (
-            {"defaultBackend": self._read_backend(name, default_backend)} if default_backend else {}
-        )
+        common_spec: Options = {}
+        if default_backend and (backend := self._read_backend(name, default_backend)):
+            common_spec["defaultBackend"] = backend
         self.subject_nodes[name, "defaultBackend"] = default_backend
-        rules_by_host: dict[str, list[Options]] = {"": []} if default_backend else {}
+        rules_by_host: dict[str, list[Options]] = {"": []} if common_spec else {}
         for rule in spec["rules"].elements():
             paths = [self._read_path(name, path) for path in rule.at("http", "paths").elements()]
             host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])

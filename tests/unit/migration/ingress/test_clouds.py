@@ -133,3 +133,9 @@ def test_a_pattern_that_is_listed_first_wins_over_a_longer_one() -> None:
     listener = served(imported(text))
     answers = [http_answer(listener, "x", path) for path in ("/customers/admin/a", "/customers/a")]
     assert answers == ["shop", "web"]
+
+
+def test_a_default_action_that_cannot_be_converted_gets_a_note() -> None:
+    default = "  defaultBackend: {service: {name: blue, port: {name: use-annotation}}}\n"
+    (note,) = imported(TYPED % (ALB, "/api", "Prefix") + default).notes.lines()
+    assert "actions.blue: cannot be converted" in note
