@@ -117,6 +117,8 @@ def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:
     if kind == "configmap" and "nginx" in name:
         for key, value in manifest["data"].items():
             exposure_advice = other_controllers.exposure_advice(key, value.text)
+            if not exposure_advice and ControllerConfig.from_data({key: value.text}).fault:
+                exposure_advice = other_controllers.LOGIN_ADVICE  # A node rejects it too.
             # A setting that restricts access fails closed, on all listeners. A snippet counts as
             # one only if it has a directive that may refuse clients.
             if exposure_advice and (

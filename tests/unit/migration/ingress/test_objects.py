@@ -224,3 +224,10 @@ def test_a_service_with_a_named_target_port_is_found_in_dns(spec: str, source: s
     service = f"---\n{{kind: Service, metadata: {{name: app}}, spec: {{{spec}, {ports}}}}}"
     found = imported(INGRESS.format(annotations="") + service)
     assert tomllib.loads(found.text)["pool"]["app"]["discover"] == source
+
+
+@pytest.mark.parametrize(("value", "answer"), [("bot", "403"), ("''", "app")])
+def test_user_agents_that_the_config_map_blocks_close_the_listener(value: str, answer: str) -> None:
+    config_map = "---\nkind: ConfigMap\nmetadata: {name: nginx}\ndata: {block-user-agents: %s}"
+    found = imported(INGRESS.format(annotations="") + config_map % value)
+    assert http_answer(served(found), "app.example", "/") == answer
