@@ -59,7 +59,10 @@ class YamlNode:
         # Merged keys come first, so that the mapping's own keys override them.
         for key, value in self.value.value:
             if key.tag.endswith(":merge"):
-                yield from YamlNode(self.place, value).items(depth + 1)
+                merged = YamlNode(self.place, value)
+                # In a list of mappings, the earlier ones override the later ones.
+                for mapping in reversed([*merged.elements()] or [merged]):
+                    yield from mapping.items(depth + 1)
         for key, value in self.value.value:
             if key.id == "scalar" and not key.tag.endswith(":merge"):
                 yield str(key.value), YamlNode(self._line_of(key), value)

@@ -231,3 +231,9 @@ def test_user_agents_that_the_config_map_blocks_close_the_listener(value: str, a
     config_map = "---\nkind: ConfigMap\nmetadata: {name: nginx}\ndata: {block-user-agents: %s}"
     found = imported(INGRESS.format(annotations="") + config_map % value)
     assert http_answer(served(found), "app.example", "/") == answer
+
+
+def test_annotations_that_are_merged_from_a_list_apply() -> None:
+    overridden = OFFICE.replace("10.0.0.0/8", "192.0.2.0/24")
+    found = imported(INGRESS.format(annotations=f"<<: [{{{OFFICE}}}, {{{overridden}}}]"))
+    assert http_answer(served(found), "app.example", "/") == "403"
