@@ -379,10 +379,11 @@ class _Reader:
 
     def _register_passthrough(self, host: str, part: HostIngress) -> HostIngress:
         """Record `host` for TLS passthrough, and return an Ingress that redirects HTTP to HTTPS."""
-        backends = (
-            path["backend"] for rule in part.spec["rules"] for path in rule["http"]["paths"]
-        )
-        # The proxy cannot see paths within TLS, so the first path's Service gets all clients.
+        paths = [path for rule in part.spec["rules"] for path in rule["http"]["paths"]]
+        # The proxy cannot see paths within TLS, so one Service gets all clients: that of `/`, as in
+        # ingress-nginx, or else that of the first path.
+        paths.sort(key=lambda path: path["path"] != "/")
+        backends = (path["backend"] for path in paths)
         if service := next((backend.get("service") for backend in backends), None):
             try:
                 pool = self.add_service_pool(part, service["name"], service["port"]["name"], {})

@@ -237,3 +237,10 @@ def test_annotations_that_are_merged_from_a_list_apply() -> None:
     overridden = OFFICE.replace("10.0.0.0/8", "192.0.2.0/24")
     found = imported(INGRESS.format(annotations=f"<<: [{{{OFFICE}}}, {{{overridden}}}]"))
     assert http_answer(served(found), "app.example", "/") == "403"
+
+
+def test_tls_is_passed_through_to_the_service_of_the_root_path() -> None:
+    text = INGRESS.format(annotations="nginx.ingress.kubernetes.io/ssl-passthrough: true")
+    api = "      - {path: /api, backend: {service: {name: api, port: {number: 80}}}}\n"
+    found = imported(text.replace("paths:\n", f"paths:\n{api}", 1))
+    assert '{ names = ["app.example"], pool = "app" }' in found.text
