@@ -64,6 +64,7 @@ _COPIED_SPEC: Final = (
 """The fields of the template's `spec` that each Gateway's Service gets."""
 _NOT_COPIED: Final = re.compile(
     r"helm\.sh/|argoproj\.io/|fluxcd\.io/|^kubectl\.|^external-dns\.|^meshlb\.io/|loadBalancerIPs$"
+    r"|^kube-vip\.io/(?:loadbalancerIPs|loadbalancerHostname|requestedIP|hwaddr|vipHost)$"
     r"|[-./](?:name|hostname|id|ips?|ipv[46]|addresses|eip-allocations|status|sharing-key)$"
 )
 """Matches the annotations that are not copied from the template.

@@ -12,6 +12,7 @@ from meshlb.kubernetes.gateway.services import (
     COOLING_PORTS_MAX,
     PORT_COOLDOWN_S,
     PortChooser,
+    _service_from_template,
     service_name,
 )
 from meshlb.kubernetes.kinds import Name
@@ -139,3 +140,13 @@ def test_a_namespace_that_keeps_replacing_gateways_leaves_ports_for_others() -> 
         used.add(port := chooser.choose(str(number), "shop", (), now=0))
         chooser.release(port, "shop", now=0)
     assert len(used) == COOLING_PORTS_MAX
+
+
+def test_a_gateways_service_does_not_get_the_address_that_kube_vip_gave_the_template() -> None:
+    names = "loadbalancerIPs", "loadbalancerHostname", "requestedIP", "hwaddr", "vipHost"
+    annotations = {f"kube-vip.io/{name}": "x" for name in (*names, "serviceInterface")}
+    metadata = {"namespace": "meshlb", "name": "meshlb", "uid": "1", "annotations": annotations}
+    gateway = Gateway({"uid": "2", "spec": {"gatewayClassName": "meshlb"}})
+    copy = _service_from_template({"metadata": metadata, "spec": {}}, Name("a", "b"), gateway, {})
+    copied = copy["metadata"]["annotations"].keys() & annotations
+    assert copied == {"kube-vip.io/serviceInterface"}
