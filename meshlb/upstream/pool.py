@@ -366,7 +366,7 @@ class Pool:
             hash_by=self.settings.hash_by,
             old_cookie=_old_cookie(self.settings),
             old_hash=_old_hash(self.settings),
-            owner=self._session_owner,
+            owner=self._session_owner or _header_key_owner(self.settings),
             find_unknown_backend=self.find,
         )
 
@@ -650,6 +650,18 @@ def _make_key_rules(
         )
         for index, sticky in enumerate(settings.sticky)
     ]
+
+
+def _header_key_owner(settings: PoolSettings) -> PoolName | None:
+    """Return the name with which a Gateway API route's pool hashes header values; else None.
+
+    The pool's own name changes with its options. A load-balancer cookie carries its session key,
+    but the key of a value that a client or a pod has chosen depends on this name.
+    """
+    has_header_rule = any(rule.by is StickyBy.HEADER for rule in settings.sticky)
+    if isinstance(settings, RemotePoolSettings) and has_header_rule:
+        return settings.seals_as
+    return None
 
 
 def _old_servers(settings: PoolSettings) -> list[OldServer]:

@@ -758,7 +758,7 @@ class RemotePoolSettings(PoolSettings):
     """See `KeyRule.related_pools`."""
 
     seals_as: PoolName | None = option_for(PROTOCOLS_WITH_POOLS, shown="its own name")
-    """The name of the pool to which its cookies are bound."""
+    """The name of the pool to which its cookies, and the values of its header rule, are bound."""
 
 
 class UnresolvedPoolSettings(RemotePoolSettings):

@@ -36,8 +36,9 @@ from meshlb.kubernetes.gateway.rules import backend_header_edits
 from meshlb.kubernetes.gateway.values import UnsupportedError, unexpected_value
 from meshlb.kubernetes.hosts import HostTranslator
 from meshlb.kubernetes.kinds import Name
+from meshlb.kubernetes.pool_names import with_related
 from meshlb.kubernetes.translation.objects import Options, RejectedError
-from meshlb.model import PoolName
+from meshlb.model import PoolName, StickyBy
 
 REFERENCES_MAX: Final = 16
 REFERENCE_WEIGHT_MAX: Final = 1_000_000
@@ -232,10 +233,12 @@ def _pool_of(
     if not (sticky or is_cross_namespace or port.tls.options):
         return name, pool
     # Give the pool its own name, so that objects with other options do not share it, and a route
-    # does not change the usual pool of another namespace. Session cookies are still bound to the
-    # usual name (`seals_as`), so sessions survive a change of these options.
+    # does not change the usual pool of another namespace. Session cookies and header values are
+    # still bound to the usual name (`seals_as`), so sessions survive a change of these options.
     options_json = json.dumps([sticky, bool(port.tls.options)], sort_keys=True)
     digest = hashlib.blake2b(options_json.encode(), digest_size=6).hexdigest()
-    return PoolName(shorten_to_label(f"{name}_{digest}")), pool.model_copy(
-        update={"seals_as": name}
-    )
+    own_name = PoolName(shorten_to_label(f"{name}_{digest}"))
+    if any(rule.by is StickyBy.HEADER for rule in pool.sticky):
+        # Nodes of 0.9.1 pin header values under the pool's own name, so look there too.
+        pool = with_related(pool, [(own_name, pool.sticky[0].key_name)])
+    return own_name, pool.model_copy(update={"seals_as": name})

@@ -2,6 +2,7 @@
 
 import json
 import pickle
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from meshlb.kubernetes.gateway.persistence import ANNOTATION, ANNOTATION_CHARACT
 from meshlb.kubernetes.hosts import HostTranslator
 from meshlb.kubernetes.kinds import SERVICES, Name
 from meshlb.kubernetes.secret_files import SecretFiles
+from tests.unit.upstream.discovery.resolvers import DiscoveredPool
 
 
 def service(protocol: str = "http", external: str = "") -> Object:
@@ -152,6 +154,19 @@ def test_both_forms_and_the_annotation_mean_the_same(older: Object, newer: Objec
     assert [pool.sticky[0].max_age_s for pool in wanted.pools.values()] == [5_400]
     assert translated(ref("v1"), sessionPersistence=newer | timeout) == wanted
     assert translated(ref("v1"), annotation=json.dumps(newer | timeout)) == wanted
+
+
+@pytest.mark.parametrize("header", ["X-Id", "Mcp-Session-Id"])
+async def test_a_header_value_keeps_its_session_key_when_a_timeout_changes(header: str) -> None:
+    keys = set()
+    with closing((scene := DiscoveredPool()).reactor):
+        for timeout in ("8h", "9h"):
+            asked = {"header": {"name": header}, "absoluteTimeout": timeout}
+            ((name, wanted),) = translated(ref("v1"), sessionPersistence=asked).pools.items()
+            pool = scene.make(kind=type(wanted), name=name, **dict(wanted))
+            keys.add(pool.chooser.hasher.hash(pool.rules[-1], b"anna"))
+            assert name in dict(pool.rules[-1].related_pools), "expected to find pins of 0.9.1"
+    assert len(keys) == 1
 
 
 def test_the_session_id_of_mcp_is_left_to_the_pods() -> None:

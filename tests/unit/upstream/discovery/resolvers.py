@@ -77,10 +77,14 @@ class DiscoveredPool:
         self.pool.replace(None)
 
     def make(
-        self, before: Pool | None = None, kind: type[PoolSettings] = PoolSettings, **settings: Any
+        self,
+        before: Pool | None = None,
+        kind: type[PoolSettings] = PoolSettings,
+        name: PoolName = APP,
+        **settings: Any,
     ) -> Pool:
         return Pool(
-            APP,
+            name,
             kind.model_construct(**settings),
             PoolContext(
                 reactor=self.reactor,
