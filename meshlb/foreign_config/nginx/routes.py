@@ -315,7 +315,13 @@ def _note_unserved(server: ServerDraft, scope: Scope) -> None:
                 location.place, "a server with files", ROUTE_LOST + _advice_on_files(server)
             )
     elif server.http.is_snippet and not any(map(scope.peek, ("root", "alias", "try_files"))):
-        return  # ingress-nginx has no files of its own, so it responds with 404 too.
+        # ingress-nginx has no files of its own, so it responds with 404 too, unless a rewrite
+        # passes the request on to another location.
+        for rewrite in location.find_all("rewrite"):
+            is_path = "".join(rewrite.words[1:2]).startswith(("/", "$1"))
+            if is_path and rewrite.words[2:] in ((), ("last",)):
+                advice = "clients get 404: use `rewrite-target` in an Ingress for this path"
+                server.http.notes.add_route_lost(rewrite, advice)
     elif "".join(location.words[-1:]) not in error_page_paths:
         server.http.notes.add_route_lost(location, _advice_on_files(server))
 

@@ -33,3 +33,12 @@ def test_a_rewrite_may_have_groups_if_one_location_gets_all_paths() -> None:
     web = ingress("web", "/", {"server-snippet": "rewrite ^/old/(.*) /new/$1 last;"})
     made = translated(web, allows_snippets=True)
     assert (answers(made, "/old/a", "/a"), told(made)) == (["web:/new/a", "web"], {})
+
+
+@pytest.mark.parametrize(("flag", "is_noted"), [("last", True), ("", True), ("permanent", False)])
+def test_a_location_that_only_rewrites_to_another_one_is_reported(
+    flag: str, *, is_noted: bool
+) -> None:
+    snippet = f"location /old {{ rewrite ^/old/(.*) /$1 {flag}; }}"
+    made = translated(ingress("web", "/", {"server-snippet": snippet}), allows_snippets=True)
+    assert ("clients get 404" in told(made).get("web", "")) == is_noted
