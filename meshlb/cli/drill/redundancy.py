@@ -32,6 +32,8 @@ def lost_redundancy(
         ]
         if unavailable and len(pool.backends) - len(unavailable) == 1:
             yield f"pool {pool.name} is down to its last backend, without {', '.join(unavailable)}"
+        elif len(unavailable) == len(pool.backends) > 1:  # In panic mode, such a pool still serves.
+            yield f"pool {pool.name} has no healthy backend in service"
 
     # Voters are the members that count towards the quorum. Witnesses vote, but serve no clients.
     live = {member.name for member in members if member.state in ("alive", "suspect")}

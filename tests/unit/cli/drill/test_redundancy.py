@@ -28,3 +28,9 @@ def test_only_a_reserve_that_is_gone_prevents_a_fault(others, nodes, is_lost) ->
     status = decode(StatusView, {"voters": [each["name"] for each in members]})
     pool = decode(PoolView, {"name": "app", "backends": [UP, *others]})
     assert any(lost_redundancy(status, decode_each(MemberView, members), [pool])) == is_lost
+
+
+@pytest.mark.parametrize(("backends", "is_lost"), [(1, False), (2, True)])
+def test_a_pool_that_serves_only_in_panic_has_no_reserve(backends: int, is_lost: bool) -> None:
+    pool = decode(PoolView, {"name": "app", "backends": backends * [{**UP, "in_panic": True}]})
+    assert any(lost_redundancy(decode(StatusView, {}), [], [pool])) == is_lost
