@@ -112,13 +112,15 @@ def unserved_pool_finding(
         # The figures "elsewhere" are those of the other nodes.
         waiting = sum(backend.waiting + backend.waiting_elsewhere for backend in backends)
         connection_counts = [
-            backend.connections + backend.connections_elsewhere for backend in up_backends
+            backend.connections + backend.connections_elsewhere
+            for backend in up_backends
+            if not backend.is_idle_backup  # A backup does not relieve backends that are full.
         ]
         max_connections = settings.max_connections
         # The pool is full if every backend is at the limit, and requests wait or may not queue.
         if (
             max_connections is None
-            or min(connection_counts) < max_connections
+            or min(connection_counts, default=0) < max_connections
             or not (waiting or settings.queue_timeout_s == 0)
         ):
             return None

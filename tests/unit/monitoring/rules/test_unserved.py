@@ -1,5 +1,7 @@
 """What an operator reads where somebody is not served."""
 
+from dataclasses import replace
+
 import pytest
 
 from meshlb.config.schema import ListenerSettings, PoolSettings
@@ -108,6 +110,15 @@ def test_a_pool_is_full_when_all_backends_are_at_their_limit_and_requests_wait()
         settings = PoolSettings(max_connections=2, queue_timeout=f"{timeout_s}s")
         found = sentence("app", settings, there, None)
         assert ("Pool app is full: its backends have 4 requests" in found) == is_full
+
+
+def test_a_pool_is_full_although_an_idle_backup_has_room() -> None:
+    (full,) = backends(UP, busy=1, waiting=1)
+    spare = replace(full, name="spare", connections=0, connections_elsewhere=0, waiting_elsewhere=0)
+    settings = PoolSettings(max_connections=2)
+    backup = replace(spare, is_idle_backup=True)
+    assert sentence("app", settings, (full, backup), None).startswith("Pool app is full")
+    assert sentence("app", settings, (full, spare), None) == ""
 
 
 def test_a_listener_is_full_once_no_process_accepts_clients():
