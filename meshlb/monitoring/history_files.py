@@ -40,6 +40,9 @@ BURST_BYTES: Final = 1 << 20
 RETRY_S: Final = 10.0
 """The pause after a file could not be written, as on a full disk."""
 
+WAIT_S_MAX: Final = 1.0
+"""How long `HistoryFile.save_unless_stuck` waits for the disk."""
+
 log = structlog.get_logger()
 
 
@@ -49,6 +52,8 @@ class HistoryFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._saved_rows: Sequence[object] = []
+        self._writer = trio.CapacityLimiter(1)
+        """The token that the thread of `save_unless_stuck` holds until it ends."""
 
     def load(self) -> list[Any]:
         """Return the rows, or an empty list if the file is missing or damaged."""
@@ -69,6 +74,20 @@ class HistoryFile:
             with contextlib.suppress(RuntimeError):  # No thread can be started right now.
                 return await trio.to_thread.run_sync(partial(self.write, rows, is_durable=True))
         return 0
+
+    async def save_unless_stuck(self, rows: Sequence[object]) -> None:
+        """Save `rows`, for a caller that has to go on even if the disk hangs.
+
+        A write that takes longer than `WAIT_S_MAX` continues in the background. Until it has ended,
+        further calls save nothing, so the caller has to repeat them.
+        """
+        if self.has(rows) or self._writer.borrowed_tokens:
+            return
+        write = partial(self.write, rows, is_durable=True)
+        # The shield lets a write to a working disk finish before the node stops.
+        timeout = trio.CancelScope(deadline=trio.current_time() + WAIT_S_MAX, shield=True)
+        with timeout, contextlib.suppress(RuntimeError):  # No thread can be started right now.
+            await trio.to_thread.run_sync(write, abandon_on_cancel=True, limiter=self._writer)
 
     def write(self, rows: Sequence[object], *, is_durable: bool = False) -> int:
         """Write `rows`, blocking the caller; return the bytes written, or 0 if that has failed.

@@ -272,7 +272,9 @@ class Webhook:
             self._announce()
             queued = [queued_notice for queued_notice, _ in self._outbox.queue]
             # Queued notices are saved without their last field, `serial`; see `_restore`.
-            await self._file.save([*self._outbox.posted.values(), *(row[:-1] for row in queued)])
+            rows = [*self._outbox.posted.values(), *(row[:-1] for row in queued)]
+            # A node whose disk hangs remains the sender, so it has to keep posting.
+            await self._file.save_unless_stuck(rows)
 
     def _deferred_mail_due_at(self) -> float:
         deferred_mails = self._outbox.deferred.values() if self._checked_settings else ()

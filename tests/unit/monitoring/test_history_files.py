@@ -1,5 +1,6 @@
 """The sums of moves on disk: a restart, a damaged file, an older release and a full disk."""
 
+import threading
 import time
 from pathlib import Path
 
@@ -58,3 +59,27 @@ async def test_moves_are_saved_once_the_disk_works_again(tmp_path: Path, autojum
             while len(HistoryFile(folder / MOVES_FILE).load()) != 2:  # noqa: ASYNC110 - no event
                 await trio.sleep(1)
         nursery.cancel_scope.cancel()
+
+
+async def test_a_hung_disk_does_not_hold_up_the_caller_and_gets_the_latest_rows_later(
+    tmp_path: Path,
+) -> None:
+    disk_works = threading.Event()
+    attempts = []
+
+    class FileOnHungDisk(HistoryFile):
+        def write(self, rows, *, is_durable=False):
+            attempts.append(rows)
+            disk_works.wait()
+            return super().write(rows, is_durable=is_durable)
+
+    file = FileOnHungDisk(tmp_path / "webhook")
+    try:
+        for rows in ([1], [2], [3]):
+            await file.save_unless_stuck(rows)
+    finally:
+        disk_works.set()
+    while not file.has([3]):
+        await trio.sleep(0.01)
+        await file.save_unless_stuck([3])
+    assert (attempts, file.load()) == ([[1], [3]], [3])
