@@ -62,6 +62,8 @@ _ESCAPE_IN_EXPRESSION: Final = re.compile(r"\\[^%]|\\?%(?!2[Ff])([0-9A-Fa-f]{2})
 """In an expression: a backslash escape, or a percent escape other than `%2F`, whose digits are
 group 1.
 """
+_LOWER_CASE_SLASH: Final = re.compile(rf"(\\?%2f)|{_TOKEN.pattern}", re.DOTALL)
+"""In an expression: `%2f` outside of classes and quotations, as group 1, or else one token."""
 _ESCAPE_IN_PATH: Final = re.compile(rb"%(?!2F)([0-9A-F]{2})")
 """In a normalised path: a percent escape other than `%2F`."""
 
@@ -282,6 +284,8 @@ def expression_of(text: str) -> Expression:
 
 def path_expression_of(text: str) -> Expression:
     """Compile `text` for paths, in which an escape such as `%20` matches the decoded byte."""
+    if "%2f" in text:  # A normalised path spells an encoded slash `%2F`, whatever the client sent.
+        text = _LOWER_CASE_SLASH.sub(lambda match: "%2[Ff]" if match[1] else match[0], text)
     return expression_of(
         _ESCAPE_IN_EXPRESSION.sub(lambda match: rf"\x{match[1]}" if match[1] else match[0], text)
     )

@@ -59,6 +59,8 @@ def test_an_expression_that_cannot_be_used_is_refused_with_advice(text, advice):
         ("^/(.*)$", b"/\xff%FE", [b"\xff%FE"]),
         ("^/([^/]+)$", b"/a%2Fb", [b"a%2Fb"]),
         ("^/a%2Fb", b"/a%2Fb", []),
+        ("^/a%2fb", b"/a%2Fb", []),
+        ("^/a[%2f]$", b"/aF", None),
         ("/" + ".*" * 20 + "/documentation", b"/" + b"a/" * 500, None),
     ],
     ids=lambda each: str(each)[:24],
