@@ -19,7 +19,7 @@ from meshlb.cli.rollout.report import (
     ScarceTrafficError,
 )
 from meshlb.cli.rollout.watch import ReleaseWatch, TrafficMeter
-from meshlb.cli.steer.backend_states import POOL_STATE_TIMEOUT_S
+from meshlb.cli.steer.backend_waiting import POOL_STATE_TIMEOUT_S
 from meshlb.monitoring.decoded_views import decode_each
 from meshlb.views import SplitPoolView, SplitView
 

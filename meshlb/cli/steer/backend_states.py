@@ -15,7 +15,7 @@ from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.identifiers import resolve_backends, resolve_pool
 from meshlb.cli.options import admin_options, duration_option, pool_option
 from meshlb.cli.queries import fetch_member_details, fetch_pools, fetch_status
-from meshlb.cli.steer.backend_waiting import BackendKey, BackendWait
+from meshlb.cli.steer.backend_waiting import POOL_STATE_TIMEOUT_S, BackendKey, BackendWait
 from meshlb.text.name_lists import shortened_list
 from meshlb.views import BackendView, MemberView
 
@@ -24,12 +24,6 @@ NODE_STATE_TIMEOUT_S: Final = 3_660.0
 
 It is long because the node gives its clients up to `shutdown_timeout` before its floating addresses
 (virtual IPs) move to other nodes.
-"""
-
-POOL_STATE_TIMEOUT_S: Final = 60.0
-"""The time-out for setting the state of a whole pool.
-
-After every few dozen backends, the node waits for the members that have not confirmed the change.
 """
 
 DEFAULT_FINISH_S: Final = 60.0
@@ -168,7 +162,8 @@ def ready(
         return None
     backend_keys = _selected_backends(client, pool, backends, are_all=are_all)
     waiter = BackendWait(client, backend_keys, ignored=ignored, as_json=as_json)
-    return waiter.until_up(timeout_s=timeout_s)
+    whole_pool = _pools_of(backend_keys)[0] if are_all else None
+    return waiter.until_up(timeout_s=timeout_s, whole_pool=whole_pool)
 
 
 @click.command()

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, backend_path, show_json, state_path
+from meshlb.cli.client import AdminClient, backend_path, quote_path_segment, show_json, state_path
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, print_error
 from meshlb.cli.queries import fetch_members, fetch_status
 from meshlb.errors import too_old
@@ -57,6 +57,12 @@ MOVE_STEP_PINS_MAX: Final = 2_000
 
 MOVE_STEP_TIMEOUT_S: Final = 60.0
 """The time-out of a request that moves pins."""
+
+POOL_STATE_TIMEOUT_S: Final = 60.0
+"""The time-out for setting the state of a whole pool.
+
+After every few dozen backends, the node waits for the members that have not confirmed the change.
+"""
 
 PROBE_TIMEOUT_S: Final = 130.0
 """The time-out of a request that has all nodes run a backend's health check.
@@ -229,6 +235,8 @@ class BackendWait:
         self._moved_pins = 0
         self._not_in_service: dict[BackendKey, str] = {}
         """The backends that `until_up` has yet to put into service, each with its initial state."""
+        self._whole_pool: str | None = None
+        """The pool whose backends `until_up` puts into service, if it does so for all of them."""
         self._last_progress: tuple[object, float] = None, -math.inf
         """The progress lines that were printed last, and when."""
         self._describe: Callable[[ProbedRemainder], str] = describe_remainder
@@ -297,12 +305,16 @@ class BackendWait:
         print_error(f"timed out, and {reason}; {self._advice_for_drain()}")
         return exit_code
 
-    def until_up(self, *, timeout_s: float | None) -> int:
+    def until_up(self, *, timeout_s: float | None, whole_pool: str | None = None) -> int:
         """Put the backends into service, wait until they are up, and return the exit code.
 
         A backend is put into service once its health check fails at no node. The wait ends when all
         nodes report it as up, and a fresh health check passes too.
+
+        Args:
+            whole_pool: the name of the pool, if the backends are all of its backends.
         """
+        self._whole_pool = whole_pool
         self._describe = _describe_health
         self._not_in_service = {
             _backend_key(remainder): remainder.order for remainder in self._remainders
@@ -360,6 +372,7 @@ class BackendWait:
     def _enable_healthy(self) -> dict[BackendKey, Mapping[str, str]]:
         """Put healthy backends into service; return each other backend's errors, by node."""
         faults = {}
+        healthy = []
         for remainder in self._remainders:
             backend_key = _backend_key(remainder)
             if backend_key not in self._not_in_service:
@@ -375,9 +388,24 @@ class BackendWait:
             if not has_passed and any(error_by_node.values()):
                 faults[backend_key] = error_by_node
             else:
-                self._send_with_retries("PUT", state_path(*backend_key), body={"state": "up"})
-                del self._not_in_service[backend_key]
+                healthy.append(backend_key)
+        self._enable(healthy)
         return faults
+
+    def _enable(self, backend_keys: Sequence[BackendKey]) -> None:
+        """Put backends into service, in a single request if they are a whole pool.
+
+        As soon as one backend is back, it takes over the sessions of those still in maintenance.
+        """
+        body = {"state": "up"}
+        if self._whole_pool is not None and len(backend_keys) == len(self._backend_keys):
+            path = f"/v1/pools/{quote_path_segment(self._whole_pool)}/state"
+            self._send_with_retries("PUT", path, body=body, timeout_s=POOL_STATE_TIMEOUT_S)
+            self._not_in_service.clear()
+            return
+        for backend_key in backend_keys:
+            self._send_with_retries("PUT", state_path(*backend_key), body=body)
+            del self._not_in_service[backend_key]
 
     def _probe(self, remainder: ProbedRemainder) -> tuple[bool, Mapping[str, str]]:
         """Have all nodes run a backend's health check now.

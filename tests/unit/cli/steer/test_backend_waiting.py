@@ -125,3 +125,34 @@ def test_ready_does_not_undo_an_order_that_was_given_while_it_waited(pauses: lis
 
     with pytest.raises(NodeRefusedError, match="another command has set s1 to maintenance"):
         TakenOut().wait.until_up(timeout_s=60)
+
+
+class InMaintenance(Draining):
+    """The admin API of a node whose backends s1, s2 and s3 are in maintenance."""
+
+    def __init__(self, failing: str = "") -> None:
+        self.failing = failing
+        self.requests: list[str] = []
+        super().__init__(order="maintenance")
+        backend_keys = [("app", name) for name in ("s1", "s2", "s3")]
+        self.wait = BackendWait(self, backend_keys, ignored=(), as_json=False)
+
+    def send(self, method: str, path: str, **more: Any) -> Any:
+        backend = path.split("/")[-2]
+        if method == "GET":
+            return self.left | {"backend": backend}
+        self.requests.append("/".join(path.split("/")[-2:]))
+        fault = "refused" if backend == self.failing else ""
+        return {"passed": not fault, "nodes": {"lb-1": fault}, "missing": {}, "older": []}
+
+
+def test_a_whole_pool_leaves_maintenance_in_one_request_so_that_no_session_moves() -> None:
+    node = InMaintenance()
+    node.wait.until_up(timeout_s=0, whole_pool="app")
+    assert node.requests == ["s1/probe", "s2/probe", "s3/probe", "app/state"]
+
+
+def test_healthy_backends_leave_maintenance_after_all_checks_and_without_a_failing_one() -> None:
+    node = InMaintenance(failing="s2")
+    node.wait.until_up(timeout_s=0, whole_pool="app")
+    assert node.requests == ["s1/probe", "s2/probe", "s3/probe", "s1/state", "s3/state"]
