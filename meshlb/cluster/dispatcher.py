@@ -177,7 +177,7 @@ class Dispatcher(LinkEvents, TieWatch):
             overrides,
             broadcasts=self.broadcasts,
             on_new_override=on_override,
-            send_to_all=self.send_to_all,
+            send_to_all=self._send_batch_to_all,
         )
         self._counters, self._refusals, self._join_attempts = counters, refusals, join_attempts
         self._may_get_more_seeds = False
@@ -662,9 +662,13 @@ class Dispatcher(LinkEvents, TieWatch):
 
     def send_to_all(self, message: Message, excluded: NodeName | None = None) -> None:
         """Send `message` on all streams except the one to `excluded`, without acknowledgements."""
+        self._send_batch_to_all((message,), excluded)
+
+    def _send_batch_to_all(self, messages: Sequence[Message], excluded: NodeName | None) -> None:
+        """Send `messages` like `send_to_all`, in as few frames as possible."""
         for link in self.links.all():
             if link.name != excluded:
-                link.send(message)
+                link.send(*messages)
                 link.flush()
 
     @fatal("the member loop")

@@ -89,7 +89,7 @@ from meshlb.store.disk_queue import DiskQueue
 from meshlb.store.files import NO_CLUSTER, keyring_file, members_file, overrides_file
 from meshlb.store.pins.lmdb_pins import TombstoneKeeper
 from meshlb.wire.handshake import Identity
-from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, Override
+from meshlb.wire.messages import BEST_EFFORT_NUMBER, BackendOverride, Broadcast, Override
 from meshlb.wire.seal import DatagramOpener, DatagramSealer, cluster_label
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature, versions_to_announce
@@ -458,6 +458,11 @@ class Mesh(TombstoneKeeper):
             receipts.append(receipt)
             full_members.update(refused_by)
 
+        states = [override for override in overrides if isinstance(override, BackendOverride)]
+        if len(states) > 1:
+            # Each broadcast carries one override, and sessions would move between their arrivals.
+            # A refresh carries many, which a member applies in one step.
+            gossip.refresh(states)
         async with trio.open_nursery() as nursery:
             for override in overrides:
                 nursery.start_soon(broadcast_one, override)

@@ -46,7 +46,7 @@ class OverrideGossip:
         *,
         broadcasts: Broadcasts,
         on_new_override: Callable[[Override], None],
-        send_to_all: Callable[[Message, NodeName], None],
+        send_to_all: Callable[[Sequence[Message], NodeName], None],
     ) -> None:
         """Start to listen on `broadcasts`.
 
@@ -54,7 +54,7 @@ class OverrideGossip:
             overrides: the overrides of this node.
             broadcasts: carries overrides for which an operator awaits acknowledgements.
             on_new_override: called with each new override from another node.
-            send_to_all: sends a message on all streams except the one to the given member.
+            send_to_all: sends messages on all streams except the one to the given member.
         """
         self._overrides = overrides
         self._broadcasts = broadcasts
@@ -99,10 +99,12 @@ class OverrideGossip:
             # Such a member broadcasts its operator's override even if it could not store it. So
             # only an override that it forwards is known to be in its table.
             self._legacy_tables[sender].note(overrides, are_held=not is_in_use)
-        for override in self._overrides.merge(overrides, is_in_use=is_in_use):
+        new_overrides = self._overrides.merge(overrides, is_in_use=is_in_use)
+        for override in new_overrides:
             self._on_new_override(override)
-            self._send_to_all(override, sender)
             self._note_sent(override)
+        if new_overrides:  # They travel together, so that the others apply them in one step too.
+            self._send_to_all(new_overrides, sender)
         self._overrides.save()
 
     def _note_sent(self, override: Override) -> None:

@@ -6,6 +6,7 @@ import trio
 from structlog.testing import capture_logs
 
 from meshlb.admin.commands.overriding import override_states
+from meshlb.cluster.backends.override_gossip import NEW_OVERRIDE_TOPIC
 from meshlb.cluster.backends.overrides import ABSENT_S_MAX, OVERRIDES_MAX
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.pins import initial_sync as joining
@@ -213,6 +214,17 @@ async def test_an_operators_word_reaches_members_of_now_and_later() -> None:
         await until(lambda: bool(late.overrides))
         assert late.overrides[-1].state is BackendState.UP
         assert len(late.mesh.overrides.all()) == 1
+
+
+async def test_another_member_applies_the_states_of_a_whole_pool_in_one_step() -> None:
+    backends = [BackendName(f"s{number}") for number in range(30)]
+    async with cluster("a", "b") as ((a, b), _):
+        applied_before_each = list[int]()
+        b.part.dispatcher.broadcasts.handle(
+            NEW_OVERRIDE_TOPIC, lambda *_: applied_before_each.append(len(b.overrides))
+        )
+        await a.mesh.set_backend_states(PoolName("app"), backends, BackendState.UP)
+        assert set(applied_before_each) == {len(backends)}
 
 
 async def test_a_node_that_stands_alone_claims_at_itself_and_opens_no_socket() -> None:

@@ -34,7 +34,7 @@ class GossipingMember(ClusterFile[Iterable[BackendOverride]]):
             self.overrides,
             broadcasts=self.broadcasts,
             on_new_override=self.news.append,
-            send_to_all=lambda message, but: self.told.append((message, but)),
+            send_to_all=lambda messages, but: self.told.extend((each, but) for each in messages),
         )
 
     def load(self) -> tuple[BackendOverride, ...]:

@@ -51,9 +51,9 @@ class Member:
     def _send(self, peer, message) -> None:
         self.peers[peer].broadcasts.receive(self.name, 1, *decode(encode([message])))
 
-    def _forward(self, message, but) -> None:
+    def _forward(self, messages, but) -> None:
         for name in self.peers.keys() - {but}:
-            self.peers[name].gossip.receive(self.name, [message])
+            self.peers[name].gossip.receive(self.name, messages)
 
     def meet(self, other: "Member") -> None:
         self.peers[other.name], other.peers[self.name] = other, self
