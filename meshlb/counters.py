@@ -114,7 +114,9 @@ class ListenerCounters:
     aborted: int = 0
     """Requests whose clients left before there was a response."""
     connections: int = 0
-    """The connections that are open now."""
+    """The connections that are open now, without those that have become tunnels."""
+    tunnels: int = 0
+    """The tunnels that are open now."""
     accepted: int = 0
     pauses: int = 0
     """How often accepting has paused: at the connection limit, or out of descriptors."""
@@ -272,7 +274,7 @@ class WorkerCounters:
         ended.proxy.buffers.memory_bytes = ended.proxy.buffers.disk_bytes = 0
         for listener in ended.proxy.listeners.values():
             listener.connections = listener.full_by_limit = listener.full_by_descriptors = 0
-            listener.waiting = 0
+            listener.tunnels = listener.waiting = 0
             listener.samples.clear()
         for queue in ended.proxy.queues.values():
             queue.waiting = 0

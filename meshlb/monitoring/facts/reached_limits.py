@@ -259,11 +259,10 @@ def gradual_usages(parts: LimitedParts) -> Iterator[ResourceUsage]:
             )
         else:
             remedy = "raise it, or new clients will wait"
-            yield ResourceUsage(
-                "max_connections", where, counters.connections, listener.max_connections, remedy
-            )
+            clients = counters.connections + counters.tunnels
+            yield ResourceUsage("max_connections", where, clients, listener.max_connections, remedy)
 
-    if any(counted.connections for counted in proxy.listeners.values()):
+    if any(counted.connections or counted.tunnels for counted in proxy.listeners.values()):
         yield from ephemeral_port_usages(parts.serving.plane.pools.values(), ephemeral_port_count())
 
     used = proxy.buffers.disk_bytes

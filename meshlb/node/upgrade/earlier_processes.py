@@ -418,7 +418,9 @@ class EarlierProcesses:
             counters.websockets += process.websockets
             counters.tunnels_of += process.tunnels_of
             for name, (clients, tunnels) in process.listeners.items():
-                counters.proxy.listeners.setdefault(name, ListenerCounters()).connections += clients
+                listener = counters.proxy.listeners.setdefault(name, ListenerCounters())
+                listener.connections += clients
+                listener.tunnels += tunnels
                 counters.tunnels += tunnels
             for backend_label, count in without_removed_backends(
                 process.waiting, self._plane.pools

@@ -43,11 +43,16 @@ class PlaneStats:
         pools = self._pools()
         # Each `sum_up` adds what the C code has counted in the meantime.
         self._tunnels.native.sum_up()
+        # A removed listener that still has clients shares its counters with a new one of its name.
+        open_tunnels = Counter[str]()
         for listener in self._listeners:
             listener.clients.sum_up()
+            open_tunnels[listener.name] += listener.clients.tunnels_open
             # A UDP listener does its own counting.
             counter_owner = listener.context if isinstance(listener, StreamListener) else listener
             counter_owner.sum_up()
+        for name, listener_counters in self.raw_counters.listeners.items():
+            listener_counters.tunnels = open_tunnels[name]
         if self._accepting.is_set():  # Until then, Kubernetes routes may still be missing.
             self._forget_removed_routes(self.raw_counters)
 

@@ -11,7 +11,7 @@ from tests.peers.conftest import StartMesh
 from tests.peers.harness.backends import Backend, require, start
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.mesh import Node
+from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import upgrade
 
@@ -78,3 +78,28 @@ def test_a_move_ends_event_streams_and_only_failures_cost_redundancy(
             "One more failure loses the majority",
         ):
             wait_until(lambda text=text: text in texts(node), text)
+
+
+def one_node(folder: Path, backend: socket.socket, listener: str) -> Node:
+    """Start a node with a worker, whose only backend is the listening socket `backend`."""
+
+    def tables(node: Node) -> str:
+        return (
+            f'[[listener]]\nname = "web"\nbind = "127.0.0.1:{node.port}"\npool = "app"\n'
+            f'{listener}\n[[pool.app.backend]]\nname = "s1"\n'
+            f'address = "127.0.0.1:{backend.getsockname()[1]}"\n'
+        )
+
+    mesh = Mesh(folder, Plan(tables=tables, secret=new_secret(), workers=1), size=1)
+    mesh.start()
+    return mesh.nodes[0]
+
+
+def test_tunnels_count_towards_the_warning_about_max_connections(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        backend = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        node = one_node(tmp_path, backend, 'protocol = "tcp"\nmax_connections = 10')
+        for _ in range(9):
+            stack.enter_context(socket.create_connection(node.door)).sendall(b"hello")
+        text = "Nearly used up: max_connections of listener web"
+        wait_until(lambda: text in texts(node), text)
