@@ -205,8 +205,13 @@ class Serving:
         """Return the number of this process's idle backend connections, by a scan of all pools."""
         return sum(backend.idle_count for _, backend in self.backends())
 
-    def counters(self) -> WorkerCounters:
-        """Return the counters of all processes that serve clients, without `idle_upstreams()`."""
+    def counters(self, *, with_earlier: bool = True) -> WorkerCounters:
+        """Return the counters of all processes that serve clients, without `idle_upstreams()`.
+
+        Args:
+            with_earlier: include the processes from before an upgrade. Their counts reach back to
+                the node's start and arrive at once, so they would all look recent.
+        """
         own_counters = WorkerCounters(
             self.plane.stats.counters,
             tunnels=len(self.plane.tunnels),
@@ -217,7 +222,7 @@ class Serving:
         if self._workers.worker_count:
             other_counters.append(self._workers.counters())
         # The counts of earlier processes stay in the sum after they have ended.
-        if self.earlier.has_had_any:
+        if with_earlier and self.earlier.has_had_any:
             other_counters.append(self.earlier.counters())
         return total([own_counters, *other_counters]) if other_counters else own_counters
 

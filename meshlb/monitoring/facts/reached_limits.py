@@ -321,7 +321,8 @@ def ephemeral_port_usages(pools: Iterable[Pool], port_count: int) -> Iterator[Re
 def limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:
     """Yield the current usage of each limit, to find out which are reached."""
     yield from _dns_limit_usages(parts)
-    proxy = parts.serving.counters().proxy
+    # Any growth of a count means that its limit was just reached, which an upgrade must not fake.
+    proxy = parts.serving.counters(with_earlier=False).proxy
     yield from _client_limit_usages(parts, proxy)
     yield from _udp_flow_limit_usages(parts)
     yield from _redis_limit_usages(parts.ports)

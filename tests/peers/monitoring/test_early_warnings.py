@@ -3,7 +3,7 @@
 import socket
 import ssl
 import subprocess
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from tests.fakes.certificates import DAY, Authority
@@ -103,3 +103,30 @@ def test_tunnels_count_towards_the_warning_about_max_connections(tmp_path: Path)
             stack.enter_context(socket.create_connection(node.door)).sendall(b"hello")
         text = "Nearly used up: max_connections of listener web"
         wait_until(lambda: text in texts(node), text)
+
+
+def test_an_upgrade_does_not_take_earlier_requests_and_refusals_for_new_ones(
+    tmp_path: Path,
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as backend:
+        node = one_node(tmp_path, backend, "")
+
+        def exceed_the_limit_of_heads() -> None:
+            with socket.create_connection(node.door) as client:
+                client.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+                with backend.accept()[0] as upstream:
+                    upstream.recv(4_096)
+                    with suppress(OSError):
+                        upstream.sendall(b"HTTP/1.1 200 OK\r\nX: " + b"a" * 300_000)
+                    assert b" 502 " in client.recv(4_096)
+
+        def recent_requests() -> int:
+            return node.ask("/v1/pools")[1]["pools"][0]["backends"][0]["requests"] or 0
+
+        exceed_the_limit_of_heads()
+        upgrade(node)
+        wait_until(lambda: node.metric("meshlb_outcomes_total") >= 1, "the counts are inherited")
+        assert recent_requests() == 0
+        assert "A limit is reached" not in texts(node)
+        exceed_the_limit_of_heads()
+        wait_until(lambda: "A limit is reached" in texts(node), "a new refusal is reported")
