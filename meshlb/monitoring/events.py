@@ -366,16 +366,26 @@ def move_event(moves: MoveSum) -> WordedEvent:
 
 
 def _without_rejoining(events: Iterable[LoggedEvent]) -> Iterator[LoggedEvent]:
-    """Skip the start and rejoin events that the new process of an upgrade logs."""
+    """Skip the start and rejoin events that the new process of an upgrade logs.
+
+    If an upgrade has no end, the node was killed, and these events are real. They are yielded late.
+    """
     is_upgrading = False
+    rejoining: list[LoggedEvent] = []
     for entry in events:
         # This message begins an upgrade. Any other that starts with "upgrade" counts as its end.
         if entry.event.startswith("upgrade"):
             is_upgrading = entry.event == "upgrade: the new program is there"
+            if is_upgrading:
+                yield from rejoining
+            rejoining = []
         # A warning, or a member's change from a `previous` state, is news even during an upgrade.
         is_initial_state = entry.level == "info" and entry.fields.get("previous") is None
-        if not (is_upgrading and entry.event in REJOIN_EVENTS and is_initial_state):
+        if is_upgrading and entry.event in REJOIN_EVENTS and is_initial_state:
+            rejoining.append(entry)
+        else:
             yield entry
+    yield from rejoining
 
 
 def _without_replays(events: Iterable[LoggedEvent]) -> Iterator[LoggedEvent]:

@@ -67,6 +67,13 @@ def test_an_upgrade_does_not_look_like_a_restart() -> None:
     assert [view.event for view in event_views(logged, "", 10)] == texts[:2] + texts[4:]
 
 
+def test_the_starts_after_a_kill_during_an_upgrade_are_listed() -> None:
+    began = "upgrade: the new program is there"
+    texts = [began, "node started", "member changed", began, "node started"]
+    logged = [LoggedEvent(at, "info", text, {}) for at, text in enumerate(texts)]
+    assert [view.event for view in event_views(logged, "", 10)] == texts
+
+
 def test_each_wording_is_for_an_event_of_the_log() -> None:
     listed = (Path(__file__).parents[2] / "log_events.txt").read_text().splitlines()
     assert WORDINGS.keys() - set(listed) == set(), (
