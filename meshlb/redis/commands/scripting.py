@@ -39,6 +39,7 @@ from meshlb.redis.commands.types import (
     strings,
 )
 from meshlb.redis.keys.changes import (
+    Clock,
     CommandError,
     CommandPlan,
     KeyOutcome,
@@ -216,6 +217,7 @@ async def _run_in_transaction(invocation: _Invocation, keyspace: Keyspace) -> Re
         effects = _ScriptEffects(
             documents,
             keyspace.clock_ms(),
+            keyspace.clock_ms,
             guess=keyspace.guess,
             growth_bytes_max=uncommitted_bytes_max(keyspace.values),
         )
@@ -315,7 +317,7 @@ class _SingleKeyScript(SteppedChange):
         """Whether a run has started but not finished, as when it was abandoned for taking long."""
 
     def steps(
-        self, document: Document | None, now_ms: int
+        self, document: Document | None, now_ms: int, clock_ms: Clock
     ) -> Generator[MissingError | ExternalWait | None, None, KeyOutcome]:
         """Run the script, and restart it whenever it needs parts of the key that are not loaded.
 
@@ -331,7 +333,7 @@ class _SingleKeyScript(SteppedChange):
 
         self._has_unfinished_run = True
         while True:
-            effects = _ScriptEffects({key: document}, now_ms)
+            effects = _ScriptEffects({key: document}, now_ms, clock_ms)
             started_at = time.perf_counter()
             try:
                 reply = yield from self._invocation.execute(effects)
@@ -377,6 +379,7 @@ class _ScriptEffects:
         self,
         documents: Mapping[bytes, Document | None],
         now_ms: int,
+        clock_ms: Clock,
         *,
         guess: Callable[[bytes], tuple[Value | None, Document | None]] | None = None,
         growth_bytes_max: float = math.inf,
@@ -384,7 +387,8 @@ class _ScriptEffects:
         """Copy the keys' `documents`, in which None stands for a key that does not exist.
 
         Args:
-            now_ms: the time that all commands of this run see.
+            now_ms: the time that all commands on keys see in this run.
+            clock_ms: reads the time for TIME, which goes on while a script waits or runs.
             guess: returns the probable stored value and document of any other key. Without it,
                 the use of another key raises `_UnreadError`.
             growth_bytes_max: by how much all strings together may grow. Beyond it, a command raises
@@ -392,6 +396,7 @@ class _ScriptEffects:
         """
         self._growth_bytes_left = growth_bytes_max
         self._now_ms = now_ms
+        self._clock_ms = clock_ms
         self._guess = guess
         self.guessed: dict[bytes, Value | None] = {}
         self._documents = {key: _copy_document(document) for key, document in documents.items()}
@@ -408,7 +413,7 @@ class _ScriptEffects:
 
     def redis_call(self, request: list[bytes], *, is_read_only: bool) -> Reply:
         """Execute one command of the script completely, or not at all if it fails."""
-        plan = _plan_redis_call(request, self._now_ms, is_read_only=is_read_only)
+        plan = _plan_redis_call(request, self._clock_ms, is_read_only=is_read_only)
         self._command_bytes += sum(map(len, request))
         if self._command_bytes > OUTPUT_BYTES_MAX:
             raise UncaughtError(
@@ -493,7 +498,7 @@ def _copy_document(document: Document | None) -> Document | None:
     return document._replace(content=document.content.copied())
 
 
-def _plan_redis_call(request: Request, now_ms: int, *, is_read_only: bool) -> CommandPlan:
+def _plan_redis_call(request: Request, clock_ms: Clock, *, is_read_only: bool) -> CommandPlan:
     """Return the plan of a command that a script calls; raise an error if it is not allowed."""
     if not request:
         raise CommandError("ERR Please specify at least one argument for this redis.call()")
@@ -504,7 +509,7 @@ def _plan_redis_call(request: Request, now_ms: int, *, is_read_only: bool) -> Co
 
     # These three commands use no keys, so their plans have no steps.
     if name == "TIME":
-        return CommandPlan([], lambda replies: clients.time_of_day(now_ms))
+        return CommandPlan([], lambda replies: clients.time_of_day(clock_ms()))
     if name == "PING" and len(request) <= 2:
         reply = request[1] if len(request) == 2 else StatusReply("PONG")
         return CommandPlan([], lambda replies: reply)

@@ -270,7 +270,7 @@ class ChangeAttempt:
             )
         parts_before = _parts_of(document)
 
-        outcome = yield from steps_of(self._change, document, self._now_ms)
+        outcome = yield from steps_of(self._change, document, self._now_ms, self._parts.clock_ms)
         new_document = outcome.document
         if new_document is document:  # The command has only read the key.
             return _ChangeResult(current, current, outcome)

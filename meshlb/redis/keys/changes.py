@@ -75,6 +75,9 @@ class KeyOutcome(NamedTuple):
     """Notifications for subscribers: keyspace events such as "del", and a script's messages."""
 
 
+Clock: TypeAlias = Callable[[], int]
+"""A function that reads the cluster's clock, in milliseconds since 1970."""
+
 KeyChange: TypeAlias = Callable[[Document | None, int], KeyOutcome]
 """A function that applies a command to one key, given the key's document and the time.
 
@@ -230,9 +233,11 @@ class SteppedChange(ABC):
 
     @abstractmethod
     def steps(
-        self, document: Document | None, now_ms: int
+        self, document: Document | None, now_ms: int, clock_ms: Clock
     ) -> Generator[MissingError | ExternalWait | None, None, KeyOutcome]:
         """Apply the change, and return its outcome.
+
+        `clock_ms` is only for TIME in a script, which may run seconds after `now_ms`.
 
         Yields:
             None where the work may be paused; a `MissingError` if parts of the key have to be
@@ -252,12 +257,12 @@ def is_script(change: KeyChange) -> bool:
 
 
 def steps_of(
-    change: KeyChange, document: Document | None, now_ms: int
+    change: KeyChange, document: Document | None, now_ms: int, clock_ms: Clock
 ) -> Generator[MissingError | ExternalWait | None, None, KeyOutcome]:
     """Wrap any change as a generator like `SteppedChange.steps`; most finish without yielding."""
     # Most changes are plain functions. Test that first, because `isinstance` is slow with an ABC.
     if type(change) is not FunctionType and isinstance(change, SteppedChange):
-        return change.steps(document, now_ms)
+        return change.steps(document, now_ms, clock_ms)
     return retry_until_loaded(partial(change, document, now_ms))
 
 
@@ -275,7 +280,7 @@ class CombinedChange(SteppedChange):
         return len(self._changes)
 
     def steps(
-        self, document: Document | None, now_ms: int
+        self, document: Document | None, now_ms: int, clock_ms: Clock
     ) -> Generator[MissingError | ExternalWait | None, None, KeyOutcome]:
         """Apply one change after the other, and return their combined outcome."""
         replies: list[Reply] = []
@@ -283,7 +288,7 @@ class CombinedChange(SteppedChange):
         output_bytes = 0
         for change in self._changes:
             try:
-                outcome = yield from steps_of(change, document, now_ms)
+                outcome = yield from steps_of(change, document, now_ms, clock_ms)
             except SeveralKeysError:  # This is no error reply: the caller needs a transaction.
                 raise
             except CommandError as error:

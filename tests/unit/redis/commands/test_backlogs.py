@@ -11,6 +11,7 @@ from meshlb.core.consensus.value import IS_CLIENT_WAITING, Ballot, Change, Resol
 from meshlb.errors import StoreFullError, ValuesError
 from meshlb.redis.commands import scripting
 from meshlb.redis.keys import attempts
+from meshlb.redis.keys.changes import Clock
 from meshlb.redis.keys.part_keys import PART_KEY_PREFIX
 from meshlb.redis.scripts import runner
 from meshlb.redis.scripts.limits import CALLS_MAX
@@ -139,14 +140,14 @@ async def test_a_script_takes_effect_without_its_client_if_it_has_begun_and_its_
     has_left = leaves == "before"
     plan = scripting._plan_redis_call
 
-    def leave_and_plan(request: list[bytes], now_ms: int, *, is_read_only: bool) -> object:
+    def leave_and_plan(request: list[bytes], clock_ms: Clock, *, is_read_only: bool) -> object:
         nonlocal has_left
         # A script on one key is tried within consensus first, and begins for good in a task.
         if not has_left and request[0].startswith(b"ZREM"):
             has_left = True
             if "elsewhere" in leaves:
                 values.stored[b"\0later"] = changed.stored[b"\0later"]
-        return plan(request, now_ms, is_read_only=is_read_only)
+        return plan(request, clock_ms, is_read_only=is_read_only)
 
     monkeypatch.setattr(scripting, "_plan_redis_call", leave_and_plan)
     IS_CLIENT_WAITING.set(lambda: not has_left)
@@ -163,9 +164,9 @@ async def test_an_abandoned_script_does_not_recreate_an_undeclared_key_that_was_
     await client.ask("HSET", "job:1", "state", "new")
     plan = scripting._plan_redis_call
 
-    def delete_and_plan(request: list[bytes], now_ms: int, *, is_read_only: bool) -> object:
+    def delete_and_plan(request: list[bytes], clock_ms: Clock, *, is_read_only: bool) -> object:
         values._do(b"\0job:1", lambda current: (None, None))
-        return plan(request, now_ms, is_read_only=is_read_only)
+        return plan(request, clock_ms, is_read_only=is_read_only)
 
     monkeypatch.setattr(scripting, "_plan_redis_call", delete_and_plan)
     IS_CLIENT_WAITING.set(lambda: b"\0job:1" in values.stored)
@@ -186,13 +187,13 @@ async def test_a_slow_script_on_one_key_locks_it_after_one_loss_and_outlives_its
     has_left = False
     plan = scripting._plan_redis_call
 
-    def interfere_and_plan(request: list[bytes], now_ms: int, *, is_read_only: bool) -> object:
+    def interfere_and_plan(request: list[bytes], clock_ms: Clock, *, is_read_only: bool) -> object:
         nonlocal has_left
         if locks.called:
             has_left = True
         elif request[0].startswith(b"ZREM"):
             values.stored[b"\0later"] = changed.stored[b"\0later"]
-        return plan(request, now_ms, is_read_only=is_read_only)
+        return plan(request, clock_ms, is_read_only=is_read_only)
 
     monkeypatch.setattr(attempts, "SLOW_ATTEMPT_S", 0)
     monkeypatch.setattr(scripting, "SLOW_SCRIPT_S", 0)

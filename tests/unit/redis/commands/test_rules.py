@@ -5,6 +5,8 @@ import re
 import pytest
 import trio.testing
 
+from meshlb.redis.commands import scripting
+from meshlb.redis.keys.changes import Clock
 from tests.fakes.redis_client import RedisClient, nobody
 from tests.fakes.values import ValuesInMemory
 from tests.unit.redis.commands.rule_files import FOLDER, Step, rules_of, written
@@ -63,3 +65,20 @@ async def test_time_gives_the_clusters_date_if_the_wall_clock_is_wrong() -> None
     seconds = b"\r\n%d\r\n" % (values.clock_ms() // 1_000)
     assert seconds in await client.ask("TIME")
     assert seconds in await client.ask("EVAL", "return redis.call('time')", "0")
+
+
+@pytest.mark.parametrize("keys", [("0",), ("1", "key")])
+async def test_time_in_a_script_is_not_that_of_its_start(
+    keys: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = ValuesAtOneMoment()
+    later_ms = values.clock_ms() + 5_000
+    plan = scripting._plan_redis_call
+
+    def wait_and_plan(request: list[bytes], clock_ms: Clock, *, is_read_only: bool) -> object:
+        values._moment_ms = later_ms
+        return plan(request, clock_ms, is_read_only=is_read_only)
+
+    monkeypatch.setattr(scripting, "_plan_redis_call", wait_and_plan)
+    reply = await RedisClient(values, nobody()).ask("EVAL", "return redis.call('time')", *keys)
+    assert b"\r\n%d\r\n" % (later_ms // 1_000) in reply

@@ -336,7 +336,7 @@ async def test_a_command_of_a_script_does_not_go_through_the_keys_that_were_used
             hashed += 1
             return super().__hash__()
 
-    calls = scripting._ScriptEffects({}, 0, guess=lambda key: (None, None))
+    calls = scripting._ScriptEffects({}, 0, lambda: 0, guess=lambda key: (None, None))
     for number in range(500):
         calls.redis_call([b"DEL", Key(b"%d" % number)], is_read_only=False)
     assert 500 <= hashed < 20 * 500
