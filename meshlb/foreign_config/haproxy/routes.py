@@ -290,8 +290,13 @@ class ListenerRoutes:
             self._refuse_dot_segments(self.listener.place)
 
         if self.is_http:
+            edits = [
+                (rule, self.frontend)
+                for rule in self.frontend.rules
+                if header_edit_of(rule, self.context)
+            ]
             for name in backend_names or [self.frontend.name]:
-                self._note_reordered_header_edits(self.backends.get(name, self.frontend))
+                self._note_reordered_header_edits(edits, self.backends.get(name, self.frontend))
 
     def _refuse_dot_segments(self, source_line: SourceLine) -> None:
         """Refuse the paths with a `..` segment, unless an earlier route matches them as written.
@@ -1027,13 +1032,14 @@ class ListenerRoutes:
 
     # Header fields ---------------------------------------------------------------------------
 
-    def _note_reordered_header_edits(self, backend: ProxySection) -> None:
+    def _note_reordered_header_edits(
+        self, frontend_rules: Sequence[tuple[Line, ProxySection]], backend: ProxySection
+    ) -> None:
         """Add a note on each edit of a header that overrode another in HAProxy, but loses here.
 
         In HAProxy the last edit wins. meshlb first removes headers, and then sets those of the
         listener, those of a backend, and those that have a condition.
         """
-        frontend_rules = [(rule, self.frontend) for rule in self.frontend.rules]
         backend_rules = [
             (rule, backend) for rule in backend.rules if rule.place not in self._frontend_positions
         ]
