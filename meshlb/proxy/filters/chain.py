@@ -107,9 +107,10 @@ class FilterChain:
 
         if (target := self.backend_target(request.target)) is not request.target:
             request_line = b"%b %b HTTP/1.1\r\n" % (request.method, target)
+        # A trusted proxy may have passed on `X-Forwarded-*` fields that its client has written.
+        lines += client_lines
         for route_filter in self.edit_client_fields:
             lines = route_filter.edit_client_fields(request, lines)
-        lines += client_lines
         for route_filter in self.edit_request:
             lines = route_filter.edit_request(state, request, lines)
         head = b"%b%b%b\r\n" % (request_line, lines, request.upgrade_lines)

@@ -215,11 +215,11 @@ class Filter(ABC):
         return None
 
     def edit_client_fields(self, request: RequestHead, lines: bytes) -> bytes:
-        """Edit the header `lines` that the client has sent, before this node adds its own."""
+        """Edit the client's header `lines` and `X-Forwarded-*`, before any filter adds its own."""
         return lines
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
-        """Edit the header `lines` for the backend, which now include `X-Forwarded-For` etc."""
+        """Edit the header `lines` for the backend, after all filters have edited the client's."""
         return lines
 
     def finish_request(self, state: FilteredRequest, request: RequestHead, head: bytes) -> bytes:

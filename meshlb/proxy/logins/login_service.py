@@ -80,10 +80,11 @@ _is_ordinary_field = re.compile(
     rb"|if-.+|keep-alive|origin|pragma|priority|range|referer|sec-.+|te|trace(?:parent|state)"
     rb"|trailer|transfer-encoding|upgrade(?:-.+)?|user-agent|via"
     rb"|x-(?:correlation-id|csrf-token|request-id|requested-with|xsrf-token)"
+    rb"|forwarded|x-forwarded-(?:for|host|method|port|prefix|proto(?:col)?|scheme|server|ssl|uri)"
 ).fullmatch
 """Matches ordinary fields that clients may send even if the service's response has them too.
 
-They neither name the client nor prove its identity.
+They neither name the user nor prove an identity.
 """
 
 WITHHELD_MAX: Final = 256

@@ -440,6 +440,20 @@ async def test_a_client_cannot_forge_the_fields_that_the_login_service_sets(rig:
     assert "x-field-7" not in told
 
 
+async def test_a_client_cannot_forge_the_fields_of_the_service_through_a_trusted_proxy(tmp_path):
+    described = b"X-Forwarded-Port: 8443", b"X-Forwarded-Proto: https", b"X-Forwarded-Host: shop"
+    listed = b"X-Forwarded-For: 192.0.2.7"
+    forged = b"X-Forwarded-User: boss", b"X-Forwarded-Team_Name: boss"
+    identity = b"X-Forwarded-User: ali", b"X-Forwarded-Team-Name: guests"
+    async with asking(tmp_path, asks='trusted_proxies = ["127.0.0.1"]\n' + ASKS) as rig:
+        request = get(b"/app", *described, listed, *forged, b"X-Forwarded-Other: a")
+        told = await let_in(rig, request, ok(b"", *CLOSES, *identity, *described, listed))
+    assert b"boss" not in b"".join(value for _, value in told.fields)
+    # A service may repeat the fields that describe the request, which the backend still needs.
+    kept = [told[f"x-forwarded-{name}"] for name in ("for", "port", "proto", "host", "other")]
+    assert kept == [b"192.0.2.7, 127.0.0.1", b"8443", b"https", b"shop", b"a"]
+
+
 async def test_names_of_fields_beyond_the_limit_are_forgotten_at_the_next_response(rig: Rig):
     names = [b"X-Field-%d: a" % number for number in range(WITHHELD_MAX + 1)]
     await let_in(rig, get(b"/app"), ok(b"", *CLOSES, *names))
