@@ -114,6 +114,9 @@ class ServiceLogin:
         self._settings = settings
         self._pool = pool
         self._edits = edits
+        listed_names = (hyphenated(name.encode()) for _, name in settings.copied_headers)
+        self._listed_fields = {name for name in listed_names if _is_ordinary_field(name) is None}
+        """The service's names of the fields in `auth.fields`, which it may not have sent yet."""
         self._service_fields: set[bytes] = set()
         """The names of the fields that the service has sent: in lower case, with a hyphen for each
         special character, since applications may not tell `X_User` from `X-User`.
@@ -122,11 +125,15 @@ class ServiceLogin:
     def withholds(self, name: bytes) -> bool:
         """Return whether a client's field `name` is kept from the backend.
 
-        That applies to well-known identity fields, and to those that the service has sent, whether
-        the option `auth.fields` lists them or not.
+        That applies to well-known identity fields, to those that the option `auth.fields` lists,
+        and to all others that the service has sent.
         """
         normalised = hyphenated(name)
-        return normalised in self._service_fields or _is_identity_field(normalised) is not None
+        return (
+            normalised in self._listed_fields
+            or normalised in self._service_fields
+            or _is_identity_field(normalised) is not None
+        )
 
     def proof_of(self, user: str) -> LoginProof:
         """Return the proof that this service has admitted the client, for a later `recheck`."""

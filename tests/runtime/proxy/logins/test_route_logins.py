@@ -454,6 +454,11 @@ async def test_a_client_cannot_forge_the_fields_of_the_service_through_a_trusted
     assert kept == [b"192.0.2.7, 127.0.0.1", b"8443", b"https", b"shop", b"a"]
 
 
+async def test_a_renamed_field_is_withheld_before_the_service_has_ever_sent_it(rig: Rig):
+    told = await let_in(rig, get(b"/app", b"X-Name: boss", b"X_Name: boss"), ok(b"", *CLOSES))
+    assert b"boss" not in b"".join(value for _, value in told.fields)
+
+
 async def test_names_of_fields_beyond_the_limit_are_forgotten_at_the_next_response(rig: Rig):
     names = [b"X-Field-%d: a" % number for number in range(WITHHELD_MAX + 1)]
     await let_in(rig, get(b"/app"), ok(b"", *CLOSES, *names))
