@@ -4,6 +4,7 @@ A client ignores a resource in a folder if its `href` is elsewhere (RFC 4918 8.3
 mapping it finds every folder empty. This module finds the URLs in the XML; `url_mapping` maps them.
 """
 
+import html
 import re
 from collections.abc import Callable
 from typing import Final
@@ -25,6 +26,7 @@ _hrefs = re.compile(rb"(<(?:[\w.-]++:)?href(?:\s[^<>]*+)?>\s*+)([^<\s][^<]*+)(?=
 """Matches the start tag of an `href` element, and the URL in it up to the next `<`."""
 _may_begin_href = re.compile(rb"<(?:[\w.:-]*+\Z|(?:[\w.-]++:)?href[\s>])").match
 """Matches a start tag of `href`, or an unfinished tag that may still turn out to be one."""
+_is_opaque_uri = re.compile(rb"[\w+.-]++:(?!/)").match
 _is_xml = re.compile(rb"(?i)(?:text|application)/(?:[\w.-]+\+)?xml\b").match
 
 
@@ -66,9 +68,11 @@ class WebdavUrls:
         return self._held
 
     def _map_href(self, match: re.Match[bytes]) -> bytes:
-        if self._knows_prefix is None:
+        # A URI such as a lock token, `urn:uuid:1`, says nothing about the prefix.
+        if self._knows_prefix is None and not _is_opaque_uri(match[2]):
             # The first `href` is the requested resource, or lies within it.
-            path = re.sub(rb"\A\w++://[^/]*+", b"", match[2])
+            url = html.unescape(match[2].decode(errors="replace")).encode()
+            path = re.sub(rb"\A\w++://[^/]*+", b"", url)
             self._knows_prefix = (_normalised_path(path) + b"/").startswith(self._path + b"/")
         return match[0] if self._knows_prefix else match[1] + self._map_url(match[2])
 

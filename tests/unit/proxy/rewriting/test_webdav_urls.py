@@ -48,3 +48,17 @@ def test_the_first_href_shows_whether_the_backend_already_adds_the_prefix(
 def test_an_oversized_href_passes_unchanged() -> None:
     text = b"<href>" + b"/a" * HELD_BYTES_MAX
     assert mapped(text[:9], text[9:], b"</href>") == text + b"</href>"
+
+
+@pytest.mark.parametrize(
+    ("path", "hrefs"),
+    [
+        (b"/dav/r&d/", [b"/dav/r&amp;d/", b"/dav/r&amp;d/plan"]),
+        (b"/dav/ali's", [b"/dav/ali&#39;s"]),
+        (b"/dav/plan", [b"mailto:ali@shop.example", b"urn:uuid:1", b"/dav/plan"]),
+    ],
+)
+def test_an_entity_or_a_lock_token_does_not_hide_that_the_server_knows_its_prefix(path, hrefs):
+    body = b"".join(b"<href>%b</href>" % href for href in hrefs)
+    urls = WebdavUrls(path, lambda url: b"/dav" + url if url.startswith(b"/") else url)
+    assert urls.feed(body) + urls.finish() == body
