@@ -20,6 +20,7 @@ it is withheld from the backend, which could take it for a statement of the serv
 """
 
 import re
+from dataclasses import replace
 from typing import Final
 
 import trio
@@ -169,15 +170,20 @@ class ServiceLogin:
         except TooManyReadingsError:
             return LoginDecision(status=403)
 
-        login_decision: LoginDecision | None = None
+        login_decision = LoginDecision()
+        cookie_lines: list[bytes] = []
         for reading in readings:
-            login_decision = await self._decide_on_target(
-                login_request, reading + question_mark + query
-            )
+            decision = await self._decide_on_target(login_request, reading + question_mark + query)
+            if decision is None:
+                return None
+            login_decision = decision
+            # The service may renew the login only once, so keep the cookies of each response.
+            lines = decision.response_lines.splitlines(keepends=True)
+            cookie_lines = [line for line in cookie_lines if line not in lines] + lines
             # A decision has a status only if it does not admit the request.
-            if login_decision is None or login_decision.status:
+            if decision.status:
                 break
-        return login_decision
+        return replace(login_decision, response_lines=b"".join(cookie_lines))
 
     async def _decide_on_target(
         self, login_request: LoginRequest, target: bytes

@@ -509,6 +509,19 @@ async def test_a_pin_at_the_service_that_expires_between_two_readings_is_replace
         await (await rig.accept_request()).answer(client, b"", b"Connection: close")
 
 
+async def test_a_login_that_is_renewed_at_the_first_of_two_readings_reaches_the_client(rig: Rig):
+    same = b"Set-Cookie: seen=1"
+    client, service, _ = await asked(rig, get(b"/app/a;b"))
+    await service.say(ok(b"", *CLOSES, b"Set-Cookie: login=renewed", same))
+    service = await rig.accept("l1")
+    await service.message()
+    await service.say(ok(b"", *CLOSES, same))
+    backend = await rig.accept()
+    await backend.message()
+    await backend.say(ok(b"", *CLOSES))
+    assert (await client.message()).all("set-cookie") == [b"login=renewed", b"seen=1"]
+
+
 async def test_a_path_is_refused_if_any_of_its_readings_is_refused(rig: Rig):
     client, service, _ = await asked(rig, get(b"/app/public/..%2Fprivate"))
     await service.say(LETS_IN)
