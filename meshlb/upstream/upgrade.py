@@ -11,6 +11,7 @@ from meshlb.config.schema import BackendSettings
 from meshlb.config.values.kinds import BackendSource
 from meshlb.model import BackendName, PoolName
 from meshlb.net.dns.host_names import ResolvedAddress
+from meshlb.net.sockets.connecting import known_sockaddr
 from meshlb.upstream.backend import Backend, DnsPresence, set_addresses
 from meshlb.upstream.health.prober import Prober, ProbeState, ProbeTarget
 from meshlb.upstream.pool import Pool
@@ -33,7 +34,10 @@ def _pack_pool(pool: Pool) -> dict[str, Any]:
     return {
         "discover": str(pool.settings.discover) if discovers_by_dns else "",
         "found": [
-            _pack_discovered(pool, settings) for settings in pool.discovered if discovers_by_dns
+            _pack_discovered(pool, settings)
+            for settings in pool.discovered
+            # The format needs an IP address, which a backend learned from other nodes may lack.
+            if discovers_by_dns and known_sockaddr(settings.address) is not None
         ],
         "named": {
             backend.name: {
@@ -51,10 +55,11 @@ def _pack_pool(pool: Pool) -> dict[str, Any]:
 def _pack_discovered(pool: Pool, settings: BackendSettings) -> dict[str, Any]:
     """Return the settings of one discovered backend, and whether it is still in DNS."""
     address = settings.address
-    assert isinstance(address, ResolvedAddress)
+    # After a reload to DNS, the pool may still have backends from elsewhere, such as pods.
+    ip = address.ip if isinstance(address, ResolvedAddress) else address.host
     return {
         "name": settings.name,
-        "address": [address.host, address.port, address.ip],
+        "address": [address.host, address.port, ip],
         "weight": settings.weight,
         "backup": settings.backup,
         "presence": pool.backends[BackendName(settings.name)].presence.name,

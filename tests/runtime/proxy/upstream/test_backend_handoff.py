@@ -7,7 +7,7 @@ import msgpack
 
 from meshlb.config.loader import load
 from meshlb.config.schema import BackendSettings
-from meshlb.model import BackendState
+from meshlb.model import Address, BackendState
 from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.upstream.backend import DnsPresence
 from meshlb.upstream.health.prober import Prober
@@ -102,5 +102,21 @@ async def test_discovered_backends_are_kept_with_those_that_leave():
     packed = as_received(pack_backends([before.pool], Prober([])))
     assert restore_backends([after.pool], Prober([]), packed) == {"app"}
     assert (after.pool.discovered, after.open) == (before.pool.discovered, ["a"])
+    for scene in (before, after):
+        scene.reactor.close()
+
+
+async def test_pods_that_a_dns_pool_has_kept_from_before_a_reload_are_handed_over():
+    before, after = DiscoveredPool(), DiscoveredPool()
+    before.pool.set_discovered(
+        [
+            BackendSettings.model_construct(name=name, address=Address(host, 80))
+            for name, host in (("pod", "192.0.2.1"), ("learned", "other.test"))
+        ]
+    )
+    packed = as_received(pack_backends([before.pool], Prober([])))
+    restore_backends([after.pool], Prober([]), packed)
+    assert after.open == ["pod"]
+    assert after.backend("pod").sockaddr == before.backend("pod").sockaddr
     for scene in (before, after):
         scene.reactor.close()
