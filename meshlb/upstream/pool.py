@@ -445,6 +445,7 @@ class Pool:
             # The name may resolve to other backends since this pool was made.
             self.discovered = old_pool.discovered
             self._update_backends(_all_backend_settings(self.settings, self.discovered), old_pool)
+            self._copy_departures(old_pool)
 
         for settings in self._backend_settings:
             self.backends[settings.name].apply_balancing_settings(settings, zone=self.zone)
@@ -464,6 +465,16 @@ class Pool:
             old_pool.unknown.abandon()
             self._retire_removed(old_pool.backends.values())
             self._policy.keep_only(self.backends)
+
+    def _copy_departures(self, old_pool: "Pool") -> None:
+        """Keep discovered backends leaving, even if new connection settings have recreated them."""
+        for settings in self._backend_settings[len(self.settings.backends) :]:
+            backend = self.backends[settings.name]
+            old_backend = old_pool.backends[settings.name]
+            if backend is not old_backend and old_backend.presence is DnsPresence.LEAVING:
+                backend.set_presence(DnsPresence.LEAVING)
+                if old_backend.is_retired:
+                    backend.set_healthy(False)  # This retires a backend that is leaving.
 
     def _retire_removed(self, former: Iterable[Backend]) -> None:
         """Retire those of the `former` backends that are no longer in this pool."""

@@ -170,6 +170,26 @@ async def test_a_reload_keeps_backends_discovered_while_it_is_prepared(
     assert scene.open == ["app-0", "app-1"]
 
 
+@pytest.mark.parametrize("was_down", [False, True])
+async def test_a_reload_that_changes_the_protocol_does_not_bring_back_a_vanished_backend(
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery, was_down: bool
+) -> None:
+    await scene.begin(nursery)
+    scene.services.pop()
+    await trio.sleep(scene.ttl_s)
+    scene.backend("app-1").set_healthy(not was_down)
+    held = scene.held
+    prepared = scene.make(before=scene.pool, discover=PODS, protocol="h2")
+    prepared.replace(scene.pool)
+    scene.pool = prepared
+    assert (scene.open, scene.held) == (["app-0"], held)
+
+    scene.services.append(pod(1))
+    await trio.sleep(scene.ttl_s)
+    scene.probe()
+    assert scene.open == ["app-0", "app-1"]
+
+
 async def test_a_reload_with_a_name_that_leads_nowhere_keeps_the_backends(
     scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
