@@ -524,6 +524,13 @@ class Prober:
                 if number % CHANGES_PER_BATCH == 0:
                     await trio.lowlevel.checkpoint()
 
+        # A change of `tls` recreates all backends, which must not lose their sessions in a panic.
+        for pool in {pool.name: pool for _, pool in new_targets}.values():
+            for target in kept_by_panic(pool):
+                if target not in self._watches and not target.healthy and has_failed(target):
+                    target.reason = PANIC_PREFIX + target.reason
+                    target.set_healthy(True)
+
     async def probe_now(self, backend: Backend, pool: Pool) -> str:
         """Probe `backend` once more, without changing its state; return the error, if any.
 

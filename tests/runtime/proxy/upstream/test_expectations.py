@@ -156,6 +156,15 @@ async def test_a_node_that_starts_in_a_panic_has_all_backends_up(
     assert all(each.healthy for each in pool.backends.values())
 
 
+@pytest.mark.parametrize(("panic_below", "are_up"), [("50%", True), ("0%", False)])
+async def test_backends_that_a_reload_recreates_in_a_panic_are_up_from_the_first_probe(
+    tmp_path: Path, panic_below: str, are_up: bool
+) -> None:
+    pool = pool_of([f"unix:{tmp_path}/{at}" for at in range(2)], panic_below=panic_below)
+    await Prober([]).probe_new([pool])
+    assert [each.accepts_pinned for each in pool.backends.values()] == [are_up, are_up]
+
+
 async def test_an_unused_address_of_a_name_causes_no_panic() -> None:
     pool = pool_of(["localhost:1"], panic_below="60%")
     (backend,) = pool.backends.values()
