@@ -494,6 +494,13 @@ class Backend:
         return self._retired
 
     @property
+    def has_departed(self) -> bool:
+        """Whether the backend has left discovery and is down, so that no probe brings it back."""
+        # Workers know no `presence`. They see a drain that no operator has ordered.
+        is_leaving = self.admin_state is BackendState.DRAINING and not self.drained_at
+        return is_leaving and not self._healthy
+
+    @property
     def keeps_pins(self) -> bool:
         """Whether pins with `failover = false` stay, as no operator has sent its sessions away.
 

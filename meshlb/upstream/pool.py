@@ -16,6 +16,7 @@ backends.
 import itertools
 import math
 import os
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -556,7 +557,21 @@ class Pool:
         Return an `UnknownBackend` if this node does not know the backend yet, and None if it is
         gone.
         """
-        return self.backends.get(name) or self._moved_pod(name) or self.unknown.find(name, made_at)
+        backend = self.backends.get(name)
+        if backend is not None and not self._may_have_returned(backend, made_at):
+            return backend
+        return self._moved_pod(name) or self.unknown.find(name, made_at)
+
+    def _may_have_returned(self, backend: Backend, made_at: float) -> bool:
+        """Return whether a pin was made after `backend` had departed, as far as this node knows.
+
+        Then another node may have seen it return. Kubernetes tells all nodes of that at once.
+        """
+        if not backend.has_departed or isinstance(self.settings.discover, ServicePort):
+            return False
+        now = self._table_now()
+        down_since = now - (time.monotonic() - backend.state_since)
+        return self.unknown.first_seen.made_at(made_at, now) > down_since
 
     def _moved_pod(self, name: BackendName) -> Backend | None:
         """Return the pod `name` if it has moved to another pool of a split; else None.

@@ -14,7 +14,8 @@ has not seen yet. These rules make the nodes behave alike:
 - The lowest priority number of SRV records is used first (RFC 2782): the others are backups.
 - A pin to a backend that is not in the answer does not have to move if another node may have had a
   newer answer. The backend's name implies its host or address, so this node looks up just that
-  backend (`Discoverer.identify`).
+  backend (`Discoverer.identify`). The same applies to a backend that has left and gone down, if the
+  pin is newer than that: the backend may have returned.
 
 Pods need no look-ups, as Kubernetes announces each change; `kubernetes.terminating_pods` has their
 rules.
@@ -694,13 +695,21 @@ class Discoverer:
             )
 
     def _set_backends(
-        self, pool: Pool, discovery: PoolDiscovery, found: Mapping[BackendName, BackendSettings]
+        self,
+        pool: Pool,
+        discovery: PoolDiscovery,
+        found: Mapping[BackendName, BackendSettings],
+        *,
+        returned: Collection[BackendName] = (),
     ) -> None:
-        """Make `found` the discovered backends of `pool`, and report the change if there is one."""
+        """Make `found` the discovered backends of `pool`, and report the change if there is one.
+
+        The backends in `returned` start with a fresh state, even if they are leaving.
+        """
         old_snapshot = _snapshot_of(pool)
         # A retired backend that is no longer leaving is back in DNS, and starts with a fresh state.
         retired_names = {backend.name for backend in pool.backends.values() if backend.is_retired}
-        returned_names = retired_names - discovery.leaving.keys()
+        returned_names = (retired_names - discovery.leaving.keys()).union(returned)
         new_backends = pool.set_discovered(
             [found[name] for name in sorted(found)], returned=returned_names
         )
@@ -793,9 +802,12 @@ class Discoverer:
         pool = self._pools().get(pool_name)
         if pool is None:
             return
-        if address is not None and pool.settings.discover is None and name not in pool.backends:
+        if address is not None and pool.settings.discover is None and _lacks(pool, name):
             settings = BackendSettings.model_construct(name=name, address=address, weight=1)
-            new_backends = pool.set_discovered([*pool.discovered, settings][-DISCOVERED_MAX:])
+            others = [known for known in pool.discovered if known.name != name]
+            new_backends = pool.set_discovered(
+                [*others, settings][-DISCOVERED_MAX:], returned={name}
+            )
             for backend in new_backends:
                 backend.set_presence(DnsPresence.LEAVING)
             log.info(
@@ -821,13 +833,14 @@ class Discoverer:
         pool = self._pools().get(pool_name)
         if pool is None or self._dns_discoveries.get(pool_name) is not discovery:
             return  # A reload has removed the pool or changed its discovery in the meantime.
-        if settings and name not in pool.backends and _permitted_backends(pool, {name: settings}):
+        if settings and _lacks(pool, name) and _permitted_backends(pool, {name: settings}):
             # The backend is treated as leaving until a regular DNS answer lists it.
             discovery.leaving[name] = trio.current_time() + LEAVING_S
             self._set_backends(
                 pool,
                 discovery,
                 {**{known.name: known for known in pool.discovered}, name: settings},
+                returned={name},
             )
         pool.unknown.end_search(name, gone_before=gone_before)
 
@@ -869,6 +882,12 @@ class Discoverer:
             port = str(discovery.common_port)
         ip = await self._find_host(host, discovery.name_servers)
         return _backend_settings(name, host, int(port), ip) if ip else None
+
+
+def _lacks(pool: Pool, name: BackendName) -> bool:
+    """Return whether `pool` has no backend of this name, or only one that has departed."""
+    backend = pool.backends.get(name)
+    return backend is None or (backend.presence is DnsPresence.LEAVING and not backend.healthy)
 
 
 def _permitted_backends(

@@ -231,6 +231,47 @@ async def test_a_pin_to_a_pod_that_only_other_nodes_know_finds_it(
     assert found.presence is DnsPresence.PRESENT
 
 
+def take_down(backend: Backend) -> float:
+    """Have a leaving backend fail its probes; return a time at which it still served."""
+    backend.set_healthy(False)
+    backend.state_since -= 100  # This clock does not jump with that of trio.
+    return trio.current_time() - 200
+
+
+async def test_a_pin_finds_a_pod_that_has_returned_to_dns_only_for_other_nodes(
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
+    scene.ttl_s = 50
+    await scene.begin(nursery)
+    scene.services.pop()
+    await trio.sleep(scene.ttl_s)
+    gone = scene.backend("app-1")
+    served_at = take_down(gone)
+    assert scene.pool.find(gone.name, served_at) is gone, "an older pin needs no search"
+    assert await met(scene, "app-1") is None, "there is no such host"
+
+    await trio.sleep(1)
+    scene.hosts["app-1.app.test"] = "10.0.0.1"
+    assert await met(scene, "app-1") is scene.backend("app-1")
+    assert (scene.open, scene.held) == (["app-0"], ["app-0", "app-1"])
+
+
+async def test_a_pin_finds_a_backend_from_another_node_again_after_it_was_down(
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
+    async def find_listed(pool: PoolName, name: BackendName) -> Address:
+        return Address("10.0.0.1", 80)
+
+    scene.pool = scene.make()
+    scene.pool.replace(None)
+    scene.discoverer.peers.bind(SimpleNamespace(find=find_listed, has_member_behind=lambda: False))
+    await nursery.start(scene.discoverer.run)
+    await met(scene, "new")
+    take_down(scene.backend("new"))
+    assert await met(scene, "new") is scene.backend("new")
+    assert (scene.open, scene.held, len(scene.pool.discovered)) == ([], ["new"], 1)
+
+
 async def test_an_address_in_a_pin_is_enough_to_find_it(
     autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
