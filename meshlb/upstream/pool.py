@@ -35,6 +35,7 @@ from meshlb.core.upstream.balancing import RENDEZVOUS_BACKENDS_MAX, FindOffset, 
 from meshlb.counters import QueueCounters
 from meshlb.hooks import Notification
 from meshlb.model import BackendName, BackendState, PoolName, StickyBy
+from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.net.tls.to_backends import UpstreamTls
 from meshlb.upstream.backend import Backend, DnsPresence
 from meshlb.upstream.connections.connector import Connector, PoolContext
@@ -563,11 +564,16 @@ class Pool:
         return self._moved_pod(name) or self.unknown.find(name, made_at)
 
     def _may_have_returned(self, backend: Backend, made_at: float) -> bool:
-        """Return whether a pin was made after `backend` had departed, as far as this node knows.
+        """Return whether a pin was made after `backend` went down, so that DNS may know more.
 
-        Then another node may have seen it return. Kubernetes tells all nodes of that at once.
+        Another node may have seen a departed backend return, or an SRV target get a new address.
         """
-        if not backend.has_departed or isinstance(self.settings.discover, ServicePort):
+        source = self.settings.discover
+        if backend.state is not BackendState.DOWN or isinstance(source, ServicePort):
+            return False  # Kubernetes tells all nodes of a change at once.
+        uses_srv = source is not None and source.port is None
+        is_srv_target = uses_srv and isinstance(backend.address, ResolvedAddress)
+        if not (backend.has_departed or is_srv_target):
             return False
         now = self._table_now()
         down_since = now - (time.monotonic() - backend.state_since)

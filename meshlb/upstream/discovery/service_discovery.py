@@ -14,8 +14,8 @@ has not seen yet. These rules make the nodes behave alike:
 - The lowest priority number of SRV records is used first (RFC 2782): the others are backups.
 - A pin to a backend that is not in the answer does not have to move if another node may have had a
   newer answer. The backend's name implies its host or address, so this node looks up just that
-  backend (`Discoverer.identify`). The same applies to a backend that has left and gone down, if the
-  pin is newer than that: the backend may have returned.
+  backend (`Discoverer.identify`). The same applies to a backend that is down, if the pin is newer
+  than that: the backend may have returned to DNS, or have another address.
 
 Pods need no look-ups, as Kubernetes announces each change; `kubernetes.terminating_pods` has their
 rules.
@@ -772,6 +772,10 @@ class Discoverer:
             )
             return
         discovery.look_up_now.set()
+        if not (_lacks(pool, unknown.name) or _is_locatable_by_name(unknown.name, discovery)):
+            # The backend is listed and down, and no look-up of its name can show more.
+            pool.unknown.end_search(unknown.name, gone_before=self._table_now())
+            return
         self._start_search(
             pool, unknown, partial(self._identify_in_dns, pool.name, unknown.name, discovery)
         )
@@ -833,7 +837,13 @@ class Discoverer:
         pool = self._pools().get(pool_name)
         if pool is None or self._dns_discoveries.get(pool_name) is not discovery:
             return  # A reload has removed the pool or changed its discovery in the meantime.
-        if settings and _lacks(pool, name) and _permitted_backends(pool, {name: settings}):
+        is_readdressed = settings is not None and any(
+            known.address != settings.address and not pool.backends[name].healthy
+            for known in pool.discovered
+            if known.name == name
+        )
+        is_new = is_readdressed or _lacks(pool, name)
+        if settings and is_new and _permitted_backends(pool, {name: settings}):
             # The backend is treated as leaving until a regular DNS answer lists it.
             discovery.leaving[name] = trio.current_time() + LEAVING_S
             self._set_backends(

@@ -232,7 +232,7 @@ async def test_a_pin_to_a_pod_that_only_other_nodes_know_finds_it(
 
 
 def take_down(backend: Backend) -> float:
-    """Have a leaving backend fail its probes; return a time at which it still served."""
+    """Have a backend fail its probes; return a time at which it still served."""
     backend.set_healthy(False)
     backend.state_since -= 100  # This clock does not jump with that of trio.
     return trio.current_time() - 200
@@ -254,6 +254,23 @@ async def test_a_pin_finds_a_pod_that_has_returned_to_dns_only_for_other_nodes(
     scene.hosts["app-1.app.test"] = "10.0.0.1"
     assert await met(scene, "app-1") is scene.backend("app-1")
     assert (scene.open, scene.held) == (["app-0"], ["app-0", "app-1"])
+
+
+async def test_a_pin_finds_the_new_address_of_a_pod_that_is_down_at_its_old_one(
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
+    scene.ttl_s = 50
+    await scene.begin(nursery)
+    take_down(scene.backend("app-1"))
+    scene.hosts["app-1.app.test"] = "10.0.0.1"
+    assert await met(scene, "app-1") is None, "it is just down"
+    assert scene.held == ["app-0"]
+
+    await trio.sleep(1)
+    scene.hosts["app-1.app.test"] = "10.9.9.9"
+    found = await met(scene, "app-1")
+    assert found is scene.backend("app-1")
+    assert (getattr(found.address, "ip", ""), found.accepts_pinned) == ("10.9.9.9", True)
 
 
 async def test_a_pin_finds_a_backend_from_another_node_again_after_it_was_down(
