@@ -129,7 +129,11 @@ send_outgoing(TlsRecords *self)
     ssize_t sent = 0;
     if (self->unsent == NULL)
         sent = send(self->fd, outgoing_ciphertext, memory_bio.written_bytes, MSG_NOSIGNAL);
-    return sent < 0 && !would_block(sent) ? -1 : keep_outgoing(self, Py_MAX(sent, 0));
+    /* A lack of memory leaves the connection intact, so the caller may try again. The peer could
+     * not decrypt any later record if these were dropped. */
+    if (sent < 0 && !would_block(sent) && errno != ENOBUFS && errno != ENOMEM)
+        return -1;
+    return keep_outgoing(self, Py_MAX(sent, 0));
 }
 
 /* Sends the ciphertext that is left from earlier calls. Returns 0 if all of it is gone now;

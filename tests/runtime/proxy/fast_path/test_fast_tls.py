@@ -3,12 +3,15 @@
 The client is Python's `ssl` in memory, so that a test decides which bytes arrive together.
 """
 
+import errno
 import random
 import socket
 import ssl
+import struct
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from ctypes import CFUNCTYPE, c_int, c_void_p
+from ctypes import CDLL, CFUNCTYPE, addressof, c_int, c_ulong, c_void_p, create_string_buffer
 
 import pytest
 
@@ -159,6 +162,45 @@ def test_a_slow_client_gets_every_byte_once(connection: Connection, piece_bytes)
         received += connection.client_reads()
     assert received == body
     assert stalls, "expected the client to hold the sender up"
+
+
+def fail_system_calls(fd: int, number: int) -> None:
+    """Make this thread's system calls on `fd` fail with the errno `number`; see seccomp(2)."""
+    instructions = [
+        (0x20, 0, 0, 16),  # Load the first argument.
+        (0x15, 0, 1, fd),  # Skip the next instruction unless it equals `fd`.
+        (0x06, 0, 0, 0x50000 | number),  # SECCOMP_RET_ERRNO
+        (0x06, 0, 0, 0x7FFF0000),  # SECCOMP_RET_ALLOW
+    ]
+    code = create_string_buffer(b"".join(struct.pack("HBBI", *each) for each in instructions))
+    program = struct.pack("HP", len(instructions), addressof(code))
+    prctl, set_no_new_privs, set_seccomp, filter_mode = CDLL(None).prctl, 38, 22, 2
+    prctl(set_no_new_privs, *map(c_ulong, (1, 0, 0, 0)))
+    if prctl(set_seccomp, c_ulong(filter_mode), program):
+        pytest.skip("the kernel allows no seccomp filter")
+
+
+def send_without_memory(channel: TlsChannel, chunk: bytes, number: int = errno.ENOBUFS) -> int:
+    """Send `chunk` while the kernel fails with `number`; a filter lasts as long as its thread."""
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(fail_system_calls, channel.fileno(), number).result()
+        return thread.submit(channel.send, chunk).result()
+
+
+@pytest.mark.parametrize("number", [errno.ENOBUFS, errno.ENOMEM])
+def test_a_passing_lack_of_kernel_memory_loses_no_record(connection: Connection, number):
+    unsent = b"response"
+    with suppress(OSError):  # Callers in C leave the unsent bytes to Python, which tries again.
+        unsent = unsent[send_without_memory(connection.channel, unsent, number) :]
+    assert connection.channel.send(unsent) == len(unsent)
+    assert becomes_readable(connection.sock)
+    assert connection.client_reads() == b"response"
+
+
+def test_a_lasting_lack_of_kernel_memory_is_reported(connection: Connection):
+    with pytest.raises(OSError, match="No buffer space"):  # noqa: PT012
+        sent = send_without_memory(connection.channel, b"response")
+        send_without_memory(connection.channel, b"response"[sent:])
 
 
 def test_the_end_is_announced(connection: Connection):
