@@ -9,9 +9,11 @@ does the same work with fewer system calls.
 """
 
 import contextlib
+import errno
 import functools
 import hashlib
 import math
+import os
 import select
 import socket
 import ssl
@@ -19,7 +21,7 @@ from typing import Any, Final, Protocol
 
 import structlog
 
-from meshlb.net.sockets.tcp import ends_with_reset, is_writable, send_buffer_free_bytes
+from meshlb.net.sockets.tcp import ends_with_reset, has_hung_up, is_writable, send_buffer_free_bytes
 from meshlb.net.tls import openssl, ssl_internals
 
 log = structlog.get_logger()
@@ -286,6 +288,12 @@ class TlsChannel(socket.socket):
             return self.tls.write(data)
         except ssl.SSLWantWriteError:
             raise BlockingIOError from None
+        except ssl.SSLEOFError:
+            if has_hung_up(self.fileno()):
+                raise
+            # Some versions of Python report every failed write in this way, without its errno. At
+            # an intact connection, the cause is that the kernel has no memory.
+            raise OSError(errno.ENOBUFS, os.strerror(errno.ENOBUFS)) from None
         except (ssl.SSLWantReadError, ValueError) as error:
             # The peer wants to renegotiate, which is refused; or TLS has ended already.
             raise ConnectionAbortedError(str(error)) from None

@@ -16,7 +16,7 @@ from ctypes import CDLL, CFUNCTYPE, addressof, c_int, c_ulong, c_void_p, create_
 import pytest
 
 from meshlb.native import is_compiled
-from meshlb.net.sockets.tcp import connected_pair, is_silent
+from meshlb.net.sockets.tcp import RESET_ON_CLOSE, connected_pair, is_silent
 from meshlb.net.stream import READ_BYTES
 from meshlb.net.tls.channel import RECORD_BYTES, TlsChannel, direct_openssl
 from meshlb.proxy.fast_path.loading import enable_fast_path_for_tls
@@ -198,9 +198,23 @@ def test_a_passing_lack_of_kernel_memory_loses_no_record(connection: Connection,
 
 
 def test_a_lasting_lack_of_kernel_memory_is_reported(connection: Connection):
-    with pytest.raises(OSError, match="No buffer space"):  # noqa: PT012
+    with pytest.raises(OSError, match="No buffer space"):  # noqa: PT012 - either call may fail
         sent = send_without_memory(connection.channel, b"response")
         send_without_memory(connection.channel, b"response"[sent:])
+
+
+def test_python_reports_a_lack_of_kernel_memory_as_such(plain: Connection):
+    """Otherwise the stream would wait for a read to show the loss, which none does."""
+    with pytest.raises(OSError, match="No buffer space"):
+        send_without_memory(plain.channel, b"request")
+
+
+def test_a_write_after_a_reset_is_not_taken_for_a_lack_of_memory(plain: Connection):
+    plain.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
+    plain.sock.close()
+    assert becomes_readable(plain.channel)
+    with pytest.raises((ssl.SSLError, ConnectionError)):
+        plain.channel.send(b"request")
 
 
 def test_the_end_is_announced(connection: Connection):
