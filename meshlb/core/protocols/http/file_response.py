@@ -172,6 +172,9 @@ def respond(block: bytes, name: bytes, metadata: FileMetadata) -> FileResponse:
         byte_range = _parse_range(range_value, size)
         if byte_range is not None:
             start, end = byte_range
+            if start == size == 0:
+                # No Content-Range can describe an empty file, so send it whole, as nginx does.
+                return FileResponse(200, lines)
             if start >= end:
                 return FileResponse(416, b"Content-Range: bytes */%d\r\n" % size)
             lines += b"Content-Range: bytes %d-%d/%d\r\n" % (start, end - 1, size)

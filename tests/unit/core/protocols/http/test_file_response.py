@@ -75,9 +75,12 @@ def test_if_range_gives_206_only_for_a_matching_validator() -> None:
         assert responded(b"Range: bytes=5-", b"If-Range: " + known)[0] == status
 
 
-def test_a_range_of_an_empty_file_gets_416() -> None:
-    assert responded(facts=FileMetadata(0, 0)) == (200, 0, 0)
-    assert responded(b"Range: bytes=-5", facts=FileMetadata(0, 0)) == (416, 0, 0)
+def test_an_empty_file_is_sent_whole_unless_the_range_begins_after_it() -> None:
+    empty = FileMetadata(0, 0)
+    assert responded(facts=empty) == (200, 0, 0)
+    for wanted in (b"-5", b"0-", b"0-1023"):
+        assert responded(b"Range: bytes=" + wanted, facts=empty) == (200, 0, 0)
+    assert responded(b"Range: bytes=5-", facts=empty) == (416, 0, 0)
 
 
 @pytest.mark.parametrize(
