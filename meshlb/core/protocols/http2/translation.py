@@ -89,7 +89,7 @@ def request_head(headers: Iterable[Field], *, has_body: bool, websocket_key: byt
         elif name != b"te":
             has_length = has_length or name == b"content-length"
             lines.append(b"%b: %b\r\n" % (name, value))
-        elif value != b"trailers":
+        elif value.lower() != b"trailers":
             raise MalformedMessageError("TE has a value other than `trailers`")
 
     method = pseudo.get(b":method", b"")

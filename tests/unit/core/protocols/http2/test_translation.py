@@ -32,6 +32,10 @@ def test_a_request_says_the_same_in_http1():
     )
 
 
+def test_te_may_name_trailers_in_any_case():
+    assert head((b"te", b"Trailers")) == head((b"te", b"trailers"))
+
+
 @pytest.mark.parametrize(
     ("fields", "kind"), [([], b"Transfer-Encoding: chunked"), ([(b"content-length", b"5")], None)]
 )
