@@ -70,6 +70,7 @@ from meshlb.core.consensus.value import (
     Ballot,
     Change,
     MayFreeSpace,
+    MayKeepOldValue,
     Resolve,
     Standing,
     Value,
@@ -1154,7 +1155,10 @@ class _Command(ChangeRequested):
             return None
         limits = self._values.size_limits
         value_bytes = len(new_value.data)
-        if value_bytes > limits.value_bytes:
+        change: object = self.change
+        if value_bytes > limits.value_bytes and not (
+            isinstance(change, MayKeepOldValue) and change.larger_value_bytes <= limits.value_bytes
+        ):
             return ValuesError(
                 "ERR",
                 f"a value may have at most {limits.value_bytes:,} bytes",
@@ -1162,7 +1166,6 @@ class _Command(ChangeRequested):
             )
         added_bytes = value_bytes + (len(self.key) if stored is None else -len(stored.data))
         if added_bytes > 0 and self._values.size_bytes + added_bytes > limits.total_bytes:
-            change: object = self.change
             frees_space = isinstance(change, MayFreeSpace) and change.frees_space
             return None if frees_space else StoreFullError()
         return None

@@ -29,7 +29,7 @@ from meshlb.core.consensus.value import (
     client_check,
     is_client_waiting,
 )
-from meshlb.errors import RedisLimit, StoreFullError
+from meshlb.errors import RedisLimit
 from meshlb.records import dataclass
 from meshlb.redis.keys.changes import (
     REMOVAL_EVENTS,
@@ -119,8 +119,6 @@ class _NeedsSplit(NamedTuple):
     """A request to move `elements` to new parts, because the key's value is too large."""
 
     elements: _Divisible
-    is_optional: bool
-    """Whether the change frees space, and so goes on without the split if the store is full."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,13 +297,7 @@ class ChangeAttempt:
         may_split = self._parts.may_divide and (self._parts.is_in_transaction or not keeps_content)
         room_bytes = self._parts.inline_room_bytes(self.key)
         if may_split and _needs_split(value, content, current, room_bytes):
-            is_smaller = (
-                value is not None and current is not None and len(value.data) < len(current.data)
-            )
-            drops_parts = value is not None and _drops_list_parts(
-                parts_before, _parts_of(new_document)
-            )
-            yield _NeedsSplit(content, is_optional=is_smaller or drops_parts)
+            yield _NeedsSplit(content)
             value = None  # Elements may have moved to parts, so the document is encoded again.
         return _ChangeResult(
             current, value or encode(new_document), outcome, parts_before, _parts_of(new_document)
@@ -313,14 +305,8 @@ class ChangeAttempt:
 
     @property
     def frees_space(self) -> bool:
-        """Whether the latest result adds no data, or drops parts of a list; see `MayFreeSpace`.
-
-        A pop may move the other items of a part into the key's value before that part is removed.
-        """
-        result = self._result
-        return result is not None and (
-            self._adds_no_data or _drops_list_parts(result.parts_before, result.parts_after)
-        )
+        """Whether the latest result adds no data; see `MayFreeSpace`."""
+        return self._result is not None and self._adds_no_data
 
     def _find_part(self, part_name: bytes) -> PartContent | None:
         """Return the content of the part with this name, or None if it is not in memory."""
@@ -449,13 +435,8 @@ class ChangeAttempt:
                         await run_in_time_slices(need.work)
                     elif not await self._fetch_parts(need):
                         return None
-                else:
-                    try:
-                        if not await self._split_into_parts(need.elements, stack):
-                            return None
-                    except StoreFullError:
-                        if not need.is_optional:
-                            raise
+                elif not await self._split_into_parts(need.elements, stack):
+                    return None
         except StopIteration as end:
             result: _ChangeResult = end.value
             return result
@@ -563,11 +544,6 @@ def _needs_split(
         added_bytes = max(0, len(value.data) - len(current.data))
         size_bytes_max += BULK_WRITE_FACTOR * added_bytes
     return len(value.data) > min(size_bytes_max, max(room_bytes, INLINE_BYTES_MAX // 2))
-
-
-def _drops_list_parts(before: _AnyPartList, after: _AnyPartList) -> bool:
-    """Return whether a list has lost parts, and has got no new ones."""
-    return isinstance(after, ItemParts) and {*after.names} < {*before.names}
 
 
 def _parts_of(document: Document | None) -> _AnyPartList:

@@ -26,6 +26,7 @@ from meshlb.bounded import UNUSED_S, RecentCache
 from meshlb.cache_budget import budget
 from meshlb.core.consensus.value import (
     VALUE_BYTES_MAX,
+    Change,
     SharedValues,
     Standing,
     Value,
@@ -159,13 +160,16 @@ class StoredParts:
 
 @dataclass(frozen=True, slots=True)
 class _PartWrite:
-    """A change for consensus that stores a part; see `MayFreeSpace`."""
+    """A change for consensus that stores a part, and answers whether that is new.
 
-    value: Value
+    See `MayFreeSpace` for `frees_space`.
+    """
+
+    change: Change[bool]
     frees_space: bool
 
-    def __call__(self, current: Value | None) -> tuple[Value | None, None]:
-        return self.value, None
+    def __call__(self, current: Value | None) -> tuple[Value | None, bool]:
+        return self.change(current)
 
 
 class Parts:
@@ -263,9 +267,9 @@ class Parts:
             return next(iter(self._values.peek(key)), None)
         return await self._values.change(key, read_unchanged)
 
-    async def _write_part(self, key: bytes, value: Value, *, frees_space: bool = False) -> None:
+    async def _write_part(self, key: bytes, value: Value, stored: StoredParts) -> None:
         if self._snapshot is None:
-            await self._values.change(key, _PartWrite(value, frees_space))
+            await self._values.change(key, _PartWrite(partial(_put, value), stored.frees_space))
         else:
             self._snapshot.add_part(key, value)
 
@@ -287,8 +291,7 @@ class Parts:
             if isinstance(name, ChunkName):
                 await self._store_chunk(owner, name, [*content.values()], stored)
             else:
-                value = encode_part(owner, content)
-                await self._write_part(part_key(owner, name), value, frees_space=stored.frees_space)
+                await self._write_part(part_key(owner, name), encode_part(owner, content), stored)
             self.cache.contents.put(name, content)
             await pace.yield_if_due()
 
@@ -306,10 +309,11 @@ class Parts:
             return _has_stayed_final(stored.standing, self._values.standing)
 
         key = shared_key(owner, name)
-        if await self._values.change(key, partial(_put_shared, entries, value, is_final)):
+        put = partial(_put_shared, entries, value, is_final)
+        if await self._values.change(key, _PartWrite(put, stored.frees_space)):
             stored.keys.add(key)
         if not is_final():
-            await self._write_part(part_key(owner, name), value)
+            await self._write_part(part_key(owner, name), value, stored)
         elif self._snapshot is not None:
             stored.private_chunks[part_key(owner, name)] = value
 
@@ -357,7 +361,7 @@ class Parts:
                 # A partition has begun during the commit, which cannot be taken back any more.
                 with suppress(ValuesError), client_check(None), trio.CancelScope(shield=True):
                     for key, value in stored.private_chunks.items():
-                        await values.change(key, _PartWrite(value, frees_space=False))
+                        await values.change(key, partial(_put, value))
             # A command that has failed may have taken some of its parts back.
             written = (key for key in stored.keys if values.peek(key))
             self.sweeper.note_created(written, stored.standing)
@@ -407,3 +411,7 @@ def _put_shared(
         return current, False
     # A change that failed long ago has left this chunk, which would expire before its entries do.
     return Value(current.data, new.expires_at_ms), False
+
+
+def _put(new: Value, current: Value | None) -> tuple[Value | None, bool]:
+    return new, current is None

@@ -200,16 +200,18 @@ def may_succeed_separately(outcome: object) -> bool:
 async def _execute_as_transactions(
     keyspace: Keyspace, plans: Sequence[CommandPlan], send_replies: SendReplies
 ) -> None:
-    """Run `plans` as one transaction; if that fails, run each as a transaction of its own.
+    """Run `plans` as one transaction; if that fails, run each as if it had come alone.
 
     If the outcome is unknown, none is run again: all get that error.
     """
+    if len(plans) == 1:
+        await _execute_one_by_one(keyspace, plans, send_replies)
+        return
     try:
         replies = await _as_transaction(keyspace, plans)
     except (CommandError, ValuesError) as error:
-        if len(plans) > 1 and not _may_take_effect(error):
-            for plan in plans:
-                await _execute_as_transactions(keyspace, [plan], send_replies)
+        if not _may_take_effect(error):
+            await _execute_one_by_one(keyspace, plans, send_replies)
             return
         replies = [error_reply(error)] * len(plans)
     await send_replies(replies)
@@ -365,6 +367,12 @@ async def _execute_on_one_key(
     if len(plans) > 1 and (replies := await _as_one_change(keyspace, plans)) is not None:
         await send_replies(replies)
         return
+    await _execute_one_by_one(keyspace, plans, send_replies)
+
+
+async def _execute_one_by_one(
+    keyspace: Keyspace, plans: Sequence[CommandPlan], send_replies: SendReplies
+) -> None:
     for plan in plans:
         try:
             reply = await execute_plan(keyspace, plan)

@@ -136,6 +136,12 @@ class _CommitChange:
         return self._new_value, answer
 
     @property
+    def larger_value_bytes(self) -> int:
+        """The size of the larger value that the key can end up with; see `MayKeepOldValue`."""
+        stored = [] if self._new_value is None else [self._new_value]
+        return max((len(value.data) for value in _possible_values(stored)), default=0)
+
+    @property
     def frees_space(self) -> bool:
         """Whether it is an intent to delete or shrink a value; see `MayFreeSpace`."""
         if self._new_value is None or not self._new_value.data.startswith(_INTENT_PREFIX):
