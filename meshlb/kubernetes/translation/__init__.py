@@ -5,8 +5,8 @@
 - One module for each feature turns annotations into options: `policy`, `cors`, `logins`, `pools`,
   `client_certificates`, `canaries`, `locations`, `snippets`, `location_rewrites` and
   `server_rewrites`.
-- `host` is the entry point. It runs the steps `placement`, `passthrough`, `canary_paths` and
-  `routes`, which share the state in `drafts`.
+- `host` is the entry point. It runs the steps `placement`, `login_pools`, `passthrough`,
+  `canary_paths` and `routes`, which share the state in `drafts`.
 - `listener_headers` has the headers that apply to a whole listener.
 
 The result is routes and pools, as dicts in the notation of the configuration file. As in nginx, a

@@ -21,6 +21,7 @@ from meshlb.kubernetes.translation.client_certificates import (
 )
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.drafts import HostDraft, HostState, IngressState
+from meshlb.kubernetes.translation.login_pools import resolve_login_services
 from meshlb.kubernetes.translation.logins import login_service, password_login
 from meshlb.kubernetes.translation.objects import (
     HAS_OTHER_TLS,
@@ -31,7 +32,7 @@ from meshlb.kubernetes.translation.objects import (
     schema_error,
 )
 from meshlb.kubernetes.translation.passthrough import add_passthrough
-from meshlb.kubernetes.translation.placement import add_locations, resolve_login_services
+from meshlb.kubernetes.translation.placement import add_locations
 from meshlb.kubernetes.translation.policy import blocked_networks, policy_of
 from meshlb.kubernetes.translation.routes import add_routes
 from meshlb.kubernetes.translation.shared_affinity import share_affinity

@@ -69,7 +69,7 @@ def reject_if_bypassable(host: HostState) -> None:
     ]
     has_server_rules = any(route.keys() & {"refuse", *_LOGIN_OPTIONS} for route in server_routes)
     may_reach_other_rules = any(
-        _searching_rewrites(ingress) and (has_server_rules or {*restricted} - {ingress})
+        searching_rewrites(ingress) and (has_server_rules or {*restricted} - {ingress})
         for ingress in host.ingresses
     )
     if may_reach_other_rules:
@@ -82,7 +82,7 @@ def copy_bypassed_rules(host: HostState, route_groups: Sequence[list[RouteDraft]
 
     `route_groups` has all routes of the host, in order. Its lists are changed in place.
     """
-    rewrites_by_owner = {ingress: _searching_rewrites(ingress) for ingress in host.ingresses}
+    rewrites_by_owner = {ingress: searching_rewrites(ingress) for ingress in host.ingresses}
     all_routes = [route for group in route_groups for route in group]
     rewriting_routes = [
         (group, route, route.location.owner)
@@ -107,7 +107,7 @@ def copy_bypassed_rules(host: HostState, route_groups: Sequence[list[RouteDraft]
             group.insert(group.index(route), route._replace(options=options))
 
 
-def _searching_rewrites(owner: IngressState) -> list[Directive]:
+def searching_rewrites(owner: IngressState) -> list[Directive]:
     """Return the rewrites of an Ingress after which nginx searches the locations again."""
     if snippets.LOCATION_SNIPPET not in owner.snippets:
         return []

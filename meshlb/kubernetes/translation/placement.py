@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from meshlb.kubernetes.translation import locations, snippets
+from meshlb.kubernetes.translation import locations
 from meshlb.kubernetes.translation.drafts import (
     REFUSE_WITH_503,
     HostState,
@@ -23,7 +23,6 @@ from meshlb.kubernetes.translation.locations import (
     PREFIX,
     IngressPath,
 )
-from meshlb.kubernetes.translation.logins import LoginService
 from meshlb.kubernetes.translation.objects import (
     Finding,
     Options,
@@ -265,61 +264,6 @@ def _widen_access_rules(host: HostState) -> None:
             host.locations.insert(index + 1, widened)
             advice = f"its access rule also covers {text}…; `pathType: Prefix` ends it at a slash"
             owner.annotations.add_finding(Finding(f"path {text}", advice))
-
-
-def resolve_login_services(host: HostState) -> None:
-    """Set the login of each Ingress that has a login service; reject it if that is impossible."""
-    for ingress in host.ingresses:
-        if ingress.login_service is not None and ingress.rejection is None:
-            try:
-                ingress.policy.login = {"auth": _auth_option(host, ingress, ingress.login_service)}
-            except RejectedError as error:
-                ingress.rejection = error.finding
-
-
-def _auth_option(host: HostState, ingress: IngressState, service: LoginService) -> Options:
-    """Return the `auth` option of a route for a login service, or raise `RejectedError`.
-
-    If the service is at an unrestricted path of this same host, its pool is asked directly.
-    """
-    if service.authority == host.name:
-        # `{target}` is the placeholder for the client's path and query.
-        path = service.options["path"].replace("{target}", "/").partition("?")[0]
-        location = next(
-            (other for other in host.locations if locations.matches(other.match, path)), None
-        )
-        # The ConfigMap's `no-auth-locations` lists the paths that need no login.
-        is_exempt = location is not None and host.skips_login(
-            location, is_below=path.startswith(f"{location.path.text}/")
-        )
-        if (
-            location is None
-            or location.owner.rejection
-            or (location.owner.login_service and not is_exempt)
-        ):
-            # The application itself might answer, and so let everybody in.
-            advice = f"expected an object without a login that serves {path} of this host"
-            raise RejectedError("auth-url", advice)
-        if (
-            location.target.keys() == {"pool"}
-            and not location.owner.restricts_access
-            and not _is_taken_by_snippet(host, location, path)
-        ):
-            return {**service.options, **location.target}
-    return service.auth_with_own_pool(ingress.manifest, host.context)
-
-
-def _is_taken_by_snippet(host: HostState, location: Location, path: str) -> bool:
-    """Return whether a `server-snippet` answers at `path`, in place of the pods of `location`.
-
-    These pods are then not the login service, and may answer 200 to everybody.
-    """
-    for ingress in host.ingresses:
-        routes, _ = snippets.split_at_pods(ingress.snippets.get(snippets.SERVER_SNIPPET, []))
-        preceding = snippets.indexes_preceding(routes, location)
-        if any(snippets.shadows(routes[index], path) for index in preceding):
-            return True
-    return False
 
 
 def _path_with_slash(match: Options) -> str:

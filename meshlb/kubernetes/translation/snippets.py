@@ -346,6 +346,11 @@ def _leads_to_pods(route: Options) -> bool:
     return route.get("pool") == _PODS_PLACEHOLDER
 
 
+def passes_path_to_pods(route: Options) -> bool:
+    """Return whether a snippet's route leads to the Ingress's pods, with the path unchanged."""
+    return _leads_to_pods(route) and route.keys().isdisjoint(("rewrite", "strip_prefix"))
+
+
 def split_at_pods(routes: list[Options]) -> tuple[list[Options], list[Options]]:
     """Split a `server-snippet`'s routes just before the first one that leads to the pods.
 
