@@ -226,6 +226,12 @@ class HostState:
                 newer.annotations.add_finding(Finding(name, advice))
         return annotated[0] if annotated else None
 
+    def location_at(self, path: str) -> Location | None:
+        """Return the location that gets the requests for `path`, if any."""
+        return next(
+            (other for other in self.locations if locations.matches(other.match, path)), None
+        )
+
     def wants_https(self, owner: IngressState) -> bool:
         """Return whether an Ingress asks for a redirect from HTTP to HTTPS at this host."""
         return owner.policy.forces_https or (owner.policy.wants_https and self.draft.has_tls)

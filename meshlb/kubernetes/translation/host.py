@@ -98,6 +98,7 @@ def translate_host(
     # its routes, so repeat until no further Ingress is rejected.
     while not add_routes(host):
         pass
+    location_rewrites.warn_about_other_services(host)
 
     for ingress in host.ingresses:
         if ingress.rejection is None and ingress.paths:

@@ -18,7 +18,7 @@ from typing import Final
 from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS, RouteSettings
 from meshlb.foreign_config.nginx.syntax import Directive
 from meshlb.kubernetes.translation import snippets
-from meshlb.kubernetes.translation.drafts import HostState, IngressState, RouteDraft
+from meshlb.kubernetes.translation.drafts import HostState, IngressState, Location, RouteDraft
 from meshlb.kubernetes.translation.locations import matches
 from meshlb.kubernetes.translation.objects import Finding, Options, schema_error
 
@@ -39,6 +39,10 @@ _LOGIN_OPTIONS: Final = ("auth", "users_file")
 _BYPASS_WARNING: Final = (
     "clients may bypass the access rules of this host's other paths, which meshlb does not apply "
     "to the new path: redirect instead, or restrict the old path too"
+)
+_SAME_SERVICE_WARNING: Final = (
+    "the request stays with the Service of the old path, even if the new path has another: "
+    "redirect instead, or give the old path that Service"
 )
 
 
@@ -124,6 +128,37 @@ def searching_rewrites(owner: IngressState) -> list[Directive]:
         for directive in directives
         if directive.name == "rewrite" and directive.words[2:] in searching_flags
     ]
+
+
+def other_destinations(host: HostState, location: Location, rewrite: Directive) -> list[Location]:
+    """Return the locations with another target that nginx may choose after a searching rewrite."""
+    # The new path is known up to its first variable.
+    new_prefix, variable, _ = "".join(rewrite.words[1:2]).partition("?")[0].partition("$")
+    candidates = [host.location_at(new_prefix or "/")]
+    if variable:
+        candidates += [other for other in host.locations if other.path.text.startswith(new_prefix)]
+    return [other for other in candidates if other and other.target != location.target]
+
+
+def warn_about_other_services(host: HostState) -> None:
+    """Warn about each rewrite after which nginx chooses another Service; meshlb never does."""
+    for ingress in host.ingresses:
+        rewrites = searching_rewrites(ingress)[: snippets.SERVER_REWRITES_MAX]
+        if not rewrites or ingress.rejection is not None:
+            continue
+        # One location stands for all of its Ingress, which bounds the work.
+        location = next((own for own in host.locations if own.owner is ingress), None)
+        if location is None or "pool" not in location.target:
+            continue
+        for rewrite in rewrites:
+            if "".join(rewrite.words[1:2]).startswith("/") and any(
+                "pool" in other.target and other.service_key != location.service_key
+                for other in other_destinations(host, location, rewrite)
+            ):
+                advice = f"{rewrite.text}: {_SAME_SERVICE_WARNING}"
+                ingress.annotations.add_finding(
+                    Finding(snippets.LOCATION_SNIPPET, advice, line=rewrite.place.line)
+                )
 
 
 def _rewrite_prefixes(rewriting_route: Options, rewrites: Sequence[Directive]) -> tuple[str, str]:

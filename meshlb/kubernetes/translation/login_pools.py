@@ -14,7 +14,7 @@ from meshlb.core.protocols.http.paths import compared_path
 from meshlb.foreign_config.nginx.syntax import Directive
 from meshlb.kubernetes.translation import locations, snippets
 from meshlb.kubernetes.translation.drafts import HostState, IngressState, Location
-from meshlb.kubernetes.translation.location_rewrites import searching_rewrites
+from meshlb.kubernetes.translation.location_rewrites import other_destinations, searching_rewrites
 from meshlb.kubernetes.translation.logins import LoginService
 from meshlb.kubernetes.translation.objects import Options, RejectedError, schema_error
 from meshlb.kubernetes.translation.server_rewrites import rewritten_locations
@@ -38,7 +38,7 @@ def _auth_option(host: HostState, ingress: IngressState, service: LoginService) 
     # `{target}` is the placeholder for the client's path and query.
     written_path = service.options["path"].replace("{target}", "/").partition("?")[0]
     path = compared_path(written_path.encode()).decode()
-    location = _location_at(host, path)
+    location = host.location_at(path)
     # The ConfigMap's `no-auth-locations` lists the paths that need no login.
     is_exempt = location is not None and host.skips_login(
         location, is_below=path.startswith(f"{location.path.text}/")
@@ -64,10 +64,6 @@ def _auth_option(host: HostState, ingress: IngressState, service: LoginService) 
             return service.auth_with_own_pool(ingress.manifest, host.context)
         options["host"] = vhost  # Without its `upstream-vhost`, another site of the pods answers.
     return options
-
-
-def _location_at(host: HostState, path: str) -> Location | None:
-    return next((other for other in host.locations if locations.matches(other.match, path)), None)
 
 
 def _is_diverted_by_snippet(host: HostState, location: Location, path: str) -> bool:
@@ -188,18 +184,10 @@ def _regex_matches(regex: str, path: str) -> bool:
 
 
 def _may_leave_location(host: HostState, location: Location, directive: Directive) -> bool:
-    """Return whether nginx may choose another location after `directive`; meshlb never does."""
-    if directive not in searching_rewrites(location.owner):
-        return False
-    # The new path is known up to its first variable.
-    new_prefix, variable, _ = directive.words[1].partition("?")[0].partition("$")
-    candidates = [_location_at(host, new_prefix)]
-    if variable:
-        candidates += [other for other in host.locations if other.path.text.startswith(new_prefix)]
+    """Return whether nginx may choose another login service after `directive`."""
     # Paths with a login cannot have been the login service in nginx.
-    return any(
-        other is not None and other.target != location.target and not other.owner.login_service
-        for other in candidates
+    return directive in searching_rewrites(location.owner) and any(
+        not other.owner.login_service for other in other_destinations(host, location, directive)
     )
 
 

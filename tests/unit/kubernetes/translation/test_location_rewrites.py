@@ -137,3 +137,19 @@ def test_a_login_is_repeated_if_both_paths_have_the_same_scheme(redirects, login
     web = ingress("web", "/", {"configuration-snippet": OLD, "ssl-redirect": redirects}, tls=tls)
     made = translated(web, ingress("admin", "/a1", login), allows_snippets=True)
     assert sum(bool(each.auth) for each in made.secure) == 2
+
+
+@pytest.mark.parametrize(
+    ("rewrite", "is_reported"),
+    [
+        ("rewrite ^/old/(.*) /api/$1 last;", True),
+        ("rewrite ^/old/(.*) /api/$1 break;", False),
+        ("rewrite ^/old/(.*) /new/$1 last;", False),
+    ],
+)
+def test_a_rewrite_to_the_path_of_another_service_is_reported(
+    rewrite: str, *, is_reported: bool
+) -> None:
+    web = ingress("web", "/", {"configuration-snippet": rewrite})
+    made = translated(web, ingress("api", "/api"), allows_snippets=True)
+    assert ("stays with the Service" in told(made).get("web", "")) == is_reported
