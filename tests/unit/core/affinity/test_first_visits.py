@@ -19,6 +19,7 @@ from tests.unit.core.affinity.chooser import (
     FakePool,
     backend_name,
     cookie_field,
+    issue,
     pin_of,
     request,
 )
@@ -206,13 +207,46 @@ def test_an_inquiry_pins_no_session_to_a_backend_that_is_not_sticky(rule, target
     assert backend_name(_ask_with_inquiry(pool, field % 7, target=target % 7)) == "s1"
 
 
-def test_a_pin_in_its_grace_period_is_renewed_while_no_sticky_backend_takes_new_sessions():
+@pytest.mark.parametrize("has_sorry_page", [True, False])
+def test_a_pin_in_its_grace_period_is_renewed_while_no_sticky_backend_takes_new_sessions(
+    has_sorry_page,
+):
     pool = FakePool(COOKIE, ID_RULES[0][0])
-    pool.backends["s3"].is_sticky = False
-    pool.backends["s1"].accepts_new = pool.backends["s2"].accepts_new = False
+    _drain(pool, has_sorry_page)
     key = pool.chooser.hasher.hash(ID_RULES[0][0], b"7")
     pool.table.pins[key] = pin_of("s1", expires_at=NOW - 1)
     assert backend_name(_ask_with_inquiry(pool, target=b"/?session_id=7")) == "s1"
+
+
+def _drain(pool, has_sorry_page):
+    pool.backends["s1"].accepts_new = pool.backends["s2"].accepts_new = False
+    pool.backends["s3"].accepts_new = has_sorry_page
+    pool.backends["s3"].is_sticky = False
+
+
+@pytest.mark.parametrize("has_sorry_page", [True, False])
+@pytest.mark.parametrize("rule", [COOKIE, HEADER])
+def test_a_drained_pool_keeps_a_session_until_its_grace_period_ends(rule, has_sorry_page):
+    pool = FakePool(rule)
+    first = pool.ask(b"X-Key: 7")
+    field = cookie_field(first) if rule is COOKIE else b"X-Key: 7"
+    expiry = NOW + 3 * rule.ttl_s  # The date in the cookie has long passed by then.
+    pool.table.pins[first.key] = pin_of("s2", expires_at=expiry)
+    _drain(pool, has_sorry_page)
+
+    assert pool.ask(field, now=expiry + 1).proposal.backend == "s2"
+    assert pool.ask(field, now=expiry + rule.grace_s + 1).proposal is None
+    pool.backends["s2"].accepts_pinned = False
+    assert pool.ask(field, now=expiry + 1).proposal is None
+
+
+def test_a_drained_pool_renews_the_pin_of_an_issued_id_in_its_grace_period():
+    pool = FakePool(COOKIE)
+    key = issue(pool, "s2", sid=b"A" * 20)
+    _drain(pool, has_sorry_page=False)
+    poll = request("/socket.io/?EIO=4&transport=polling&sid=" + "A" * 20)
+    proposal = pool.chooser.inquiry(poll, pool.table.pins[key].expires_at + 1, ())
+    assert (proposal.key, proposal.backend) == (key, "s2")
 
 
 @pytest.mark.parametrize(("rule", "target", "field"), ID_RULES)
