@@ -277,7 +277,7 @@ class Split(Generic[V]):
 
         # These are (session, pool) pairs, beginning with the session to follow.
         active = _active_sessions(sessions)
-        return active[0][1] if active and self._can_stay(*active[0], ()) else None
+        return active[0][1] if active and self._can_stay(*active[0], (), now) else None
 
     def choose(
         self,
@@ -290,7 +290,7 @@ class Split(Generic[V]):
     ) -> tuple[V, Proposal | None]:
         """Return the pool for `request`, and a proposal that has to be claimed first, if any.
 
-        Pass the result of that claim to `pool_after_claim`. No state changes until all stick-table
+        Pass the result of that claim to `pool_after_claim`. No draw is made until all stick-table
         look-ups are done.
 
         Args:
@@ -307,12 +307,12 @@ class Split(Generic[V]):
         # preferably to a pool in which the client has another session.
         if active := _active_sessions(sessions):
             (session, pool), *others = active
-            if self._can_stay(session, pool, failed) or not self.available_pools(failed):
+            if self._can_stay(session, pool, failed, now) or not self.available_pools(failed):
                 return pool, None
             usable_pools = (
                 other_pool
                 for other_session, other_pool in others
-                if self._can_stay(other_session, other_pool, failed)
+                if self._can_stay(other_session, other_pool, failed, now)
             )
             return self._move(session, pool, failed, next(usable_pools, None))
 
@@ -395,15 +395,27 @@ class Split(Generic[V]):
                 return self._usable_pool_named(pin.backend, failed)
         return None
 
-    def _can_stay(self, session: PoolSession, pool: V, failed: Collection[V]) -> bool:
+    def _can_stay(self, session: PoolSession, pool: V, failed: Collection[V], now: float) -> bool:
         """Return whether `session` can stay in `pool`."""
         if pool in failed or self.loses_sessions(pool):
             return False
         chooser = pool.chooser
-        if chooser.can_serve_session(session.backend, session.pinned_at):
+        if chooser.balancer.accepts_sessions:
             return True
-        rule = session.found.cookie_rule or session.found.rule
-        return chooser.keeps_pin_at(rule, session.backend, session.pinned_at)
+        found = session.found
+        if not (
+            chooser.can_serve_session(session.backend, session.pinned_at)
+            or chooser.keeps_pin_at(
+                found.cookie_rule or found.rule, session.backend, session.pinned_at
+            )
+        ):
+            return False
+        # Only its backend keeps the session here, and `meshlb unpin` may have ended that. The
+        # cookie still names the backend then, but its pin cannot be restored.
+        cookie = found.cookie
+        if found.pin is not None or cookie is None or has_expired(found.rule, cookie, now):
+            return True
+        return chooser.pins.restore_from_cookie(found.rule, cookie, now) is not None
 
     def _usable_pool_named(self, name: BackendName, failed: Collection[V]) -> V | None:
         """Return the pool that a version pin names, if a session can begin there."""

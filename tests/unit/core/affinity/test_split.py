@@ -13,7 +13,7 @@ from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.keys.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.pins.version_pins import NEW_SESSION_TTL_S
 from meshlb.core.affinity.split import Split, SplitOverride, SplitRegistry
-from meshlb.core.pins.pin import Pin, Proposal, new_pin
+from meshlb.core.pins.pin import Pin, Proposal, new_pin, tombstone
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.upstream.balancing import policy_named
 from meshlb.model import BACKUP_WEIGHT, BackendName, NodeName, PoolName, StickyBy
@@ -56,6 +56,9 @@ class Cluster(Table):
         return self.pins[proposal.key]
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
+        known = self.pins.get(proposal.key)
+        if known is not None and known.is_tombstone:
+            return known
         return self.agree(proposal, epoch or 0)
 
 
@@ -307,6 +310,19 @@ def test_a_pin_in_its_grace_period_still_decides_and_an_older_one_does_not() -> 
     node.weigh(stable=1, canary=0)
     assert node.split.pool_if_pinned(client.request, b"", NOW + HEADER.ttl_s + 1).name == "canary"
     assert node.split.pool_if_pinned(client.request, b"", NOW + 2 * HEADER.ttl_s) is None
+
+
+@each_rule
+def test_a_session_stays_in_a_drained_pool_until_it_is_unpinned(rules: tuple[KeyRule, ...]) -> None:
+    node, client = on_canary(rules)
+    node.weigh(stable=1, canary=0).pools["canary"].backend.accepts_new = False
+    assert node.visit(client) == "canary"
+
+    pins, now = node.cluster.pins, node.cluster.now
+    for key, pin in pins.items():
+        if pin.backend == "s1":
+            pins[key] = tombstone(pin, stamp_ms=1, by=NodeName("n1"), now=now)
+    assert [node.visit(client), node.visit(client)] == ["stable", "stable"]
 
 
 def test_an_expired_cookie_begins_a_new_session() -> None:
