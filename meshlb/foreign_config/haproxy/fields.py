@@ -5,6 +5,7 @@ understood. `routes` turns the results into options of listeners and routes.
 """
 
 import re
+from collections.abc import Container
 from typing import Final
 
 from meshlb.core.protocols.http.placeholders import CLIENT, HOST, REQUEST_ID, USER
@@ -50,13 +51,14 @@ def _certificate_placeholder(match: re.Match[str]) -> str:
 
 
 def header_edit_of(
-    line: Line, context: ConditionContext
+    line: Line, context: ConditionContext, changed_names: Container[str] = ()
 ) -> tuple[str, str, str] | tuple[()] | None:
     """Return the header edit that a line makes, as (action, name, value).
 
     An example is ("set_request", "X-Real-IP", "{client}"). The result is None if the line does not
     edit a header, and the empty tuple if it does, but meshlb has nothing to do for it.
-    `context` has the listener's port, and whether it uses TLS.
+    `context` has the listener's port, and whether it uses TLS. `changed_names` are the lower-case
+    names of the headers that earlier rules set, which no longer have meshlb's own value.
     """
     match line.words:
         case ("http-request" | "http-response" | "http-after-response", verb, name, *arguments) if (
@@ -109,10 +111,11 @@ def header_edit_of(
         "x-forwarded-host": HOST,
         "x-forwarded-proto": scheme,
     }
-    if action in ("add_request", "set_request") and sent_by_default.get(name.lower()) == value:
-        return ()  # meshlb sends the field anyway.
-    if action == "remove_request" and re.fullmatch(r"forwarded\*?|x-forwarded-.*", name.lower()):
-        return ()  # meshlb removes the client's value anyway.
+    if name.lower() not in changed_names:
+        if action in ("add_request", "set_request") and sent_by_default.get(name.lower()) == value:
+            return ()  # meshlb sends the field anyway.
+        if action == "remove_request" and re.fullmatch(r"(?i)forwarded\*?|x-forwarded-.*", name):
+            return ()  # meshlb removes the client's value anyway.
     return action, name, value.replace("%%", "%")
 
 

@@ -293,7 +293,7 @@ class ListenerRoutes:
             edits = [
                 (rule, self.frontend)
                 for rule in self.frontend.rules
-                if header_edit_of(rule, self.context)
+                if self._header_edit(rule, self.frontend)
             ]
             for name in backend_names or [self.frontend.name]:
                 self._note_reordered_header_edits(edits, self.backends.get(name, self.frontend))
@@ -1032,6 +1032,22 @@ class ListenerRoutes:
 
     # Header fields ---------------------------------------------------------------------------
 
+    def _header_edit(
+        self, line: Line, section: ProxySection
+    ) -> tuple[str, str, str] | tuple[()] | None:
+        """Return `header_edit_of` a line, given the headers that earlier rules have set.
+
+        Setting X-Forwarded-Proto to the listener's scheme, for example, usually needs no edit. It
+        does if an earlier rule has set another value.
+        """
+        edit = header_edit_of(line, self.context)
+        if edit != ():
+            return edit
+        earlier = (header_edit_of(rule, self.context) for rule in self._edits_before(line, section))
+        # A value with an expression is left out, so it changes nothing.
+        names = {each[1].lower() for each in earlier if each and each[2] and "%" not in each[2]}
+        return header_edit_of(line, self.context, names)
+
     def _note_reordered_header_edits(
         self, frontend_rules: Sequence[tuple[Line, ProxySection]], backend: ProxySection
     ) -> None:
@@ -1051,7 +1067,7 @@ class ListenerRoutes:
             # For each header, the edits so far: (precedence in meshlb, value, condition).
             edits_by_name: dict[str, list[tuple[int, str, Condition]]] = {}
             for rule, section in rules:
-                edit = header_edit_of(rule, self.context) if rule.words[0] == keyword else None
+                edit = self._header_edit(rule, section) if rule.words[0] == keyword else None
                 if not edit or edit[0] == "add_response":  # An added value overrides nothing.
                     continue
                 action, name, value = edit
@@ -1076,7 +1092,7 @@ class ListenerRoutes:
         The edit goes into the `headers` of `options`, which belong to the listener or to a route.
         If a line of the frontend has a condition, the routes that match it get the edit instead.
         """
-        edit = header_edit_of(line, self.context)
+        edit = self._header_edit(line, section)
         if edit is None:
             return
         # A rule is marked for this section alone, any other line for all sections that inherit it.

@@ -193,3 +193,10 @@ def test_a_header_edit_that_no_longer_comes_last_is_noted(
 ) -> None:
     found = imported(HAPROXY % in_frontend + f"    {in_backend}\n")
     assert ("no longer overrides" in "".join(found.notes.lines())) == is_noted
+
+
+@pytest.mark.parametrize("condition", ["", " if !{ ssl_fc }"])
+def test_the_scheme_of_the_listener_overrides_an_earlier_value(condition: str) -> None:
+    rule = "http-request set-header X-Forwarded-Proto"
+    only = listener(f"{rule} https\n    {rule} http{condition}")
+    assert only["headers"] == {"set_request": {"X-Forwarded-Proto": "http"}}
