@@ -469,6 +469,19 @@ class ListenerRoutes:
             if_edited = negated(if_edited)
         return any_of([if_unedited, all_of([edited_requests, if_edited])])
 
+    def _note_test_after_edit(self, line: Line, section: ProxySection) -> None:
+        """Add a note if the condition of an edit tests what an earlier rule has changed."""
+        tests = [test for case in self._condition(line, section) for test in case]
+        if not tests or not all(map(_is_routable, tests)):
+            return  # Nothing is tested, or the line is left out with another note.
+        edited_tests, edited_requests = self._effect_of_edits(line, section)
+        if edited_requests:
+            # Clients may now trigger the edit by a header that HAProxy has set or removed.
+            is_forgeable = "hdr" in edited_tests and any(
+                test.is_positive and test.option.startswith(("header", "cookie")) for test in tests
+            )
+            self.draft.notes.add_for_line(line, _AFTER_EDIT_ADVICE, exposes=is_forgeable)
+
     def _tests_path(self, line: Line, section: ProxySection) -> bool:
         return any(map(_has_path, self._condition(line, section)))
 
@@ -1019,6 +1032,8 @@ class ListenerRoutes:
                 self.draft.notes.add_for_line(
                     line, "does not apply to paths that an earlier line changed"
                 )
+            elif conversions:
+                self._note_test_after_edit(line, section)
             if any(re.search(r"\{\d\}", options.get("rewrite", "")) for _, options in conversions):
                 self.draft.notes.add_for_line(line, MERGED_SLASHES_ADVICE)
             follows_rewrite = True
@@ -1101,6 +1116,7 @@ class ListenerRoutes:
         )
         if not edit or not (condition := self._condition(line, section)):
             return  # meshlb needs no such edit, or the condition never holds.
+        self._note_test_after_edit(line, section)
 
         action, name, value = edit
         # `header_edit_of` leaves in the expressions, such as `%[…]`, for which meshlb has no

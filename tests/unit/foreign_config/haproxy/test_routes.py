@@ -200,3 +200,16 @@ def test_the_scheme_of_the_listener_overrides_an_earlier_value(condition: str) -
     rule = "http-request set-header X-Forwarded-Proto"
     only = listener(f"{rule} https\n    {rule} http{condition}")
     assert only["headers"] == {"set_request": {"X-Forwarded-Proto": "http"}}
+
+
+@pytest.mark.parametrize("edit", ["set-header X-Admin yes", "replace-path ^/a$ /admin"])
+@pytest.mark.parametrize(("removed", "is_noted"), [("X-Role", True), ("X-Other", False)])
+def test_an_edit_that_tests_a_removed_header_is_noted(
+    edit: str, removed: str, is_noted: bool
+) -> None:
+    rules = (
+        f"http-request del-header {removed} unless {{ src 10.0.0.0/8 }}\n"
+        f"    http-request {edit} if {{ hdr(x-role) admin }}"
+    )
+    warnings = "".join(imported(HAPROXY % rules).notes.warnings())
+    assert ("tests the request after a change" in warnings) == is_noted
