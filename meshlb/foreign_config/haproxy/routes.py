@@ -112,6 +112,9 @@ _AFTER_EDIT_ADVICE: Final = "tests the request after a change, but routes match 
 _OVERRIDDEN_EDIT_ADVICE: Final = (
     "no longer overrides another rule that sets this header: remove that value from `headers`"
 )
+_ADDED_VALUE_ADVICE: Final = (
+    "may no longer keep the value of an earlier rule: check that `set_request` lists both"
+)
 
 HEADER_EDIT_CASES_MAX: Final = 10
 """The most cases in the condition of a header edit, as each can multiply the later routes."""
@@ -1069,7 +1072,7 @@ class ListenerRoutes:
         """Add a note on each edit of a header that overrode another in HAProxy, but loses here.
 
         In HAProxy the last edit wins. meshlb first removes headers, and then sets those of the
-        listener, those of a backend, and those that have a condition.
+        listener, those of a backend, and those that have a condition. Last, it adds headers.
         """
         backend_rules = [
             (rule, backend) for rule in backend.rules if rule.place not in self._frontend_positions
@@ -1083,21 +1086,28 @@ class ListenerRoutes:
             edits_by_name: dict[str, list[tuple[int, str, Condition]]] = {}
             for rule, section in rules:
                 edit = self._header_edit(rule, section) if rule.words[0] == keyword else None
-                if not edit or edit[0] == "add_response":  # An added value overrides nothing.
+                if not edit:
                     continue
                 action, name, value = edit
                 condition = self._condition(rule, section)
                 if action.startswith("remove"):
                     precedence = 0
+                elif action.startswith("add") and not header_fields.replaces_values(action, name):
+                    precedence = 4
                 elif condition != ALWAYS:
                     precedence = 3
                 else:
                     precedence = 1 if section is self.frontend else 2
                 earlier_edits = edits_by_name.setdefault(name.lower(), [])
-                if any(
-                    other > precedence and other_value != value and all_of([where, condition])
+                # These are the precedences of the other values that the same message may get.
+                rivals = [
+                    other
                     for other, other_value, where in earlier_edits
-                ):
+                    if other_value not in ("", value) and all_of([where, condition])
+                ]
+                if header_fields.replaces_values(action, name) and {*rivals} - {precedence}:
+                    self.draft.notes.add_for_line(rule, _ADDED_VALUE_ADVICE)
+                elif any(other > precedence for other in rivals):
                     self.draft.notes.add_for_line(rule, _OVERRIDDEN_EDIT_ADVICE)
                 earlier_edits.append((precedence, value, condition))
 

@@ -119,6 +119,8 @@ def append_edit(attribute: str, value: Any) -> TargetEdit:
         existing = getattr(target, attribute)
         # A route can rewrite the path only once.
         is_done = value in existing or (attribute == "path" and existing)
+        if attribute == "fields":  # An edit in between may have overridden the same edit.
+            is_done = existing[-1:] == (value,)
         if is_done or not target.backend_name:
             return target
         changes: dict[str, Any] = {attribute: (*existing, value)}

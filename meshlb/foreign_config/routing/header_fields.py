@@ -124,8 +124,8 @@ def edit(options: Options, action: str, name: str, value: str = "") -> bool:
     is_add_action = action in ("add_request", "add_response")
     if is_add_action and not value:
         return True  # There is nothing to add.
-    if action == "add_request" and not _STANDARD_CLIENT_HEADER.fullmatch(name.lower()):
-        action = "set_request"  # Clients must not add values of their own to what the proxy says.
+    if replaces_values(action, name):
+        action = "set_request"
     is_set_action = action in _REMOVE_ACTION_BY_SET_ACTION
     if is_set_action and not value:
         # nginx removes a field by setting it to an empty value.
@@ -137,10 +137,19 @@ def edit(options: Options, action: str, name: str, value: str = "") -> bool:
         return False
     # Fields to remove are kept in a dict too, with empty values.
     fields = options.setdefault("headers", {}).setdefault(action, {})
+    name = next((spelling for spelling in fields if spelling.lower() == name.lower()), name)
     # Several fields with one name are equivalent to one comma-separated list (RFC 9110 5.3).
     appends = is_add_action and name in fields
     fields[name] = f"{fields[name]}, {value}" if appends else value
     return True
+
+
+def replaces_values(action: str, name: str) -> bool:
+    """Return whether `edit` sets a header that the old proxy added.
+
+    Clients must not add values of their own to what the proxy says.
+    """
+    return action == "add_request" and not _STANDARD_CLIENT_HEADER.fullmatch(name.lower())
 
 
 def handle_unsupported_value(options: Options, name: str, value: str) -> str:

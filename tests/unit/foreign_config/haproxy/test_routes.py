@@ -213,3 +213,28 @@ def test_an_edit_that_tests_a_removed_header_is_noted(
     )
     warnings = "".join(imported(HAPROXY % rules).notes.warnings())
     assert ("tests the request after a change" in warnings) == is_noted
+
+
+def test_a_response_header_that_is_added_and_then_removed_is_noted() -> None:
+    text = HAPROXY % "http-response del-header X-Key" + "    http-response add-header X-Key b\n"
+    assert "no longer overrides" in "".join(imported(text).notes.lines())
+
+
+def test_a_value_that_a_backend_adds_to_that_of_the_frontend_is_noted() -> None:
+    text = HAPROXY % "http-request add-header X-Role a" + "    http-request add-header X-Role b\n"
+    assert "the value of an earlier rule" in "".join(imported(text).notes.lines())
+
+
+def test_values_that_are_added_under_two_spellings_of_a_name_are_joined() -> None:
+    only = listener("http-request add-header X-Role a\n    http-request add-header x-role b")
+    assert only["headers"] == {"set_request": {"X-Role": "a, b"}}
+
+
+def test_a_repeated_header_edit_overrides_the_edit_in_between() -> None:
+    rules = (
+        f"http-request set-header X-Key {value} if {{ hdr({name}) 1 }}"
+        for value, name in ("ap", "bq", "ar")
+    )
+    first, *_ = listener("\n    ".join(rules))["routes"]
+    assert first["header"].keys() == {"p", "q", "r"}
+    assert first["headers"] == {"set_request": {"X-Key": "a"}}
