@@ -120,7 +120,7 @@ def header_edit_of(
 
 
 _REPLACES_PREFIX: Final = re.compile(
-    r"%\[pathq?,regsub\(\"?(?P<path>[^,\"]+?)(?P<slash>/\??)?\"?,\"?(?P<new>[^,)\"]*)\"?\)\]"
+    r"%\[pathq?,regsub\(\"?(?P<path>[^,\"]+)\"?,\"?(?P<new>[^,)\"]*)\"?\)\]"
 )
 """Matches the usual way to remove or replace a prefix of a path: `%[path,regsub(^/api/,/)]`."""
 
@@ -152,10 +152,9 @@ def path_rewrite_of(line: Line) -> tuple[str, str] | None:
             regsub = _REPLACES_PREFIX.fullmatch(replacement)
             if regsub is None:
                 return "", ""
-            if regsub["slash"] == "/":
-                return f"{regsub['path']}/(.*)", f"{regsub['new'] or '/'}\\1"
-            new_prefix = regsub["new"].rstrip("/")
-            return f"{regsub['path']}(/.*)?$", f"{new_prefix}\\1"
+            # The rest of the path is in one more group than the pattern has itself.
+            rest_group = len(re.findall(r"(?<!\\)\((?!\?)", regsub["path"])) + 1
+            return f"{regsub['path']}(.*)", rf"{regsub['new'] or '/'}\{rest_group}"
         case ("reqrep" | "reqirep", pattern, replacement, *_) if (
             request_line := _REQUEST_LINE.match(pattern)
         ):

@@ -238,3 +238,20 @@ def test_a_repeated_header_edit_overrides_the_edit_in_between() -> None:
     first, *_ = listener("\n    ".join(rules))["routes"]
     assert first["header"].keys() == {"p", "q", "r"}
     assert first["headers"] == {"set_request": {"X-Key": "a"}}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "asked", "seen"),
+    [
+        ("^/api,/v2", "/api-docs", "/v2-docs"),
+        ("^/img/?,/img_", "/img/a", "/img_a"),
+        ("^/api/?,/", "/apix", "/x"),
+        ('"^/(en|de)/",/', "/de/shop", "/shop"),
+        ('"^/(en|de)/",/all/', "/de/shop", "/all/shop"),
+    ],
+)
+def test_regsub_replaces_only_the_text_that_it_matches(
+    arguments: str, asked: str, seen: str
+) -> None:
+    found = imported(HAPROXY % f"http-request set-path '%[path,regsub({arguments})]'")
+    assert http_answer(served(found), "x", asked) == f"app:{seen}"
