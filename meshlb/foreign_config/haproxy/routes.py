@@ -131,6 +131,10 @@ MERGED_SLASHES_ADVICE: Final = (
     "`rewrite` merges repeated slashes and resolves `.` and `..`, which HAProxy passed on: check "
     "that the application has no paths such as `/img/https://host/a.jpg`"
 )
+_UNANCHORED_ADVICE: Final = (
+    "has no `^`, and paths with this text in the middle are no longer rewritten as in HAProxy: see "
+    "`path_regex` and `rewrite` of a route"
+)
 _NO_REWRITE_ADVICE: Final = (
     "meshlb cannot convert this pattern, so the path stays as it is: see `rewrite` of a route"
 )
@@ -1044,6 +1048,9 @@ class ListenerRoutes:
                 if options.get("strip_prefix") != "":  # An empty prefix would change nothing.
                     condition = all_of([rewritten_paths, self._condition(line, section)])
                     cases = self._expressible(condition, target)
+                    arriving = precondition, self._condition(line, section)
+                    if _may_match_mid_path(line, options, *arriving):
+                        self.draft.notes.add_for_line(line, _UNANCHORED_ADVICE)
                     yield from ((case, append_edit("path", options)) for case in cases)
             if not conversions:
                 self._leave_out_rewrite(line, section, precondition, _NO_REWRITE_ADVICE)
@@ -1197,6 +1204,26 @@ def _rewrite_options(line: Line) -> list[tuple[Condition, Options]]:
         return []
     options = expression.rewrite_to(re.sub(r"\\([1-9])", r"$\1", replacement))
     return [] if options is None else [(expression.condition, options)]
+
+
+def _may_match_mid_path(line: Line, options: Options, *conditions: Condition) -> bool:
+    """Return whether `options` differ from a rewrite where it matches in the middle of a path.
+
+    `strip_prefix` applies only at the start, and `rewrite` drops the text that `regsub` kept before
+    its match. Neither matters if the `conditions` admit only paths that begin with the pattern.
+    """
+    pattern, _ = path_rewrite_of(line) or ("", "")
+    is_exact = "rewrite" in options and "regsub(" not in line.text
+    if is_exact or pattern.startswith("^") or not line.words[0].startswith("http-"):
+        return False
+    starts = tuple(prefix.path.rstrip("/") for prefix in prefixes_of(pattern))
+    return not all(
+        any(
+            test.option == "path" and test.is_positive and test.value.startswith(starts)
+            for test in case
+        )
+        for case in all_of(conditions)
+    )
 
 
 def _comment_of(line: Line, acls: Acls) -> str:

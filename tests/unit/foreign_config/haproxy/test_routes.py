@@ -38,14 +38,14 @@ def test_a_redirection_keeps_the_path_where_haproxy_does(rule: str, target: str)
 @pytest.mark.parametrize(
     ("rule", "is_bare_kept"),
     [
-        (r"http-request replace-path /api(/)?(.*) /\2", False),
-        (r"http-request replace-path /api/(.*) /\1", True),
+        (r"http-request replace-path ^/api(/)?(.*) /\2", False),
+        (r"http-request replace-path ^/api/(.*) /\1", True),
         (r"http-request replace-uri ^/api(/.*)?$ \1", False),
         ("http-request set-path %[path,regsub(^/api/,/)]", True),
         ("http-request set-path %[path,regsub(^/api/?,/)]", False),
         ("http-request set-path %[path,regsub(^/api,)]", False),
         ("http-request set-pathq %[pathq,regsub(^/api/,/)]", True),
-        (r"http-request replace-pathq /api/(.*) /\1", True),
+        (r"http-request replace-pathq ^/api/(.*) /\1", True),
         (r"reqrep ^([^\ :]*)\ /api/(.*) \1\ /\2", True),
         (r"reqirep ^([^\ ]*)\ /api/(.*) \1\ /\2", True),
         (r"reqrep ^([^\ ]*\ /)api[/]?(.*) \1\2", False),
@@ -104,7 +104,7 @@ REWRITTEN = {"path": "/api/*", "pool": "app", "strip_prefix": "/api", "map_locat
 
 @pytest.mark.parametrize("where", ["frontend", "backend"])
 def test_a_path_that_alone_is_changed_has_a_route_of_its_own(where: str) -> None:
-    rule = r"http-request replace-path /api/(.*) /\1"
+    rule = r"http-request replace-path ^/api/(.*) /\1"
     text = HAPROXY % (rule if where == "frontend" else "")
     text += f"    {rule}\n" if where == "backend" else ""
     only = whole_listener(imported(text))
@@ -112,7 +112,7 @@ def test_a_path_that_alone_is_changed_has_a_route_of_its_own(where: str) -> None
 
 
 def test_a_rule_that_matches_a_rewritten_path_is_noted() -> None:
-    rule = r"http-request replace-path /api/(.*) /\1"
+    rule = r"http-request replace-path ^/api/(.*) /\1"
     text = HAPROXY % f"{rule}\n    use_backend other if {{ path_beg /x }}"
     text += "backend other\n    server s2 10.0.0.2:80\n"
     found = imported(text)
@@ -255,3 +255,24 @@ def test_regsub_replaces_only_the_text_that_it_matches(
 ) -> None:
     found = imported(HAPROXY % f"http-request set-path '%[path,regsub({arguments})]'")
     assert http_answer(served(found), "x", asked) == f"app:{seen}"
+
+
+@pytest.mark.parametrize(
+    ("rule", "is_noted"),
+    [
+        (r"replace-path /api/(.*) /\1", True),
+        ("set-path %[path,regsub(/api/,/v2/)]", True),
+        (r"replace-path /api(/)?(.*) /\2 if { path_beg /api }", False),
+        (r"replace-path /api/(.*) /v2/\1", False),
+        (r"replace-path ^/api/(.*) /\1", False),
+    ],
+)
+def test_a_rewrite_that_differs_in_the_middle_of_a_path_is_noted(rule: str, is_noted: bool) -> None:
+    found = imported(HAPROXY % "" + f"    http-request {rule}\n")
+    assert ("has no `^`" in "".join(found.notes.lines())) == is_noted
+
+
+def test_a_rewrite_without_an_anchor_needs_no_note_behind_a_rule_for_its_prefix() -> None:
+    text = HAPROXY % "use_backend api if { path_beg /api/ }"
+    text += "backend api\n server s2 10.0.0.2:80\n http-request replace-path /api/(.*) /\\1\n"
+    assert ends(imported(text), "/api/a", "/b/api/a") == ["api:/a", "app"]
