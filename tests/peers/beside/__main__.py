@@ -9,6 +9,7 @@ from pathlib import Path
 from tests.peers.beside.access.comparison import LET_IN, SILENT, AccessDialect, Comparison, Finding
 from tests.peers.beside.access.haproxy import HAProxyAccess
 from tests.peers.beside.access.nginx import NginxAccess
+from tests.peers.beside.edits import EditComparison
 from tests.peers.beside.haproxy import HAProxy
 from tests.peers.beside.nginx import Nginx
 from tests.peers.beside.trial import Dialect, Difference, Trial
@@ -26,7 +27,7 @@ def main() -> None:
     parser.add_argument("proxies", nargs="*", choices=[[], *DIALECTS], default=[])
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--samples", type=int, default=500, help="of each proxy")
-    parser.add_argument("--only", choices=["routing", "access"])
+    parser.add_argument("--only", choices=["routing", "access", "edits"])
     parser.add_argument("--shown", type=int, default=4, help="findings of each kind to shrink")
     chosen = parser.parse_args()
     print(f"seed {chosen.seed}", flush=True)
@@ -35,7 +36,11 @@ def main() -> None:
         found = [
             difference
             for proxy in chosen.proxies or DIALECTS
-            for name, compare in (("routing", compare_routing), ("access", compare_access))
+            for name, compare in (
+                ("routing", compare_routing),
+                ("access", compare_access),
+                ("edits", compare_edits),
+            )
             if chosen.only in (None, name)
             for difference in compare(
                 proxy, random.Random(chosen.seed), chosen.samples, chosen.shown
@@ -61,6 +66,20 @@ def compare_access(proxy: str, chance: random.Random, count: int, shown: int) ->
                 print(f"{fault}: {len(alike)} configurations", flush=True)
                 examples += alike[:shown]
         for each in comparison.shrunk(examples):
+            print(comparison.describe(each), flush=True)
+    return found
+
+
+def compare_edits(proxy: str, chance: random.Random, count: int, shown: int) -> list[Finding]:
+    """Return the requests that reach a backend differently, and print some; only for HAProxy."""
+    if proxy != "haproxy":
+        return []
+    with tempfile.TemporaryDirectory() as folder:
+        comparison = EditComparison(Path(folder))
+        samples = [comparison.sample(chance) for _ in range(count)]
+        found = [each for each in comparison.findings(samples) if each]
+        print(f"{proxy}, edits: {comparison.summary()}, {len(found)} differ", flush=True)
+        for each in comparison.shrunk(found[:shown]):
             print(comparison.describe(each), flush=True)
     return found
 

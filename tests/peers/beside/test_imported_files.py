@@ -9,6 +9,7 @@ from tests.peers.beside.access import samples as access
 from tests.peers.beside.access.comparison import LET_IN, AccessDialect, Comparison
 from tests.peers.beside.access.haproxy import HAProxyAccess
 from tests.peers.beside.access.nginx import NginxAccess
+from tests.peers.beside.edits import EditComparison
 from tests.peers.beside.haproxy import HAProxy
 from tests.peers.beside.nginx import Nginx
 from tests.peers.beside.trial import Dialect, Rule, Sample, Trial
@@ -16,6 +17,7 @@ from tests.peers.harness.backends import require
 
 SAMPLES = 12
 ACCESS_SAMPLES = 25
+EDIT_SAMPLES = 200
 
 
 @pytest.mark.parametrize("dialect", [HAProxy(), Nginx()], ids=lambda each: each.kind)
@@ -65,3 +67,13 @@ def test_a_lost_access_rule_is_found_in_spite_of_a_note(tmp_path: Path) -> None:
     assert found is not None
     assert found.notes
     assert (found.fault, found.before, found.now) == (LET_IN, "403", "200 app /x")
+
+
+def test_a_backend_receives_the_same_request_or_a_note_names_the_edit(tmp_path: Path) -> None:
+    require("haproxy", "nginx")
+    chance = random.Random(7)
+    comparison = EditComparison(tmp_path)
+    samples = [comparison.sample(chance) for _ in range(EDIT_SAMPLES)]
+    found = [comparison.describe(each) for each in comparison.findings(samples) if each]
+    assert not found, "\n".join(found)
+    assert comparison.counts["requests"] > EDIT_SAMPLES
