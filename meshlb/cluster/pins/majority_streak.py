@@ -3,7 +3,8 @@
 A *streak* is a period in which a table was in sync and in the majority, so that it got every agreed
 pin and every deletion. Only such a table shows that a missing pin was deleted; see `absence`.
 A streak belongs to the table, not to the process: a node that pulls a peer's table continues that
-peer's streak, so a rolling restart does not end it. A stop of the whole cluster does.
+peer's streak, so a rolling restart does not end it. A stop of the whole cluster does. So does a
+brief pause after which a member is missing, because that member may have made pins in the pause.
 
 All times are table time, the clock by which pins expire.
 
@@ -22,6 +23,9 @@ from meshlb.wire.topics import Topic
 
 PAUSE_S_MAX: Final = 60.0
 """The longest time without the majority that does not end a streak, as when a voter restarts."""
+
+PAUSE_S_MIN: Final = 2.0
+"""The time between two calls of `note_majority` above which the streak has had a pause."""
 
 LASTING_MS_AGO_MAX: Final = 1_000
 """How long ago a streak that still lasts may have been extended, when its member reports it."""
@@ -53,6 +57,11 @@ class Streak:
     ended_at: float
     """The last time at which the table is known to have been in the majority."""
 
+    @property
+    def is_from_disk(self) -> bool:
+        """Whether this is only the last contact of a table that its node has loaded at a start."""
+        return self.began_at == self.ended_at
+
 
 class MajorityStreaks:
     """The latest streak of this node's table, and those of the connected peers."""
@@ -61,8 +70,10 @@ class MajorityStreaks:
         self._began_at: float | None = None
         """When this table's latest streak began; None if it has had none."""
         self._ended_at = 0.0
-        self._met: dict[NodeName, None] = {}
-        """The members that were in sync during this streak; the dict serves as an ordered set."""
+        self._is_from_disk = False
+        """Whether nothing shows what the majority has done since the end of the latest streak."""
+        self._met: dict[NodeName, float] = {}
+        """The members that were in sync during this streak, each with the last such time."""
         self._peers: dict[NodeName, tuple[Streak, StreakReport]] = {}
         """The streak of each peer, and the report that has told of it."""
         self._awaited_until: dict[NodeName, float] = {}
@@ -73,27 +84,39 @@ class MajorityStreaks:
     def note_majority(self, now: float, in_sync: Sequence[NodeName]) -> bool:
         """Note that this node is in the majority with the members `in_sync`, and in sync itself.
 
-        Call this every few seconds. A process that has stood still was not there to see anything,
+        Call this every second. A process that has stood still was not there to see anything,
         so a long pause between two calls ends the streak too.
 
         Returns:
             Whether a new streak begins.
         """
-        is_new = self._began_at is None or now > self._ended_at + PAUSE_S_MAX
+        is_new = not self._may_continue(now, in_sync)
         if is_new:
             self._began_at = now
             self._met.clear()
         self._ended_at = now
+        self._is_from_disk = False
         for name in in_sync:
-            if name not in self._met:
-                keep_newest(self._met, name, None, PEERS_MAX)
+            keep_newest(self._met, name, now, PEERS_MAX)
         return is_new
+
+    def _may_continue(self, now: float, in_sync: Sequence[NodeName]) -> bool:
+        """Return whether this table gets all pins that were made since the end of its streak."""
+        pause_s = now - self._ended_at
+        if self._began_at is None or self._is_from_disk or pause_s > PAUSE_S_MAX:
+            return False
+        if pause_s <= PAUSE_S_MIN:
+            return True
+        # A node that is cut off may consider a member dead before it loses the majority.
+        recently = self._ended_at - PAUSE_S_MAX
+        return all(name in in_sync for name, met_at in self._met.items() if met_at > recently)
 
     def adopt(self, streak: Streak) -> None:
         """Continue the streak of a table that this node has loaded or pulled, if it is later."""
         if self._began_at is None or streak.ended_at > self._ended_at:
             self._began_at = streak.began_at
             self._ended_at = streak.ended_at
+            self._is_from_disk = streak.is_from_disk
 
     def has_met(self, peer: NodeName, now: float) -> bool:
         """Return whether the streak still lasts, and this process has seen `peer` in sync in it."""

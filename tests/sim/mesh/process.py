@@ -269,7 +269,7 @@ class Process:
             note_majority = self.pins.replication.absence.streaks.note_majority
             now = self.table_now()
             for passed_s in (*range(0, int(seconds), int(PAUSE_S_MAX) - 1), seconds):
-                note_majority(now + passed_s, ())
+                note_majority(now + passed_s, self.membership.ownership.owners)
         self._table_ahead_s += seconds
         self._wall_at_start += seconds
         self.pins.lane._clock_offset_s = self.pins.repair._ahead_s = self._table_ahead_s

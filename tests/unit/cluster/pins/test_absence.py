@@ -61,11 +61,31 @@ def test_a_streak_outlasts_a_brief_loss_of_the_majority_but_not_a_longer_one() -
     streaks = MajorityStreaks()
     assert streaks.report_for(B, 0.0) == NO_STREAK
     streaks.note_majority(0.0, [B])
-    streaks.note_majority(PAUSE_S_MAX, [])
+    streaks.note_majority(PAUSE_S_MAX, [B])
     assert streaks.report_for(B, PAUSE_S_MAX) == (60_000, 0, True)
     assert streaks.report_for(B, 121.0) == (121_000, 61_000, False)
     streaks.note_majority(121.0, [])
     assert streaks.report_for(B, 121.0) == (0, 0, False)
+
+
+@pytest.mark.parametrize(("missing_for_s", "continues"), [(1, False), (20, False), (90, True)])
+def test_a_brief_pause_ends_a_streak_if_a_member_may_have_made_pins_in_it_and_is_gone(
+    missing_for_s: int, continues: bool
+) -> None:
+    streaks = MajorityStreaks()
+    streaks.note_majority(0.0, [B])
+    for second in range(missing_for_s):
+        streaks.note_majority(second, [])
+    assert streaks.report_for(B, 100.0).began_ms_ago == 100_000
+    assert streaks.note_majority(missing_for_s + 20.0, []) != continues
+
+
+def test_a_node_that_restarts_and_pulls_no_table_begins_a_new_streak() -> None:
+    absence = Absence()
+    absence.begin(NOW - 20.0, NOW)
+    absence.streaks.note_majority(NOW, [])
+    absence.streaks.note_majority(NOW + 1.0, [])
+    assert absence.streaks.report_for(B, NOW + 1.0) == (1_000, 0, False)
 
 
 def test_a_node_continues_the_streak_of_a_later_table_that_it_has_pulled() -> None:
