@@ -15,7 +15,7 @@ Spec: protocol/spec/replication.md, R21 and "Coming back".
 import math
 from typing import Final
 
-from meshlb.cluster.pins.majority_streak import MajorityStreaks, Streak
+from meshlb.cluster.pins.majority_streak import PAUSE_S_MIN, MajorityStreaks, Streak
 from meshlb.core.pins.pin import DRIFT_MS_MAX, MS_PER_S, TOMBSTONE_GRACE_S, Pin
 from meshlb.model import NodeName
 from meshlb.wire.messages import Rank
@@ -23,7 +23,7 @@ from meshlb.wire.messages import Rank
 AWAY_S_MAX: Final = 60.0
 """How long a node may be away and still catch up by comparing tables. After a longer absence it
 pulls a whole table, because a comparison does not show how long pins live. After a short absence,
-the next use of each pin corrects its lifetime.
+the peers that have run on still know that.
 """
 
 
@@ -71,11 +71,6 @@ class Absence:
         return self._last_contact is not None
 
     @property
-    def is_brief(self) -> bool:
-        """Whether this node was in the majority within `AWAY_S_MAX` of its start."""
-        return self._away_s <= AWAY_S_MAX
-
-    @property
     def has_outlasted_tombstones(self) -> bool:
         """Whether this table may still hold deleted pins whose tombstones are gone."""
         return self.is_open and self._away_s > TOMBSTONE_GRACE_S
@@ -96,13 +91,19 @@ class Absence:
         # only just now, when it found the others gone. Hence a streak that has ended shows nothing.
         return self.streaks.still_lasts_at(peer) and streak.began_at <= self._last_contact
 
-    def is_outdated(self, peer: NodeName) -> bool:
-        """Return whether `peer` has come back with a table that is older than this node's."""
+    def may_differ_in_lifetimes(self, peer: NodeName) -> bool:
+        """Return whether this table or that of `peer` may have uses of pins that nobody replays.
+
+        Uses are replayed only from logs, which a restart loses. So that is the case unless the
+        table of `peer` has been in a running node ever since this node left the majority.
+        """
+        if self._away_s > AWAY_S_MAX or self._has_served_in_minority:
+            return True
         streak = self.streaks.of_peer(peer)
         if streak is None or self._last_contact is None:
             return False
-        return not (
-            streak.began_at - AWAY_S_MAX <= self._last_contact <= streak.ended_at + AWAY_S_MAX
+        return streak.is_from_disk or not (
+            streak.began_at - PAUSE_S_MIN <= self._last_contact <= streak.ended_at + AWAY_S_MAX
         )
 
     @property

@@ -665,10 +665,10 @@ class TableFetcher:
     def _may_compare(self, peer: NodeName, *, is_synced: bool) -> bool:
         """Return whether the tables are probably similar, and may be compared."""
         absence = self._replication.absence
-        # A comparison would leave a peer that has an old disk with lifetimes that are too short.
-        is_recent = absence.is_brief and not absence.is_outdated(peer)
-        is_likely_alike = is_recent or not (self._is_joining and is_synced)
-        return is_likely_alike and self._replication.may_compare(peer) and not self._is_empty()
+        # A comparison would leave one of the tables with lifetimes that are too short.
+        if self._is_joining and is_synced and absence.may_differ_in_lifetimes(peer):
+            return False
+        return self._replication.may_compare(peer) and not self._is_empty()
 
     def _is_empty(self) -> bool:
         return not self._store.scan(None, 1)

@@ -54,17 +54,26 @@ def test_tables_are_compared_after_a_short_absence_and_pulled_otherwise(
     ("report", "begins_with"),
     [
         (StreakReport(86_400_000, 0, True), BucketHashes),  # It has run on.
-        (StreakReport(20_000, 20_000, False), BucketHashes),  # It was stopped with this node.
+        (StreakReport(86_400_000, 30_000, True), BucketHashes),  # It has run on in a minority.
+        (StreakReport(20_000, 20_000, False), PullRequest),  # It has restarted too.
+        (StreakReport(2_000, 0, False), PullRequest),  # It has restarted, and has the majority.
         (StreakReport(600_000, 600_000, False), PullRequest),  # It has an old disk.
     ],
 )
-def test_a_peer_with_an_old_disk_is_not_compared_with_because_it_needs_the_lifetimes(
+def test_a_peer_that_has_restarted_too_is_not_compared_with_because_lifetimes_may_differ(
     report: StreakReport, begins_with: type
 ) -> None:
     world = joining(pins=3, away_s=30.0)
     world.turns.replication.absence.streaks.receive(B, report, NOW)
     world.turns.pull(B, is_synced=True)
     assert type(asked_for(world)) is begins_with
+
+
+def test_a_node_that_has_served_in_a_minority_pulls_so_that_it_tells_those_uses() -> None:
+    world = joining(pins=3)
+    world.turns.replication.absence.begin(NOW - 30.0, NOW, has_served_in_minority=True)
+    world.turns.pull(B, is_synced=True)
+    assert asked_for(world) == PACKED
 
 
 def test_a_table_that_may_hold_deleted_pins_is_not_compared_before_the_pull() -> None:
