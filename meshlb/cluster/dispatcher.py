@@ -293,7 +293,7 @@ class Dispatcher(LinkEvents, TieWatch):
             self._advance_lockdown()
         self._rekeying.step(self.links, now)
         self._check_sync()
-        self._streak_gossip.upkeep()
+        self._streak_gossip.upkeep(now)
         self._review_ties()
         try:
             self.fitness.tick()

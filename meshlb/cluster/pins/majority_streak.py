@@ -4,7 +4,7 @@ A *streak* is a period in which a table was in sync and in the majority, so that
 pin and every deletion. Only such a table shows that a missing pin was deleted; see `absence`.
 A streak belongs to the table, not to the process: a node that pulls a peer's table continues that
 peer's streak, so a rolling restart does not end it. A stop of the whole cluster does. So does a
-brief pause after which a member is missing, because that member may have made pins in the pause.
+brief pause after which a member stays away, because that member may have made pins in the pause.
 
 All times are table time, the clock by which pins expire.
 
@@ -90,7 +90,10 @@ class MajorityStreaks:
         Returns:
             Whether a new streak begins.
         """
-        is_new = not self._may_continue(now, in_sync)
+        pause_s = now - self._ended_at
+        is_new = self._began_at is None or self._is_from_disk or pause_s > PAUSE_S_MAX
+        if not is_new and pause_s > PAUSE_S_MIN and self._misses_member(in_sync):
+            return False  # The pause lasts until that member is back with its pins.
         if is_new:
             self._began_at = now
             self._met.clear()
@@ -100,16 +103,11 @@ class MajorityStreaks:
             keep_newest(self._met, name, now, PEERS_MAX)
         return is_new
 
-    def _may_continue(self, now: float, in_sync: Sequence[NodeName]) -> bool:
-        """Return whether this table gets all pins that were made since the end of its streak."""
-        pause_s = now - self._ended_at
-        if self._began_at is None or self._is_from_disk or pause_s > PAUSE_S_MAX:
-            return False
-        if pause_s <= PAUSE_S_MIN:
-            return True
+    def _misses_member(self, in_sync: Sequence[NodeName]) -> bool:
+        """Return whether `in_sync` lacks a member that was in sync shortly before the pause."""
         # A node that is cut off may consider a member dead before it loses the majority.
         recently = self._ended_at - PAUSE_S_MAX
-        return all(name in in_sync for name, met_at in self._met.items() if met_at > recently)
+        return any(name not in in_sync for name, met_at in self._met.items() if met_at > recently)
 
     def adopt(self, streak: Streak) -> None:
         """Continue the streak of a table that this node has loaded or pulled, if it is later."""

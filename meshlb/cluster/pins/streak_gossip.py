@@ -37,11 +37,18 @@ class StreakGossip:
         broadcasts.handle(STREAK, self._receive)
         best_effort.watch(opened=self._tell, closed=self._streaks.forget)
 
-    def upkeep(self) -> None:
-        """Extend the streak while this node is in sync and in the majority."""
+    def upkeep(self, now: float) -> None:
+        """Extend the streak while this node is in sync and in the majority.
+
+        `now` is the membership's time, not table time.
+        """
         ownership = self._membership.ownership
-        is_in_majority = ownership.quorate and self._membership.me.synced
-        if is_in_majority and self._streaks.note_majority(self._now(), ownership.owners):
+        if not (ownership.quorate and self._membership.me.synced):
+            return
+        # After this process has stood still, its view may list members that have died meanwhile.
+        unreachable = self._membership.unreachable_voters(now)
+        in_sync = [name for name in ownership.owners if name not in unreachable]
+        if self._streaks.note_majority(self._now(), in_sync):
             self._tell_all()
 
     def expect(self, peer: NodeName) -> None:

@@ -200,6 +200,10 @@ class Membership:
         """Return the voters whose Ack is overdue; this node may be cut off from them."""
         return self._majority.silent_voters(now)
 
+    def unreachable_voters(self, now: float) -> list[NodeName]:
+        """Return the other voters that have no stream, or whose last Ack has expired."""
+        return self._majority.unreachable_voters(now)
+
     def may_lose_tie(self, now: float) -> bool:
         """Return whether a group of unreachable voters needs only one more vote for a majority.
 

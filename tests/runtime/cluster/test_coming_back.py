@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 import trio
 
+from meshlb.cluster.mesh import UPKEEP_S
 from meshlb.cluster.pins.majority_streak import Streak
 from meshlb.core.pins.pin import TOMBSTONE_GRACE_S, with_lifetime
 from meshlb.core.pins.slots import SlotMap
@@ -47,6 +48,21 @@ async def test_a_pin_that_was_deleted_while_a_member_was_away_stays_deleted() ->
             assert is_there == bool(number % 2)
         await until(lambda: nodes[0].sees_alive("a", "b", "c"))
         assert len(nodes[0].store) == len(nodes[1].store) == 10
+
+
+async def test_a_streak_does_not_continue_after_a_pause_while_a_member_in_the_view_is_silent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with cluster("a", "b", "c") as ((a, _, c), _nursery):
+        streaks = a.mesh.pins.replication.absence.streaks
+        await until(lambda: streaks.has_met(c.mesh.name, a.mesh.clock.now()))
+        monkeypatch.setattr(a.mesh.membership, "unreachable_voters", lambda _: [c.mesh.name])
+        # This is what a process finds when it has stood still for ten seconds.
+        streaks._ended_at = paused_at = a.mesh.clock.now() - 10.0
+        await trio.sleep(3 * UPKEEP_S)
+        assert streaks._ended_at == paused_at
+        monkeypatch.undo()
+        await until(lambda: streaks._ended_at > paused_at)
 
 
 @pytest.mark.parametrize("first", [("a",), ("a", "b")], ids=["alone", "as-a-majority"])

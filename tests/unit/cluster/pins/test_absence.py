@@ -77,7 +77,17 @@ def test_a_brief_pause_ends_a_streak_if_a_member_may_have_made_pins_in_it_and_is
     for second in range(missing_for_s):
         streaks.note_majority(second, [])
     assert streaks.report_for(B, 100.0).began_ms_ago == 100_000
-    assert streaks.note_majority(missing_for_s + 20.0, []) != continues
+    began = [streaks.note_majority(missing_for_s + second, []) for second in range(20, 90)]
+    assert any(began) != continues
+
+
+def test_a_streak_continues_after_a_pause_once_the_last_member_is_back() -> None:
+    streaks = MajorityStreaks()
+    streaks.note_majority(0.0, [B])
+    streaks.note_majority(20.0, [])
+    assert streaks.report_for(B, 20.0) == (20_000, 20_000, True)
+    streaks.note_majority(25.0, [B])
+    assert streaks.report_for(B, 25.0) == (25_000, 0, True)
 
 
 def test_a_node_that_restarts_and_pulls_no_table_begins_a_new_streak() -> None:
