@@ -268,8 +268,12 @@ class Process:
             # `StreakGossip.upkeep` would have noted the majority all the time.
             note_majority = self.pins.replication.absence.streaks.note_majority
             now = self.table_now()
-            for passed_s in (*range(0, int(seconds), int(PAUSE_S_MAX) - 1), seconds):
+            passed_s = 0.0
+            while passed_s < seconds:
                 note_majority(now + passed_s, self.membership.ownership.owners)
+                # A long step looks like a pause, which matters while a member has just gone.
+                passed_s += 1.0 if passed_s <= PAUSE_S_MAX else PAUSE_S_MAX - 1.0
+            note_majority(now + seconds, self.membership.ownership.owners)
         self._table_ahead_s += seconds
         self._wall_at_start += seconds
         self.pins.lane._clock_offset_s = self.pins.repair._ahead_s = self._table_ahead_s
