@@ -381,7 +381,10 @@ class Commits(ValueLayer[SharedValues]):
         # All commits lock their keys in the same order, so they cannot deadlock.
         keys = sorted(keys)
         try:
-            return {key: VersionedAnswer(await self.change(key, lock), None) for key in keys}
+            return {
+                key: VersionedAnswer(await self.change(key, _CommitChange(lock)), None)
+                for key in keys
+            }
         except ValuesError:
             self.release_intents_soon(commit_id, keys, is_committed=False)
             raise
@@ -502,7 +505,10 @@ class Commits(ValueLayer[SharedValues]):
 
         is_renewed = False
         try:
-            calls = [partial(self._values.change_soon, key, renew) for key in prepared.keys]
+            calls = [
+                partial(self._values.change_soon, key, _CommitChange(renew))
+                for key in prepared.keys
+            ]
             is_renewed = await self._run_all(calls) is not None
         finally:
             if not is_renewed:  # Some intents may still have the old id.

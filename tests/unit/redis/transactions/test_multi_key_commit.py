@@ -1,6 +1,7 @@
 """Commits of many values, beside each other."""
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 import trio
@@ -10,6 +11,7 @@ from meshlb.core.consensus.value import (
     VALUE_BYTES_MAX,
     Ballot,
     Change,
+    MayKeepOldValue,
     Resolve,
     T,
     Value,
@@ -207,3 +209,32 @@ async def test_nothing_is_committed_after_a_renewal_among_parts_was_refused(
     await trio.sleep(RENEW_EVERY_S)
     values.refusal = None
     assert await values_at_another_node(values) == [None, None]
+
+
+class WithLowLimit(ValuesInMemory):
+    """Applies `max_value` as a node does."""
+
+    value_bytes_max = 1_000
+
+    def change_soon(
+        self, key: bytes, change: Change[T], take: Callable[[T | Exception], None], **options: Any
+    ) -> None:
+        def limited(current: Value | None) -> tuple[Value | None, T]:
+            value, answer = change(current)
+            size_bytes = 0 if value is None else len(value.data)
+            if isinstance(change, MayKeepOldValue):
+                size_bytes = change.larger_value_bytes
+            if size_bytes > self.value_bytes_max:
+                raise ValuesError("ERR", "the value is too large")
+            return value, answer
+
+        super().change_soon(key, limited, take, **options)
+
+
+async def test_a_value_of_over_half_of_max_value_can_be_locked_and_stay_locked() -> None:
+    values = Commits(WithLowLimit())
+    large = Value(bytes(700))
+    await values.change(b"key", lambda current: (large, None))
+    locked = await values.lock_and_read(bytes(16), [b"key"])
+    assert locked[b"key"].answer == large
+    assert await values.renew_locks(bytes(16), [b"key"]) is not None
