@@ -145,13 +145,13 @@ async def _run_without_snapshot(
 ) -> list[Reply] | None:
     """Execute `plans` atomically without a snapshot; return None if they need one."""
     keys = {key for plan in plans for key, _ in plan.steps}
-    if len(keys) <= 1:
-        return await keyspace.execute_grouped_by_key(plans)
-    if len(plans) > COMMANDS_WITHOUT_SNAPSHOT_MAX or not all(
-        len(plan.steps) == 1 for plan in plans
-    ):
-        return None
     try:
+        if len(keys) <= 1:
+            return await keyspace.execute_grouped_by_key(plans)
+        if len(plans) > COMMANDS_WITHOUT_SNAPSHOT_MAX or not all(
+            len(plan.steps) == 1 for plan in plans
+        ):
+            return None
         return await execute_without_snapshot(keyspace, plans)
     except CommandError:
         return None  # Nothing was changed. On a snapshot, each command gets its own reply.

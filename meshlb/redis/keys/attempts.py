@@ -18,7 +18,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 import trio
 
@@ -297,8 +297,16 @@ class ChangeAttempt:
         may_split = self._parts.may_divide and (self._parts.is_in_transaction or not keeps_content)
         room_bytes = self._parts.inline_room_bytes(self.key)
         if may_split and _needs_split(value, content, current, room_bytes):
+            # A stream's new entries may move to chunks only in a transaction, which stores these
+            # together with the key, or not at all.
+            is_bulk_add = isinstance(content, EntryStream) and content.is_bulk_add
+            if is_bulk_add and self._parts.is_in_transaction:
+                cast("EntryStream", content).allow_moving_new_entries()
             yield _NeedsSplit(content)
-            value = None  # Elements may have moved to parts, so the document is encoded again.
+            value = _encode_if_fits(new_document)  # Elements may have moved to parts.
+            is_too_large = value is None or len(value.data) > self._parts.value_bytes_max
+            if is_bulk_add and is_too_large and not self._parts.is_in_transaction:
+                raise SeveralKeysError
         return _ChangeResult(
             current, value or encode(new_document), outcome, parts_before, _parts_of(new_document)
         )
@@ -537,13 +545,14 @@ def _needs_split(
     """
     if value is None:
         return True
+    room_bytes = max(room_bytes, INLINE_BYTES_MAX // 2)
     if isinstance(elements, EntryStream):
-        return elements.is_tail_full
+        return elements.is_tail_full or len(value.data) > room_bytes
     size_bytes_max = INLINE_BYTES_MAX + PART_LIST_ENTRY_BYTES * len(elements.parts.names)
     if current is not None and elements.parts.names:
         added_bytes = max(0, len(value.data) - len(current.data))
         size_bytes_max += BULK_WRITE_FACTOR * added_bytes
-    return len(value.data) > min(size_bytes_max, max(room_bytes, INLINE_BYTES_MAX // 2))
+    return len(value.data) > min(size_bytes_max, room_bytes)
 
 
 def _parts_of(document: Document | None) -> _AnyPartList:

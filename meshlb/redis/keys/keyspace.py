@@ -40,6 +40,7 @@ from meshlb.redis.keys.changes import (
     KeyChange,
     KeyOutcome,
     KeyStep,
+    SeveralKeysError,
 )
 from meshlb.redis.keys.document import Content, Document, DocumentError
 from meshlb.redis.keys.elements import Elements, MissingError
@@ -430,6 +431,8 @@ class Keyspace:
                 return
             try:
                 replies[index] = await self.change(*steps[index])
+            except SeveralKeysError:  # This is no error reply: the caller needs a transaction.
+                raise
             except CommandError as error:
                 replies[index] = error_reply(error)
             except ValuesError as error:

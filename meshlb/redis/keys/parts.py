@@ -207,6 +207,11 @@ class Parts:
         return self._values.may_divide
 
     @property
+    def value_bytes_max(self) -> int:
+        """The limit on the size of one stored value."""
+        return self._values.value_bytes_max
+
+    @property
     def is_in_transaction(self) -> bool:
         """Whether this instance belongs to a transaction."""
         return self._snapshot is not None

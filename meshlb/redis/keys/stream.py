@@ -390,6 +390,15 @@ class EntryStream:
         return self.tail[: bisect_left(self.tail, self._last_stored_id.next(), key=itemgetter(0))]
 
     @property
+    def is_bulk_add(self) -> bool:
+        """Whether the current command, such as a script, has added several entries."""
+        return len(self.tail) > len(self._movable_entries) + 1
+
+    def allow_moving_new_entries(self) -> None:
+        """Let all entries but the last move to chunks, which have to be committed with the key."""
+        self._last_stored_id = self.tail[-2].id
+
+    @property
     def is_tail_full(self) -> bool:
         """Whether the tail is so long that it should become a chunk."""
         entries = self._movable_entries

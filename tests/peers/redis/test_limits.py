@@ -60,3 +60,43 @@ def test_a_queue_that_has_filled_the_store_can_be_drained(start_values: StartMes
     with pytest.raises(RedisError, match="maxmemory"):
         client.sadd("members", "new")
     assert all(client.lpop("jobs") for _ in range(100))
+
+
+@pytest.mark.parametrize(("max_value", "count"), [("64KiB", 100), ("1MiB", 1_200)])
+def test_one_atomic_change_may_add_more_to_a_stream_than_a_value_holds(
+    start_values: StartMesh, max_value: str, count: int
+) -> None:
+    mesh = start_values(size=1, redis=f'max_value = "{max_value}"')
+    client = mesh.redis(mesh.nodes[0])
+    text = "x" * 1_000
+    ids = [f"{number}-0" for number in range(1, count + 1)]
+    for key in ("alone", "with another key"):
+        transaction = client.pipeline()
+        for entry_id in ids:
+            transaction.xadd(key, {"f": text}, entry_id)
+        if key != "alone":
+            transaction.incr("other")
+        assert transaction.execute()[:count] == ids
+    script = "for n = 1, tonumber(ARGV[1]) do redis.call('XADD', KEYS[1], n, 'f', ARGV[2]) end"
+    client.eval(script, 1, "script", count, text)
+    too_large = f" redis.call('XADD', KEYS[1], '*', 'f', ('x'):rep({VALUE_BYTES_MAX}))"
+    with pytest.raises(RedisError, match="at most"):
+        client.eval(script + too_large, 1, "refused", count, text)
+
+    for key in ("alone", "with another key", "script"):
+        assert client.xrange(key) == [(entry_id, {"f": text}) for entry_id in ids]
+    assert not client.exists("refused")
+
+    # These fit without a transaction, which could not hold the old and the new value together.
+    large = {"f": text * (count // 2)}
+    client.xadd("large", large)
+    assert len(client.pipeline().xadd("large", {"f": "small"}).xadd("large", large).execute()) == 2
+
+
+def test_a_stream_takes_an_entry_below_max_value_after_others(start_values: StartMesh) -> None:
+    mesh = start_values(size=1, redis='max_value = "64KiB"')
+    client = mesh.redis(mesh.nodes[0])
+    texts = ["x" * 1_000] * 14 + ["y" * 55_000]
+    for text in texts:
+        client.xadd("stream", {"f": text})
+    assert [fields["f"] for _, fields in client.xrange("stream")] == texts
