@@ -168,6 +168,9 @@ _UNVERIFIED_PREFIX: Final = b"doubted "
 push has not been withdrawn yet.
 """
 
+_SKIPPED_DIGEST: Final = b"skipped"
+"""The digest that is recorded for a skipped push, whose attachments the node still lacks."""
+
 
 def push_record_file(folder: Path, label: ClusterLabel) -> "ClusterFile[tuple[int, bytes]]":
     """Return the file that holds the number and digest of the last applied or skipped push."""
@@ -258,7 +261,7 @@ class PushParticipant:
         )
         self._handled_push = number, digest.removeprefix(_UNVERIFIED_PREFIX)
         """The (number, digest) of the last push that this node has written to disk, or has skipped
-        for good.
+        for good; see `_SKIPPED_DIGEST`.
         """
         self._is_unverified = digest.startswith(_UNVERIFIED_PREFIX)
         """Whether the last push may have been made with a stolen cluster secret."""
@@ -688,7 +691,7 @@ class PushParticipant:
         `attachment_writes` takes their old content for a local edit, and would keep it. This
         blocks.
         """
-        if agreed.file is None or agreed.number <= self._handled_push[0]:
+        if agreed.file is None or not self._lacks_last_push(agreed):
             return {}
         never_missed = tuple(name for name in file.carried_over if name in agreed.file.carried_over)
         return missed_attachment_writes(
@@ -697,6 +700,11 @@ class PushParticipant:
             agreed.number + 1,
             has_previous_push=self._runs_push_before(agreed),
         )
+
+    def _lacks_last_push(self, agreed: AgreedFile) -> bool:
+        """Return whether this node has missed, refused or skipped the last push."""
+        number, digest = self._handled_push
+        return number < agreed.number or digest == _SKIPPED_DIGEST
 
     def _runs_push_before(self, agreed: AgreedFile) -> bool:
         """Return whether this node runs the push that directly precedes the last one."""
@@ -830,7 +838,7 @@ class PushParticipant:
         ):
             # Record the push as handled: the members that know it is outdated may all be gone
             # later.
-            self._handled_push = (agreed.number, file.digest)
+            self._handled_push = (agreed.number, _SKIPPED_DIGEST)
             self._faults = ()
         if self.running_config != previous_report:
             _log.info("pushed configuration skipped: too few members run it", number=agreed.number)

@@ -660,6 +660,46 @@ async def test_a_member_that_has_refused_a_missed_push_gets_its_files_with_the_n
     assert users_at(cluster) == [ALI, ALI, BEA if is_edited_later else ALI]
 
 
+async def cut_off_with_two_users(cluster: Cluster) -> Member:
+    """Push a list with two users, then cut off the last member, and return that member."""
+    first, _, away = cluster.members.values()
+    await first.push(WITH_USERS, attachments={"lists/users": ALI + BEA})
+    # The real time is later than every push on the mock clock.
+    now_s = trio.current_time()
+    os.utime(away.file.path.parent / "lists/users", (now_s + 1, now_s + 1))
+    await trio.sleep(2)
+    cluster.live.remove(away.name)
+    away.is_deaf = away.is_cut_off = True
+    return away
+
+
+async def reconnect(cluster: Cluster, away: Member) -> None:
+    away.is_deaf = away.is_cut_off = False
+    cluster.live.append(away.name)
+    cluster.greet(away)
+    await trio.sleep(common_file.CHECK_EVERY_S + 1)
+
+
+@pytest.mark.parametrize("sent", [{"lists/users": ALI}, {}])
+async def test_a_member_that_has_skipped_a_push_gets_its_files_with_the_next_one(
+    mock_clock: MockClock, cluster: Cluster, sent: dict[str, bytes]
+) -> None:
+    first = cluster.members[NAMES[0]]
+    away = await cut_off_with_two_users(cluster)
+    await first.push(WITH_USERS + b"# more", attachments={"lists/users": ALI})
+    await trio.sleep(1)  # The members clean up after the push.
+    from_a_tool = WITH_USERS + b"# from a tool"
+    for member in cluster.members.values():
+        member.file.path.write_bytes(from_a_tool)
+        member.file.load()
+        member.common.on_file_changed()
+    await reconnect(cluster, away)
+    assert away.common.running_config == RunningConfig(2, digest_of(from_a_tool))
+
+    await first.push(from_a_tool, attachments=sent)
+    assert users_at(cluster) == [ALI] * 3
+
+
 async def test_a_push_with_files_names_members_that_are_too_old_for_them(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
