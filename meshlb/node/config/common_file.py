@@ -668,6 +668,7 @@ class PushParticipant:
                 number,
                 previous_attachments=previous_attachments,
                 is_forced=is_forced,
+                lacks_previous_push=self._lacks_last_push(agreed),
             )
         )
         include_changes = await _in_thread(

@@ -69,6 +69,7 @@ def attachment_writes(
     *,
     previous_attachments: Mapping[str, AttachedFile],
     is_forced: bool,
+    lacks_previous_push: bool = False,
 ) -> dict[Path, NewFile]:
     """Return the files to write for the push `file`, plus backups of content that would be lost.
 
@@ -78,6 +79,7 @@ def attachment_writes(
         number: the number of this push, for the names of backups.
         previous_attachments: the attachments of the previous push.
         is_forced: whether to replace files that were changed by hand since then.
+        lacks_previous_push: whether this node has not applied the previous push.
 
     Raises:
         ConfigError: lists each file that was changed by hand, or that cannot be placed here.
@@ -120,6 +122,9 @@ def attachment_writes(
                     f" `own_file`; otherwise {FORCE_HINT}"
                 )
             to_write |= _writes_for(item, number, skips_backup=False)
+        elif lacks_previous_push and previous and not _is_newer(item.path, previous.since_ms):
+            # The file differs because this node has missed a push, not because of an edit.
+            to_write |= _writes_for(item, number, skips_backup=False)
         elif item.pushed_content != previous_content:
             faults.append(
                 f"{item.path} was edited on that node after push {number - 1}; {FORCE_HINT}"
@@ -159,12 +164,14 @@ def missed_attachment_writes(
         if has_previous_push and differing.name in file.carried_over:
             continue  # The node has had this content, so its own is newer, whatever its date.
         # A file that was modified after the push that brought this content is kept.
-        if (
-            differing.local_content is None
-            or differing.path.stat().st_mtime <= differing.since_ms / 1_000
-        ):
+        if differing.local_content is None or not _is_newer(differing.path, differing.since_ms):
             to_write |= _writes_for(differing, number, skips_backup=differing.local_content is None)
     return to_write
+
+
+def _is_newer(path: Path, since_ms: int) -> bool:
+    """Return whether the file was modified after `since_ms`."""
+    return path.stat().st_mtime > since_ms / 1_000
 
 
 def _differing_attachments(config_path: Path, file: PushedFile) -> Iterator[_DifferingFile]:

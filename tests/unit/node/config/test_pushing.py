@@ -700,6 +700,28 @@ async def test_a_member_that_has_skipped_a_push_gets_its_files_with_the_next_one
     assert users_at(cluster) == [ALI] * 3
 
 
+@pytest.mark.parametrize("is_edited_later", [False, True])
+async def test_a_file_that_a_member_has_missed_is_not_taken_for_an_edit(
+    mock_clock: MockClock, cluster: Cluster, is_edited_later: bool
+) -> None:
+    first = cluster.members[NAMES[0]]
+    away = await cut_off_with_two_users(cluster)
+    await first.push(WITH_USERS + b"# more", attachments={"lists/users": ALI})
+    away.refusal = ["a port is taken"]
+    await reconnect(cluster, away)
+
+    away.refusal = []
+    push = partial(first.push, WITH_USERS + b"# another port", attachments={"lists/users": BEA})
+    if is_edited_later:
+        (away.file.path.parent / "lists/users").write_bytes(BEA + ALI)
+        with pytest.raises(AdminError) as caught:
+            await push()
+        assert "was edited on that node after push 2" in caught.value.faults[0]
+    else:
+        await push()
+        assert users_at(cluster) == [BEA] * 3
+
+
 async def test_a_push_with_files_names_members_that_are_too_old_for_them(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
