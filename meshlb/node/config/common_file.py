@@ -875,13 +875,16 @@ class PushParticipant:
                     **await _in_thread(find_attachment_writes),
                     **await _in_thread(find_include_changes),
                 }
-                if self.file.digest == file.digest and not file_changes:
+                has_all_files = self.file.digest == file.digest and not file_changes
+                # The digest leaves out attachments, which may be on disk without being in force.
+                if has_all_files and self._reloader.loaded_at > agreed.at_ms / 1_000:
                     # The node already runs all that was pushed, so no reload is needed.
                     await self._write_or_log(agreed, Drafts(path, file_changes))
                     self._faults = ()
                     self._broadcast_running()
                     return True
-                if why_unwritable := await _in_thread(lambda: self.file.why_unwritable):
+                why_unwritable = await _in_thread(lambda: self.file.why_unwritable)
+                if why_unwritable and not has_all_files:
                     raise ConfigError([why_unwritable])
                 await self._prepare_and_apply(
                     file, file_changes, already_committed, is_for_upgrade=True

@@ -47,6 +47,7 @@ class Member:
         self.file = ConfigFile(folder / "node.toml")
         self.settings = self.file.load()
         self.file.mark_applied()
+        self.loaded_at = 0.0
         self.is_cut_off = self.is_deaf = False
         self.credentials = SimpleNamespace(admin_token="first")
         self.keys, self.disk = keys, DiskQueue()
@@ -95,6 +96,7 @@ class Member:
             raise ConfigError(self.refusal)
         load()
         if await should_apply():
+            self.loaded_at = trio.current_time()
             self.common.on_file_changed()
 
     def proxies(self) -> list[ClusterMember]:

@@ -722,6 +722,22 @@ async def test_a_file_that_a_member_has_missed_is_not_taken_for_an_edit(
         assert users_at(cluster) == [BEA] * 3
 
 
+@pytest.mark.parametrize("has_restarted", [False, True])
+async def test_a_returning_member_loads_pushed_files_that_are_already_on_its_disk(
+    mock_clock: MockClock, cluster: Cluster, has_restarted: bool
+) -> None:
+    away = await cut_off_with_two_users(cluster)
+    (away.file.path.parent / "lists/users").write_bytes(ALI)
+    await cluster.members[NAMES[0]].push(WITH_USERS, attachments={"lists/users": ALI})
+    await trio.sleep(1)
+    if has_restarted:
+        away.loaded_at = trio.current_time()
+    loaded_at = away.loaded_at
+    await reconnect(cluster, away)
+    assert away.common.running_config.number == 2
+    assert (away.loaded_at == loaded_at) == has_restarted
+
+
 async def test_a_push_with_files_names_members_that_are_too_old_for_them(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
