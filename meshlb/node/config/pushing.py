@@ -406,7 +406,9 @@ class ConfigPusher:
             included, documents = await in_own_thread(_parse_push, content, attached)
             referenced = attachments_named_in(*documents)
             ident = secrets.token_bytes(PUSH_ID_BYTES)
-            all_attachments = await self._with_previous_attachments(referenced, attached)
+            all_attachments = await self._with_previous_attachments(
+                referenced, attached, is_forced=is_forced
+            )
             file = await in_own_thread(
                 lambda: PushedFile.of(
                     ident,
@@ -444,7 +446,7 @@ class ConfigPusher:
         return file, included, documents
 
     async def _with_previous_attachments(
-        self, referenced: list[str], attached: Mapping[str, bytes]
+        self, referenced: list[str], attached: Mapping[str, bytes], *, is_forced: bool
     ) -> dict[str, AttachedFile]:
         """Return the `attached` files, plus those of the last push that are still `referenced`.
 
@@ -458,6 +460,8 @@ class ConfigPusher:
             files |= {
                 name: previous[name] for name in referenced if name in previous.keys() - attached
             }
+        if is_forced:
+            return files  # The new timestamps make members that are away give up their edits too.
         # A file whose content (`[0]`) is unchanged keeps its earlier timestamp.
         unchanged = {
             name for name in files.keys() & previous if files[name][0] == previous[name][0]

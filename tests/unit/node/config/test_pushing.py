@@ -738,6 +738,20 @@ async def test_a_returning_member_loads_pushed_files_that_are_already_on_its_dis
     assert (away.loaded_at == loaded_at) == has_restarted
 
 
+@pytest.mark.parametrize("is_forced", [False, True])
+async def test_a_forced_push_also_undoes_an_edit_at_a_member_that_is_away(
+    mock_clock: MockClock, cluster: Cluster, is_forced: bool
+) -> None:
+    away = await cut_off_with_two_users(cluster)
+    place = away.file.path.parent / "lists/users"
+    place.write_bytes(BEA)
+    os.utime(place, (trio.current_time() - 1,) * 2)
+    first = cluster.members[NAMES[0]]
+    await first.push(WITH_USERS, attachments={"lists/users": ALI + BEA}, is_forced=is_forced)
+    await reconnect(cluster, away)
+    assert place.read_bytes() == (ALI + BEA if is_forced else BEA)
+
+
 async def test_a_push_with_files_names_members_that_are_too_old_for_them(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
