@@ -12,7 +12,7 @@ import hashlib
 import os
 import sqlite3
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -32,6 +32,8 @@ BEGIN EXCLUSIVE;
 PRAGMA application_id = {APPLICATION_ID};
 CREATE TABLE IF NOT EXISTS copied (key PRIMARY KEY, digest, expires_at_ms, is_deleted)
     WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS conflicts (key, digest, expires_at_ms, store, PRIMARY KEY (key, store))
+    WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS pending (key, digest, expires_at_ms, target);
 CREATE TABLE IF NOT EXISTS server (run_id, ahead_ms);
 CREATE TABLE IF NOT EXISTS cluster (digest);
@@ -41,6 +43,7 @@ COMMIT;
 """The tables of the file.
 
 `copied` has the version of each key at its last copy, and `pending` the writes that are under way.
+`conflicts` has the version on each side of the keys whose contents differed before the first pass.
 `server` and `cluster` identify the two sides of the last pass. `seen` has the keys that the source
 has listed in this pass.
 """
@@ -112,6 +115,10 @@ class CopyState:
                     f"{path} is not a state file of meshlb; choose another name"
                 )
             self._db.executescript(_SCHEMA)
+            if not file_stat.st_size:
+                # SQLite's `user_version` is 1 until the first pass has ended.
+                self._db.execute("PRAGMA user_version = 1")
+            self.is_first_pass = self._db.execute("PRAGMA user_version").fetchone() == (1,)
             self._db.create_function("is_chosen", 1, self.is_selected)
             on_error.pop_all()
 
@@ -157,11 +164,28 @@ class CopyState:
 
     def put(self, key: bytes, version: KeyVersion) -> None:
         """Remember `version` for `key`. A version with an empty digest forgets the key."""
+        self._db.execute("DELETE FROM conflicts WHERE key = ?", (key,))
         if version.digest:
             row = key, version.digest, _clamp_to_int64(version.expires_at_ms), version.is_deleted
             self._db.execute("REPLACE INTO copied VALUES (?, ?, ?, ?)", row)
         else:
             self._db.execute("DELETE FROM copied WHERE key = ?", (key,))
+
+    def get_conflict(self, key: bytes) -> dict[str, KeyVersion]:
+        """Return the versions that `put_conflict` has saved; a later `put` removes them."""
+        rows = self._db.execute("SELECT * FROM conflicts WHERE key = ?", (key,))
+        return {row[3]: KeyVersion(*row[1:3]) for row in rows}
+
+    def put_conflict(self, key: bytes, versions: Mapping[str, KeyVersion]) -> None:
+        """Remember the different versions of `key` on the two sides, by the name of each store."""
+        for store, version in versions.items():
+            row = key, version.digest, _clamp_to_int64(version.expires_at_ms), store
+            self._db.execute("REPLACE INTO conflicts VALUES (?, ?, ?, ?)", row)
+
+    def end_pass(self) -> None:
+        """Record that a pass has dealt with all keys, so that the next one is not the first."""
+        self._db.execute("PRAGMA user_version = 0")
+        self.commit()
 
     def commit(self, pending: Iterable[SavedValue] = (), target: str = "") -> None:
         """Save all changes, and replace the list of pending writes.
@@ -212,7 +236,9 @@ class CopyState:
     def sample(self, database: int, now_ms: int) -> list[bytes]:
         """Return random copied keys that both sides should still have, unless they were deleted."""
         # An expiry time of 0 means never.
-        alive = f"NOT is_deleted AND expires_at_ms NOT BETWEEN 1 AND {now_ms:d}"
+        expired = f"expires_at_ms BETWEEN 1 AND {now_ms:d}"
+        expired_on_one_side = f"key IN (SELECT key FROM conflicts WHERE {expired})"
+        alive = f"NOT (is_deleted OR {expired} OR {expired_on_one_side})"
         return self._query_keys(
             bytes([database]), database, f"{alive} ORDER BY random()", SAMPLE_KEYS
         )

@@ -6,6 +6,10 @@ lifetime, is copied unless the target has changed too. For example, a copied ses
 has since deleted at the target stays deleted. Writes are conditional, so they cannot undo a
 client's write.
 
+A key that the first pass finds with other content at the target is a conflict: nothing shows which
+side is out of date. Each side then has its own base, and keeps its content until a client changes
+or deletes the key on one side, or it expires there.
+
 A key that was renewed at the source, and has expired at the target, is copied again. If a pass is
 killed or loses its connection, the next pass may undo a logout among its last thousand keys. Keys
 that Redis has evicted count as deleted, and so do the stream entries that meshlb removes after a
@@ -151,6 +155,7 @@ class CopyPass:
         """Returns the time on the cluster's clock, to which all expiry times refer."""
         self._samples: dict[int, dict[bytes, KeyVersion]] = {}
         """For each database, some keys that were copied before, with their base versions."""
+        self._conflict_count = 0
 
     def check_not_emptied(self) -> None:
         """Raise an error if a database seems to have been emptied or replaced on either side.
@@ -226,6 +231,13 @@ class CopyPass:
             for page in self._read_checked(self._source, keys):
                 with _deferring_stop_signals():
                     self._copy_page(page, tally)
+        state.end_pass()
+
+        if self._conflict_count:
+            tally.add_remark(
+                f"{self._conflict_count:,} of the kept keys already differed before the first pass;"
+                " if one side is out of date, delete them there, and use a new --state file"
+            )
 
     def _copy_page(self, page: Sequence[SavedValue], tally: Tally) -> None:
         """Merge a page of the source's values into the target, and record their new bases."""
@@ -233,7 +245,8 @@ class CopyPass:
         changed: dict[bytes, tuple[SavedValue, KeyVersion]] = {}
         for value in page:
             base = self._state.get(value.key)
-            if value.fault or _is_same(KeyVersion.of(value), base):
+            has_conflict = bool(self._state.get_conflict(value.key))
+            if value.fault or (_is_same(KeyVersion.of(value), base) and not has_conflict):
                 tally.add_value(value.key, value.fault or CopyOutcome.UNCHANGED)
             else:
                 changed[value.key] = value, base
@@ -243,8 +256,19 @@ class CopyPass:
         keys_with_base = [key for key, (_, base) in changed.items() if base.digest]
         for target_value in chain.from_iterable(self._read_checked(self._target, keys_with_base)):
             value, base = changed[target_value.key]
+            source = KeyVersion.of(value)
             target = KeyVersion.of(target_value)
-            merged, base = merge(base, KeyVersion.of(value), target, self._now_ms())
+            if conflict := self._state.get_conflict(value.key):
+                source_base = conflict[self._source.name]
+                base = conflict[self._target.name]
+                if source.digest == source_base.digest and target.digest == base.digest:
+                    self._note_conflict(value.key, source, target)
+                    tally.add_value(value.key, CopyOutcome.KEPT)
+                    continue
+                if not source.digest:  # The source's own expiry tells whether it was deleted.
+                    base = base._replace(expires_at_ms=source_base.expires_at_ms)
+
+            merged, base = merge(base, source, target, self._now_ms())
             if target_value.fault:
                 tally.add_value(value.key, target_value.fault)
             elif _is_same(merged, target):  # There is nothing to write.
@@ -264,22 +288,22 @@ class CopyPass:
             already_present = [
                 write.value.key
                 for write, outcome in zip(writes, outcomes, strict=True)
-                if outcome == CopyOutcome.UNCHANGED and not write.expected
+                if outcome in (CopyOutcome.UNCHANGED, CopyOutcome.KEPT) and not write.expected
             ]
             for write, outcome in zip(writes, outcomes, strict=True):
                 value, _ = changed[write.value.key]
                 if tally.add_value(value.key, outcome):
                     self._state.put(value.key, KeyVersion.of(value))
-            self._note_earlier_expiries(already_present)
+            self._note_present_keys(already_present)
         if changed:
             self._state.commit()
 
-    def _note_earlier_expiries(self, keys: Sequence[bytes]) -> None:
-        """Give the bases of `keys` the target's expiry, where that is earlier than the source's.
+    def _note_present_keys(self, keys: Sequence[bytes]) -> None:
+        """Correct the bases of new keys that the target already had, as from an earlier move.
 
-        The target already had these new keys with the same content, as from an earlier attempt to
-        move, and has kept its own expiry. Later passes would take that expiry for a logout. With
-        this base, they see that the source has renewed the key.
+        If the content is the same, the base gets the target's expiry where that is earlier. Later
+        passes would take that expiry for a logout; now they see that the source has renewed the
+        key. Other content is a conflict in the first pass, and a client's write in later ones.
         """
         for target_value in _read_values(self._target, keys):
             target = KeyVersion.of(target_value)
@@ -287,6 +311,13 @@ class CopyPass:
             expires_earlier = _expiry_or_infinity(target) < _expiry_or_infinity(base)
             if target.digest == base.digest and expires_earlier:
                 self._state.put(target_value.key, target)
+            elif self._state.is_first_pass and target.digest not in (b"", base.digest):
+                self._note_conflict(target_value.key, base, target)
+
+    def _note_conflict(self, key: bytes, source: KeyVersion, target: KeyVersion) -> None:
+        """Record a separate base of `key` for each side."""
+        self._state.put_conflict(key, {self._source.name: source, self._target.name: target})
+        self._conflict_count += 1
 
 
 def _size_bytes(value: SavedValue) -> int:

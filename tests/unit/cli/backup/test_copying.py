@@ -200,3 +200,52 @@ def test_only_a_logout_goes_back_if_the_target_had_the_key_before_the_first_pass
     copy(old, new, tmp_path)
     new.value = GONE
     assert bool(copy(new, old, tmp_path, now_ms).content) == (now_ms > HOUR_MS)
+
+
+GOOD = SavedValue(KEY, content=b"good", expires_at_ms=4 * HOUR_MS)
+
+
+def test_content_that_differed_before_the_first_pass_is_kept_on_both_sides_and_reported(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    live, stale = OneKey("live", GOOD), OneKey("stale", FIRST)
+    for source, target in (live, stale), (live, stale), (stale, live):
+        tally = Tally()
+        with closing(CopyState(tmp_path / "state", None)) as state:
+            CopyPass(source, target, state, lambda: 1).run(tally)
+        assert (live.value, stale.value) == (GOOD, FIRST)
+        tally.report(as_json=False)
+        assert "1 kept\n1 of the kept keys already differed" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("is_way_back", [False, True])
+@pytest.mark.parametrize("later", [GONE, GOOD._replace(content=b"later")], ids=["logout", "write"])
+def test_a_change_is_copied_although_the_content_differed_before_the_first_pass(
+    tmp_path: Path, later: SavedValue, is_way_back: bool
+) -> None:
+    live, stale = OneKey("live", GOOD), OneKey("stale", FIRST)
+    copy(live, stale, tmp_path)
+    source, target = (stale, live) if is_way_back else (live, stale)
+    source.value = later
+    assert copy(source, target, tmp_path) == later
+
+
+def test_the_expiry_of_stale_content_is_not_taken_for_a_logout(tmp_path: Path) -> None:
+    live, stale = OneKey("live", GOOD), OneKey("stale", FIRST)
+    copy(live, stale, tmp_path)
+    stale.value = GONE
+    with closing(CopyState(tmp_path / "state", None)) as state:
+        assert state.sample(0, 2 * HOUR_MS) == []
+    assert copy(stale, live, tmp_path, now_ms=2 * HOUR_MS) == GOOD
+    assert copy(live, stale, tmp_path, now_ms=2 * HOUR_MS) == GOOD
+
+
+def test_a_key_that_clients_create_on_both_sides_after_the_first_pass_goes_back(
+    tmp_path: Path,
+) -> None:
+    old, new = OneKey("old"), OneKey("new")
+    copy(old, new, tmp_path)
+    old.value = FIRST
+    new.value = GOOD
+    assert copy(old, new, tmp_path) == GOOD
+    assert copy(new, old, tmp_path) == GOOD
