@@ -27,7 +27,7 @@ from dataclasses import field
 from typing import Final, NamedTuple
 
 from meshlb.bounded import keep_newest
-from meshlb.core.addresses.leases import LEASE_S, LeaseRequest
+from meshlb.core.addresses.leases import LEASE_S, REORDER_WINDOW_S, LeaseRequest
 from meshlb.core.addresses.network_vote import NETWORK_VOTER, TWO_VOTERS, NetworkVote
 from meshlb.core.addresses.sites import NO_SITE, Site
 from meshlb.core.addresses.spread import (
@@ -242,6 +242,7 @@ class Holder:
             previous
             and previous.request.place == request.place
             and previous.request.number > request.number
+            and now < previous.received_at + REORDER_WINDOW_S
         ):
             return False  # A later request from the same network namespace has overtaken it.
         if previous is None or previous.request.held != request.held:

@@ -34,6 +34,12 @@ LEASED_MAX: Final = 4_096
 Members with wrong configurations may name any address.
 """
 
+REORDER_WINDOW_S: Final = 10.0
+"""For how long after a request those with lower numbers from its namespace count as overtaken.
+
+After that, the sender's clock has gone back, as when its machine is restored from a snapshot with
+memory. This must exceed `LEASE_S`, so that no overtaken request can release a lease.
+"""
 
 SNAPSHOT_AGE_S_MAX: Final = 60.0
 """The age at which a snapshot is ignored, because its directory may come from a backup."""
@@ -87,6 +93,11 @@ class _Lease(NamedTuple):
     until: float
 
 
+class _LatestRequest(NamedTuple):
+    number: int
+    received_at: float
+
+
 class AddressLeases:
     """The leases that one voter has granted.
 
@@ -108,8 +119,8 @@ class AddressLeases:
         self._leases: dict[str, _Lease] = {}
         self._renews_only_until = 0.0
         """Until when this voter grants no new leases, as there may be some that it has missed."""
-        self._latest_request_numbers: dict[int, int] = {}
-        """The number of the latest request from each namespace."""
+        self._latest_requests: dict[int, _LatestRequest] = {}
+        """The latest request from each namespace."""
         self.granted_count = 0
         if (
             snapshot is not None
@@ -117,7 +128,9 @@ class AddressLeases:
             and 0 <= now - snapshot.at < SNAPSHOT_AGE_S_MAX
         ):
             self._voters = snapshot.voters
-            self._latest_request_numbers = snapshot.latest
+            self._latest_requests = {
+                place: _LatestRequest(number, now) for place, number in snapshot.latest.items()
+            }
             # The snapshot has no expiry times, so each lease is taken to have just been renewed.
             self._leases = {
                 address: _Lease(holder_netns, now + LEASE_S)
@@ -131,7 +144,7 @@ class AddressLeases:
         leases = {
             address: lease.netns for address, lease in self._leases.items() if lease.until > now
         }
-        latest = {netns: self._latest_request_numbers[netns] for netns in leases.values()}
+        latest = {netns: self._latest_requests[netns].number for netns in leases.values()}
         return _SNAPSHOT.pack(LeaseSnapshot(self._netns, now, self._voters, leases, latest))
 
     def grant(self, request: LeaseRequest, voters: VotersList, now: float) -> tuple[str, ...]:
@@ -139,14 +152,19 @@ class AddressLeases:
 
         `voters` is the list of voters as this voter knows it.
         """
-        if self._latest_request_numbers.get(request.place, -1) >= request.number:
+        latest = self._latest_requests.get(request.place)
+        if (
+            latest is not None
+            and latest.number >= request.number
+            and now < latest.received_at + REORDER_WINDOW_S
+        ):
             return ()  # A later request has overtaken it, and may have released these addresses.
         if (voters.number, voters.origin) != self._voters:
             # Voters of another list may have granted leases that this voter does not know of.
             self._voters = voters.number, voters.origin
             self._renews_only_until = now + LEASE_S
         self._drop_expired(now)
-        self._latest_request_numbers[request.place] = request.number
+        self._latest_requests[request.place] = _LatestRequest(request.number, now)
 
         # The member releases an address by leaving it out of its request.
         requested = (*request.held, *request.sought)
@@ -165,11 +183,11 @@ class AddressLeases:
         self._leases = {
             address: lease for address, lease in self._leases.items() if lease.until > now
         }
-        if len(self._latest_request_numbers) > LEASED_MAX:
+        if len(self._latest_requests) > LEASED_MAX:
             namespaces = {lease.netns for lease in self._leases.values()}
-            self._latest_request_numbers = {
-                netns: number
-                for netns, number in self._latest_request_numbers.items()
+            self._latest_requests = {
+                netns: latest
+                for netns, latest in self._latest_requests.items()
                 if netns in namespaces
             }
 

@@ -13,7 +13,7 @@ from meshlb.core.addresses.holder import (
     Acquired,
     Holder,
 )
-from meshlb.core.addresses.leases import LeaseRequest
+from meshlb.core.addresses.leases import REORDER_WINDOW_S, LeaseRequest
 from meshlb.core.addresses.sites import Site, SiteReport, Sites
 from meshlb.core.consensus.value import VotersList
 
@@ -190,6 +190,13 @@ def test_a_report_that_a_later_one_has_overtaken_is_ignored():
     member.receive("b", LeaseRequest(2, (1, 7), 2, (X,), (), (X, Y)), 10.0)
     assert not member.receive("b", LeaseRequest(1, (1, 7), 2, (), (), (X, Y)), 10.0)
     assert member.holders(10.0)[X].name == "b"
+
+
+def test_a_member_whose_clock_was_set_back_with_a_snapshot_is_heard_again():
+    member = holder()
+    member.receive("b", LeaseRequest(9_000, (1, 7), 2, (), (), (X, Y)), 10.0)
+    member.receive("b", LeaseRequest(1, (1, 7), 2, (), (), (X, Y)), 10.0 + REORDER_WINDOW_S)
+    assert member.peers_able_to_hold(X, 10.0 + REORDER_WINDOW_S) == ["b"]
 
 
 def test_a_member_is_not_the_last_holder_once_another_one_has_the_address():

@@ -3,6 +3,7 @@
 from meshlb.core.addresses.leases import (
     LEASE_S,
     LEASED_MAX,
+    REORDER_WINDOW_S,
     SNAPSHOT_AGE_S_MAX,
     AddressLeases,
     LeaseRequest,
@@ -46,6 +47,15 @@ def test_a_question_that_was_overtaken_gets_nothing():
     lender.grant(ask(1, 2), VOTERS, 10.0)
     assert lender.grant(ask(1, 1, X), VOTERS, 10.1) == ()
     assert lender.grant(ask(2, 1, X), VOTERS, 10.2) == (X,)
+
+
+def test_a_machine_whose_clock_was_set_back_with_a_snapshot_gets_leases_again():
+    lender = ready()
+    assert lender.grant(ask(1, 9_000, X), VOTERS, 10.0) == (X,)
+    assert lender.grant(ask(1, 1, X), VOTERS, 9.9 + REORDER_WINDOW_S) == ()
+    assert lender.grant(ask(1, 3, X), VOTERS, 10.0 + REORDER_WINDOW_S) == (X,)
+    lender.grant(ask(1, 2), VOTERS, 10.1 + REORDER_WINDOW_S)
+    assert lender.grant(ask(2, 1, X), VOTERS, 10.2 + REORDER_WINDOW_S) == (), "2 was overtaken"
 
 
 def test_a_request_under_another_voter_list_gets_no_lease():
@@ -121,4 +131,4 @@ def test_members_without_a_lease_are_forgotten_when_there_are_too_many() -> None
     lender = ready()
     for netns in range(LEASED_MAX + 10):
         lender.grant(ask(netns, 1), VOTERS, 10.0 + netns)
-    assert len(lender._latest_request_numbers) <= LEASED_MAX + 1
+    assert len(lender._latest_requests) <= LEASED_MAX + 1
