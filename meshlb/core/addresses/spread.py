@@ -43,15 +43,16 @@ def assign_free_addresses(
 def surplus_addresses(me: NodeName, able: AbleByMember, held: HeldByMember) -> tuple[str, ...]:
     """Return the addresses of which `me` should hand one over to a member with at least two fewer.
 
-    Only the member with the most addresses gets any result, so that one address moves at a time.
+    Of the members that have such addresses, only the one that holds the most gets any result, so
+    that one address moves at a time.
     """
-    busiest = min(able, key=lambda name: (-len(held.get(name, ())), name), default=None)
-    if busiest != me:
-        return ()
-    own = held.get(me, ())
-    receivers = [name for name in able if len(held.get(name, ())) <= len(own) - 2]
-    acceptable = {address for name in receivers for address in able[name]}
-    return tuple(sorted(acceptable.intersection(own)))
+    for giver in sorted(able, key=lambda name: (-len(held.get(name, ())), name)):
+        own = held.get(giver, ())
+        receivers = [name for name in able if len(held.get(name, ())) <= len(own) - 2]
+        acceptable = {address for name in receivers for address in able[name]}
+        if surplus := acceptable.intersection(own):
+            return tuple(sorted(surplus)) if giver == me else ()
+    return ()
 
 
 def _tie_breaker(address: str, name: NodeName) -> bytes:

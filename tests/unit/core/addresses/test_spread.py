@@ -36,3 +36,9 @@ def test_only_one_of_several_overloaded_members_gives_an_address_up():
         ("1", "2"),
         (),
     )
+
+
+def test_a_busier_member_on_another_network_does_not_keep_addresses_from_spreading():
+    able = {"a": ALL, "b": ("4", "5"), "c": ("4", "5")}
+    held = {"a": ALL, "b": ("4", "5")}
+    assert [surplus_addresses(name, able, held) for name in "abc"] == [(), ("4", "5"), ()]
