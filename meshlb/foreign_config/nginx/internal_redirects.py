@@ -90,7 +90,7 @@ def has_stricter_rules(
     )
 
 
-def _locations_for_target(server: ServerDraft, target: str) -> Iterator[Scope]:
+def locations_for_target(server: ServerDraft, target: str) -> Iterator[Scope]:
     """Yield the locations for the path `target`, and those to which they pass requests on."""
     targets = [target]
     for text in targets:  # The loop appends further targets, and so visits them too.
@@ -155,7 +155,7 @@ def refuse_if_target_restricted(
     `directive`, which is in `scope`, redirects them to the path `target`. Returns whether they are
     refused.
     """
-    target_scopes = [*_locations_for_target(server, target)]
+    target_scopes = [*locations_for_target(server, target)]
     target_rules = set().union(*map(access_rules_of, target_scopes))
     if scope is server.scope:
         # The server rewrites before a location is chosen. A route sees only the old path, so

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Container, Iterator, Sequence
-from itertools import count
+from itertools import count, filterfalse
 from typing import Final
 
 from meshlb.config.schema.route import OWN_PLACES
@@ -12,6 +12,7 @@ from meshlb.foreign_config.nginx.conditions import certain_cases, depends_on_cli
 from meshlb.foreign_config.nginx.directives import LostAccessRule, as_lost_rule
 from meshlb.foreign_config.nginx.internal_redirects import (
     follow_fallback_and_index,
+    locations_for_target,
     refuse_if_target_restricted,
 )
 from meshlb.foreign_config.nginx.locations import location_regex, paths_matching
@@ -38,6 +39,10 @@ _BACKEND_REDIRECTS_ADVICE: Final = (
 _REWRITTEN_AGAIN_ADVICE: Final = (
     "nginx changed the path again after a `rewrite`, but a route changes it only once: check its "
     "`rewrite` or `strip_prefix`"
+)
+_OTHER_LOCATION_ADVICE: Final = (
+    "nginx looked for a location again, but a request takes only one route: write routes for the "
+    "paths that this line passed to other locations"
 )
 _FILES_AND_NEW_PATH_ADVICE: Final = (
     "a route cannot try files and then change the path, so the backend gets these requests: write "
@@ -226,6 +231,14 @@ def _backend_paths(
     server: ServerDraft, scope: Scope, pass_directive: Directive, url: re.Match[str], target: str
 ) -> list[tuple[Condition, Options]]:
     """Return (condition, route options) for the paths that the backend at `target` gets."""
+    rewrites = [*filterfalse(is_redirecting_rewrite, scope.blocks[0].find_all("rewrite"))]
+    for rewrite in rewrites:
+        if not _skips_location_search(scope, rewrite) and any(
+            other is not scope
+            for other in locations_for_target(server, "".join(rewrite.words[1:2]))
+        ):
+            server.http.notes.add_for_line(rewrite, _OTHER_LOCATION_ADVICE)
+
     if "$" in pass_directive.value:
         keeps_query = _QUERY.search(target) is not None
         change = _whole_path_change(server, scope, pass_directive, url, keeps_query=keeps_query)
@@ -354,9 +367,15 @@ def _sample_path(rewrite: Directive) -> str:
     return re.sub(r"\$\{?\d\}?", "x", "".join(rewrite.words[1:2]).partition("?")[0])
 
 
+def _skips_location_search(scope: Scope, rewrite: Directive) -> bool:
+    """Return whether a `break` keeps the requests of a `rewrite` in their location."""
+    flags = rewrite.words[2:]
+    return flags == ("break",) or (bool(scope.use_own("break")) and not flags)
+
+
 def _leaves_location(server: ServerDraft, scope: Scope, rewrite: Directive) -> bool:
     """Return whether nginx lets another location answer after a `rewrite`."""
-    stays = rewrite.words[2:] == ("break",) or (scope.use_own("break") and not rewrite.words[2:])
+    stays = _skips_location_search(scope, rewrite)
     return not stays and server.locations.find(_sample_path(rewrite)) is not scope
 
 

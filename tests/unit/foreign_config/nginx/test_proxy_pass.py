@@ -77,3 +77,18 @@ def test_files_are_not_looked_up_under_the_path_for_the_backend(tmp_path: Path) 
         (False, True),
     ]
     assert "ROUTE LOST" in "".join(found.notes.lines())
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_noted"),
+    [
+        ("rewrite ^/old/(.*) /$1 last; proxy_pass http://app;", True),
+        ("rewrite ^/old/(.*) /api/$1; proxy_pass http://app$request_uri;", True),
+        ("rewrite ^/old/(.*) /new/$1 last; proxy_pass http://app;", False),
+        ("rewrite ^/old/(.*) /$1 break; proxy_pass http://app;", False),
+    ],
+)
+def test_a_rewrite_that_may_lead_to_another_location_is_noted(lines: str, is_noted: bool) -> None:
+    server = f"location / {{ {lines} }} location /api/ {{ proxy_pass http://api; }}"
+    notes = imported(f"server {{ {server} }}").notes
+    assert ("to other locations" in "".join(notes.lines())) == is_noted
