@@ -44,6 +44,10 @@ _OTHER_LOCATION_ADVICE: Final = (
     "nginx looked for a location again, but a request takes only one route: write routes for the "
     "paths that this line passed to other locations"
 )
+_QUERY_DROPPED_ADVICE: Final = (
+    "the backend now gets the client's query, which nginx dropped: to drop it, give the route a "
+    "`rewrite` that ends with `?`"
+)
 _FILES_AND_NEW_PATH_ADVICE: Final = (
     "a route cannot try files and then change the path, so the backend gets these requests: write "
     "a route with `files` for the paths of the files"
@@ -239,38 +243,35 @@ def _backend_paths(
         ):
             server.http.notes.add_for_line(rewrite, _OTHER_LOCATION_ADVICE)
 
-    if "$" in pass_directive.value:
-        keeps_query = _QUERY.search(target) is not None
-        change = _whole_path_change(server, scope, pass_directive, url, keeps_query=keeps_query)
-        if change is not None:
-            return [(ALWAYS, change)]
+    path = url[3] or ""
+    has_groups = "$" in path
+    keeps_query = _QUERY.search(target) is not None
+    if (has_groups or url[4] == "$uri") and not keeps_query:
+        server.http.notes.add_for_line(pass_directive, _QUERY_DROPPED_ADVICE)
+
+    # Unlike `$request_uri`, `$uri` has the rewritten path. A `rewrite` also sets the groups.
+    if rewrites and (has_groups or url[4] == "$uri"):
+        if path.rstrip("/"):
+            server.http.notes.add_for_line(pass_directive, _REWRITTEN_AGAIN_ADVICE)
+        return [*_path_changes(server, scope, pass_directive, path if has_groups else None)]
+    if "$" in pass_directive.value and (path or url[4]) and not has_groups:
+        if keeps_query and any("?" in "".join(each.words[1:2]) for each in rewrites):
+            server.http.notes.add_for_line(pass_directive, _REWRITTEN_AGAIN_ADVICE)
+        return [(ALWAYS, _whole_path_change(server, pass_directive, url, keeps_query=keeps_query))]
     return [*_path_changes(server, scope, pass_directive, url[3])]
 
 
 def _whole_path_change(
-    server: ServerDraft,
-    scope: Scope,
-    pass_directive: Directive,
-    url: re.Match[str],
-    *,
-    keeps_query: bool,
-) -> Options | None:
+    server: ServerDraft, pass_directive: Directive, url: re.Match[str], *, keeps_query: bool
+) -> Options:
     """Return the options for the path in a `proxy_pass` that has a variable.
 
     nginx sends such a path in place of the whole requested one, and not of the location's prefix.
-    `url` is a match of `_BACKEND_URL`. None means that `_path_changes` decides.
+    `url` is a match of `_BACKEND_URL`.
     """
     path = url[3] or ""
     variable = url[4]
-    if "$" in path or not (path or variable):
-        return None
     prefix = path.rstrip("/")
-    rewrites = scope.blocks[0].find_all("rewrite")
-    if variable == "$uri" and not all(map(is_redirecting_rewrite, rewrites)):
-        # Unlike `$request_uri`, this variable has the rewritten path.
-        if prefix:
-            server.http.notes.add_for_line(pass_directive, _REWRITTEN_AGAIN_ADVICE)
-        return None
     if variable and not prefix:
         return {}
 

@@ -40,8 +40,10 @@ location /a/ { proxy_pass http://app/x$is_args$args; }
     /a/b?q: app-80:/x?q
 location /a/ { set $b app; proxy_pass http://$b/x/; }
     /a/b?q: app-80:/x/
-location ~ ^/a(/.*)$ { proxy_pass http://app$1; }
+location ~ ^/a(/.*)$ { proxy_pass http://app$1$is_args$args; }
     /a/b: app-80:/b
+location /a/ { rewrite ^/a/old/(.*) /$1 break; proxy_pass http://app/$uri?$args; }
+    /a/old/b: app-80:/b, /a/b: app-80
 """
 
 
@@ -58,6 +60,8 @@ def test_requests_end_where_the_locations_of_nginx_lead_them(server: str, answer
     [
         ("rewrite ^/a/(.*) /b/$1; rewrite ^/b/(.*) /c/$1 break; proxy_pass http://app;", True),
         ("rewrite ^/a/(.*) /b/$1 last; proxy_pass http://app/p/;", True),
+        ("location ~ /(.*) { rewrite ^/a/(.*) /b/$1 break; proxy_pass http://app/c/$1; }", True),
+        ("rewrite ^/a/(.*) /b?p=$1 break; proxy_pass http://app/c?$args;", True),
         ("rewrite ^/a/(.*) /b/$1; rewrite ^/d/(.*) /c/$1; proxy_pass http://app;", False),
     ],
 )
@@ -92,3 +96,12 @@ def test_a_rewrite_that_may_lead_to_another_location_is_noted(lines: str, is_not
     server = f"location / {{ {lines} }} location /api/ {{ proxy_pass http://api; }}"
     notes = imported(f"server {{ {server} }}").notes
     assert ("to other locations" in "".join(notes.lines())) == is_noted
+
+
+@pytest.mark.parametrize(
+    ("path", "is_noted"),
+    [("/$1", True), ("$uri", True), ("/b$uri", True), ("/$1?$args", False), ("", False)],
+)
+def test_a_query_that_nginx_dropped_gets_a_note(path: str, is_noted: bool) -> None:
+    notes = imported(f"server {{ location ~ ^/a/(.*) {{ proxy_pass http://app{path}; }} }}").notes
+    assert ("the client's query" in "".join(notes.lines())) == is_noted
