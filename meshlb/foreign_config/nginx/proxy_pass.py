@@ -310,7 +310,9 @@ def _path_changes(
             and (stripped := prefixes_to_strip(rewrite.value, replacement))
         ):
             yield from ((where, _strip_option(strip)) for where, strip in stripped)
-            continue
+            # Without `^`, the regex also matches later in the paths that lack its prefix.
+            if rewrite.value.startswith(("^", location_path.rstrip("/") or "^")):
+                continue
         expression = path_expression(rewrite.value)
         options = None if expression is None else expression.rewrite_to(replacement)
         if expression is None or options is None or _leaves_location(server, scope, rewrite):
