@@ -167,6 +167,8 @@ def prefix_to_strip_for_template(prefix: Prefix, target: str) -> str | None:
     match = re.fullmatch(r"([^$\\]*)[$\\](\d)", target, re.ASCII)
     if match is None or int(match[2]) != prefix.rest_group or not prefix.rest_group:
         return None
+    if prefix.may_end_mid_segment and match[1].endswith("/") and match[1] != "/":
+        return None  # Replacing `/a` with `/a/` turns `/ab` into `/a/b`.
     return prefix_to_strip(prefix.path, match[1])
 
 

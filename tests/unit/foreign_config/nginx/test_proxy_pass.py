@@ -46,6 +46,8 @@ location /a/ { rewrite ^/a/old/(.*) /$1 break; proxy_pass http://app/$uri?$args;
     /a/old/b: app-80:/b, /a/b: app-80
 location / { rewrite /api/(.*) /$1 break; proxy_pass http://app; }
     /api/b: app-80:/b, /v1/api/b: app-80:/b, /b: app-80
+location /a { rewrite ^/a(.*) /a/$1 break; proxy_pass http://app; }
+    /ab: app-80:/a/b
 """
 
 
