@@ -8,7 +8,7 @@ from typing import Final
 from meshlb.config.schema.route import OWN_PLACES
 from meshlb.foreign_config.addresses import invalid_address_advice
 from meshlb.foreign_config.draft import NOT_FOUND, Options, is_valid_option, refusal_option
-from meshlb.foreign_config.nginx.conditions import certain_cases, depends_on_client
+from meshlb.foreign_config.nginx.conditions import certain_cases, depends_on_client, escape_path
 from meshlb.foreign_config.nginx.directives import LostAccessRule, as_lost_rule
 from meshlb.foreign_config.nginx.internal_redirects import (
     follow_fallback_and_index,
@@ -207,7 +207,7 @@ def _add_backend_routes(
                 route["map_locations"] = OWN_PLACES
             if "rewrite" in change and "path_regex" not in change:
                 # `{1}` stands for the path after the location's prefix; spell it out for this case.
-                rest = _path_after(case, "".join(scope.blocks[0].words[-1:]))
+                rest = _path_after(case, escape_path("".join(scope.blocks[0].words[-1:])))
                 # Without such a part, `{}` makes the option invalid, so that it is left out below.
                 route["rewrite"] = change["rewrite"].replace("{1}", rest or "{}")
                 if not is_valid_option("listener.*.routes.*.rewrite", route["rewrite"]):
@@ -339,13 +339,14 @@ def _path_changes(
         strip = prefix_to_strip(location_path, uri)
         # If `/a` becomes `http://app/a/`, a backend gets `/a/b` for `/ab`.
         inserts_slash = uri.endswith("/") and not location_path.endswith("/") and uri != "/"
+        route_path = escape_path(location_path)
         if strip is not None:
-            where = one_of([Criterion("path", location_path)]) if inserts_slash else ALWAYS
-            yield where, _strip_option(strip)
+            where = one_of([Criterion("path", route_path)]) if inserts_slash else ALWAYS
+            yield where, _strip_option(escape_path(strip))
         elif not _keeps_redirects(scope):
             server.http.notes.add_for_line(pass_directive, _BACKEND_REDIRECTS_ADVICE)
         if strip is None or inserts_slash:
-            yield one_of([Criterion("path", f"{location_path}*")]), {"rewrite": f"{uri}{{1}}"}
+            yield one_of([Criterion("path", f"{route_path}*")]), {"rewrite": f"{uri}{{1}}"}
 
 
 def _is_changed_again(

@@ -48,6 +48,8 @@ location / { rewrite /api/(.*) /$1 break; proxy_pass http://app; }
     /api/b: app-80:/b, /v1/api/b: app-80:/b, /b: app-80
 location /a { rewrite ^/a(.*) /a/$1 break; proxy_pass http://app; }
     /ab: app-80:/a/b
+location /é/ { proxy_pass http://app/x/; } location /ü/ { proxy_pass http://app/; }
+    /%C3%A9/b: app-80:/x/b, /%C3%BC/b: app-80:/b
 """
 
 
