@@ -435,13 +435,14 @@ class HttpBlock:
         self.module_variables = frozenset(module_variables_in(http))
         self.zones = limits_by_zone(http)
         self._draft = draft
+        self._upstream_names = {name.lower(): name for name in self.upstreams}  # Case is ignored.
         self._keys = UpstreamKeys(http)
         self._checks = HealthChecks(http, draft.notes)
         self._pools: dict[str, PoolDraft | None] = {}
 
     def tls_for(self, scope: Scope, module: str, host: str) -> Options:
         """Return the TLS options for backends that `proxy_pass` or `grpc_pass` names."""
-        name = host if host in self.upstreams else ""
+        name = host if host.lower() in self._upstream_names else ""
         return tls_to_backends(
             scope, module, name, self.directory, self.notes, is_snippet=self.is_snippet
         )
@@ -450,6 +451,7 @@ class HttpBlock:
         self, source_line: SourceLine, host: str, tls: Options | None, *, http2: bool
     ) -> PoolDraft | None:
         """Return the pool that `proxy_pass` or `grpc_pass` names; None if its host is invalid."""
+        host = self._upstream_names.get(host.lower(), host)
         # TLS and HTTP/2 are options of a pool, so an upstream gets a pool for each combination.
         key = f"{host} {http2} {tls}"
         if key not in self._pools:

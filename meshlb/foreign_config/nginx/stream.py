@@ -94,6 +94,7 @@ class _StreamReader:
         self.directory = directory
         self.checks = HealthChecks(stream, draft.notes)
         self.upstreams = {block.value: block for block in stream.find_all("upstream")}
+        self.upstream_names = {name.lower(): name for name in self.upstreams}  # Case is ignored.
         self.keys = UpstreamKeys(stream)
         # The `map` and `split_clients` blocks, by the variable that each one defines.
         self.maps = {"".join(block.words[1:2]): block for block in stream.find_all("map")}
@@ -323,6 +324,7 @@ class _StreamReader:
 
         A target gets one pool for each way of connecting to it (see `_transport_options`).
         """
+        target = self.upstream_names.get(target.lower(), target)
         transport = self._transport_options(scope, target)
         key = f"{target} {transport}"
         if key not in self.pools:

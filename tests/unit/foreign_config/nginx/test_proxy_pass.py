@@ -111,3 +111,14 @@ def test_a_rewrite_that_may_lead_to_another_location_is_noted(lines: str, is_not
 def test_a_query_that_nginx_dropped_gets_a_note(path: str, is_noted: bool) -> None:
     notes = imported(f"server {{ location ~ ^/a/(.*) {{ proxy_pass http://app{path}; }} }}").notes
     assert ("the client's query" in "".join(notes.lines())) == is_noted
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "%s server { location / { proxy_pass http://myapp; } }",
+        "stream { %s server { listen 81; proxy_pass myapp; } }",
+    ],
+)
+def test_the_name_of_an_upstream_may_have_other_capitals(text: str) -> None:
+    assert "10.0.0.1:81" in imported(text % "upstream myApp { server 10.0.0.1:81; }").text
