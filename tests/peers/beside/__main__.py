@@ -71,11 +71,9 @@ def compare_access(proxy: str, chance: random.Random, count: int, shown: int) ->
 
 
 def compare_edits(proxy: str, chance: random.Random, count: int, shown: int) -> list[Finding]:
-    """Return the requests that reach a backend differently, and print some; only for HAProxy."""
-    if proxy != "haproxy":
-        return []
+    """Return the requests that reach a backend differently, and print some."""
     with tempfile.TemporaryDirectory() as folder:
-        comparison = EditComparison(Path(folder))
+        comparison = EditComparison(ACCESS_DIALECTS[proxy], Path(folder))
         samples = [comparison.sample(chance) for _ in range(count)]
         found = [each for each in comparison.findings(samples) if each]
         print(f"{proxy}, edits: {comparison.summary()}, {len(found)} differ", flush=True)

@@ -1,4 +1,4 @@
-"""Compares what a backend receives through HAProxy, and through a node with the imported file.
+"""Compares what a backend receives through an old proxy, and through a node with its imported file.
 
 The files edit headers and rewrite paths. A header may differ only if a note names that header, and
 the target only if a note names a rewrite.
@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from meshlb.foreign_config.haproxy.routes import MERGED_SLASHES_ADVICE
+from meshlb.foreign_config.source import SourceKind
 from meshlb.migration.convert import Conversion
-from tests.peers.beside.access.comparison import SILENT, Comparison, Finding
+from tests.peers.beside.access.comparison import SILENT, AccessDialect, Comparison, Finding
 from tests.peers.beside.access.haproxy import TIMEOUTS, HAProxyAccess
 from tests.peers.beside.access.samples import Line, Request, Sample
 from tests.peers.harness import backends
@@ -33,6 +34,16 @@ REWRITES = (
     ),
 )
 TESTS = ("path_beg /a/", "path_beg /b", "path_end x", "method POST", "hdr(%s) -m found")
+NGINX_LOCATIONS = ("/", "/a/", "/a/", "/a", "/b/", "= /a/x", "~ ^/a/(.*)", "~ x$")
+NGINX_VALUES = ('""', "http", "$scheme", "$remote_addr", "$http_via", "$proxy_host", "$set")
+NGINX_REWRITES = tuple(
+    f"rewrite {old} {new}{flag};"
+    for old in ("^/a/(.*)", "/a/(.*)", "^/a(/.*)$", "^/a/?(.*)$", "^/a(.*)", "^/(.*)")
+    for new in ("/$1", "/$1", "/b/$1", "/a/$1", "/b", "/$1?", "/b?p=$1")
+    for flag in (" break", " break", " break", " last", "")
+)
+NGINX_PATHS = ("/", "/a/", "/b", "/b/")
+NGINX_VARIABLES = ("$request_uri", "/b$request_uri", "$uri", "/b$uri", "/$1", "/$set")
 TARGETS = ("/a/x", "/a/y?q=1", "/b/a/x", "/ax", "/b/y", "/c")
 SENT = tuple(f"{name}: own" for name in dict.fromkeys(NAMES[:-1]))
 REQUESTS = tuple(
@@ -45,6 +56,10 @@ ECHO = """listen echo
   bind 127.0.0.1:{port}
   http-request return hdr X-Backend "target: %[url]\\\\r\\\\n%[req.hdrs,json]"
 """
+_is_irrelevant = re.compile(
+    f"{re.escape(MERGED_SLASHES_ADVICE)}|redirects keep|client's query"
+).search
+"""Finds the notes that explain no other path or header."""
 
 
 def _rule(chance: random.Random, name: str) -> Line:
@@ -65,6 +80,49 @@ def _rule(chance: random.Random, name: str) -> Line:
     return Line(f"http-request {edit}{condition}")
 
 
+def _haproxy_lines(chance: random.Random, name: str) -> tuple[Line, ...]:
+    sections = (
+        "frontend web_%port%\n  bind 127.0.0.1:%port%\n  default_backend app_%port%",
+        "backend app_%port%\n  server s %echo%",
+    )
+    lines = [Line(f"defaults\n  mode http\n  {TIMEOUTS}", (), is_needed=True)]
+    for section in sections:
+        rules = tuple(_rule(chance, name) for _ in range(chance.randint(0, 3)))
+        lines.append(Line(section, rules, is_needed=True))
+    return tuple(lines)
+
+
+def _nginx_edits(chance: random.Random, name: str) -> list[Line]:
+    """Return the edits of one block. A block with any `proxy_set_header` inherits no others."""
+    kinds = (
+        [f"proxy_set_header {name} {value};" for value in NGINX_VALUES],
+        [f"proxy_set_header Host {value};" for value in ("$http_host", "$proxy_host", "inner")],
+        [f"set $set {value};" for value in ("b", "c")],
+    )
+    return [Line(chance.choice(kind)) for kind in kinds if chance.random() < 0.3]
+
+
+def _nginx_location(chance: random.Random, match: str, name: str) -> Line:
+    block = _nginx_edits(chance, name)
+    block += map(Line, chance.sample(NGINX_REWRITES, chance.choice((0, 0, 1, 1, 2))))
+    if match == "/a/" and chance.random() < 0.3:
+        block.append(_nginx_location(chance, "/a/y", name))
+    host = chance.choice(("%echo%", "%echo%", "$echo"))
+    # In a regex location, nginx accepts a path only together with a variable.
+    paths = NGINX_PATHS if "$" in host or "~" not in match else ("",)
+    path = chance.choice(chance.choice((("",), paths, NGINX_VARIABLES)))
+    query = chance.choice(("", "$is_args$args")) if "$" in path and "request" not in path else ""
+    block.append(Line(f"proxy_pass http://{host}{path}{query};", is_needed=True))
+    return Line(f"location {match}", tuple(block))
+
+
+def _nginx_lines(chance: random.Random, name: str) -> tuple[Line, ...]:
+    start = Line("listen 127.0.0.1:%port%; set $echo %echo%; set $set a;", is_needed=True)
+    matches = dict.fromkeys(chance.sample(NGINX_LOCATIONS, chance.randint(1, 2)))
+    locations = [_nginx_location(chance, match, name) for match in matches]
+    return (Line("server", (start, *_nginx_edits(chance, name), *locations), is_needed=True),)
+
+
 def _received(response: str, lines: str) -> dict[str, set[str]]:
     """Return the target and the values of the edited headers, as the backend has reported them."""
     received = {}
@@ -83,24 +141,16 @@ def _received(response: str, lines: str) -> dict[str, set[str]]:
 class EditComparison(Comparison):
     """Draws header edits and path rewrites, and compares the requests that the backend receives."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(HAProxyAccess(), folder)
+    def __init__(self, dialect: AccessDialect, folder: Path) -> None:
+        super().__init__(dialect, folder)
         port = free_port()
         (folder / "echo").mkdir()
-        backends.start([self.dialect.start([ECHO.format(port=port)], port, folder / "echo")])
+        backends.start([HAProxyAccess().start([ECHO.format(port=port)], port, folder / "echo")])
         self._addresses["echo"] = f"127.0.0.1:{port}"
 
     def sample(self, chance: random.Random) -> Sample:
-        name = chance.choice(NAMES)
-        sections = (
-            "frontend web_%port%\n  bind 127.0.0.1:%port%\n  default_backend app_%port%",
-            "backend app_%port%\n  server s %echo%",
-        )
-        lines = [Line(f"defaults\n  mode http\n  {TIMEOUTS}", (), is_needed=True)]
-        for section in sections:
-            rules = tuple(_rule(chance, name) for _ in range(chance.randint(0, 3)))
-            lines.append(Line(section, rules, is_needed=True))
-        return Sample(tuple(lines), REQUESTS)
+        compose = _nginx_lines if self.dialect.kind is SourceKind.NGINX else _haproxy_lines
+        return Sample(compose(chance, chance.choice(NAMES)), REQUESTS)
 
     def _judge(
         self,
@@ -109,22 +159,29 @@ class EditComparison(Comparison):
         before: dict[Request, str],
         now: Sequence[str],
     ) -> Finding | None:
-        assert imported is not None
-        notes = tuple(
-            text for _, text, _ in imported.notes.each() if MERGED_SLASHES_ADVICE not in text
-        )
+        if imported is None:  # Shrinking has removed the last location.
+            assert "proxy_pass" not in self.dialect.text(sample.lines)
+            return None
+        notes = tuple(text for _, text, _ in imported.notes.each() if not _is_irrelevant(text))
         noted = "\n".join(notes).lower()
         text = self.dialect.text(sample.lines)
         self.counts.update(configurations=1, noted=bool(notes))
+        has_query_note = "client's query" in "".join(imported.notes.lines())
+        if re.search("to other locations|proxy_pass .*route lost", noted):
+            return None  # Another location than in nginx may make the edits.
         for request, response in zip(sample.requests, now, strict=True):
             if not response.startswith("200") and "CLOSED NOW" in str(notes):
                 continue
+            if not before[request].startswith("200") and self.dialect.kind is SourceKind.NGINX:
+                continue  # No location matched, or the rewrites made a loop or an invalid path.
             self.counts["requests"] += before[request].startswith("200 target")
             old = _received(before[request], text)
+            if has_query_note and "?" not in str(old["target"]):
+                response = re.sub(r"\?.*?(?=\\r)", "", response, count=1)
             new = _received(response, text)
             for name in old:
-                subject = "-path " if name == "target" else f"-header {name}"
-                if old[name] != new[name] and subject not in noted:
+                subject = "-path |rewrite |proxy_pass " if name == "target" else f"header {name}"
+                if old[name] != new[name] and not re.search(subject, noted):
                     old_text = f"{name} {old[name]}"
                     return Finding(SILENT, sample.lines, request, old_text, str(new[name]), notes)
         return None

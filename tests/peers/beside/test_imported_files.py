@@ -69,10 +69,13 @@ def test_a_lost_access_rule_is_found_in_spite_of_a_note(tmp_path: Path) -> None:
     assert (found.fault, found.before, found.now) == (LET_IN, "403", "200 app /x")
 
 
-def test_a_backend_receives_the_same_request_or_a_note_names_the_edit(tmp_path: Path) -> None:
+@pytest.mark.parametrize("dialect", [HAProxyAccess(), NginxAccess()], ids=lambda each: each.kind)
+def test_a_backend_receives_the_same_request_or_a_note_names_the_edit(
+    dialect: AccessDialect, tmp_path: Path
+) -> None:
     require("haproxy", "nginx")
     chance = random.Random(7)
-    comparison = EditComparison(tmp_path)
+    comparison = EditComparison(dialect, tmp_path)
     samples = [comparison.sample(chance) for _ in range(EDIT_SAMPLES)]
     found = [comparison.describe(each) for each in comparison.findings(samples) if each]
     assert not found, "\n".join(found)
