@@ -294,6 +294,7 @@ class Dispatcher(LinkEvents, TieWatch):
         self._rekeying.step(self.links, now)
         self._check_sync()
         self._streak_gossip.upkeep(now)
+        self._synced_peers.upkeep()
         self._review_ties()
         try:
             self.fitness.tick()

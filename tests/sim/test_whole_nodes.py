@@ -24,7 +24,7 @@ CAUGHT_BY: dict[str, int | str] = {
     "confirms-without-ack": "the-primary-has-not-heard-of-a-tombstone",
     "expired-pins-live-on": 77,
     "fallback-counts-as-agreed": 0,
-    "forgets-in-a-restart-what-is-provisional": "provisional-pins-on-all-disks",
+    "forgets-in-a-restart-what-is-provisional": "provisional-pins-in-a-copied-table",
     "forgets-tombstones": 17,
     "gives-up-contacting": 0,
     "knows-the-dead-that-return": "a-primary-dies-behind-a-cut",

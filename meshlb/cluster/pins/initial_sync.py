@@ -34,7 +34,8 @@ Among the others, the member with the fewest stalled pulls is asked first.
 replication log contains what its member has written since it started, not what was on its disk. So
 two members that were each in sync before they met may hold pins that the other has never received,
 for example after a restart of both sides of a partition, or pins of a third member that is gone by
-now. Such peers compare their tables before either sends the other its marker.
+now. Such peers compare their tables before either sends the other its marker. A comparison does not
+show how long pins live, so a node that has restarted while they were apart then pulls a table too.
 
 Spec: protocol/spec/replication.md, "Joining"; protocol/spec/pins.md, B10.
 """
@@ -396,6 +397,8 @@ class SyncedPeers:
         """Peers that have not reported yet whether they are in sync."""
         self._uncompared: set[NodeName] = set()
         """Peers that may lack pins of this node, and so must not get its `ViewMarker` yet."""
+        self._met: dict[NodeName, None] = {}
+        """The peers to which this process has had a stream; the dict serves as an ordered set."""
         pins.repair.on_peer_up_to_date.subscribe(self._on_peer_up_to_date)
 
     def on_stream_opened(self, peer: NodeName, boot_id: BootId, *, am_synced: bool) -> None:
@@ -409,7 +412,14 @@ class SyncedPeers:
         if has_diverged:
             self._awaiting_report.add(peer)
             self._uncompared.add(peer)
+        else:
+            keep_newest(self._met, peer, None, SYNCED_PEERS_MAX)
         self._pins.on_stream_opened(peer, boot_id, has_diverged=has_diverged)
+
+    def upkeep(self) -> None:
+        """Exchange the lifetimes of pins, after the comparisons for which new pins wait."""
+        if self._pins.replication.lifetimes_wanted_from and not self._uncompared:
+            self._pins.pull_lifetimes()
 
     def on_messages(self, peer: NodeName, messages: Iterable[object]) -> None:
         """Look for the first `PushPull` (member list) of `peer`, to learn whether it is in sync."""
@@ -420,8 +430,13 @@ class SyncedPeers:
                 self._awaiting_report.discard(peer)
                 if any(member.name == peer and member.synced for member in message.members):
                     self._pins.compare_soon(peer)
+                    if peer not in self._met:
+                        wanted_from = self._pins.replication.lifetimes_wanted_from
+                        keep_newest(wanted_from, peer, None, SYNCED_PEERS_MAX)
                 else:  # `peer` pulls the table of a member in sync before it makes any pin.
+                    self._pins.replication.lifetimes_wanted_from.pop(peer, None)
                     self._on_peer_up_to_date(peer)
+                keep_newest(self._met, peer, None, SYNCED_PEERS_MAX)
                 return
 
     def on_peer_dead(self, peer: NodeName) -> None:

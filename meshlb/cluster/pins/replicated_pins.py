@@ -409,6 +409,19 @@ class ReplicatedPins(Machine[Effect]):
         self.table_fetcher.begin(peer, is_synced=is_synced, now=self._now())
         self.wake()
 
+    def pull_lifetimes(self) -> None:
+        """Pull the table of a peer in `lifetimes_wanted_from`, unless a transfer is under way."""
+        replication = self.replication
+        if replication.pulling_from is not None or self.repair.is_comparing:
+            return
+        peers = [
+            peer for peer in self._streams.peers() if peer in replication.lifetimes_wanted_from
+        ]
+        if peers:
+            peer = min(peers, key=lambda name: replication.stalls_by_peer[name])
+            replication.pull_lifetimes(peer, self._now())
+            self.wake()
+
     def on_frame(self, peer: NodeName, messages: Iterable[PinsMessage]) -> None:
         """Handle the messages in a frame from `peer`; the next round carries out the effects."""
         now = self._now()
@@ -444,7 +457,8 @@ class ReplicatedPins(Machine[Effect]):
             case DeltaAck():
                 self.replication.on_ack(peer, message)
             case PullRequest():
-                self.pull_server.on_pull_request(peer, message)
+                is_owner = peer in self.claims.owners
+                self.pull_server.on_pull_request(peer, message, is_peer_serving=is_owner)
             case PullChunk():
                 self._merge(peer, message, now)
                 self._release_markers(self.replication.on_chunk_merged(peer, message, now), now)
@@ -527,6 +541,8 @@ class ReplicatedPins(Machine[Effect]):
         if (deadline := self.repair.next_deadline()) < earliest:
             earliest = deadline
         if (deadline := self.healed_partitions.next_deadline()) < earliest:
+            earliest = deadline
+        if (deadline := self.pull_server.due_at) < earliest:
             earliest = deadline
         return earliest
 

@@ -125,6 +125,8 @@ class _Pull:
     """True while the copy is in use, and the old table is being merged into it."""
     is_comparison: bool = False
     """True if `RepairSchedule` compares the tables, so the peer sends neither a copy nor chunks."""
+    is_for_lifetimes: bool = False
+    """True if the tables already have the same pins, so that nothing else has to wait for it."""
     had_own_pins: bool = False
     """True if this node's table held pins when the pull started, which other members may lack."""
     covers_absence: bool = False
@@ -170,6 +172,12 @@ class Replication:
         self._deferred_max = DEFERRED_MAX
         self.gaps: set[NodeName] = set()
         """The peers with log entries that are missing here."""
+        self.lifetimes_wanted_from: dict[NodeName, None] = {}
+        """The peers that this process has first met when both were in sync, as an ordered set.
+
+        They may have missed uses of pins that are on this node's disk, but in no log. A pull from
+        one of them finds those uses, and tells them to all.
+        """
         self._held_markers: dict[NodeName, ViewMarker] = {}
         self._pull: _Pull | None = self._interrupted_pull()
         self._pull_count = 0
@@ -255,6 +263,8 @@ class Replication:
             self.gaps.add(peer)
             if self._pull is not None:  # The pull may already have passed the missing keys.
                 self._pull.gaps_filled -= {peer}
+                if self._pull.is_for_lifetimes:  # New pins may wait for the gap to be filled.
+                    self._abandon_pull()
 
     def hold_back_marker(self, peer: NodeName, marker: ViewMarker) -> bool:
         """Keep `marker` if log entries of `peer` are missing here; return whether it was kept.
@@ -294,6 +304,8 @@ class Replication:
         if pull.is_peer_synced:
             # The pins of this node's disk have now been dropped, or told to the others.
             self.absence.end()
+        if not pull.is_comparison and pull.peer in self.lifetimes_wanted_from:
+            self.lifetimes_wanted_from.clear()
         self.pulled_from.add(pull.peer)
         self.has_pulled_synced |= pull.is_peer_synced
         self.gaps -= pull.gaps_filled
@@ -329,7 +341,8 @@ class Replication:
     @property
     def is_receiving(self) -> bool:
         """Whether a table is being received, so that the content of this node's is unknown."""
-        return self._pull is not None and not self._pull.is_comparison
+        pull = self._pull
+        return pull is not None and not (pull.is_comparison or pull.is_for_lifetimes)
 
     @property
     def withholds_table(self) -> bool:
@@ -486,6 +499,12 @@ class Replication:
         pull.had_own_pins = bool(self._store.scan(None, 1))
         wants_copy = may_copy and peer not in self._chunks_only_peers
         self._streams.send(peer, PullRequest(pull.request, wants_copy))
+
+    def pull_lifetimes(self, peer: NodeName, now: float) -> None:
+        """Ask `peer`, with which this node has compared tables, for its table in chunks."""
+        pull = self._begin_pull(peer, is_synced=True, now=now)
+        pull.is_for_lifetimes = True
+        self._streams.send(peer, PullRequest(pull.request, packed=False))
 
     def may_compare(self, peer: NodeName) -> bool:
         """Return whether a comparison with `peer` can replace a pull of its table."""

@@ -8,6 +8,7 @@ that it delays nobody. All times but stamps are table time, the clock by which p
 Spec: protocol/spec/replication.md, "Pulls" and "Copies".
 """
 
+import math
 from typing import Final
 
 from meshlb.cluster.pins.interfaces import LocalTable, TableStore
@@ -30,27 +31,40 @@ from meshlb.wire.messages import (
 PULLS_SERVED_MAX: Final = 64
 """The number of peers that are sent the table at the same time; a further one has to ask again."""
 
+CHUNK_PAUSE_S: Final = 0.05
+"""The pause after a full chunk to a peer that serves clients. Merging that chunk takes about 10 ms,
+so without a pause the peer's claims would wait for seconds behind the chunks on the stream.
+"""
+
 
 class ChunkSender:
     """Cuts this node's table into chunks, for a peer that has not asked for a copy."""
 
-    def __init__(self, store: TableStore, request: int) -> None:
+    def __init__(self, store: TableStore, request: int, *, pause_s: float = 0.0) -> None:
         self._store = store
         self._request = request
         self._after: SessionKey | None = None
         """The last key sent so far; None at the beginning."""
+        self._pause_s = pause_s
+        self.due_at = -math.inf
+        """The earliest time for the next chunk."""
 
     def next_part(self, *, stamp_ms: int, now: float) -> PullChunk:
         """Return the next chunk; the last one is empty. Only `CopySender` needs `stamp_ms`."""
         page = self._store.scan(self._after, PINS_PER_MESSAGE_MAX)
         if page:
             self._after = page[-1][0]
+        if self._pause_s and len(page) == PINS_PER_MESSAGE_MAX:
+            self.due_at = now + self._pause_s
         records = tuple(record_from_pin(key, pin, now=now) for key, pin in page)
         return PullChunk(self._request, records, last=not page)
 
 
 class CopySender:
     """Cuts this node's table into batches of packed records, for a peer that wants a copy."""
+
+    due_at = -math.inf
+    """A copy has no pauses, because its receiver serves no clients yet."""
 
     def __init__(self, store: TableStore, request: int) -> None:
         self._request = request
@@ -126,21 +140,29 @@ class PullServer:
         """The peers that are being sent the table, each with the object that produces its parts."""
         self._chunks_only_peers: set[NodeName] = set()
         """The peers for which a copy could not be packed on the present stream."""
+        self.due_at = math.inf
+        """When the first pause of a transfer ends; infinity if there is none."""
 
     def on_stream_closed(self, peer: NodeName) -> None:
         """Stop sending the table to `peer`, as its stream has closed."""
         self.transfers.pop(peer, None)
         self._chunks_only_peers.discard(peer)
+        if not self.transfers:  # `serve` is no longer called.
+            self.due_at = math.inf
 
-    def on_pull_request(self, peer: NodeName, request: PullRequest) -> None:
-        """Start a transfer of the table to `peer`; `serve` sends its parts."""
+    def on_pull_request(
+        self, peer: NodeName, request: PullRequest, *, is_peer_serving: bool = False
+    ) -> None:
+        """Start a transfer of the table to `peer`; `serve` sends its parts.
+
+        `is_peer_serving` says whether `peer` already decides on pins, and so gets chunks slowly.
+        """
         if peer in self.transfers or len(self.transfers) < PULLS_SERVED_MAX:
-            sender_class = (
-                CopySender
-                if request.packed and peer not in self._chunks_only_peers
-                else ChunkSender
-            )
-            self.transfers[peer] = sender_class(self._store, request.request)
+            if request.packed and peer not in self._chunks_only_peers:
+                self.transfers[peer] = CopySender(self._store, request.request)
+            else:
+                pause_s = CHUNK_PAUSE_S if is_peer_serving else 0.0
+                self.transfers[peer] = ChunkSender(self._store, request.request, pause_s=pause_s)
             self._counters.pulls_served += 1
 
     def serve(self, *, table_now: float) -> bool:
@@ -150,8 +172,11 @@ class PullServer:
             True if there is more to send at once.
         """
         has_more = False
+        self.due_at = math.inf
         for peer, sender in list(self.transfers.items()):
-            if self._streams.accepts_more(peer):
+            if table_now < sender.due_at:
+                self.due_at = min(self.due_at, sender.due_at)
+            elif self._streams.accepts_more(peer):
                 try:
                     part = sender.next_part(stamp_ms=self._stamps.last_ms, now=table_now)
                 except StoreError:

@@ -124,6 +124,11 @@ class ClaimMachine:
         return self._node.barrier.missing
 
     @property
+    def owners(self) -> frozenset[NodeName]:
+        """The slot owners of the current view."""
+        return self._node.slots.owners
+
+    @property
     def excused(self) -> NodeName | None:
         """The sick member that has given up its slots, if any; nothing should wait for it."""
         return self._node.excused

@@ -94,6 +94,27 @@ async def test_a_member_that_has_served_in_a_minority_keeps_the_pins_that_expire
         assert late.look_up(key_of(1)) is not None
 
 
+@pytest.mark.parametrize("name", ["a", "d"])
+async def test_a_member_that_has_restarted_behind_a_cut_tells_how_long_its_pins_live(
+    name: str,
+) -> None:
+    key = key_of(1)
+    unused = replace(a_pin("s1"), expires_at=time.time() + 600.0)
+    used = replace(unused, expires_at=unused.expires_at + 600.0)
+    async with cluster("b", "c") as (nodes, nursery):
+        for node in nodes:
+            node.store[key] = unused
+            node.mesh.pins.buckets.replace(key, None, unused)
+        restarted = Node(name, pins={key: used})
+        await nursery.start(restarted.run)
+        await until(lambda: restarted.is_synced)
+        restarted.mesh.reconfigure(replace(restarted.options, join=(nodes[0].address,)))
+        await until(
+            lambda: all(node.store[key].expires_at > used.expires_at - 5.0 for node in nodes)
+        )
+        await until(lambda: not restarted.mesh.pins.replication.lifetimes_wanted_from)
+
+
 async def test_a_tombstone_is_kept_for_as_long_as_a_member_is_away(nodes: list[Node]) -> None:
     a, b, c = nodes
     a.mesh.table.create_unclaimed(proposal(key_of(1), "s1"))

@@ -86,6 +86,16 @@ SCENES = {
         ),
         (Step(3.05, "request", OTHER, KEY),),
     ),
+    # The same, but the nodes start together. So they copy a table, and none receives the pin as a
+    # record, which would remind it of the missing agreement.
+    "provisional-pins-in-a-copied-table": _plan(
+        "provisional-pins-in-a-copied-table",
+        (
+            Fault(3.0, "cut", 1.1, ways=((OTHER, PRIMARY), (PRIMARY, OTHER))),
+            Fault(3.99, "blackout", 0.1, is_power_lost=True),
+        ),
+        (Step(3.05, "request", OTHER, KEY),),
+    ),
     # The primary answers its claimer and dies before it has told anybody else, then the claimer
     # dies as well: of the pin, only what the backup holds is left.
     "only-the-backup-has-it": _plan(

@@ -1,14 +1,18 @@
+import math
+
 import pytest
 
 from meshlb.cluster.pins.interfaces import LocalTable
-from meshlb.cluster.pins.table_transfer import PULLS_SERVED_MAX, PullServer
+from meshlb.cluster.pins.table_transfer import CHUNK_PAUSE_S, PULLS_SERVED_MAX, PullServer
 from meshlb.core.pins.pin import StampClock
 from meshlb.counters import MeshCounters
 from meshlb.errors import StoreError
 from meshlb.model import NodeName
 from meshlb.wire.limits import PINS_PER_MESSAGE_MAX
 from meshlb.wire.messages import Message, PullChunk, PullRequest
-from tests.fakes.pins import DictStore, a_key, a_pin
+from tests.fakes.claims import B
+from tests.fakes.pins import NOW, DictStore, a_key, a_pin
+from tests.unit.cluster.pins.stepped_node import SteppedNode
 
 A = NodeName("a")
 
@@ -51,6 +55,20 @@ def test_a_table_is_served_in_chunks_and_only_while_there_is_room(rig: ServedTab
         (1, False),
         (0, True),
     ]
+
+
+def test_a_slot_owner_gets_a_pause_after_each_full_chunk() -> None:
+    node = SteppedNode()
+    node.pins.update({a_key(n): a_pin() for n in range(PINS_PER_MESSAGE_MAX + 1)})
+    node.turns.on_frame(B, [PullRequest(9)])
+    for _ in range(3):
+        node.turns.run_once()
+    assert sum(isinstance(message, PullChunk) for message in node.sent) == 1
+    assert node.turns.next_deadline() == NOW + CHUNK_PAUSE_S
+    while node.turns.pull_server.serve(table_now=NOW + CHUNK_PAUSE_S):
+        pass
+    assert sum(isinstance(message, PullChunk) for message in node.sent) == 3
+    assert node.turns.pull_server.due_at == math.inf
 
 
 def test_only_so_many_peers_are_served_at_a_time(rig: ServedTable) -> None:

@@ -6,7 +6,7 @@ import pytest
 from meshlb.cluster.pins import initial_sync as synced_peers
 from meshlb.cluster.pins.initial_sync import SyncedPeers
 from meshlb.model import BootId, NodeName
-from meshlb.wire.messages import DeltaAck, Digest, PushPull, ViewMarker
+from meshlb.wire.messages import Delta, DeltaAck, Digest, PullRequest, PushPull, ViewMarker
 from tests.fakes.claims import B
 from tests.fakes.swim import told
 from tests.unit.cluster.pins.stepped_node import SteppedNode
@@ -58,6 +58,51 @@ def test_a_peer_that_has_not_said_whether_it_is_in_sync_gets_no_mark() -> None:
     node.synced_peers.on_stream_opened(B, BOOT, am_synced=True)
     node.world.turns.on_frame(B, [DeltaAck(BootId(0), 0)])
     assert not node.markers()
+
+
+@pytest.mark.parametrize(
+    ("am_synced", "synced", "pulls"), [(True, True, 1), (True, False, 0), (False, True, 0)]
+)
+def test_peers_that_first_meet_in_sync_exchange_lifetimes_after_the_comparison(
+    *, am_synced: bool, synced: bool, pulls: int
+) -> None:
+    node = Node()
+    node.meet(am_synced=am_synced, synced=synced)
+    node.synced_peers.upkeep()
+    assert node.world.turns.replication.pulling_from is None
+    node.is_alike()
+    node.synced_peers.upkeep()
+    node.synced_peers.upkeep()
+    assert sum(isinstance(message, PullRequest) for message in node.world.sent) == pulls
+
+
+def exchanging_lifetimes() -> Node:
+    node = Node()
+    node.meet()
+    node.is_alike()
+    node.synced_peers.upkeep()
+    assert node.world.turns.replication.pulling_from == B
+    return node
+
+
+def test_the_exchange_of_lifetimes_does_not_withhold_the_checksum_that_peers_wait_for() -> None:
+    world = exchanging_lifetimes().world
+    world.sent.clear()
+    world.turns.compare_soon(B)
+    world.turns.run_once()
+    digests = [message for message in world.sent if isinstance(message, Digest)]
+    assert {digest.table for digest in digests} == {world.turns.buckets.total}
+
+
+def test_the_exchange_of_lifetimes_gives_way_to_a_gap_and_begins_again() -> None:
+    node = exchanging_lifetimes()
+    replication = node.world.turns.replication
+    node.world.turns.on_frame(B, [Delta(BOOT, 70, 71, ())])
+    assert replication.pulling_from is None
+    replication.begin_comparison(B, is_synced=True, now=node.world.turns.now())
+    replication.finish_comparison(B)
+    node.synced_peers.upkeep()
+    assert replication.pulling_from == B
 
 
 def given_up(node: Node) -> None:
