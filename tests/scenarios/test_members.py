@@ -67,7 +67,8 @@ def test_who_hears_believes_and_answers_as_the_scenario_says(scenario: Fields) -
     effects = []
     for step in scenario["steps"]:
         said = (report(step["of"]),) if "of" in step else ()
-        effects = machine.receive(StreamReceived(NodeName(step["from"]), said), 1.0)
+        now = 1.0 + step.get("at_s", 0)
+        effects = machine.receive(StreamReceived(NodeName(step["from"]), said), now)
     believed = scenario["believes"]
     (held,) = [known for known in machine.members() if known.name == believed["name"]]
     assert agrees(held, believed), f"expected the belief {believed}, got {held}"

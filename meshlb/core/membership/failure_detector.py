@@ -459,10 +459,15 @@ class Suspicions:
         if suspicion := self._by_suspect.get(suspect):
             suspicion.has_sign_of_life = True
 
-    def is_silent(self, suspect: NodeName) -> bool:
-        """Return whether `suspect` is suspected, and has sent no packet since then."""
+    def is_silent(self, suspect: NodeName, now: float) -> bool:
+        """Return whether `suspect` has had time to answer a suspicion, but has sent no packet.
+
+        That time is half the shortest suspicion, so it is over before a real death is reported.
+        """
         suspicion = self._by_suspect.get(suspect)
-        return suspicion is not None and not suspicion.has_sign_of_life
+        if suspicion is None or suspicion.has_sign_of_life:
+            return False
+        return now >= suspicion.started_at + self._timings.suspicion_s / 2
 
     def next_deadline(self) -> float:
         return min(map(self._deadline, self._by_suspect.values())) if self._by_suspect else math.inf

@@ -572,7 +572,7 @@ class Membership:
                 self._outbox.answer(path, known.to_update())
             return
 
-        update = self._demote_reported_death(update, known)
+        update = self._demote_reported_death(update, known, now)
         change = self._apply(update, now)
         if change.after is None:
             if is_about_sender:
@@ -597,7 +597,9 @@ class Membership:
         elif change.before is not None or update.state is not MemberState.LEFT:
             self._outbox.gossip(update)
 
-    def _demote_reported_death(self, update: MemberUpdate, known: Member | None) -> MemberUpdate:
+    def _demote_reported_death(
+        self, update: MemberUpdate, known: Member | None, now: float
+    ) -> MemberUpdate:
         """Turn a report of a death into a suspicion, unless the member is suspected and silent.
 
         So a node that receives nothing cannot kill the others by its reports, and after a partition
@@ -605,7 +607,7 @@ class Membership:
         """
         if update.state is not MemberState.DEAD or known is None or not known.is_live:
             return update
-        if self._suspicions.is_silent(update.name):
+        if self._suspicions.is_silent(update.name, now):
             return update
         return replace(update, state=MemberState.SUSPECT)
 

@@ -32,8 +32,15 @@ class TestVerdicts:
     def test_a_death_report_about_a_silent_suspect_is_accepted(self):
         machine = knowing("b", "c")
         tell(machine, "c", told("b", SUSPECT, reporter=NodeName("c")))
-        effects = tell(machine, "c", told("b", DEAD, reporter=NodeName("c")), now=0.1)
+        effects = tell(machine, "c", told("b", DEAD, reporter=NodeName("c")), now=2.0)
         assert reasons(effects) == [("b", "died")]
+
+    @pytest.mark.parametrize("first", [SUSPECT, DEAD])
+    def test_reports_from_a_healed_partition_leave_the_suspect_time_to_answer(self, first):
+        machine = knowing("b", "c", "d")
+        tell(machine, "c", told("b", first, reporter=NodeName("c")))
+        tell(machine, "d", told("b", DEAD, reporter=NodeName("d")), now=0.1)
+        assert state_of(machine, "b") is SUSPECT
 
     def test_a_verdict_on_a_member_in_good_standing_is_only_an_accusation(self):
         machine = knowing("b", "c")
@@ -44,7 +51,7 @@ class TestVerdicts:
         machine = knowing("b", "c")
         tell(machine, "c", told("b", SUSPECT, reporter=NodeName("c")))
         tell(machine, "b")
-        tell(machine, "c", told("b", DEAD, reporter=NodeName("c")))
+        tell(machine, "c", told("b", DEAD, reporter=NodeName("c")), now=2.0)
         assert state_of(machine, "b") is SUSPECT
 
 

@@ -74,7 +74,7 @@ def test_a_suspect_that_was_heard_from_gets_one_more_chance_and_only_one():
     pending = suspicions(members=2)
     pending.accuse(B, A, 0.0)
     pending.on_packet_from(B)
-    assert not pending.is_silent(B)
+    assert not pending.is_silent(B, SHORT_S)
     assert pending.pop_expired(SHORT_S) == ([], [B])
     pending.on_packet_from(B)
     assert pending.pop_expired(2 * SHORT_S) == ([B], [])
