@@ -28,7 +28,7 @@ from meshlb.core.fitness.checks import Check, Reading
 from meshlb.core.majorities import majority_of
 from meshlb.core.membership.members import MEMBERS_MAX, Member
 from meshlb.core.membership.timings import Timings
-from meshlb.model import MemberState, NodeName
+from meshlb.model import Address, MemberState, NodeName
 from meshlb.records import dataclass
 from meshlb.wire.versions import Feature
 
@@ -200,6 +200,8 @@ class PeerPathSensor:
         self._left_to_others: Collection[NodeName] = ()
         """The members whose paths are not tested; see `leave_to_others`."""
         self._sequence = itertools.count(FIRST_TEST_SEQ)
+        self._addresses: dict[NodeName, Address] = {}
+        """The latest address of each member, to which its baseline belongs."""
         self.baselines: dict[NodeName, PathBaseline] = {}
         self.tests: dict[NodeName, _PathTest] = {}
 
@@ -213,6 +215,11 @@ class PeerPathSensor:
                 self._large_ping_sent_at.pop(name, None)
                 for transport in PingTransport:
                     self._routine_pings.pop((name, transport), None)
+        for name, member in peers.items():
+            # A member that has moved to another address may be further away, or behind a tunnel.
+            if self._addresses.get(name, member.address) != member.address:
+                self.baselines.pop(name, None)
+            keep_newest(self._addresses, name, member.address, MEMBERS_MAX)
         self._peers = peers
 
     @property

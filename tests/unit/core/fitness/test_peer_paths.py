@@ -2,9 +2,12 @@ import itertools
 from collections.abc import Callable
 from dataclasses import replace
 
+import pytest
+
 from meshlb.core.fitness.checks import Check
 from meshlb.core.fitness.peer_paths import SMALL_PINGS, TESTS_MAX, PeerPathSensor, PingTransport
 from meshlb.core.membership.timings import LAN
+from meshlb.model import Address
 from meshlb.wire.versions import NO_FEATURES, Versions
 from tests.fakes.mesh import a_member
 
@@ -44,3 +47,30 @@ def test_an_older_member_gets_no_large_ping() -> None:
     sensor.on_ping_sent("n1", PingTransport.DATAGRAM, 1, 0.0)
     ways = {way for _, way, _ in sensor.next_round(lambda peer: True, 1.0)}
     assert ways == {PingTransport.DATAGRAM, PingTransport.STREAM}
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+@pytest.mark.parametrize("fault", [Check.LINE_SLOW, Check.LARGE_PACKETS])
+def test_a_member_at_a_new_address_is_not_compared_with_its_old_path(
+    fault: Check, has_moved: bool
+) -> None:
+    sensor = PeerPathSensor("me", LAN, lambda member: True)
+
+    def ping(seconds: range, fault: Check | None) -> None:
+        for now in seconds:
+            sensor.on_ping_sent("n1", PingTransport.DATAGRAM, now, now)
+            pings = sensor.next_round(lambda peer: True, now)
+            for _, way, seq in [(None, PingTransport.DATAGRAM, now), *pings]:
+                if way is PingTransport.LARGE and fault is Check.LARGE_PACKETS:
+                    continue
+                back = way if way is PingTransport.STREAM else PingTransport.DATAGRAM
+                sensor.on_ack("n1", back, seq, now + (0.12 if fault is Check.LINE_SLOW else 0.001))
+
+    member = PEERS["n1"]
+    sensor.set_peers({"n1": member})
+    ping(range(10), None)
+    sensor.set_peers({})
+    address = Address("10.9.9.9", 7946) if has_moved else member.address
+    sensor.set_peers({"n1": replace(member, boot_id=2, address=address)})
+    ping(range(10, 40), fault)
+    assert [reading.check for reading in sensor.readings()] == ([] if has_moved else [fault])
