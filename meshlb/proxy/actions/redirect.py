@@ -133,8 +133,7 @@ class Redirect(Action):
     @property
     def _is_origin_only(self) -> bool:
         """Whether `url` is only a scheme and a host, so that the loop check ignores the target."""
-        after_scheme = self.url.partition(b"://")[2].replace(HOST.encode(), b"host")
-        return bool(after_scheme) and b"/" not in after_scheme and b"{" not in after_scheme
+        return self._appends_target and b"{" not in self.url.replace(HOST.encode(), b"")
 
     @property
     def _may_be_open_redirect(self) -> bool:
