@@ -410,6 +410,9 @@ class RouteSettings(DeclaredTable):
     matched as for `header`. `{ verify = "NONE" }` matches the clients without a certificate, and no
     other text does.
 
+    Write `subject` and `issuer` as their placeholders have them, or as `openssl x509 -nameopt
+    RFC2253` prints them.
+
     Prefer `common_name` or `fingerprint` to a pattern for `subject`: `*OU=ops*` also matches a
     common name with that text. To refuse a certificate, revoke it or name its `serial`: a client
     can change the fingerprint of one that is signed with ECDSA.

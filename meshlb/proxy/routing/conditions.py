@@ -3,18 +3,20 @@
 For example, a route may take only POSTs from `10.0.0.0/8`. The address check is cached per client.
 """
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, Protocol
 from urllib.parse import unquote_plus
 
 from meshlb.bounded import BriefCache
 from meshlb.core.access.networks import Networks
-from meshlb.core.expressions import Expression, expression_of
+from meshlb.core.expressions import Expression, ExpressionError, expression_of
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.forwarded import UNKNOWN_CLIENT, parse_address
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.core.protocols.tls.certificate_patterns import normalise_certificate_pattern
+from meshlb.core.protocols.tls.certificate_patterns import certificate_pattern_spellings
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
 from meshlb.proxy.filters.cors import Cors
 
@@ -59,10 +61,10 @@ class FieldConditions:
                 certificate. Their names are fields of `ClientIdentity`.
         """
         index_of = ClientIdentity._fields.index
-        certificate_patterns = [
-            (name, normalise_certificate_pattern(name, text)) for name, text in certificate[0]
+        certificate_matchers = [
+            *((name, _certificate_matcher(name, text)) for name, text in certificate[0]),
+            *_compile_matchers((), certificate[1]),
         ]
-        certificate_matchers = _compile_matchers(certificate_patterns, certificate[1])
         self.certificate = [(index_of(name), matcher) for name, matcher in certificate_matchers]
 
         field_matchers, cookie_matchers, self.query = map(
@@ -124,6 +126,16 @@ def _compile_matchers(
         *((name, path_patterns.pieces_of(text.encode())) for name, text in patterns),
         *((name, expression_of(text)) for name, text in expressions),
     ]
+
+
+def _certificate_matcher(name: str, pattern: str) -> _Matcher:
+    """Return a matcher for all spellings of a `pattern` for the certificate's field `name`."""
+    spellings = certificate_pattern_spellings(name, pattern)
+    if len(spellings) > 1:
+        choices = (".*".join(map(re.escape, text.split("*"))) for text in spellings)
+        with suppress(ExpressionError):  # A pattern of thousands of bytes is taken as written.
+            return expression_of(f"(?i)^(?:{'|'.join(choices)})$")
+    return path_patterns.pieces_of(spellings[0].encode())
 
 
 def _matches(matcher: _Matcher, value: bytes) -> bool:

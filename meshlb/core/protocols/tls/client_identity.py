@@ -26,7 +26,7 @@ bytes each. A backend might cut a longer one short, and take it for another.
 """
 
 _COMMON_NAME: Final = "2.5.4.3"
-_ATTRIBUTES: Final = {
+ATTRIBUTE_NAMES: Final = {
     "0.9.2342.19200300.100.1.1": "UID",
     "0.9.2342.19200300.100.1.25": "DC",
     "1.2.840.113549.1.9.1": "emailAddress",
@@ -50,7 +50,7 @@ _ATTRIBUTES: Final = {
 }
 """OpenSSL's names for attributes; others are written as numbers."""
 
-_SAFE_IN_ALT_NAMES: Final = ":/?#[]@!$&()*+="
+SAFE_IN_ALT_NAMES: Final = ":/?#[]@!$&()*+="
 """The characters that are not percent-encoded in subject alternative names."""
 
 _special_in_name = re.compile(r'[\\"+,;<>]|\A[# ]| \Z')
@@ -196,7 +196,7 @@ def _parsed_fields(der: bytes) -> dict[str, bytes]:
     common_name = dict(attribute for rdn in subject for attribute in rdn).get(_COMMON_NAME, "")
     if isinstance(common_name, bytes):
         raise ValueError("the common name is not a text")
-    names = (f"{kind}:{quote(name, safe=_SAFE_IN_ALT_NAMES)}" for kind, name in alt_names)
+    names = (f"{kind}:{quote(name, safe=SAFE_IN_ALT_NAMES)}" for kind, name in alt_names)
     sign = b"-" if serial < 0 else b""
     padding = b"0" if len(digits) % 2 else b""
     return {
@@ -209,17 +209,18 @@ def _parsed_fields(der: bytes) -> dict[str, bytes]:
     }
 
 
-def _attribute_text(attribute: tuple[str, str | bytes]) -> str:
+def attribute_text(attribute: tuple[str, str | bytes]) -> str:
+    """Return an (OID, value) pair as in RFC 4514, such as `CN=ann`."""
     oid, value = attribute
     text = (
         f"#{value.hex()}" if isinstance(value, bytes) else _special_in_name.sub(r"\\\g<0>", value)
     )
-    return f"{_ATTRIBUTES.get(oid, oid)}={text}"
+    return f"{ATTRIBUTE_NAMES.get(oid, oid)}={text}"
 
 
 def _name_text(name: DistinguishedName) -> bytes:
     """Return a name by RFC 4514, which lets any byte be written as a backslash and two digits."""
-    text = ",".join("+".join(map(_attribute_text, rdn)) for rdn in name[::-1] if rdn).encode()
+    text = ",".join("+".join(map(attribute_text, rdn)) for rdn in name[::-1] if rdn).encode()
     if text.endswith(b"\\ "):
         # A header field would lose a final space, so write it as `\20` instead, in the next step.
         text = text[:-2] + b" "

@@ -1,12 +1,15 @@
 """A value of `certificate` matches as people write it, or `check` says what to write."""
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from meshlb.config import advice, parse
 from meshlb.core.protocols.tls.certificate_patterns import (
     pattern_correction,
     regex_correction,
 )
+from meshlb.core.protocols.tls.client_identity import TlsClient
 from meshlb.proxy.routing.conditions import FieldConditions
 from tests.fakes.certificates import Authority
 
@@ -31,6 +34,8 @@ from tests.fakes.certificates import Authority
         ("common_name", r"J*\B6rg \D0*", r"J*\B6rg \D0*"),
         ("issuer", r"O=Bär\, Inc.,C=DE", r"O=B\C3\A4r\, Inc.,C=DE"),
         ("names", "*email:jö@a.test*", "*email:j%C3%B6@a.test*"),
+        ("names", "email:o'brien@a.test", "email:o%27brien@a.test"),
+        ("names", "IP:2001:DB8:0:0:0:0:0:1,*", "IP:2001:db8::1,*"),
     ],
 )
 def test_other_spellings_match(name, written, text):
@@ -51,6 +56,7 @@ def test_other_spellings_match(name, written, text):
         "certificate.subject = 'CN=ann, O=Shop'",
         "certificate.issuer = 'CN = Devices'",
         "certificate.issuer = 'Devices'",
+        "certificate.subject = 'commonName=ann'",
         "certificate.common_name = 'CN=ann'",
         "certificate.names = 'a.test'",
         "certificate.names = 'DNS:bücher.test'",
@@ -77,3 +83,35 @@ def test_a_value_that_cannot_match_causes_a_warning(tmp_path, condition):
 )
 def test_an_expression_that_can_match_causes_no_warning(name, text):
     assert regex_correction(name, text) == ""
+
+
+@pytest.mark.parametrize(
+    ("subject", "pattern", "matches"),
+    [
+        ("CN=ann+UID=42,O=Shop", "UID=42+CN=ann,O=Shop", True),
+        ("CN=ann+UID=42,O=Shop", "CN=ann+UID=42,O=Shop", True),
+        ("CN=ann+UID=42,O=Shop", "UID=*+CN=ann,O=Shop", True),
+        ("CN=ann+UID=42,O=Shop", "UID=4+CN=ann,O=Shop", False),
+        ("CN=ann+UID=42,O=Shop,C=DE", "UID=42+CN=ann,O=Shop", False),
+        (r"CN=ann\+UID=42", "UID=42+CN=ann", False),
+        ("2.5.4.41=EasyRSA,CN=bob", "name=EasyRSA,CN=bob", True),
+        ("2.5.4.41=EasyRSA,CN=bob", "2.5.4.41=EasyRSA,CN=bob", True),
+        ("2.5.4.41=EasyRSA,CN=bob", "*name=easyrsa,*", True),
+        ("2.5.4.41=EasyRSA,CN=bob", "name=Easy.SA,CN=bob", False),
+        ("CN=hostname=a", "*name=a", True),
+        ("1.2.840.113549.1.9.2=r1.test", "unstructuredName=r1.test", True),
+        (r"1.2.3.4=a\,b,CN=bob", "1.2.3.4=#0C03612C62,CN=bob", True),
+        ("1.2.3.4=ab", "1.2.3.4=#0C012A", False),
+        (r"CN=ann,O=Shöp\ ", r"CN=ann,O=Sh\C3\B6p\ ", True),
+    ],
+)
+def test_a_subject_matches_also_as_openssl_prints_it(tmp_path, subject, pattern, matches):
+    files = Authority(tmp_path, "ca").sign("a", subject=x509.Name.from_rfc4514_string(subject))
+    der = x509.load_pem_x509_certificate(files.cert.read_bytes()).public_bytes(Encoding.DER)
+    conditions = FieldConditions(certificate=([("subject", pattern)], ()))
+    assert conditions.are_met_by(None, TlsClient.of(b"10.0.0.1", der, b"")) is matches
+    assert not pattern_correction("subject", pattern)
+
+
+def test_a_subject_that_is_too_long_for_an_expression_is_accepted():
+    assert FieldConditions(certificate=([("subject", "name=" + "a" * 4000)], ()))
