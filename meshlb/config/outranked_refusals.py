@@ -18,7 +18,7 @@ from meshlb.core.protocols.http import path_patterns
 
 _PATTERN_FOR_ALL_PATHS: Final = "/**"
 _ALL_PATHS: Final = (None, "/", "/*", _PATTERN_FOR_ALL_PATHS)
-_CONDITIONS_ON_CLIENTS: Final = frozenset(FURTHER_CONDITIONS) - {"host_regex", "path_regex"}
+CONDITIONS_ON_CLIENTS: Final = frozenset(FURTHER_CONDITIONS) - {"host_regex", "path_regex"}
 
 _NumberedRoutes = Sequence[tuple[int, RouteSettings]]
 
@@ -49,7 +49,8 @@ def warnings(settings: Settings) -> Iterator[str]:
                 )
 
 
-def _refuses(route: RouteSettings) -> bool:
+def is_refusal(route: RouteSettings) -> bool:
+    """Return whether `route` answers with an error status."""
     return route.refuse is not None or (route.answer is not None and route.answer.status >= 400)
 
 
@@ -58,7 +59,7 @@ def _blocks_addresses_on_all_paths(route: RouteSettings) -> bool:
     # The refusal of one exact host cannot be outranked by another host.
     is_for_many_hosts = route.host_regex is None and (route.host or "*").startswith("*")
     has_networks = bool(route.from_ or route.not_from)
-    return _refuses(route) and has_networks and is_for_all_paths and is_for_many_hosts
+    return is_refusal(route) and has_networks and is_for_all_paths and is_for_many_hosts
 
 
 def _is_more_specific(host: str | None, host_regex: str | None, *, than: RouteSettings) -> bool:
@@ -78,7 +79,7 @@ def _has_open_route(routes: _NumberedRoutes, refusal: RouteSettings) -> bool:
     """Return whether one of a host's `routes` serves the addresses that `refusal` is meant for."""
     copies = [(index, route) for index, route in routes if _refuses_as_many(route, refusal)]
     return any(
-        not (_refuses(route) or _leaves_out(route, refusal))
+        not (is_refusal(route) or _leaves_out(route, refusal))
         and not any(_comes_first(copy, route, is_above=at < index) for at, copy in copies)
         for index, route in routes
     )
@@ -86,9 +87,9 @@ def _has_open_route(routes: _NumberedRoutes, refusal: RouteSettings) -> bool:
 
 def _refuses_as_many(route: RouteSettings, refusal: RouteSettings) -> bool:
     """Return whether `route` refuses at least the clients that `refusal` does."""
-    conditions = _CONDITIONS_ON_CLIENTS & keys_in_use(route) - {"from", "not_from"}
+    conditions = CONDITIONS_ON_CLIENTS & keys_in_use(route) - {"from", "not_from"}
     return (
-        _refuses(route)
+        is_refusal(route)
         and all(getattr(route, key) == getattr(refusal, key) for key in conditions)
         and (not route.from_ or _covers(route.from_, refusal.from_))
         and (not route.not_from or _covers(refusal.not_from, route.not_from))
@@ -116,7 +117,7 @@ def _comes_first(copy: RouteSettings, route: RouteSettings, *, is_above: bool) -
     """
     if _paths_of(copy) == _paths_of(route):
         # A route without conditions is tried last, wherever it stands.
-        return is_above or _CONDITIONS_ON_CLIENTS.isdisjoint(keys_in_use(route))
+        return is_above or CONDITIONS_ON_CLIENTS.isdisjoint(keys_in_use(route))
     if copy.path != _PATTERN_FOR_ALL_PATHS or route.exact:
         return False
     # Patterns are tried in the order of the file, and before all prefixes.

@@ -246,7 +246,10 @@ class ListenerPools:
     def _make_configured_routes(self, source: RouteSource, admin: AdminSettings) -> None:
         """Build the configured routes, ending with one for the listener's `pool`, if it has one."""
         settings = source.listener
-        all_settings = [*_misdirected_routes(settings), *with_status_pages(settings.routes, admin)]
+        all_settings = [
+            *_misdirected_routes(settings),
+            *with_status_pages(settings.routes, admin, first_route_wins=settings.first_route_wins),
+        ]
         if settings.pool is not None:
             all_settings.append(RouteSettings(pool=settings.pool))
         route_numbers = itertools.count()
