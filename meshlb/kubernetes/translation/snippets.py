@@ -368,9 +368,20 @@ def indexes_preceding(routes: Sequence[Options], location: Location) -> set[int]
     for index, route in reversed(list(enumerate(routes))):
         # No route may overtake an earlier refusal, which may be what protects it. So once a route
         # is chosen, all refusals before it are chosen too.
-        if _precedes(route, location) or (indexes and "refuse" in route):
+        # The same goes for a route that rewrites, whose `^~` may have put it before a regex.
+        prefix = _rewritten_prefix(route)
+        if _precedes(prefix or route, location) or (
+            indexes and (prefix or "refuse" in route)
+        ):
             indexes.add(index)
     return indexes
+
+
+def _rewritten_prefix(route: Options) -> Options | None:
+    """Return the path of a route's `location` if it is in `also`, as a rewrite has `path_regex`."""
+    if "pool" not in route or "path" in route:
+        return None
+    return next((other for other in route.get("also", ()) if "path" in other), None)
 
 
 def _precedes(route: Options, location: Location) -> bool:

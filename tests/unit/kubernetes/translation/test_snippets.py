@@ -330,3 +330,29 @@ def test_a_rewrite_sees_the_path_of_a_login_as_it_is_written(asked: str, pattern
 def test_an_object_is_rejected_if_its_snippet_lacks_the_location_of_its_login(name: str) -> None:
     made = translated(ingress("app", "/", {name: "auth_request /a;"}), allows_snippets=True)
     assert answers(made, "/") == ["503"]
+
+
+@pytest.mark.parametrize(
+    "block",
+    [
+        "proxy_pass http://192.0.2.7/v1$request_uri;",
+        "allow 10.0.0.0/8; deny all; proxy_pass http://192.0.2.7/v1$request_uri;",
+        "rewrite /v2/(.*) /$1 break; proxy_pass http://192.0.2.7;",
+        "rewrite ^/(.*)$ /new/$1 break; proxy_pass http://192.0.2.7;",
+    ],
+)
+def test_a_longer_path_wins_over_a_prefix_location_that_rewrites(block: str) -> None:
+    says = {"server-snippet": f"location /api {{ {block} }}"}
+    made = translated(ingress("web", "/", says), ingress("v2", "/api/v2"), allows_snippets=True)
+    assert answers(made, "/api/v2/x", "/") == ["v2", "web"]
+    assert answers(made, "/api/x") != ["web"]
+
+
+def test_a_regex_location_does_not_overtake_a_preferred_prefix_that_rewrites() -> None:
+    snippet = (
+        "location ^~ /api/ { proxy_pass http://192.0.2.7/v1$request_uri; }"
+        " location ~ js$ { proxy_pass http://192.0.2.8; }"
+    )
+    web = ingress("web", "/", {"server-snippet": snippet})
+    made = translated(web, ingress("docs", "/documents"), allows_snippets=True)
+    assert answers(made, "/api/a.js")[0].endswith(":/v1/api/a.js")
