@@ -86,7 +86,7 @@ def _is_diverted_by_snippet(host: HostState, location: Location, path: str) -> b
             snippet_owner.snippets[snippets.SERVER_SNIPPET]
         )
         preceding = snippets.indexes_preceding(leading_routes, location)
-        if any(snippets.shadows(leading_routes[index], path) for index in preceding):
+        if any(_diverts(leading_routes[index], path) for index in preceding):
             return True
         if directives := [*_diverting_directives(snippet_owner, snippets.SERVER_SNIPPET, path)]:
             rewritten = rewritten_locations(host, snippet_owner)
@@ -96,9 +96,7 @@ def _is_diverted_by_snippet(host: HostState, location: Location, path: str) -> b
 
     owner = location.owner
     is_diverted = any(
-        # A refusal or redirect for all paths, as of certain browsers, is not the login service.
-        (_may_take(route, path) if "pool" in route else snippets.shadows(route, path))
-        and not snippets.passes_path_to_pods(route)
+        _diverts(route, path)
         for route in (*wrapping_routes, *owner.snippets.get(snippets.LOCATION_SNIPPET, ()))
     )
     for directive in _diverting_directives(owner, snippets.LOCATION_SNIPPET, path):
@@ -124,9 +122,18 @@ def _directives_of(owner: IngressState, name: str) -> Sequence[Directive]:
     return snippets.directives_in(text) if 0 < len(text) <= snippets.SNIPPET_CHARACTERS_MAX else ()
 
 
+def _diverts(route: Options, path: str) -> bool:
+    """Return whether a snippet's route may keep `path` from reaching the pods unchanged."""
+    if "pool" not in route:
+        # A refusal or redirect for all paths, as of certain browsers, is not the login service.
+        return snippets.shadows(route, path)
+    return _may_take(route, path) and not snippets.passes_path_to_pods(route)
+
+
 def _may_take(route: Options, path: str) -> bool:
     """Return whether a snippet's route matches `path`, and makes no exception for it."""
-    return locations.matches(route, path) and not any(
+    conditions = route, *route.get("also", ())
+    return all(locations.matches(condition, path) for condition in conditions) and not any(
         exception.keys() <= {"path", "path_regex", "exact"} and locations.matches(exception, path)
         for exception in route.get("unless", ())
     )

@@ -23,6 +23,13 @@ def translated_with(annotations: dict[str, str], url: str = "http://$host/auth")
     [
         (SERVER, "location /auth { proxy_pass http://192.0.2.7; }", False),
         (SERVER, "location = /auth { if ($http_x_key != k) { return 403; } return 204; }", False),
+        (SERVER, "location /auth { proxy_pass http://192.0.2.7/v1$request_uri; }", False),
+        (SERVER, "location ~ ^/au { proxy_pass http://192.0.2.7/v1$request_uri; }", False),
+        (SERVER, "location /auth { rewrite ^(.*) /a$1 break; proxy_pass http://a.b; }", False),
+        (SERVER, "location /a { location ~ th$ { proxy_pass http://192.0.2.7; } }", False),
+        (SERVER, "location /auth { if ($http_x) { proxy_pass http://a.b; } return 401; }", False),
+        (SERVER, "location /other { proxy_pass http://192.0.2.7/v1$request_uri; }", True),
+        (LOCATION, "location /other { proxy_pass http://192.0.2.7/v1$request_uri; }", True),
         (SERVER, "rewrite ^/auth$ /verify last;", False),
         (LOCATION, "location /auth { proxy_pass http://192.0.2.7; }", False),
         (LOCATION, "rewrite ^/auth(.*) /check$1 break;", False),
