@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 from meshlb.config.schema import RouteSettings
+from meshlb.core.expressions import path_expression_of
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.foreign_config.nginx.syntax import Directive
 from meshlb.kubernetes.translation import locations, snippets
@@ -75,7 +76,7 @@ def _is_diverted_by_snippet(host: HostState, location: Location, path: str) -> b
     wrapping_routes: list[Options] = []
     snippet_owner = host.oldest_with_annotation(snippets.SERVER_SNIPPET)
     if snippet_owner and snippet_owner.rejection:
-        _check_rejected_snippet(snippet_owner, path)
+        _check_rejected_snippet(snippet_owner, location, path)
         # The next `server-snippet` is applied in its place.
         served = (ingress for ingress in host.ingresses if ingress.rejection is None)
         snippet_owner = next(
@@ -105,13 +106,13 @@ def _is_diverted_by_snippet(host: HostState, location: Location, path: str) -> b
     return is_diverted
 
 
-def _check_rejected_snippet(owner: IngressState, path: str) -> None:
+def _check_rejected_snippet(owner: IngressState, location: Location, path: str) -> None:
     """Raise `RejectedError` if the `server-snippet` of a rejected Ingress was to serve `path`."""
     directives = [*_diverting_directives(owner, snippets.SERVER_SNIPPET, path)]
     directives += [
         directive
         for directive in _directives_of(owner, snippets.SERVER_SNIPPET)
-        if _is_location_for(directive, path)
+        if _takes_from(directive, location, path)
     ]
     if directives:
         raise _not_followed(owner, directives[0], path)
@@ -158,6 +159,19 @@ def _rewrites(directive: Directive, path: str) -> bool:
         and not directive.words[1].startswith("$scheme")
         and directive.words[2:] in ((), ("last",), ("break",))
         and _regex_matches(directive.value, path)
+        and _new_path(directive, path) != path
+    )
+
+
+def _new_path(rewrite: Directive, path: str) -> str:
+    """Return the result of a `rewrite` that matches `path`; other variables stay as they are."""
+    groups = path_expression_of(rewrite.value).groups_in(path.encode()) or ()
+    values = {str(number): group.decode() for number, group in enumerate(groups, start=1)}
+    values |= {"uri": path, "request_uri": path}
+    return re.sub(
+        r"\$(?:\{(\w+)\}|(\d|\w+))",
+        lambda variable: values.get(variable[1] or variable[2], variable[0]),
+        rewrite.words[1],
     )
 
 
@@ -172,10 +186,15 @@ def _is_if_for(directive: Directive, path: str) -> bool:
     return _compare(path, operator, operand) != bool(negation)
 
 
-def _is_location_for(directive: Directive, path: str) -> bool:
-    """Return whether a directive is a `location` that matches `path`."""
+def _takes_from(directive: Directive, location: Location, path: str) -> bool:
+    """Return whether a directive is a `location` that gets `path` in place of `location`."""
     parts = re.fullmatch(r"location (=|~\*?|\^~|) ?(.+)", directive.text)
-    return parts is not None and _compare(path, parts[1], parts[2])
+    if parts is None:
+        return False
+    operator, operand = parts.groups()
+    # Among plain prefixes, nginx chooses the longest.
+    is_shorter = operator in ("", "^~") and len(operand) < len(location.match.get("path", ""))
+    return not is_shorter and _compare(path, operator, operand)
 
 
 def _compare(path: str, operator: str, operand: str) -> bool:

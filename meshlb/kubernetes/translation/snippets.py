@@ -370,9 +370,7 @@ def indexes_preceding(routes: Sequence[Options], location: Location) -> set[int]
         # is chosen, all refusals before it are chosen too.
         # The same goes for a route that rewrites, whose `^~` may have put it before a regex.
         prefix = _rewritten_prefix(route)
-        if _precedes(prefix or route, location) or (
-            indexes and (prefix or "refuse" in route)
-        ):
+        if _precedes(prefix or route, location) or (indexes and (prefix or "refuse" in route)):
             indexes.add(index)
     return indexes
 

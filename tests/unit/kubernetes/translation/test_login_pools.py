@@ -103,3 +103,37 @@ def test_pods_do_not_stand_in_for_the_snippet_of_a_rejected_object(
         allows_snippets=False,
     )
     assert ("meshlb cannot follow" in told(made).get("admin", "")) == is_closed
+
+
+@pytest.mark.parametrize("name", [SERVER, LOCATION])
+@pytest.mark.parametrize(
+    ("rewrite", "is_served"),
+    [
+        ("^/(en/)?(.*)$ /$2 last", True),
+        ("^/(.*?)/?$ /${1} break", True),
+        ("^ $request_uri", True),
+        ("^/(.*)$ /$1$http_x break", False),
+        ("^/(.*)$ /$1?group=$http_x break", False),
+    ],
+)
+def test_a_rewrite_that_leaves_the_path_of_the_login_unchanged_closes_nothing(
+    name: str, rewrite: str, *, is_served: bool
+) -> None:
+    made = translated_with({name: f"rewrite {rewrite};"})
+    assert answers(made, "/admin") == ["admin" if is_served else "503"]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "is_served"),
+    [("/api", True), ("^~ /api/", True), ("/api/sso/", False), ("~ ^/api", False)],
+)
+def test_a_rejected_snippet_does_not_close_a_login_at_a_longer_path(
+    pattern: str, *, is_served: bool
+) -> None:
+    made = translated(
+        ingress("sso", "/api/sso"),
+        ingress("other", "/other", {SERVER: f"location {pattern} {{ proxy_pass http://a.b; }}"}),
+        ingress("admin", "/admin", {"auth-url": "http://$host/api/sso/check"}),
+        allows_snippets=False,
+    )
+    assert answers(made, "/admin") == ["admin" if is_served else "503"]
