@@ -368,9 +368,11 @@ def indexes_preceding(routes: Sequence[Options], location: Location) -> set[int]
     for index, route in reversed(list(enumerate(routes))):
         # No route may overtake an earlier refusal, which may be what protects it. So once a route
         # is chosen, all refusals before it are chosen too.
-        # The same goes for a route that rewrites, whose `^~` may have put it before a regex.
+        # A route that rewrites, whose `^~` may have put it before a regex, keeps its place too,
+        # unless it would then take the requests of the location.
         prefix = _rewritten_prefix(route)
-        if _precedes(prefix or route, location) or (indexes and (prefix or "refuse" in route)):
+        keeps_place = "refuse" in route or (prefix is not None and not overlaps(prefix, location))
+        if _precedes(prefix or route, location) or (indexes and keeps_place):
             indexes.add(index)
     return indexes
 

@@ -356,3 +356,5 @@ def test_a_regex_location_does_not_overtake_a_preferred_prefix_that_rewrites() -
     web = ingress("web", "/", {"server-snippet": snippet})
     made = translated(web, ingress("docs", "/documents"), allows_snippets=True)
     assert answers(made, "/api/a.js")[0].endswith(":/v1/api/a.js")
+    made = translated(web, ingress("v2", "/api/v2"), allows_snippets=True)
+    assert answers(made, "/api/v2/x") == ["v2"]
