@@ -6,7 +6,8 @@ reload: each new file is also compared with the one in use. The caller passes in
 and the time.
 
 A certificate that is not valid yet is used within 40 s of becoming valid. If a CRL file is refused
-because of one CA's list, new revocations by its other CAs still apply.
+because of one CA's list, the new lists of its other CAs still apply. Otherwise their revocations
+would be missed, and their clients would be locked out when the lists in use expire.
 """
 
 import re
@@ -104,15 +105,14 @@ class Replacements:
                 _fault_of(partial(self._salvage_revocations, crl, checks))
 
     def _salvage_revocations(self, crl: Path, checks: list[_Check]) -> None:
-        """From a refused CRL file, accept each CA's CRLs if they are valid and add revocations."""
+        """From a refused CRL file, accept each CA's CRLs if they are valid and up to date."""
         offered = loading.intact_crls_in(self._new_contents[crl])
         for issuer in dict.fromkeys(entry.issuer for entry in offered):
             in_use = loading.read_crls(self._with_new_content(crl))
             new = [entry for entry in offered if entry.issuer == issuer]
-            if _revoked_serials(new) <= _revoked_serials(
-                [entry for entry in in_use if entry.issuer == issuer]
-            ):
-                continue  # This CA has revoked nothing new.
+            old = [entry for entry in in_use if entry.issuer == issuer]
+            if not _adds_to(old, new):
+                continue
 
             # Swap in this CA's CRLs, and undo that if a check fails.
             merged = [entry for entry in in_use if entry.issuer != issuer] + new
@@ -352,6 +352,15 @@ def _loses_all_names(old: x509.Certificate, new: x509.Certificate) -> bool:
     return bool(old_names) and not (
         with_wildcards(old_names) & new_names or old_names & with_wildcards(new_names)
     )
+
+
+def _adds_to(
+    old: list[x509.CertificateRevocationList], new: list[x509.CertificateRevocationList]
+) -> bool:
+    """Return whether the `new` CRLs of a CA revoke more than its `old` ones, or are a renewal."""
+    issued = max(crl.last_update_utc for crl in new)
+    is_renewal = all(crl.last_update_utc < issued for crl in old)
+    return is_renewal or not _revoked_serials(new) <= _revoked_serials(old)
 
 
 def _revoked_serials(crls: list[x509.CertificateRevocationList]) -> set[int]:

@@ -163,6 +163,17 @@ def test_a_bad_list_does_not_hold_back_the_revocations_of_another_ca(
         site.settings = with_contents(site.settings, judged.accepted)
 
 
+def test_a_missing_list_does_not_hold_back_the_renewal_of_another_list(tmp_path: Path) -> None:
+    site, crl = CertificateFolder(tmp_path), tmp_path / "crl"
+    renewed = site.one.revoking(begins=-DAY / 2, ends=30 * DAY)
+    kept = site.files["crl"].partition(b"-----END X509 CRL-----\n")[2]
+    for expected in ({crl: kept + renewed}, {}):  # A retry finds nothing new.
+        judged = Replacements({crl: renewed}, renamed=[crl], now=utc_now())
+        judged.judge(site.settings)
+        assert (judged.accepted, [*judged.refused]) == (expected, [crl])
+        site.settings = with_contents(site.settings, judged.accepted)
+
+
 def test_a_renewal_from_another_intermediate_needs_that_intermediate(tmp_path: Path) -> None:
     site = CertificateFolder(tmp_path)
     sibling = Authority(tmp_path, "sibling", issuer=site.one)
