@@ -265,9 +265,9 @@ class Replacements:
             )
 
         issued_in_use = _latest_crl_dates(crl)
-        for name, issued in _latest_crl_dates(new_crl).items():
+        for (name, series), issued in _latest_crl_dates(new_crl).items():
             # An older CRL is acceptable if the one in use is dated in the future.
-            if issued < issued_in_use.get(name, issued) <= self._now:
+            if issued < issued_in_use.get((name, series), issued) <= self._now:
                 raise ValueError(
                     f"{crl}: the list of the CA {name} is older than the one in use; {_IF_INTENDED}"
                 )
@@ -367,7 +367,17 @@ def _revoked_serials(crls: list[x509.CertificateRevocationList]) -> set[int]:
     return {revoked.serial_number for crl in crls for revoked in crl}
 
 
-def _latest_crl_dates(crl: Path) -> dict[str, datetime]:
-    """Return when the latest CRL of each CA in the file was issued, by the CA's name."""
-    oldest_first = sorted(loading.read_crls(crl), key=lambda entry: entry.last_update_utc)
-    return {entry.issuer.rfc4514_string(): entry.last_update_utc for entry in oldest_first}
+def _latest_crl_dates(crl: Path) -> dict[tuple[str, str], datetime]:
+    """Return when the latest CRLs in the file were issued, by the CA's name and a series.
+
+    A CA has a series of complete and of delta CRLs for each of its keys and scopes, and a new CRL
+    in one must not hide an older CRL in another. The series "" stands for all CRLs of the CA.
+    """
+    dates = {}
+    for entry in sorted(loading.read_crls(crl), key=lambda entry: entry.last_update_utc):
+        key_id = loading.extension(entry, x509.AuthorityKeyIdentifier)
+        scope = loading.extension(entry, x509.IssuingDistributionPoint)
+        is_delta = loading.extension(entry, x509.DeltaCRLIndicator) is not None
+        for series in ("", repr((key_id, scope, is_delta))):
+            dates[entry.issuer.rfc4514_string(), series] = entry.last_update_utc
+    return dates

@@ -5,6 +5,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from meshlb.config import parse
@@ -172,6 +175,31 @@ def test_a_missing_list_does_not_hold_back_the_renewal_of_another_list(tmp_path:
         judged.judge(site.settings)
         assert (judged.accepted, [*judged.refused]) == (expected, [crl])
         site.settings = with_contents(site.settings, judged.accepted)
+
+
+def test_a_new_list_does_not_hide_an_older_list_of_another_scope(tmp_path: Path) -> None:
+    site = CertificateFolder(tmp_path)
+    now = utc_now()
+
+    def lists(*ages_days: int) -> bytes:
+        content = b""
+        for part, age_days in enumerate(ages_days):
+            url = x509.UniformResourceIdentifier(f"http://ca.example/{part}.crl")
+            scope = x509.IssuingDistributionPoint([url], None, False, False, None, False, False)
+            content += (
+                x509.CertificateRevocationListBuilder()
+                .issuer_name(x509.load_pem_x509_certificate(site.first).subject)
+                .last_update(now - age_days * DAY)
+                .next_update(now + DAY)
+                .add_extension(scope, critical=True)
+                .sign(site.one.key, hashes.SHA256())
+                .public_bytes(Encoding.PEM)
+            )
+        return content
+
+    site.settings = with_contents(site.settings, {tmp_path / "crl": lists(1, 3)})
+    assert not site.faults({"crl": lists(1, 2)}, is_renamed=True)
+    assert "older than" in site.faults({"crl": lists(1, 4)}, is_renamed=True)
 
 
 def test_a_renewal_from_another_intermediate_needs_that_intermediate(tmp_path: Path) -> None:
