@@ -15,6 +15,7 @@ LIMITS = (
     ("core.monitoring.served_before", "EVICTED_AT_ONCE", 4),
     ("logs.recent_events", "EVENTS_MAX", 128),
     ("logs.recent_moves", "SUMS_MAX", 16),
+    ("core.consensus.proposer", "LAST_WRITTEN_MAX", 128),
     ("cluster.transport.broadcasts", "HANDLED_MAX", 256),
     ("store.values.lmdb_values", "JOURNALED_KEYS_MAX", 128),
 )
