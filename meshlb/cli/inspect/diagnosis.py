@@ -27,6 +27,7 @@ from meshlb.config import Settings, advice
 from meshlb.config.certificates import register
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import trust_warnings
+from meshlb.config.values.kinds import DnsSeed
 from meshlb.files.mounts import mounts_in
 from meshlb.model import Address
 from meshlb.monitoring.decoded_views import decode
@@ -371,13 +372,26 @@ def check_rotated_secret(
 
 
 def members(settings: Settings) -> Iterator[Finding]:
-    """Report the seed addresses in `cluster.join` that accept no connection."""
+    """Report the seeds in `cluster.join` that do not resolve, or that accept no connection."""
     cluster = settings.cluster
     if cluster is None:
         return
     own_address = cluster.advertise or cluster.bind
+    is_ipv6 = ":" in cluster.bind.host
     for seed in cluster.join:
-        for address in resolve_addresses(seed):
+        if isinstance(seed, DnsSeed):
+            # The node uses only the addresses of the family to which it is bound.
+            resolved = resolve_addresses(f"{seed.name}:{seed.port}")
+            addresses = [address for address in resolved if (":" in address.host) == is_ipv6]
+        else:
+            addresses = [seed]
+        if not addresses:
+            yield doctor_finding(
+                f"{seed}: the name has no {'IPv6' if is_ipv6 else 'IPv4'} address",
+                "check the name in `cluster.join`, and its DNS records",
+            )
+
+        for address in addresses:
             if address == own_address:
                 continue
             try:
@@ -393,7 +407,7 @@ def members(settings: Settings) -> Iterator[Finding]:
 
 
 def resolve_addresses(host_port: object) -> list[Address]:
-    """Resolve a `HOST:PORT`, such as an item of `cluster.join`; return [] if that fails."""
+    """Resolve a `HOST:PORT`; return [] if that fails."""
     host, port = split_port(str(host_port))
     try:
         results = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)

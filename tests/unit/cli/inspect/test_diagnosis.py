@@ -83,6 +83,38 @@ secrets = ["{"A" * 43}="]
         assert [gone in each for each in troubles(found)] == [True]
 
 
+@pytest.mark.parametrize(
+    ("hosts", "expected"),
+    [
+        (["127.0.0.1", "127.0.0.2"], ["no member can be reached at 127.0.0.2:"]),
+        (["127.0.0.1", "::1"], []),
+        (["::1"], ["the name has no IPv4 address"]),
+        ([], ["the name has no IPv4 address"]),
+    ],
+)
+def test_the_other_members_behind_a_dns_name_are_checked(monkeypatch, hosts, expected):
+    def getaddrinfo(name, *arguments, **options):
+        answers = {"lb.test": hosts, "127.0.0.2": ["127.0.0.2"]}.get(name)
+        if not answers:
+            raise socket.gaierror
+        return [info for host in answers for info in look_up(host, *arguments, **options)]
+
+    look_up = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.2", 0))
+        port = silent.getsockname()[1]
+        text = f'''[cluster]
+name = "c"
+bind = "127.0.0.1:{port}"
+join = ["dns:lb.test:{port}"]
+secrets = ["{"A" * 43}="]
+'''
+        found = troubles(diagnosis.members(parse(text, directory=Path("/"))))
+    assert len(found) == len(expected)
+    assert all(part in trouble for part, trouble in zip(expected, found, strict=True))
+
+
 def member(name: str, ahead_s: float | None, state: str = "alive") -> MemberView:
     return decode(MemberView, {"name": name, "state": state, "clock_ahead_s": ahead_s})
 
