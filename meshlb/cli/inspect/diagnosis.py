@@ -310,9 +310,8 @@ def check_disk(folder: Path, mounts: Path = Path("/proc/mounts")) -> Iterator[Fi
 
 def _nearest_existing_folder(folder: Path) -> Path:
     """Return `folder`, or if that does not exist yet, its nearest ancestor that does."""
-    return next(
-        candidate for candidate in (folder, *folder.absolute().parents) if candidate.exists()
-    )
+    # Unlike `Path.exists`, this does not raise if the user may not enter a parent.
+    return next(filter(os.path.exists, (folder, *folder.absolute().parents)))
 
 
 def file_system_type(path: Path, mounts: Path) -> str:

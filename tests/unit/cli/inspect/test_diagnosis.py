@@ -56,6 +56,14 @@ def test_a_data_dir_in_memory_or_on_a_network_file_system_is_reported(tmp_path, 
     assert any(word in each for each in troubles(diagnosis.check_disk(tmp_path / "data", mounts)))
 
 
+def test_a_data_dir_that_cannot_be_examined_is_judged_by_its_parent(tmp_path):
+    # Unlike a folder without permissions, this name is refused to root too.
+    mounts = tmp_path / "mounts"
+    mounts.write_text(f"b {tmp_path} tmpfs rw 0 0\n")
+    found = troubles(diagnosis.check_disk(tmp_path / ("x" * 300), mounts))
+    assert any("in memory" in each for each in found)
+
+
 def test_a_symlink_has_the_file_system_of_its_target(tmp_path):
     mounts = tmp_path / "mounts"
     mounts.write_text("a / ext4 rw 0 0\nb /shared nfs4 rw 0 0\n")
