@@ -71,14 +71,21 @@ class DrillSession(ClientSession):
     def __init__(
         self, header: str = "", source: str = "", *, name: str = "", keeps_connection: bool = False
     ) -> None:
-        """Create a session that sends its name in the request header `header`, if given."""
+        """Create a session that sends its key in the request header `header`, if given."""
         self.name = name or f"drill-{secrets.token_hex(8)}"
-        super().__init__(fields={header: self.name} if header else None)
+        super().__init__()
+        self._key_header = header
         self.issued_key = ""
         self.source = self.address = source
         self.last_response: bytes | None = None
         self.keeps_connection = keeps_connection
         self.transport: httpx.AsyncHTTPTransport | None = None
+
+    @property
+    def header_fields(self) -> dict[str, str]:
+        """The headers for each request: the session's current key, and its cookies."""
+        key_field = {self._key_header: self.issued_key or self.name} if self._key_header else {}
+        return {**key_field, **super().header_fields}
 
 
 @dataclass(frozen=True, slots=True)

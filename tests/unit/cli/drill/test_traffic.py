@@ -38,7 +38,8 @@ async def results(scheme: str, serve: Any, *, visits: int = 1, **options: Any) -
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     urls = parse_urls([f"{scheme}127.0.0.1:{listener.socket.getsockname()[1]}"])
     options.setdefault("timeout_s", 60)
-    visit, session = attempt_function_for(DrillOptions(urls=urls, **options)), DrillSession()
+    visit = attempt_function_for(DrillOptions(urls=urls, **options))
+    session = DrillSession(options.get("header", ""))
     found = []
     async with running_tasks() as nursery:
         await nursery.start(trio.serve_listeners, serve, [listener])
@@ -237,3 +238,15 @@ async def test_a_repeated_field_keeps_all_its_values() -> None:
 
     fields = [("Cookie", "a=1"), ("cookie", "b=2")]
     assert await results("http://", echo_head, fields=fields, expect=b"Cookie: a=1; b=2") == [""]
+
+
+async def test_the_key_that_a_response_issues_is_sent_in_the_sessions_header() -> None:
+    heads = []
+
+    async def serve(stream: trio.SocketStream) -> None:
+        heads.append(await receive_until(stream, b"\r\n\r\n"))
+        await stream.send_all(http(b"token-1"))
+
+    await results("http://", serve, visits=2, header="X-Token", key_pattern=re.compile(rb"token-."))
+    assert b"X-Token: drill-" in heads[0]
+    assert b"X-Token: token-1" in heads[1]
