@@ -459,6 +459,8 @@ class FakeNode:
         web = RouteView(listener="web", route="", pool=POOL, status=None, location="")
         if parts.path == "/x":
             web = replace(web, route="/x", pool="other")
+        elif parts.path == "/staff" and client == "127.0.9.1":
+            web = replace(web, route="/staff", pool="other")
         elif parts.path == "/admin":
             web = replace(web, route="/admin", pool=None, status=403)
         elif parts.hostname == "old.example":

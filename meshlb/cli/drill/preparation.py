@@ -168,7 +168,7 @@ def _pools_for(client: AdminClient, options: DrillOptions, requested_pool: str |
 
     url = site_url(options.urls[0], options.host, options.websocket or options.socket_io_path)
     try:
-        routes = fetch_routes(client, url)
+        routes = fetch_routes(client, url, options.first_source)
     except NodeRefusedError:  # Releases up to 0.3.2 find routes only for HTTP.
         return [resolve_pool(client, requested_pool)]
     for route in routes:
@@ -177,7 +177,7 @@ def _pools_for(client: AdminClient, options: DrillOptions, requested_pool: str |
             return split_pools
 
     try:
-        return [requested_pool or resolve_pool_for_url(client, url)]
+        return [requested_pool or resolve_pool_for_url(client, url, options.first_source)]
     except CommandUsageError as error:
         if not options.backend or options.backend_pool:
             # The message quotes the URL, which may hold secrets.

@@ -274,3 +274,12 @@ def test_only_an_unreachable_local_node_gets_advice(monkeypatch, is_local) -> No
         result = CliRunner().invoke(drill, ["--pool", "app"])
     assert "cannot be reached" in result.output
     assert ("start it" in result.output) == is_local
+
+
+@pytest.mark.parametrize(("source", "pool"), [("127.0.9.1", "other"), ("127.0.9.2", "app")])
+def test_the_pool_is_that_of_the_route_for_the_sessions_source(
+    ask: Invoke, door: Door, source: str, pool: str
+) -> None:
+    flags = f"--url={door.url}/staff", f"--source={source}", "--no-sticky", "--seconds=1"
+    result = ask("drill", "--sessions=2", "--timeout=60", "--json", *flags)
+    assert json.loads(result.stdout)["pool"] == pool
