@@ -239,7 +239,12 @@ def _accepts_new_sessions(
     target_pools = {pool}
     for split in fetch_status(client).splits:  # Nodes up to 0.2.0 report no splits.
         if split.routes and any(split_pool.name == pool for split_pool in split.pools):
-            target_pools.update(split_pool.name for split_pool in split.pools if split_pool.weight)
+            target_pools.update(
+                split_pool.name
+                for split_pool in split.pools
+                # `meshlb split --move` also puts a backup pool out of use.
+                if split_pool.weight or (split_pool.is_backup and not split_pool.moves_sessions)
+            )
     return any(
         backend.state == "up" and backend.weight and (pool_view.name, backend.name) not in leaving
         for pool_view in fetch_pools(client)

@@ -1,7 +1,9 @@
 import json
+from types import SimpleNamespace
 
 import pytest
 
+from meshlb.cli.steer.backend_states import warn_if_no_backend_accepts
 from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke, one_line
 
@@ -35,3 +37,28 @@ def test_a_faulty_command_line_changes_no_backend(
 ) -> None:
     result = ask(*words.split())
     assert (result.exit_code, said in one_line(result), node.states) == (exit_code, True, {})
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_refused"),
+    [
+        ({"weight": 5}, False),
+        ({"is_backup": True}, False),
+        ({"is_backup": True, "moves_sessions": True}, True),
+        ({}, True),
+    ],
+)
+def test_another_pool_of_a_split_takes_new_clients_by_its_weight_or_as_a_backup(
+    capsys, fields, is_refused
+):
+    split_pools = [{"name": "blue", "weight": 100}, {"name": "green", "weight": 0, **fields}]
+    pools = [
+        {"name": name, "backends": [{"name": "s1", "state": state, "weight": 1}]}
+        for name, state in (("blue", "draining"), ("green", "up"))
+    ]
+    responses = {
+        "/v1/status": {"splits": [{"routes": ["web"], "pools": split_pools}]},
+        "/v1/pools": {"pools": pools},
+    }
+    warn_if_no_backend_accepts(SimpleNamespace(get=responses.get), "blue")
+    assert ("new clients are refused" in capsys.readouterr().out) == is_refused
