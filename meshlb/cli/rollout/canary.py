@@ -5,7 +5,7 @@ The pool is part of a split, by which a route divides new sessions between pools
 becomes 0, provided that another pool of the split can take the sessions.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from meshlb.cli.client import quote_path_segment
@@ -41,6 +41,13 @@ def split_of(cluster: RolloutCluster, canary: str) -> tuple[str, dict[str, Split
             f" {len(matches)}; the node has: {', '.join(pools_by_split) or 'no route with `split`'}"
         )
     return matches[0], pools_by_split[matches[0]]
+
+
+def _weights_next_to(percent: int, initial: Mapping[str, int]) -> dict[str, int]:
+    """Divide what a canary at `percent` leaves among the other pools, by their initial weights."""
+    total = sum(initial.values()) or 1
+    # `-(-a // b)` rounds up.
+    return {name: -(-(100 - percent) * weight // total) for name, weight in initial.items()}
 
 
 class CanaryRelease:
@@ -80,8 +87,9 @@ class CanaryRelease:
         if not self._expected_weights[pool] and not progress.failure:
             # If an interrupted run had passed steps, somebody has rolled them back since.
             progress.done = []
-        # Record the other pools' initial weights, for a rollback. A resumed run has them already.
-        if progress.weights.keys() != other_weights.keys():
+        # Record the other pools' initial weights, for a rollback. A resumed run keeps its record,
+        # unless somebody has set other weights since the interruption.
+        if other_weights != _weights_next_to(self._expected_weights[pool], progress.weights):
             progress.weights = other_weights
 
     def plan(self) -> list[str]:
@@ -161,10 +169,7 @@ class CanaryRelease:
         percent = self._percent_by_step[step]
         others = self._progress.weights
         meter = TrafficMeter(self._cluster, [self._pool, *others])
-        total = sum(others.values())
-        # The other pools share the rest in their initial proportions; `-(-a // b)` rounds up.
-        rest = {name: -(-(100 - percent) * weight // total) for name, weight in others.items()}
-        self._set_weights({**rest, self._pool: percent}, move=False)
+        self._set_weights({**_weights_next_to(percent, others), self._pool: percent}, move=False)
 
         def on_poll(lacks_traffic: bool) -> bool:
             """Fail if the canary has become unhealthy; never ask to prolong the step."""

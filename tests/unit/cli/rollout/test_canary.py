@@ -94,3 +94,28 @@ def test_a_rollback_spares_another_pool_of_weight_zero_that_is_in_use(monkeypatc
     assert cluster.weights == {"old": 100, "new": 0, "third": 0}
     assert cluster.moves == [False, not fields]
     assert cluster.states == ({"/v1/pools/new/state": "maintenance"} if fields else {})
+
+
+@pytest.mark.parametrize(
+    ("found", "after_rollback"),
+    [
+        ({"old": 95, "third": 0, "new": 5}, {"old": 10, "third": 0, "new": 0}),
+        ({"old": 0, "third": 0, "new": 100}, {"old": 10, "third": 0, "new": 0}),
+        ({"old": 0, "third": 100, "new": 0}, {"old": 0, "third": 100, "new": 0}),
+        ({"old": 0, "third": 95, "new": 5}, {"old": 0, "third": 95, "new": 0}),
+    ],
+)
+def test_a_resumed_canary_respects_weights_that_were_set_since(monkeypatch, found, after_rollback):
+    def judge(*arguments, **keywords):
+        raise BadReleaseError("failed", "all requests fail")
+
+    monkeypatch.setattr("meshlb.cli.rollout.canary.TrafficMeter", ignore)
+    cluster = ClusterWithThirdPool({})
+    cluster.weights = found
+    watch = SimpleNamespace(until_healthy=ignore, measure_before_rollout=ignore, judge=judge)
+    narrator = SimpleNamespace(record_step=ignore, record_event=ignore)
+    progress = RolloutProgress(weights={"old": 10, "third": 0})
+    journal = SimpleNamespace(progress=progress, save=ignore)
+    with pytest.raises(BadReleaseError):
+        CanaryRelease(cluster, "new", watch, journal, narrator, [5, 100]).run()
+    assert cluster.weights == after_rollback
