@@ -74,11 +74,13 @@ class RollingDeployment:
         """The share of the next backend's sessions that has moved to the backend being watched."""
         self._next_move_at = 0.0
         """The earliest time at which more of them may move."""
+        # A backend whose sessions wait for it gets the release while it is still draining.
+        bad_states = {"maintenance", "draining"} if self._fails_over is False else {"maintenance"}
         backends = steering.backends()
         self._maybe_bad = {
-            name for name, backend in backends.items() if override_state(backend) == "maintenance"
+            name for name, backend in backends.items() if override_state(backend) in bad_states
         }
-        """The backends found in maintenance; an earlier rollout may have left a bad release."""
+        """The backends found in a state in which an earlier rollout may have left a bad release."""
 
     def plan(self) -> list[str]:
         """Return the backends left to deploy, or raise an error if the first cannot start."""

@@ -63,3 +63,18 @@ def test_a_failed_release_loses_its_streams_with_or_without_a_cut(cut_after_s, e
     times = {"drain_s": 0, "move_s": 0, "finish_s": 0, "cut_after_s": cut_after_s}
     PoolSteering(cluster, "shop", journal, narrator, **times).close_connections("bad")
     assert [call.kwargs["body"].get("streams") for call in cluster.send.mock_calls] == expected
+
+
+@pytest.mark.parametrize(
+    ("state", "fails_over", "is_restored"),
+    [("maintenance", True, False), ("draining", False, False), ("draining", True, True)],
+)
+@pytest.mark.parametrize("failure", [[], ["failed", "s2: all requests fail"]])
+def test_a_backend_that_an_earlier_rollout_may_have_deployed_to_stays_out(
+    state, fails_over, is_restored, failure
+):
+    backends = {"s1": decode(BackendView, {"name": "s1", "order": {"state": state, "at": "now"}})}
+    steering = Mock(backends=lambda: backends, fails_over=lambda: fails_over)
+    journal = SimpleNamespace(progress=RolloutProgress(held={"s1": ["now"]}, failure=failure))
+    RollingDeployment(steering, None, None, journal, Mock(), ["s2"])._restore_undeployed()
+    assert steering.set_state.called == is_restored
