@@ -92,8 +92,7 @@ class ListenAddress:
     @property
     def url(self) -> str:
         """The URL to open in a browser on this machine."""
-        address = ipaddress.ip_address(self.host)
-        is_localhost = address.is_loopback or address.is_unspecified
+        is_localhost = self.host in ("127.0.0.1", "::1", *WILDCARD_HOSTS)
         port = "" if self.port == DEFAULT_PORTS["http"] else f":{self.port}"
         return f"http://{'localhost' if is_localhost else in_brackets(self.host)}{port}/"
 

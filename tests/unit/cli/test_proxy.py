@@ -3,6 +3,7 @@ from typing import Any
 
 import pytest
 
+from meshlb.cli.proxy import ListenAddress
 from tests.unit.cli.conftest import Invoke, one_line
 
 
@@ -112,3 +113,11 @@ def test_with_rooms_the_path_is_a_shared_key(invoke: Invoke) -> None:
 def test_a_remote_server_gets_its_port_in_the_host_field(invoke: Invoke) -> None:
     (listener,) = printed(invoke, "https://shop.example:8443")["listener"]
     assert listener["headers"]["set_request"] == {"Host": "shop.example:8443"}
+
+
+@pytest.mark.parametrize(
+    ("host", "shown"),
+    [("127.0.0.1", "localhost"), ("::", "localhost"), ("127.0.0.2", "127.0.0.2")],
+)
+def test_the_url_says_localhost_only_if_that_leads_to_the_proxy(host: str, shown: str) -> None:
+    assert ListenAddress(host, 8080).url == f"http://{shown}:8080/"
