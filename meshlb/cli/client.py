@@ -220,7 +220,7 @@ class AdminClient:
 
     def get(self, path: str, **params: str) -> Any:
         """Send a GET request with the query `params`, and return its JSON response."""
-        return self.send("GET", path, timeout_s=TIMEOUT_S, **params)
+        return self.send("GET", path, timeout_s=TIMEOUT_S, is_interim=False, **params)
 
     def send(
         self,
@@ -229,11 +229,13 @@ class AdminClient:
         *,
         body: object = None,
         timeout_s: float = CHANGE_TIMEOUT_S,
+        is_interim: bool = False,
         **params: str,
     ) -> Any:
         """Send a request, and return its JSON response.
 
         A `body` of bytes is sent unchanged, and any other as JSON. `params` become the query.
+        With `is_interim`, the command is about to replace this change, so warnings are ignored.
 
         Raises:
             NodeRefusedError: the node refused, cannot be reached, or is not a meshlb node.
@@ -243,7 +245,8 @@ class AdminClient:
 
         may_be_applied = method != "GET" and not path.startswith(PREVIEW_PATH)
         try:
-            return self._parse_response(method, *self._exchange(method, path, body, timeout_s))
+            status, content = self._exchange(method, path, body, timeout_s)
+            return self._parse_response(status, content, warns=method != "GET" and not is_interim)
         except ConnectionLostError:
             raise  # The request may have arrived, so `may_be_applied` stays as it is.
         except NodeRefusedError as error:
@@ -263,19 +266,19 @@ class AdminClient:
         """Send a request like `send`, but return the body of the response without parsing it."""
         status, content = self._exchange(method, f"{path}?{urlencode(params)}", body, timeout_s)
         if status != 200:
-            self._parse_response(method, status, content)  # This raises the error in the response.
+            self._parse_response(status, content)  # This raises the error in the response.
         return content
 
-    def _parse_response(self, method: str, status: int, body: bytes) -> ApiResponse:
+    def _parse_response(self, status: int, body: bytes, *, warns: bool = False) -> ApiResponse:
         """Return the JSON of a successful response, or raise `NodeRefusedError` for any other."""
         try:
             response = json.loads(body)
             if 200 <= status < 300 and isinstance(response, dict):
-                if method != "GET":
+                if warns:
                     for warning in response.get("warnings", ()):
                         self.warn(warning)
-                # `behind` names the members that have not applied the change yet.
-                self.is_change_incomplete |= method != "GET" and bool(response.get("behind"))
+                    # `behind` names the members that have not applied the change yet.
+                    self.is_change_incomplete |= bool(response.get("behind"))
                 return ApiResponse(response if self._skips_escaping else legible_json(response))
             code, message, *faults = map(legible, _parse_error_response(response))
         except (ValueError, KeyError, TypeError):

@@ -15,7 +15,12 @@ from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.identifiers import resolve_backends, resolve_pool
 from meshlb.cli.options import admin_options, duration_option, pool_option
 from meshlb.cli.queries import fetch_member_details, fetch_pools, fetch_status
-from meshlb.cli.steer.backend_waiting import POOL_STATE_TIMEOUT_S, BackendKey, BackendWait
+from meshlb.cli.steer.backend_waiting import (
+    POOL_STATE_TIMEOUT_S,
+    BackendKey,
+    BackendWait,
+    prepare_to_enable,
+)
 from meshlb.text.name_lists import shortened_list
 from meshlb.views import BackendView, MemberView
 
@@ -353,6 +358,14 @@ def _set_backend_states(
     client: AdminClient, state: str, backend_keys: Sequence[BackendKey], *, is_quiet: bool
 ) -> list[Any]:
     """Set the state of these backends, and return the node's answers."""
+    if state == "up" and len(backend_keys) > 1:
+        in_maintenance = {
+            (pool.name, backend.name)
+            for pool in fetch_pools(client)
+            for backend in pool.backends
+            if backend.state == "maintenance"
+        }
+        prepare_to_enable(client.send, backend_keys, in_maintenance)
     answers = []
     for backend_key in backend_keys:
         answer = client.send("PUT", state_path(*backend_key), body={"state": state})

@@ -11,7 +11,7 @@ This process requests each step of a move, so the move stops if the process ends
 
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import field, replace
 from functools import partial
@@ -199,6 +199,21 @@ def paced_key_ranges(pins: int, spread_s: float) -> Iterator[tuple[float, float]
         end = min(due_end, end + MOVE_STEP_PINS_MAX / max(1, pins), 1.0)
         yield start, end
         time.sleep(max(0.0, began_at + end * spread_s - time.monotonic()))
+
+
+def prepare_to_enable(
+    send: Callable[..., Any],
+    backend_keys: Sequence[BackendKey],
+    in_maintenance: Collection[BackendKey],
+) -> None:
+    """Keep sessions from moving between backends that are about to be enabled in this order.
+
+    The first backend would take over the sessions of those that are still in maintenance. So these
+    are set to draining first, in which they serve their own sessions and take over none.
+    """
+    for backend_key in backend_keys[1:]:
+        if backend_key in in_maintenance:
+            send("PUT", state_path(*backend_key), body={"state": "draining"}, is_interim=True)
 
 
 def _deadline(timeout_s: float | None) -> float:
@@ -393,16 +408,19 @@ class BackendWait:
         return faults
 
     def _enable(self, backend_keys: Sequence[BackendKey]) -> None:
-        """Put backends into service, in a single request if they are a whole pool.
-
-        As soon as one backend is back, it takes over the sessions of those still in maintenance.
-        """
+        """Put backends into service, so that no session moves from one of them to another."""
         body = {"state": "up"}
         if self._whole_pool is not None and len(backend_keys) == len(self._backend_keys):
             path = f"/v1/pools/{quote_path_segment(self._whole_pool)}/state"
             self._send_with_retries("PUT", path, body=body, timeout_s=POOL_STATE_TIMEOUT_S)
             self._not_in_service.clear()
             return
+        in_maintenance = {
+            _backend_key(remainder)
+            for remainder in self._remainders
+            if remainder.order == "maintenance"
+        }
+        prepare_to_enable(self._send_with_retries, backend_keys, in_maintenance)
         for backend_key in backend_keys:
             self._send_with_retries("PUT", state_path(*backend_key), body=body)
             del self._not_in_service[backend_key]

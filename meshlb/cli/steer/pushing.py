@@ -124,7 +124,9 @@ def push(
         if take_addresses:
             query["take_addresses"] = "true"
         with _printing_progress(client):
-            return client.send(method, path, body=body, timeout_s=PUSH_TIMEOUT_S, **query)
+            return client.send(
+                method, path, body=body, timeout_s=PUSH_TIMEOUT_S, is_interim=False, **query
+            )
 
     if dry_run or upgrade:
         _require_preview_support(client)

@@ -229,7 +229,9 @@ class RollingUpgrade:
             time.sleep(POLL_S)
 
     def _fetch_members(self, **query: str) -> Members:
-        answer = self._client.send("GET", "/v1/upgrades", timeout_s=REQUEST_TIMEOUT_S, **query)
+        answer = self._client.send(
+            "GET", "/v1/upgrades", timeout_s=REQUEST_TIMEOUT_S, is_interim=False, **query
+        )
         return {view.name: view for view in decode_each(MemberUpgradeView, answer["upgrades"])}
 
     def _record_upgraded(self, name: str, process: str) -> None:

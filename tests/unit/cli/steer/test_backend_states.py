@@ -4,6 +4,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshlb.cli.steer.backend_states import warn_if_no_backend_accepts
+from meshlb.model import BackendState
 from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke, one_line
 
@@ -12,6 +13,34 @@ def test_several_backends_are_drained_by_one_command(ask: Invoke, node: FakeNode
     result = ask("drain", "--json", "s1", "app/s1", "other/x1")
     assert [each["backend"] for each in json.loads(result.stdout)["backends"]] == ["s1", "x1"]
     assert node.states == {"s1": "draining", "x1": "draining"}
+
+
+class StateHistory(dict[str, BackendState]):
+    """The states of backends, with a list of their changes."""
+
+    def __init__(self, **states: BackendState) -> None:
+        super().__init__(states)
+        self.changes: list[str] = []
+
+    def __ior__(self, states):
+        self.changes += [f"{name} {state}" for name, state in states.items()]
+        return super().__ior__(states)
+
+
+@pytest.mark.parametrize(
+    ("state", "changes"),
+    [
+        (BackendState.MAINTENANCE, ["s2 draining", "s1 up", "s2 up"]),
+        (BackendState.DRAINING, ["s1 up", "s2 up"]),
+    ],
+)
+def test_ready_puts_no_backend_into_service_while_a_later_one_is_in_maintenance(
+    ask: Invoke, node: FakeNode, state: BackendState, changes: list[str]
+) -> None:
+    node.states = history = StateHistory(s1=state, s2=state)
+    result = ask("ready", "--pool", "app", "s1", "s2")
+    assert history.changes == changes
+    assert (result.stdout, result.stderr) == ("s1 of pool app: up\ns2 of pool app: up\n", "")
 
 
 def test_draining_a_whole_pool_warns_that_new_clients_are_refused(ask: Invoke) -> None:

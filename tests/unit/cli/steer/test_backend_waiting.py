@@ -141,7 +141,9 @@ class InMaintenance(Draining):
         backend = path.split("/")[-2]
         if method == "GET":
             return self.left | {"backend": backend}
-        self.requests.append("/".join(path.split("/")[-2:]))
+        self.requests.append(
+            " ".join(["/".join(path.split("/")[-2:]), *more.get("body", {}).values()])
+        )
         fault = "refused" if backend == self.failing else ""
         return {"passed": not fault, "nodes": {"lb-1": fault}, "missing": {}, "older": []}
 
@@ -149,10 +151,11 @@ class InMaintenance(Draining):
 def test_a_whole_pool_leaves_maintenance_in_one_request_so_that_no_session_moves() -> None:
     node = InMaintenance()
     node.wait.until_up(timeout_s=0, whole_pool="app")
-    assert node.requests == ["s1/probe", "s2/probe", "s3/probe", "app/state"]
+    assert node.requests == ["s1/probe", "s2/probe", "s3/probe", "app/state up"]
 
 
 def test_healthy_backends_leave_maintenance_after_all_checks_and_without_a_failing_one() -> None:
     node = InMaintenance(failing="s2")
     node.wait.until_up(timeout_s=0, whole_pool="app")
-    assert node.requests == ["s1/probe", "s2/probe", "s3/probe", "s1/state", "s3/state"]
+    assert node.requests[:3] == ["s1/probe", "s2/probe", "s3/probe"]
+    assert node.requests[3:] == ["s3/state draining", "s1/state up", "s3/state up"]
