@@ -91,3 +91,24 @@ def test_what_one_side_has_deleted_stays_deleted_though_the_other_side_used_it(
     for process in trial.mesh.processes():
         assert len(process.membership.ownership.owners) == sum(map(len, sides))
         assert live_keys(process) == set()
+
+
+@pytest.mark.parametrize("dies", [True, False], ids=["dies", "lives"])
+def test_uses_behind_a_cut_reach_the_other_side_even_if_their_node_dies(*, dies: bool) -> None:
+    sides = one, other = names(0, 1), names(2, 3)
+    trial = trial_of(sides)
+    ways = tuple(product(one, other)) + tuple(product(other, one))
+    trial.plan_fault(Fault(CUT_AT_S, "cut", 40.0, ways=ways))
+    for number in range(KEYS):
+        trial.plan_step(Step(5.0, "request", one[0], number))
+        # Far apart, because peers repeat the last entries of a dead member's log.
+        trial.plan_step(Step(30.0 + 2.0 * number, "request", one[0], number))
+    if dies:
+        trial.plan_fault(Fault(45.0, "crash", CUT_S, host=one[0]))
+    trial.world.run(CUT_AT_S)
+    pulls_before = {each.name: each.counters.pulls_started for each in trial.mesh.processes()}
+    trial.world.run(CUT_AT_S + TTL_S + 5.0)
+    assert {len(live_keys(process)) for process in trial.mesh.processes()} == {KEYS}
+    for process in trial.mesh.processes():
+        has_pulled = process.counters.pulls_started > pulls_before[process.name]
+        assert has_pulled == (dies and process.name == one[1])

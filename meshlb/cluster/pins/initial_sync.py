@@ -36,6 +36,7 @@ two members that were each in sync before they met may hold pins that the other 
 for example after a restart of both sides of a partition, or pins of a third member that is gone by
 now. Such peers compare their tables before either sends the other its marker. A comparison does not
 show how long pins live, so a node that has restarted while they were apart then pulls a table too.
+So does a node that has meanwhile read the log of a third member, and then lost that member.
 
 Spec: protocol/spec/replication.md, "Joining"; protocol/spec/pins.md, B10.
 """
@@ -398,7 +399,10 @@ class SyncedPeers:
         self._uncompared: set[NodeName] = set()
         """Peers that may lack pins of this node, and so must not get its `ViewMarker` yet."""
         self._met: dict[NodeName, None] = {}
-        """The peers to which this process has had a stream; the dict serves as an ordered set."""
+        """The peers to which this process has had a stream, as an ordered set. A peer is removed if
+        it has missed log entries that their member may never send it."""
+        self._deltas_at_close: dict[NodeName, int] = {}
+        """The peers whose stream has closed, each with the number of deltas received by then."""
         pins.repair.on_peer_up_to_date.subscribe(self._on_peer_up_to_date)
 
     def on_stream_opened(self, peer: NodeName, boot_id: BootId, *, am_synced: bool) -> None:
@@ -408,6 +412,7 @@ class SyncedPeers:
         """
         self._awaiting_report.discard(peer)
         self._uncompared.discard(peer)
+        self._deltas_at_close.pop(peer, None)
         has_diverged = am_synced and self._synced_boot_ids.get(peer) != boot_id
         if has_diverged:
             self._awaiting_report.add(peer)
@@ -457,4 +462,14 @@ class SyncedPeers:
             keep_newest(self._synced_boot_ids, peer, boot_id, SYNCED_PEERS_MAX)
         self._awaiting_report.discard(peer)
         self._uncompared.discard(peer)
+        self._forget_peers_that_missed_log_of(peer)
+        deltas = self._pins.counters.deltas_received
+        keep_newest(self._deltas_at_close, peer, deltas, SYNCED_PEERS_MAX)
         self._pins.on_stream_closed(peer)
+
+    def _forget_peers_that_missed_log_of(self, origin: NodeName) -> None:
+        """Treat the peers that were away when `origin` last sent entries as never met."""
+        last_delta = self._pins.replication.last_delta_numbers.get(origin, 0)
+        for peer, deltas_at_close in self._deltas_at_close.items():
+            if deltas_at_close < last_delta:
+                self._met.pop(peer, None)

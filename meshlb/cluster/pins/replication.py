@@ -178,6 +178,8 @@ class Replication:
         They may have missed uses of pins that are on this node's disk, but in no log. A pull from
         one of them finds those uses, and tells them to all.
         """
+        self.last_delta_numbers: dict[NodeName, int] = {}
+        """For each peer, the count of all deltas received, as of its latest delta with pins."""
         self._held_markers: dict[NodeName, ViewMarker] = {}
         self._pull: _Pull | None = self._interrupted_pull()
         self._pull_count = 0
@@ -229,6 +231,7 @@ class Replication:
         self._awaiting_position.discard(peer)
         self._log.close(peer)
         self._acks.drop(peer)
+        self.last_delta_numbers.pop(peer, None)
         self._held_markers.pop(peer, None)
         self.pulled_from.discard(peer)
         # A pull that is replaying already has the whole copy, and no longer needs the peer.
@@ -252,6 +255,8 @@ class Replication:
     def on_delta_merged(self, peer: NodeName, delta: Delta) -> None:
         """Note that the pins of `delta` were merged; entries missing before them are a gap."""
         self._counters.deltas_received += 1
+        if delta.pins:
+            self.last_delta_numbers[peer] = self._counters.deltas_received
         if delta.wants_ack:
             # An empty delta is how a leaving peer asks for an immediate acknowledgement.
             self._acks.schedule(peer, is_urgent=delta.after_seq == delta.upto_seq)
