@@ -563,7 +563,7 @@ class ReplicatedValues(Machine[Effect]):
         machine = self.consensus
         if machine.has_all_keys or machine.abstains:
             return False
-        # A member without a vote is not in sync while the list of voters still has space for it.
+        # A member without a vote is not in sync while it is due to get one.
         return machine.is_voter or not machine.is_in_sync
 
     @property

@@ -228,8 +228,8 @@ class Agreement:
 
     @property
     def is_in_sync(self) -> bool:
-        """Whether this member has caught up as a voter, or is no voter because the list is full."""
-        return self._member.state.is_whole if self._acceptor.is_voter else self._electorate.is_full
+        """Whether this member has caught up as a voter, or is no voter because none is needed."""
+        return self._member.state.is_whole if self._acceptor.is_voter else self._planner.is_spare
 
     @property
     def is_voter(self) -> bool:

@@ -139,6 +139,13 @@ class ListPlanner:
         """When `_planned_list` was first wanted."""
         self._surplus_since = 0, 0.0
         """(list number, time at which a zone first seemed to have too many votes in that list)."""
+        self._spare_in_list = 0
+        """The number of the list in which this member's zone has enough votes without it, or 0."""
+
+    @property
+    def is_spare(self) -> bool:
+        """Whether this member needs no vote: the list is full, or its zone has its share."""
+        return self._electorate.is_full or self._spare_in_list != 0
 
     def founding_quorum(self) -> Quorum:
         """Return the members that vote on a list when there are no voters, or most are lost."""
@@ -216,6 +223,7 @@ class ListPlanner:
         self._list_checked_at = now
         self.due_at = next_tick(now, CHECK_EVERY_S)
         self._track_away_voters(now)
+        self._track_own_need()
 
         wanted = self._next_list(now)
         # Stop changing the list before its numbers run out.
@@ -266,6 +274,22 @@ class ListPlanner:
         voters = {voter.name for voter in self._member.state.voters}
         self._away_since = {name: self._away_since.get(name, now) for name in voters - present}
         self._given_up_voters &= self._away_since.keys()  # A voter that is back was not lost.
+
+    def _track_own_need(self) -> None:
+        """Note whether the voters of this member's zone are enough without it.
+
+        That then holds until the list changes. Otherwise this member would stop being ready
+        whenever a voter of its zone restarts, just when it has to serve that voter's clients.
+        """
+        number, membership = self._electorate.list_number, self._electorate.membership
+        if number == self._spare_in_list or not membership.zones:
+            return
+        others = {voter.name for voter in self._member.state.voters} - {self._name}
+        members = {self._name, *others, *membership.live.difference(self._member.abstainers)}
+        votes = Counter(map(self._domain_of, others))
+        shares = votes_by_domain(Counter(map(self._domain_of, members)), votes, VOTERS_MAX)
+        own = self._domain_of(self._name)
+        self._spare_in_list = number if shares[own] <= votes[own] else 0
 
     def _next_list(self, now: float) -> NextVoters | None:
         """Return the list that ought to follow the present one; None if no change is due."""
@@ -453,7 +477,7 @@ class ListPlanner:
         candidates = self._candidates()
         deficit = self._vote_deficit(voters)
         return min(
-            (candidate for candidate in candidates if deficit[self._failure_domain(candidate)] > 0),
+            (candidate for candidate in candidates if deficit[self._domain_of(candidate.name)] > 0),
             default=None,
         )
 
@@ -461,7 +485,7 @@ class ListPlanner:
         """Return a voter whose zone has more than its share of the votes, if any."""
         deficit = self._vote_deficit(voters)
         return max(
-            (voter for voter in voters if deficit[self._failure_domain(voter)] < 0), default=None
+            (voter for voter in voters if deficit[self._domain_of(voter.name)] < 0), default=None
         )
 
     def _candidates(self) -> list[Voter]:
@@ -473,10 +497,10 @@ class ListPlanner:
 
     def _vote_deficit(self, voters: Collection[Voter]) -> Counter[str]:
         """Return how many votes each failure domain lacks in `voters`; negative for a surplus."""
-        current_votes = Counter(map(self._failure_domain, voters))
+        current_votes = Counter(self._domain_of(voter.name) for voter in voters)
         live_voters = [voter for voter in voters if voter.name not in self._away_since]
         domain_by_name = {
-            voter.name: self._failure_domain(voter) for voter in (*live_voters, *self._candidates())
+            voter.name: self._domain_of(voter.name) for voter in (*live_voters, *self._candidates())
         }
         # With too few ordinary members, witnesses get no vote; see `MEMBERS_FOR_WITNESS_MIN`.
         if (
@@ -494,9 +518,9 @@ class ListPlanner:
         deficit.subtract(current_votes)
         return deficit
 
-    def _failure_domain(self, voter: Voter) -> str:
-        """Return the voter's failure domain: its zone, or itself if it has none."""
-        return self._electorate.membership.zones.get(voter.name) or f"{voter.name}/"
+    def _domain_of(self, name: NodeName) -> str:
+        """Return a member's failure domain: its zone, or itself if it has none."""
+        return self._electorate.membership.zones.get(name) or f"{name}/"
 
 
 def _encode_list(number: int, origin: int, voters: tuple[Voter, ...], flags: int = 0) -> Value:

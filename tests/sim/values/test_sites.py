@@ -62,6 +62,53 @@ def test_either_of_two_sites_may_burn_down_where_a_witness_is_in_a_third_place(b
     assert cluster.put(left, b"k", b"w") is True
 
 
+def not_ready(cluster: Cluster) -> dict[str, str]:
+    machines = {host.name: host.machine for host in cluster.hosts if host.machine is not None}
+    return {name: each.why_not_ready for name, each in machines.items() if each.why_not_ready}
+
+
+@pytest.mark.parametrize(
+    ("zones", "witness"),
+    [("a a b c", False), ("a a a a a b c", False), ("a a a b b", True), ("a a b", True)],
+)
+def test_a_member_whose_zone_has_enough_votes_is_ready(zones: str, witness: bool) -> None:
+    cluster = cluster_of(*zones.split(), witness=witness)
+    cluster.run(20.0)
+    assert len(cluster.voters(0)) < len(cluster.hosts)
+    assert not_ready(cluster) == {}
+
+    (spare, *_) = (n for n, host in enumerate(cluster.hosts) if host.name not in cluster.voters(0))
+    cluster.kill(spare)
+    cluster.boot(spare)
+    cluster.run(3.0)
+    assert not_ready(cluster) == {}
+    assert cluster.put(spare, b"k", b"v") is True
+
+
+def test_a_spare_member_stays_ready_until_it_replaces_the_voter_of_its_zone() -> None:
+    cluster = cluster_of("a", "a", "b", "c")
+    cluster.run(20.0)
+    assert cluster.voters(1) == ["n0", "n2", "n3"]
+    cluster.kill(0)
+    for _ in range(500):
+        assert not_ready(cluster) == {} or "n0" not in cluster.voters(1)
+        cluster.run(0.01)
+    assert (cluster.voters(1), not_ready(cluster)) == (["n1", "n2", "n3"], {})
+
+
+def test_only_the_successor_of_a_lost_voter_stops_being_ready_in_a_large_cluster() -> None:
+    cluster = cluster_of(*[""] * 10)
+    lost = int(cluster.voters(0)[-1][1:])
+    cluster.kill(lost)
+    were_not_ready = set()
+    for _ in range(600):
+        cluster.run(0.1)
+        were_not_ready.update(not_ready(cluster))
+    assert len(cluster.voters(0)) == 7
+    assert f"n{lost}" not in cluster.voters(0)
+    assert were_not_ready <= set(cluster.voters(0))
+
+
 def test_two_sites_without_a_third_place_are_no_majority_alone() -> None:
     cluster = cluster_of("east", "east", "west", "west")
     assert len(cluster.voters(0)) == 4
