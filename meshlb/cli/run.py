@@ -182,6 +182,8 @@ def address_warnings(settings: "Settings") -> Iterator[tuple[str, str]]:
 
     interface_by_ip = interfaces_for(settings.cluster.addresses, local_addresses)
     permanent = permanent_among(settings.cluster.addresses, local_addresses)
+    # A node with a zone and an address of its own site also lists those of the other sites.
+    expects_other_sites = settings.node.zone is not None and bool(interface_by_ip)
     for address in settings.cluster.addresses:
         if str(address.ip) in permanent:
             yield (
@@ -189,7 +191,7 @@ def address_warnings(settings: "Settings") -> Iterator[tuple[str, str]]:
                 " or primary address of this machine in its network, so it will not float",
                 "remove it from the list",
             )
-        elif str(address.ip) not in interface_by_ip:
+        elif str(address.ip) not in interface_by_ip and not expects_other_sites:
             reason = why_no_interface(address, local_addresses)
             yield (
                 f'cluster.addresses: "{address}": {reason}, so a node on this machine cannot hold'

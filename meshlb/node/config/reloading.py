@@ -582,7 +582,10 @@ async def _always_apply() -> bool:
 def _remedy(refused: Difference, *, is_push: bool) -> str:
     """Return the advice for the operator about a change that a reload cannot apply."""
     if is_push and refused.is_per_node:
-        return "a setting that differs between nodes belongs in each node's `own_file`"
+        return (
+            "a setting that differs between nodes belongs in each node's `own_file`, and a push"
+            " does not apply it; if you have changed it there, first upgrade or restart that node"
+        )
     if refused.restart_steps:
         return refused.restart_steps
     if is_push:

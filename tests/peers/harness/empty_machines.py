@@ -37,15 +37,20 @@ class EmptyMachine:
         """Run `meshlb init` or `meshlb join` and start the node; return the command's output."""
         done = self.meshlb(*words, "--folder", str(self.folder), "--address", self.host.address)
         assert done.returncode == 0, done.stderr
-        # All machines of the test have one name.
-        own = self.folder / ("node.toml" if "--witness" in words else "own.toml")
+        self.name_node()
+        self.node.start()
+        wait_until(self.status, f"{self.node.name} can be asked")
+        return done.stdout
+
+    def name_node(self) -> None:
+        """Give the node its own name, because all machines of a test have one host name."""
+        own = self.folder / "own.toml"
+        if not own.exists():  # A witness has only one file.
+            own = self.folder / "node.toml"
         before, _, after = own.read_text().partition("[node]\n")
         named = re.sub(r'name = ".*"\n', "", after.partition("\n[")[0])
         rest = after.partition("\n[")[1] + after.partition("\n[")[2]
         own.write_text(f'{before}\n[node]\nname = "{self.node.name}"\n{named}{rest}')
-        self.node.start()
-        wait_until(self.status, f"{self.node.name} can be asked")
-        return done.stdout
 
     def members(self) -> int:
         """Return the number of members that this node sees alive."""

@@ -21,7 +21,7 @@ from tests.peers.harness import backends
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.empty_machines import EmptyMachine, flags, run
 from tests.peers.harness.network import Host, Network
-from tests.peers.harness.recipes import code, put
+from tests.peers.harness.recipes import code, code_blocks, put
 
 PAGE = REPOSITORY / "docs" / "layouts.md"
 EXAMPLES = REPOSITORY / "docs" / "examples"
@@ -176,6 +176,60 @@ def test_the_steps_of_the_page_lead_to_the_files(
     made["own.toml"].setdefault("node", {})["name"] = "lb-1"
     assert made["node.toml"] == layout.shared
     assert made["own.toml"] == read(layout.folder / "lb-1" / "own.toml")
+
+
+def test_the_numbered_steps_for_two_sites_work_without_a_warning(
+    network: Network, tmp_path: Path
+) -> None:
+    layout = Layout("two-sites")
+    init, join, upgrade, push, join_witness = (
+        shlex.split(block.replace("\\\n", ""))[1:]
+        for block in code_blocks(layout.heading, "sh", PAGE)
+    )
+    zone, shared = code_blocks(layout.heading, "toml", PAGE)
+    machines = {
+        member: EmptyMachine(host_at(network, address), tmp_path / member)
+        for member, address in layout.members.items()
+    }
+    first, *others, witness = machines.values()
+    client = host_at(network, CLIENT)
+    start_backends(layout, network, tmp_path)
+
+    def set_up(machine: EmptyMachine, words: list[str]) -> str:
+        where = ("--folder", str(machine.folder), "--address", machine.host.address)
+        done = machine.meshlb(*words, *where)
+        assert (done.returncode, "warning" in done.stderr) == (0, False), done.stderr
+        machine.name_node()
+        machine.node.start()
+        return done.stdout
+
+    def wait_for_voters(count: int) -> None:
+        wait_until(lambda: len(status_of(first).get("voters", ())) == count, f"{count} vote")
+
+    token = set_up(first, init).split()[-1]
+    wait_for_voters(1)
+    for machine in others:
+        set_up(machine, [*join[:-1], token])
+    wait_for_voters(4)
+    for machine, site in zip((first, *others), ("east", "east", "west", "west"), strict=True):
+        own = machine.folder / "own.toml"
+        own.write_text(put(own.read_text(), {"[node]\n": put(zone, {"east": site})}))
+        run(machine, *upgrade, *flags(machine))
+    config = first.folder / "node.toml"
+    config.write_text(put(shared, DATA_DIR))
+    pushed = first.meshlb(*push[:-1], str(config), *flags(first))
+    assert (pushed.returncode, "warning" in pushed.stderr) == (0, False), pushed.stderr
+    set_up(witness, [*join_witness[:-1], token])
+    wait_for_voters(5)
+
+    assert read(witness.folder / "node.toml")["cluster"]["profile"] == "wan"
+    reached = [get(client, address, "/", {}).headers["X-Backend"] for address in layout.floating]
+    assert reached == ["s1", "s2"]
+    for machine in (first, others[-1]):
+        own_config = str(machine.folder / "node.toml")
+        assert "cluster.addresses" not in machine.meshlb("doctor", own_config).stdout
+        checked = machine.meshlb("check", own_config)
+        assert (checked.returncode, checked.stderr) == (0, "")
 
 
 @pytest.mark.parametrize("name", SECTIONS)

@@ -58,6 +58,16 @@ def test_an_address_of_another_site_is_accepted_next_to_a_local_one(init, tmp_pa
     assert len(load(tmp_path / "node.toml").cluster.addresses) == 2
 
 
+def test_a_node_with_a_zone_is_warned_only_if_it_can_hold_no_address(init, invoke, tmp_path: Path):
+    init("10.77.0.101", "10.99.0.1")
+    config, own = tmp_path / "node.toml", tmp_path / "own.toml"
+    assert "cannot hold it" in invoke("check", str(config)).stderr
+    own.write_text(f'node.zone = "east"\n{own.read_text()}')
+    assert "cannot hold it" not in invoke("check", str(config)).stderr
+    config.write_text(config.read_text().replace("10.77.0.101", "10.78.0.101"))
+    assert "cannot hold it" in invoke("check", str(config)).stderr
+
+
 def test_init_and_a_join_that_gets_no_answer_name_the_ports(init, invoke, tmp_path: Path):
     done = init()
     for port in ("80 (TCP)", "7946 (TCP and UDP)", "7900 (TCP)"):
