@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.descriptors import allow_descriptors
+from tests.fakes.certificates import Authority
 from tests.fakes.first_packets import mqtt_connect, rdp_request
 from tests.peers.config.pushed_cluster import PushedCluster
 from tests.peers.conftest import StartBackends, StartMesh, StartNode
@@ -30,6 +31,15 @@ from tests.peers.harness.upgrades import upgrade
 CLIENTS = 60
 FLEET = 2_000
 MQTT = ['{ by = "mqtt" }']
+BROKER_FRONT = """
+listen broker
+    bind 127.0.0.1:{port} accept-proxy
+    timeout connect 1m
+    timeout client 1m
+    timeout server 1m
+    tcp-request session reject unless {{ src 127.0.9.1 }}
+    server broker 127.0.0.1:{broker_port}
+"""
 WITH_AND_WITHOUT_WORKERS = pytest.mark.parametrize("workers", [0, 2])
 
 
@@ -100,6 +110,47 @@ def test_a_device_with_a_new_address_gets_its_queued_message_after_its_node_was_
         for number in reversed(range(CLIENTS))
     ]
     assert set(messages) == {"s1", "s2"}
+
+
+def test_a_device_with_a_certificate_keeps_its_broker_which_learns_its_address(
+    start_mesh: StartMesh, brokers: list[Backend], tmp_path: Path
+) -> None:
+    require("mosquitto_sub", "mosquitto_pub", "haproxy")
+    # Mosquitto 2.0 lacks the PROXY protocol, so HAProxy reads the header before each broker.
+    fronts = []
+    for broker in brokers:
+        port, config = free_port(), tmp_path / f"{broker.name}.cfg"
+        config.write_text(BROKER_FRONT.format(port=port, broker_port=broker.port))
+        argv = [backends.tool("haproxy"), "-db", "-f", str(config)]
+        fronts.append(Backend(f"front-{broker.name}", argv, tmp_path, port))
+    backends.start(fronts)
+    authority = Authority(tmp_path, "devices-ca")
+    authority.sign("site", names=("localhost",))
+    places = {**two_servers("10.0.1.{}:1883", fronts), "/etc/meshlb": tmp_path}
+    recipe = Recipe("MQTT with TLS and client certificates", places)
+    mesh = start_mesh(tables=recipe.tables)
+    first, second, _ = recipe.ports(mesh, 8883)
+
+    def subscribe(port: int, options: str) -> subprocess.CompletedProcess[str]:
+        words = f"mosquitto_sub -h localhost -p {port} --cafile {authority.ca} -q 1 -t commands"
+        return subprocess.run(
+            f"{words} {options}".split(), capture_output=True, text=True, timeout=PATIENCE_S
+        )
+
+    files = authority.sign("meter")
+
+    def device(number: int, source: str = "127.0.9.1") -> str:
+        return f"-c -i meter-{number} -A {source} --cert {files.cert} --key {files.key}"
+
+    for number in range(10):
+        assert subscribe(first, f"{device(number)} -E").returncode == 0
+    for broker in brokers:
+        publish = f"mosquitto_pub -h 127.0.0.1 -p {broker.port} -q 1 -t commands -m {broker.name}"
+        subprocess.run(publish.split(), check=True, timeout=PATIENCE_S)
+    messages = {subscribe(second, f"{device(number)} -C 1").stdout for number in range(10)}
+    assert messages == {"s1\n", "s2\n"}
+    for refused in ("-i meter-0 -A 127.0.9.1", device(0, source="127.0.9.2")):
+        assert subscribe(first, f"{refused} -E -W 5").returncode != 0, refused
 
 
 @WITH_AND_WITHOUT_WORKERS

@@ -91,10 +91,12 @@ def test_every_file_is_valid_without_the_tables_that_tests_add(tmp_path: Path) -
     authority = Authority(tmp_path)
     for name in ("site", "control"):
         authority.sign(name)
-    (tmp_path / "control-ca.pem").write_bytes(authority.ca.read_bytes())
+    for name in ("control-ca.pem", "devices-ca.pem"):
+        (tmp_path / name).write_bytes(authority.ca.read_bytes())
     for name, text in {"secret": new_secret(), "redis-password": PASSWORD, "users": "a:!"}.items():
         private_file(tmp_path / name, text)
-    (tmp_path / "index.html").touch()
+    for name in ("index.html", "closed.html"):
+        (tmp_path / name).write_text("<p>A page")
     files = re.findall(r"(?s)```toml\n(.*?)```", PAGE.read_text("utf-8"))
     assert files
     for text in files:
@@ -126,6 +128,24 @@ def test_a_browser_is_sent_to_https_and_keeps_its_backend_until_that_dies(
         other, used = sorted(servers, key=lambda server: server.name == name)
         used.kill()
         assert browser.get(url).headers["X-Backend"] == other.name
+
+
+def test_during_maintenance_only_staff_reach_the_hosts(
+    start_backends: StartBackends, tmp_path: Path
+) -> None:
+    servers, office, page = start_backends("plain", 2), "127.0.9.1", tmp_path / "closed.html"
+    page.write_text("Back at noon.")
+    places = {**two_servers("10.0.1.{}:9001", servers), "10.0.0.0/8": office, "closed.html": page}
+    recipe = Recipe("Maintenance with an exception for staff", places)
+    mesh = recipe.alone(tmp_path)
+    mesh.start()
+    (port,) = recipe.ports(mesh, 80)
+    with httpx.Client(transport=httpx.HTTPTransport(local_address=office), timeout=60) as staff:
+        for host, server in zip(("shop.example", "blog.example"), servers, strict=True):
+            request = {"url": f"http://127.0.0.1:{port}/", "headers": {"Host": host}}
+            refused = httpx.get(**request, timeout=60)
+            assert (refused.status_code, refused.text) == (503, "Back at noon.")
+            assert staff.get(**request).headers["X-Backend"] == server.name
 
 
 def test_a_single_page_application_gets_its_files_and_its_api(
