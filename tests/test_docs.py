@@ -203,7 +203,9 @@ def test_the_timings_of_the_specification_are_those_of_the_code() -> None:
     assert said == {name: dataclasses.asdict(timings) for name, timings in PROFILES.items()}
 
 
-CITED = re.compile(r"\b((?:docs(?:/adr)?|protocol/spec)/[\w-]+\.md)((?:(?:,| and) \"[\w ]+\")*)")
+CITED = re.compile(
+    r"\b((?:docs(?:/adr|/reference)?|protocol/spec)/[\w-]+\.md)((?:(?:,| and) \"[\w ]+\")*)"
+)
 
 
 def test_every_page_and_section_that_a_module_names_is_there() -> None:
@@ -245,7 +247,7 @@ NOT_IN_THE_SOURCE = {
     # From the files of HAProxy, nginx and Apache.
     *("balance source", "bind :::80", "cookie NAME insert", "cookie NAME prefix"),
     *("sticky cookie NAME", "balance uri", "hash $uri", "hash $request_uri", "stick on path"),
-    "http-check disable-on-404",
+    *("http-check disable-on-404", "$request_uri ~ secret"),
     *("proxy_set_header Host $host;", "proxy_set_header X-Forwarded-Host $host;"),
     *("ProxyPreserveHost On", "RequestHeader unset X-Forwarded-Host"),
     # Put together from several values.
@@ -339,7 +341,8 @@ def test_no_two_headings_of_a_page_have_the_same_anchor() -> None:
 def test_the_index_leads_to_every_page_of_the_manual() -> None:
     index = DOCS / "README.md"
     listed = {DOCS / target for target, _ in LINK.findall(index.read_text(encoding="utf-8"))}
-    missing = set(MANUAL) - listed - {index, DOCS / "steering.md", RENAMED_EVENTS}
+    pages = {*MANUAL, *DOCS.glob("reference/*.md")}
+    missing = pages - listed - {index, DOCS / "steering.md", RENAMED_EVENTS}
     assert sorted(page.name for page in missing) == [], "give them a row in docs/README.md"
 
 

@@ -49,7 +49,7 @@ NOT_SEARCHED = (
 )
 """Pages of the index that would crowd the answers for users out of the search results."""
 
-SEARCHED_DETAILS = ("protocol/behaviour/", "protocol/guarantees")
+SEARCHED_DETAILS = ("docs/reference/", "protocol/guarantees")
 """Pages outside the guides that users search: they have the exact conditions."""
 
 

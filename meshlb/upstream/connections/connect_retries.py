@@ -12,7 +12,7 @@ connect to web1 times out. The session tries web1 again, and leaves only when
 
 A backend that refuses connections is the subject of `upstream.health.outage`.
 
-Spec: protocol/behaviour/stickiness.md, "When a pin moves".
+Spec: docs/reference/stickiness.md, "When a pin moves".
 """
 
 import math

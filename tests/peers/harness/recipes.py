@@ -16,7 +16,7 @@ from tests.peers.harness.ports import free_port
 PAGE = REPOSITORY / "docs" / "common-jobs.md"
 COMING_FROM = REPOSITORY / "docs" / "coming-from.md"
 ROOMS_PAGE = REPOSITORY / "docs" / "rooms.md"
-RECIPE_DETAILS = REPOSITORY / "protocol" / "behaviour" / "recipes.md"
+RECIPE_DETAILS = REPOSITORY / "docs" / "reference" / "recipes.md"
 VISITS = 6
 
 
