@@ -7,6 +7,7 @@ not. So it can be set on a whole context (`apply_to_context`) or on one connecti
 
 import functools
 import hashlib
+import os
 import ssl
 import time
 import weakref
@@ -109,6 +110,12 @@ class ClientCertPolicy:
 
         self.digest = _digest_of(settings)
         self._is_optional = settings.client_verify == "optional"
+        self._session_scope = self.digest
+        """OpenSSL's session id context for the hosts with this policy."""
+        if settings.client_ca is not None and not self._is_optional:
+            # Releases up to 0.9.1 use the bare digest even for an ACME challenge, whose client has
+            # presented no certificate. Their tickets must not be accepted.
+            self._session_scope = hashlib.sha256(b"required" + self.digest).digest()
         self._has_crls = settings.client_crl is not None
         self._depth = settings.client_verify_depth
         self._limits_depth = self._depth < VERIFY_DEPTH_MAX
@@ -193,11 +200,17 @@ class ClientCertPolicy:
 
     def limit_resumption(self, connection: int) -> None:
         """Let `connection`, an `SSL` pointer, resume only sessions begun under this policy."""
-        _library().set_session_id_context(connection, self.digest, len(self.digest))
+        _library().set_session_id_context(connection, self._session_scope, len(self._session_scope))
 
     def apply_to_connection(self, connection: int) -> None:
         """Apply this policy to one `SSL` pointer, whose context must not change afterwards."""
         _library().copy_verify_settings(connection, self._context)
+
+
+def prevent_resumption(connection: int) -> None:
+    """Let `connection`, an `SSL` pointer, neither resume a session nor begin a resumable one."""
+    unique_scope = os.urandom(16)
+    _library().set_session_id_context(connection, unique_scope, len(unique_scope))
 
 
 @functools.cache

@@ -67,6 +67,7 @@ from meshlb.net.tls.client_checks import (
     CACHED_VERIFICATIONS_MAX,
     ClientCertPolicy,
     client_cert_policy_for,
+    prevent_resumption,
 )
 from meshlb.net.tls.openssl import ClientHelloFields, NativeTlsCallbacks, OpenSsl, fail_closed
 from meshlb.net.tls.resumption_trial import can_resume_across
@@ -552,7 +553,10 @@ class ServerTls:
         if self._has_host_policies:
             self._latest_hello = hello.connection, hello.server_name.lower().rstrip(b".")
             # This cannot wait for the SNI callback, which runs after the ticket is handled.
-            if (policy := self._policy_for_name(self._latest_hello[1])) is not None:
+            if self._is_acme_hello:
+                # Anybody may ask for a challenge, and is then exempt from the host's policy.
+                prevent_resumption(hello.connection)
+            elif (policy := self._policy_for_name(self._latest_hello[1])) is not None:
                 policy.limit_resumption(hello.connection)
 
     def _on_sni_with_host_policies(

@@ -9,6 +9,7 @@ from cryptography import x509
 
 from meshlb.config.certificates.loading import served_names, server_names
 from meshlb.config.schema import AcmeSettings, TlsSettings
+from meshlb.config.schema.tls import TlsHostSettings
 from meshlb.core.configuration.acme_schedule import (
     CertificatePair,
     ChallengeResponse,
@@ -260,3 +261,41 @@ def test_a_listener_has_only_modern_versions_and_ciphers(authority: Authority) -
     assert context.options & ssl.OP_NO_RENEGOTIATION
     kinds = {(each["kea"], each["aead"]) for each in context.get_ciphers()}
     assert kinds == {("kx-any", True), ("kx-ecdhe", True)}
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+def test_the_session_of_an_acme_challenge_does_not_replace_a_client_certificate(
+    authority: Authority, version: ssl.TLSVersion
+) -> None:
+    acme = AcmeSettings.model_construct(names=("a.example",), directory="https://ca")
+    host = TlsHostSettings.model_construct(names=("a.example",), client_ca=authority.ca)
+    server = ServerTls(
+        TlsSettings.model_construct(acme=acme, hosts=(host,)),
+        listener="web",
+        protocols=("http/1.1",),
+        secrets=(SECRET,),
+        now=lambda: 1_000_000.0,
+        issued=IssuedCertificates(answers={"a.example": [ChallengeResponse("print", b"d" * 32)]}),
+    )
+    own = unverified()
+    own.maximum_version = version
+
+    def visit(protocol: str, session: ssl.SSLSession | None) -> ssl.SSLSession | None:
+        own.set_alpn_protocols([protocol])
+        near, far = connected_pair()
+        with (
+            own.wrap_socket(
+                near, server_hostname="a.example", session=session, do_handshake_on_connect=False
+            ) as tls,
+            server.wrap(far) as channel,
+        ):
+            for step in (*(tls.do_handshake, channel.do_handshake) * 4, tls.recv):
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    step()
+            with contextlib.suppress(ssl.SSLWantReadError):
+                tls.unwrap()
+            return tls.session
+
+    session = visit("acme-tls/1", None)
+    with pytest.raises(ssl.SSLError, match="PEER_DID_NOT_RETURN_A_CERTIFICATE"):
+        visit("http/1.1", session)
