@@ -103,14 +103,26 @@ class BackendResolver:
         return self._watches[backend].fault if backend in self._watches else ""
 
     async def look_up_new(self, pools: Iterable[Pool]) -> None:
-        """Resolve the names that are not watched yet, in parallel and within `DNS_TIMEOUT_S`."""
+        """Resolve the names that are not watched yet, in parallel and within `DNS_TIMEOUT_S`.
+
+        A backend that a reload has recreated begins with the addresses of the old one. DNS may be
+        failing, and sessions without a pin to an address depend on the ages of the addresses.
+        """
+        known_endpoints = {
+            (watch.pool, watch.allows_loopback, backend.address): backend.endpoints
+            for backend, watch in self._watches.items()
+        }
         async with trio.open_nursery() as nursery:
             for pool in pools:
                 for backend in pool.backends.values():
                     if backend.has_host_name and backend not in self._watches:
                         backend.reason = f"the name {backend.address.host} is being looked up"
                         backend.set_healthy(False)
-                        watch = _NameWatch(pool.name, pool.settings.allows_loopback)
+                        allows_loopback = pool.settings.allows_loopback
+                        key = pool.name, allows_loopback, backend.address
+                        if known := known_endpoints.get(key):
+                            set_addresses(backend, [(old.ip, old.since_ms) for old in known])
+                        watch = _NameWatch(pool.name, allows_loopback)
                         # `run_once` reports an exception as a bug in "discovery", and does not
                         # raise it.
                         nursery.start_soon(

@@ -140,6 +140,23 @@ async def test_addresses_that_a_name_server_gives_by_turns_are_all_kept(
         assert scene.places == [A, B, C]
 
 
+@pytest.mark.parametrize("error", [None, AWAY])
+async def test_a_backend_that_a_reload_recreates_keeps_its_addresses_and_their_ages(
+    scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock, error: Exception | None
+) -> None:
+    names = FakeResolver(A)
+    await scene.begin(nursery)
+    names.places = [A, B]
+    await some_looks()
+    ages = {endpoint.ip: endpoint.since_ms for endpoint in scene.backend.endpoints}
+    assert ages[A] < ages[B]
+
+    names.error = error
+    reloaded = NamedBackend()
+    await scene.resolver.look_up_new(reloaded.pools)
+    assert {endpoint.ip: endpoint.since_ms for endpoint in reloaded.backend.endpoints} == ages
+
+
 async def test_the_number_of_endpoints_per_name_is_bounded(
     scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
