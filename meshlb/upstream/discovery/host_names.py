@@ -6,6 +6,7 @@ names, and sends the results to the others. While name servers do not answer, a 
 addresses that it has.
 """
 
+import math
 import random
 import socket
 import time
@@ -16,6 +17,7 @@ from typing import Final
 import structlog
 import trio
 
+from meshlb.bounded import keep_newest
 from meshlb.model import BackendName, PoolName
 from meshlb.net import own_time
 from meshlb.net.containment import keep_running, run_once
@@ -48,6 +50,15 @@ Once missing addresses have come back `REAPPEARANCES_MAX` times, an address is o
 after it has been missing for `MISSING_HOLD_S`.
 """
 
+BRIEF_ABSENCE_S_MAX: Final = 150.0
+"""The longest absence that counts for `REAPPEARANCES_MAX`; it covers two common TTLs of a minute.
+
+An address that comes back later was switched on purpose, as in a blue-green deployment.
+"""
+
+FORGET_REAPPEARANCES_AFTER_S: Final = 86_400.0
+"""How long after the latest reappearance a name's answers count as complete again."""
+
 ENDPOINTS_MAX: Final = 256
 """The most addresses of one name that are used; the others are ignored."""
 
@@ -63,10 +74,12 @@ class _NameWatch:
     cancel_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     addresses: dict[str, tuple[int, float]] = field(default_factory=dict)
     """The current addresses, each with (first seen in wall-clock ms, last seen in trio time)."""
-    former_ips: set[str] = field(default_factory=set)
-    """The addresses that the name had earlier, and has no longer."""
+    former_ips: dict[str, float] = field(default_factory=dict)
+    """The addresses that the name has no longer, each with when it was last seen."""
     reappearances: int = 0
-    """How often one of those former addresses has come back."""
+    """How often an address has come back after a brief absence."""
+    reappeared_at: float = -math.inf
+    answered_at: float = -math.inf
     nxdomain_count: int = 0
     """How many answers in a row have said that the name does not exist."""
     fault: str = ""
@@ -219,20 +232,25 @@ class BackendResolver:
         now = trio.current_time()
         # The addresses of the first answer get the time 0, as their real age is unknown.
         since_ms = int(time.time() * 1_000) if watch.addresses else 0
+        if now > watch.reappeared_at + FORGET_REAPPEARANCES_AFTER_S:
+            watch.reappearances = 0
         for ip in answer[:ENDPOINTS_MAX]:
-            if ip in watch.former_ips:
-                watch.former_ips.discard(ip)
-                watch.reappearances += 1
             # An address that is known already keeps the time at which it was first seen.
-            watch.addresses[ip] = watch.addresses.get(ip, (since_ms, now))[0], now
+            first_seen_ms, last_seen_at = watch.addresses.get(
+                ip, (since_ms, watch.former_ips.pop(ip, -math.inf))
+            )
+            if now - BRIEF_ABSENCE_S_MAX < last_seen_at < watch.answered_at:
+                watch.reappearances += 1
+                watch.reappeared_at = now
+            watch.addresses[ip] = first_seen_ms, now
+        watch.answered_at = now
 
         hold_s = MISSING_HOLD_S if watch.reappearances >= REAPPEARANCES_MAX else 0.0
         # If there are too many addresses, those that have been missing for longest go first.
         for last_seen_at, ip in sorted((at, ip) for ip, (_, at) in watch.addresses.items()):
             if last_seen_at < now - hold_s or len(watch.addresses) > ENDPOINTS_MAX:
                 del watch.addresses[ip]
-                if len(watch.former_ips) < ENDPOINTS_MAX:
-                    watch.former_ips.add(ip)
+                keep_newest(watch.former_ips, ip, last_seen_at, ENDPOINTS_MAX)
 
     def _set_endpoints(self, backend: Backend, watch: _NameWatch) -> None:
         old_ips = [endpoint.ip for endpoint in backend.endpoints]

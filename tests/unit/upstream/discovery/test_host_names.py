@@ -157,6 +157,40 @@ async def test_a_backend_that_a_reload_recreates_keeps_its_addresses_and_their_a
     assert {endpoint.ip: endpoint.since_ms for endpoint in reloaded.backend.endpoints} == ages
 
 
+async def test_a_name_that_is_switched_back_and_forth_is_followed_at_once_each_time(
+    scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    names = FakeResolver(A)
+    await scene.begin(nursery)
+    for ip in (B, A, B, A, B):
+        await trio.sleep(300)
+        names.places = [ip]
+        await some_looks()
+        assert scene.places == [ip]
+
+
+async def test_missing_addresses_are_kept_only_while_the_answers_go_on_varying(
+    scene: NamedBackend,
+    nursery: trio.Nursery,
+    autojump_clock: MockClock,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(resolving, "FORGET_REAPPEARANCES_AFTER_S", 60.0)
+    names = FakeResolver(A, B, C)
+    names.answer_size = 1
+    await scene.begin(nursery)
+    await some_looks(8)
+    changes = scene.changes
+    await trio.sleep(200)
+    assert scene.changes == changes
+
+    names.places = [A]
+    await trio.sleep(100)
+    names.places = [B]
+    await some_looks()
+    assert scene.places == [B]
+
+
 async def test_the_number_of_endpoints_per_name_is_bounded(
     scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
