@@ -63,7 +63,7 @@ def with_status_pages(
             continue
 
         # `status_page` is true for the dashboard, or `METRICS_PAGE` for the metrics.
-        prefix = (route.path or "").rstrip("/")
+        prefix = (route.path or "").rstrip("/*")
         if prefix and route.status_page != METRICS_PAGE:
             # Redirect `/status` to `/status/`, where the dashboard is.
             redirect_options = {

@@ -70,3 +70,9 @@ def test_a_later_refusal_does_not_come_first_if_the_order_of_the_file_applies():
     refusal = RouteSettings(path="/v1", refuse=403)
     routes = with_status_pages((page, refusal), AdminSettings(), first_route_wins=True)
     assert [each for each in routes if each.refuse] == [refusal]
+
+
+@pytest.mark.parametrize(("path", "prefix"), [("/s/*", "/s"), ("/s*", "/s"), ("/*", "")])
+def test_a_final_star_is_not_part_of_the_pages_paths(path, prefix):
+    routes = with_status_pages((RouteSettings(path=path, status_page=True),), AdminSettings())
+    assert f"{prefix}/v1/status" in [route.path for route in routes]
