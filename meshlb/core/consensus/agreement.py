@@ -68,8 +68,8 @@ from meshlb.core.consensus.majority_watch import MajorityWatch
 from meshlb.core.consensus.proposer import AbstentionMode, Proposer, WallClockEstimate
 from meshlb.core.consensus.record_check import FIRST_CHECK_REQUEST, RecordChecks
 from meshlb.core.consensus.restores import RestoreCheck
-from meshlb.core.consensus.state import LocalMember
-from meshlb.core.consensus.upkeep import RUN_EVERY_S, Upkeep
+from meshlb.core.consensus.state import LocalMember, StrayState
+from meshlb.core.consensus.upkeep import KEYS_PER_RUN, RUN_EVERY_S, Upkeep
 from meshlb.core.consensus.value import Ballot, Change, RecordStore, StateStore, Value, VotersList
 from meshlb.model import NodeName
 from meshlb.wire.limits import MESSAGES_PER_FRAME_MAX
@@ -180,6 +180,11 @@ class Agreement:
         )
         self._restore_check = RestoreCheck(member, is_flushed_late=is_flushed_late)
         self._init_voters()
+        # In releases up to 0.9.1, a non-voter kept the records that it had fetched for a listing.
+        if not self._acceptor.is_voter and any(
+            accepted.counter for _, accepted in records.scan_ballots(None, KEYS_PER_RUN)
+        ):
+            member.state.stray = member.state.stray or StrayState.STALE
         self._copying = Copying(member, self._acceptor)
         self._listing = Listing(member, self._acceptor)
         self._record_checks = RecordChecks(member, self._acceptor)
@@ -687,6 +692,10 @@ class Agreement:
         elif self._member.abstains:
             if self._proposer.can_read_without_votes:
                 self._listing.request_range(event, self._proposer.voters.reachable)
+        elif not (self._acceptor.is_voter or self._proposer.is_in_minority):
+            # A non-voter must store no records, as it would miss their deletion. If it gets a vote,
+            # it compares all keys before it lists any.
+            self._member.effects.append(ChangeDone(event.token, None))
         elif not self._proposer.is_in_minority or self._proposer.abstention_mode.must_read_first:
             self._listing.request_range(event, self._proposer.voters.reachable)
         elif not self._proposer.refuses_in_minority:
@@ -931,6 +940,8 @@ class Agreement:
         self._update_reachability(now)
         self._acceptor.granted_leases.on_voters_changed(now)
         self._proposer.on_voters_changed(now)
+        if not self._acceptor.is_voter:
+            self._listing.clear()  # Late answers must not be stored.
         self._copying.restart()
         self._continue_copying(now)
 

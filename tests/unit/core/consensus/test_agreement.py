@@ -42,7 +42,7 @@ from meshlb.core.consensus.proposer import (
 from meshlb.core.consensus.restores import WAIT_FOR_VOTERS_S
 from meshlb.core.consensus.state import LocalMember, VoteState
 from meshlb.core.consensus.upkeep import FORGET_AFTER_S, RUN_EVERY_S
-from meshlb.core.consensus.value import Ballot, Value
+from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import (
     NO_PROGRESS,
@@ -1143,3 +1143,36 @@ def test_a_member_that_abstains_lists_no_keys_without_a_majority() -> None:
     member.abstain()
     member.tell(RangeRequested(1, None, 10))
     assert member.take(ChangeDone) == []
+
+
+def test_a_member_without_a_vote_fetches_no_records_for_a_listing() -> None:
+    """E20: it would keep them beyond their deletion, and bring them back as a voter."""
+    member = ScriptedMember("bcd")
+    member.tell(RangeRequested(1, None, 10))
+    assert not member.sent(RecordsPull)
+    assert (member.take(ChangeDone), member.agreement.has_all_keys) == (
+        [ChangeDone(1, None)],
+        False,
+    )
+
+
+def test_a_member_that_loses_its_vote_stores_no_late_answer_for_a_listing() -> None:
+    member = ScriptedMember("abc")
+    member.tell(RangeRequested(1, None, 10))
+    request = member.sent(RecordsPull)[0].request
+    member.hear(B, state_of(B, "bc", number=2))
+    member.run(1.0)
+    member.hear(B, Records(request, None, (KeyRecord(KEY, ballot_of(B), VALUE, ()),)))
+    assert member.agreement.peek(KEY) is None
+
+
+@pytest.mark.parametrize(("accepted", "store"), [(ballot_of(B), 0), (Ballot(0, 0, 7), STORES[A])])
+def test_a_non_voter_that_starts_with_the_records_of_voters_offers_no_store(
+    accepted, store
+) -> None:
+    """E24. Its own changes in a minority are different: it may be all that is left."""
+    disk = ScriptedMember("bcd").disk
+    disk.put(KEY, Record(accepted, accepted, VALUE))
+    disk.commit()
+    effects = Agreement(A, disk, disk, random.Random(2)).receive(PeerConnected(B), 0.0)
+    assert [each.message.store for each in effects if isinstance(each, Send)] == [store]
