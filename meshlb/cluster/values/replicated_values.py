@@ -575,7 +575,7 @@ class ReplicatedValues(Machine[Effect]):
     @property
     def size_bytes(self) -> int:
         """The size of all values with their keys, as this member knows them."""
-        # While this member abstains, the voter that writes for it (its delegate) reports the size.
+        # While this member abstains or has no vote, a voter (its delegate) reports the size.
         delegate_bytes = self.consensus.size_at_delegate_bytes
         return self._store.size_bytes if delegate_bytes is None else delegate_bytes
 

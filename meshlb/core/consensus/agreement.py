@@ -36,7 +36,7 @@ from meshlb.core.consensus.abstentions import Abstentions
 from meshlb.core.consensus.acceptor import VOTER_LIST_KEYS, Acceptor
 from meshlb.core.consensus.ballots import ZERO, BallotGenerator
 from meshlb.core.consensus.copying import FIRST_LISTING_REQUEST, Copying, Listing
-from meshlb.core.consensus.delegate import Delegate
+from meshlb.core.consensus.delegate import SIZE_REQUEST, Delegate, SizeProbe
 from meshlb.core.consensus.electorate import Electorate
 from meshlb.core.consensus.events import (
     ChangeDone,
@@ -198,6 +198,7 @@ class Agreement:
         )
         self._delegate = Delegate(member, records, self._proposer, self._clock)
         self.abstentions = Abstentions(member, self._electorate, is_strict=self._is_strict)
+        self._size_probe = SizeProbe(member, self._clock, self.abstentions.delegates)
         self._last_event_at = 0.0
         """When the last event came, apart from reads, writes and periodic ones."""
         self._assemblers: dict[NodeName, MessageAssembler] = {}
@@ -331,9 +332,10 @@ class Agreement:
 
     @property
     def size_at_delegate_bytes(self) -> int | None:
-        """The size of all values at the delegate that has answered last; None without one."""
-        delegated = self._proposer.last_delegate_answer
-        return None if delegated is None else delegated.size_bytes
+        """The size of all values at the voter that has answered last; None if none is asked."""
+        if (delegated := self._proposer.last_delegate_answer) is not None:
+            return delegated.size_bytes
+        return None if self._acceptor.is_voter else self._size_probe.size_bytes
 
     @property
     def is_voter_status_on_disk(self) -> bool:
@@ -493,6 +495,8 @@ class Agreement:
                 for message in event.messages:
                     self._receive(event.sender, message, now)
             elif isinstance(event, ChangeRequested):
+                if not (self._acceptor.is_voter or self._member.abstains):
+                    self._size_probe.ask_if_due(now)
                 self._proposer.start(event, now)
             elif isinstance(event, OwnVote):
                 self._receive(self._name, event.answer, now)
@@ -606,6 +610,7 @@ class Agreement:
         if now >= self._clock_guesses.due_at:
             self._clock_guesses.correct_next_batch(now)
             self._restart_if_clock_changed(now)
+        self._size_probe.expire(now)
         self._proposer.handle_timer(now)
         if now >= self._leases.due_at:
             self._leases.renew(self._proposer.voters.reachable, now)
@@ -755,7 +760,9 @@ class Agreement:
     def _on_abstention_message(
         self, sender: NodeName, message: Abstention | DelegateAsk | DelegateAnswer, now: float
     ) -> None:
-        if isinstance(message, DelegateAnswer):
+        if isinstance(message, DelegateAnswer) and message.request == SIZE_REQUEST:
+            self._size_probe.on_answer(message, now)
+        elif isinstance(message, DelegateAnswer):
             self._proposer.on_delegate_answer(sender, message, now)
         elif isinstance(message, DelegateAsk):
             self._last_token -= 1

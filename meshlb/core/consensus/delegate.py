@@ -5,9 +5,14 @@ it asks a delegate for a value and its version, applies the changes, and has the
 that version with the result. To the delegate these are a read and a compare-and-swap like those of
 its own clients. `Proposer` has the abstaining member's side.
 
+A member without a vote stores no values either. `SizeProbe` lets it learn their total size, which
+each answer of a delegate includes.
+
 Spec: protocol/spec/values.md, "Sick members".
 """
 
+import math
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from meshlb.core.consensus.events import ChangeRequested
@@ -15,16 +20,29 @@ from meshlb.core.consensus.proposer import CompletedChange, Proposer, WallClockE
 from meshlb.core.consensus.state import LocalMember
 from meshlb.core.consensus.value import (
     KEY_BYTES_MAX,
+    OWN_KEYS,
     ChangedError,
     RecordStore,
     Value,
     VersionedAnswer,
 )
 from meshlb.model import NodeName
-from meshlb.wire.values import DelegateAnswer, DelegateAsk, DelegateResult
+from meshlb.wire.values import DelegateAnswer, DelegateAsk, DelegateResult, ValueKey
 
 REQUEST_AGE_MS_MAX: Final = 5_000
 """The age at which a request is refused, as a tombstone that supersedes it may be gone by then."""
+
+SIZE_REQUEST: Final = 0
+"""The request number of `SizeProbe`, which no attempt uses."""
+
+SIZE_KEY: Final = ValueKey(OWN_KEYS + b"size")
+"""The key that `SizeProbe` reads; it never has a value."""
+
+ASK_SIZE_EVERY_S: Final = 0.1
+"""How often a non-voter asks for the size while it has commands; an idle one does not ask."""
+
+SIZE_VALID_S: Final = 10.0
+"""How long that size is used. An older one could refuse a write long after space was freed."""
 
 
 class Delegate:
@@ -91,3 +109,38 @@ class Delegate:
         answer = DelegateAnswer(request, result, version, value, done.is_in_minority, size_bytes)
         # A result without a majority rests on this member's disk, so it has to wait for the commit.
         self._member.send(sender, answer, before_commit=not done.is_in_minority)
+
+
+class SizeProbe:
+    """Asks a voter for the size of all values, so that a non-voter can enforce their limit."""
+
+    def __init__(
+        self,
+        member: LocalMember,
+        clock: WallClockEstimate,
+        delegates: Callable[[], Sequence[NodeName]],
+    ) -> None:
+        self._member = member
+        self._clock = clock
+        self._delegates = delegates
+        self._asked_at = self._answered_at = -math.inf
+        self.size_bytes: int | None = None
+        """The size in the last answer; None if there is no recent one."""
+
+    def ask_if_due(self, now: float) -> None:
+        """Ask the best delegate, unless the last request is recent."""
+        if now >= self._asked_at + ASK_SIZE_EVERY_S and (delegates := self._delegates()):
+            self._asked_at = now
+            sent_at_ms = int(self._clock.wall_ms(now))
+            ask = DelegateAsk(SIZE_REQUEST, SIZE_KEY, sent_at_ms, None, has_value=False, value=None)
+            self._member.send(delegates[0], ask, before_commit=True)
+
+    def on_answer(self, answer: DelegateAnswer, now: float) -> None:
+        if answer.result is DelegateResult.DONE:
+            self.size_bytes = answer.size_bytes
+            self._answered_at = now
+
+    def expire(self, now: float) -> None:
+        """Forget the size if it is older than `SIZE_VALID_S`."""
+        if now >= self._answered_at + SIZE_VALID_S:
+            self.size_bytes = None

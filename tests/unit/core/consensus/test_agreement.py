@@ -9,6 +9,7 @@ from meshlb.core.consensus.acceptor import NEXT_LIST_KEY
 from meshlb.core.consensus.agreement import IDLE_AFTER_S, Agreement
 from meshlb.core.consensus.ballots import COUNT_BITS, LISTS_MAX, ZERO, next_ballot
 from meshlb.core.consensus.copying import APPLY_DELAY_S
+from meshlb.core.consensus.delegate import SIZE_VALID_S
 from meshlb.core.consensus.events import (
     ChangeDone,
     ChangeFailed,
@@ -1176,3 +1177,16 @@ def test_a_non_voter_that_starts_with_the_records_of_voters_offers_no_store(
     disk.commit()
     effects = Agreement(A, disk, disk, random.Random(2)).receive(PeerConnected(B), 0.0)
     assert [each.message.store for each in effects if isinstance(each, Send)] == [store]
+
+
+def test_a_member_without_a_vote_learns_the_size_of_the_values_while_it_has_commands() -> None:
+    member = ScriptedMember("bcd")
+    member.write()
+    member.read()
+    (ask,) = member.sent(DelegateAsk)
+    member.hear(B, DelegateAnswer(ask.request, DelegateResult.DONE, ZERO, None, False, 7))
+    member.hear(B, DelegateAnswer(ask.request, DelegateResult.REFUSED, None, None, False, 0))
+    assert member.agreement.size_at_delegate_bytes == 7
+
+    member.run(SIZE_VALID_S + TICK_S)
+    assert (member.agreement.size_at_delegate_bytes, member.sent(DelegateAsk)) == (None, [])
