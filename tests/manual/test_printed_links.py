@@ -29,6 +29,7 @@ ONLY_IN_THE_SOURCE = {
     *("admin-api.md", "annotations.md", "architecture.md", "commands.md", "steering.md"),
     *("stickiness.md", "monitoring/metrics.md", "monitoring/outages.md", "redis-commands.md"),
     *("CHANGELOG.md", "UPGRADING.md", "replication.md", "TransportProtocols.md"),
+    "reference/stickiness.md",
 }
 """Names in the docstrings and build scripts of releases, which users do not see."""
 
