@@ -24,11 +24,11 @@ from meshlb.core.affinity.keys.key_kinds import KeyCarrier
 from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.affinity.migration.old_proxy import OldCookie, OldHash
 from meshlb.core.affinity.pins.table import StickTable
-from meshlb.core.affinity.sessions import FoundSession
+from meshlb.core.affinity.sessions import COOKIES_TRIED_MAX, FoundSession
 from meshlb.core.pins.pin import ANY_IF_UNPINNED, Pin
-from meshlb.core.protocols.http.request import RequestHead
+from meshlb.core.protocols.http.request import RequestHead, find_further_cookies
 from meshlb.core.upstream.balancing import Routable
-from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey
+from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey, StickyBy
 
 B = TypeVar("B", bound=Routable)
 
@@ -126,6 +126,10 @@ class OldProxySessions(Generic[B]):
             prefixes.append(
                 rule.form.normalize((rule.kind.find(rule, request) or b"")[:prefix_length])
             )
+        if rule.by is StickyBy.APP_COOKIE and request is not None:
+            # Another application's cookie of the same name may come first.
+            further = find_further_cookies(request.cookies, rule.token)[: COOKIES_TRIED_MAX - 1]
+            prefixes += [key[:prefix_length] for key in map(rule.form.key_in, further) if key]
         for value in prefixes:
             if value == session.value:
                 continue  # Nothing was cut off.

@@ -96,8 +96,16 @@ class OldCookie:
         )
 
     def value_in(self, request: RequestHead) -> bytes:
-        """Return the cookie's value in `request`; empty if the request lacks the cookie."""
-        return find_cookie(request.cookies, self.name) or b""
+        """Return the cookie's value in `request`; empty if the request lacks the cookie.
+
+        Another application may use the same name for another path or domain. So the first value
+        that names a server is preferred, as in HAProxy.
+        """
+        first = find_cookie(request.cookies, self.name) or b""
+        if not first or self._servers_named_by(first):
+            return first
+        further = find_further_cookies(request.cookies, self.name)
+        return next(filter(self._servers_named_by, further), first)
 
     def _servers_named_by(self, value: bytes) -> Sequence[BackendName]:
         """Return the names of the servers for which the cookie's `value` stands."""
@@ -132,9 +140,10 @@ class OldCookie:
         """Return whether the old proxy has set the cookie to another server than `backend`.
 
         Call this if the cookie `is_stale`. It does not count if an unrelated pool may have set that
-        value, or if a further cookie of the same name still names `backend`.
+        value or the first one, or if a further cookie of the same name still names `backend`.
         """
-        return self.value_in(request) not in self.values_of_other_pools and not any(
+        values = (self.value_in(request), find_cookie(request.cookies, self.name))
+        return self.values_of_other_pools.isdisjoint(values) and not any(
             backend in self._servers_named_by(value)
             for value in find_further_cookies(request.cookies, self.name)
         )

@@ -127,3 +127,29 @@ async def test_an_id_behind_a_cookie_rule_undoes_no_move(tmp_path):
         for is_healthy in (False, True):
             rig.backend("s2").set_healthy(is_healthy)
             await served(rig, "s1", b"Cookie: ID=7.s2")
+
+
+@pytest.mark.parametrize(
+    ("sticky", "cookies"),
+    [
+        (WHOLE, b"SRV=blog1; SRV=s2"),
+        (WHOLE, b"SRV=blog1\r\nCookie: SRV=; SRV=s2; SRV=s1"),
+        (f'{BY_ID}{OLD}cookie = "ID"\npart = "prefix"', b"ID=blog1~8; ID=s2~7"),
+        (f'{BY_ID}{OLD}cookie = "ID"\npart = "suffix"', b"ID=8; ID=7.s2"),
+    ],
+    ids=["whole", "two fields", "prefix", "suffix"],
+)
+async def test_another_applications_cookie_in_front_hides_no_name(tmp_path, sticky, cookies):
+    async with scripted(tmp_path, "s1", "s2", sticky=sticky) as rig:
+        for _ in range(2):
+            await served(rig, "s2", with_cookie(cookies))
+
+
+async def test_a_name_behind_another_cookie_moves_a_session_unless_a_pool_has_set_that(tmp_path):
+    other = '[pool.api]\nbackend = [{ name = "api1", address = "unix:/nowhere" }]\n'
+    sticky = WHOLE + other + WHOLE.replace("pool.app", "pool.api")
+    async with scripted(tmp_path, "s1", "s2", sticky=sticky) as rig:
+        own = with_cookie(sealed(backend="s1"))
+        await served(rig, "s1", own + b"; SRV=api1; SRV=s2")
+        await served(rig, "s1", own + b"; SRV=blog1; SRV=s2; SRV=s1")
+        await served(rig, "s2", own + b"; SRV=blog1; SRV=s2")

@@ -293,6 +293,13 @@ def test_an_old_cookie_in_front_does_not_hide_that_of_the_session():
     assert pool.ask(b"Cookie: sid=old; sid=older").key == pool.ask(b"Cookie: sid=old").key
 
 
+def test_a_cookie_in_front_does_not_hide_an_id_that_the_old_proxy_has_truncated():
+    pool = FakePool(KeyRule(StickyBy.APP_COOKIE, "sid", ttl_s=600, old_key_length=3))
+    pool.table.pins[pool.ask(b"Cookie: sid=123").key] = pin_of("s3")
+    for cookies in (b"sid=12345", b"sid=other; sid=12345"):
+        assert pool.ask(b"Cookie: " + cookies).proposal.backend == "s3"
+
+
 @pytest.mark.parametrize(("given", "said"), [(b'"7.s3"', b"7.s3"), (b"7.s3", b'"7.s3"')])
 def test_a_client_may_leave_out_the_quotes_of_a_cookie_or_add_them(given: bytes, said: bytes):
     pool = FakePool(APP_COOKIE)
