@@ -492,8 +492,9 @@ class ListPlanner:
         """Return the members that could vote but do not."""
         voters = self._member.state.voters
         eligible = [Voter(name, store) for name, store in self._store_ids().items()]
-        abstainers = self._member.abstainers
-        return [voter for voter in eligible if voter not in voters and voter.name not in abstainers]
+        # A member that has left may still be connected for a moment, and has no zone any more.
+        able = {self._name, *self._electorate.membership.live}.difference(self._member.abstainers)
+        return [voter for voter in eligible if voter not in voters and voter.name in able]
 
     def _vote_deficit(self, voters: Collection[Voter]) -> Counter[str]:
         """Return how many votes each failure domain lacks in `voters`; negative for a surplus."""

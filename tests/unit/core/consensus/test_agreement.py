@@ -803,6 +803,7 @@ def test_under_a_new_list_a_member_asks_and_compares_again(member) -> None:
 
 
 def test_a_member_proposes_the_next_list_and_adopts_it_once_it_is_decided(member) -> None:
+    member.sees("abcd")
     member.meet(D)
     member.run(CHECK_EVERY_S)
     member.promise(B)
@@ -813,6 +814,7 @@ def test_a_member_proposes_the_next_list_and_adopts_it_once_it_is_decided(member
 
 
 def test_a_list_that_nobody_votes_on_is_not_adopted(member) -> None:
+    member.sees("abcd")
     member.meet(D)
     member.run(CHANGE_TIMEOUT_S + 2 * CHECK_EVERY_S)
     assert member.agreement.voters_list.number == 1
@@ -1190,3 +1192,12 @@ def test_a_member_without_a_vote_learns_the_size_of_the_values_while_it_has_comm
 
     member.run(SIZE_VALID_S + TICK_S)
     assert (member.agreement.size_at_delegate_bytes, member.sent(DelegateAsk)) == (None, [])
+
+
+@pytest.mark.parametrize(("live", "is_proposed"), [("abc", False), ("abcd", True)])
+def test_a_member_that_has_left_gets_no_vote_although_its_stream_is_open(live, is_proposed) -> None:
+    member = ScriptedMember("abc")
+    member.meet(D)
+    member.sees(live)
+    member.run(CHECK_EVERY_S)
+    assert bool(member.sent(Prepare)) == is_proposed
