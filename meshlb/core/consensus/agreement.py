@@ -181,7 +181,8 @@ class Agreement:
         self._restore_check = RestoreCheck(member, is_flushed_late=is_flushed_late)
         self._init_voters()
         # In releases up to 0.9.1, a non-voter kept the records that it had fetched for a listing.
-        if not self._acceptor.is_voter and any(
+        is_non_voter = bool(member.state.voters) and not self._acceptor.is_voter
+        if is_non_voter and any(
             accepted.counter for _, accepted in records.scan_ballots(None, KEYS_PER_RUN)
         ):
             member.state.stray = member.state.stray or StrayState.STALE
