@@ -589,13 +589,15 @@ class PushParticipant:
         spare_copy = (
             await _in_thread(self.file.recovery_copy_for, file.content) if file_changes else {}
         )
+        is_committed = False
         async with self._write_drafts({**spare_copy, **file_changes}) as drafts:
 
             async def write_if_committed() -> bool:
-                agreed = await await_decision()
-                if agreed is not None:
+                nonlocal is_committed
+                if (agreed := await await_decision()) is not None:
+                    is_committed = True
                     await self._write_or_log(agreed, drafts)
-                return agreed is not None
+                return is_committed
 
             def load_pushed_settings() -> Settings:
                 self._refuse_in_lockdown()  # A reload that ran first may have begun a lockdown.
@@ -612,11 +614,12 @@ class PushParticipant:
                     load_pushed_settings, write_if_committed, is_for_upgrade=is_for_upgrade
                 )
             except ConfigError:
-                if self._handled_push[1] == file.digest:
+                if is_committed:
                     # The file is written, but not in force. Make `_follow_pushes` try it again.
                     self._handled_push = handled_before
                 raise
-        self._report_if_upgrade_needed(file)
+        if is_committed:  # The digest does not show that: an earlier push may have had this file.
+            self._report_if_upgrade_needed(file)
 
     @asynccontextmanager
     async def _write_drafts(self, file_changes: Mapping[Path, FileChange]) -> AsyncIterator[Drafts]:

@@ -140,6 +140,29 @@ async def test_a_dry_run_lists_the_changes_without_secrets_and_changes_nothing(
     assert (cluster.agreed.number, cluster.agreed.proposed) == (1, None)
 
 
+@pytest.mark.parametrize("is_dry_run", [True, False])
+async def test_trying_out_the_last_push_again_does_not_make_a_reloaded_node_ask_for_an_upgrade(
+    mock_clock: MockClock, cluster: Cluster, is_dry_run: bool
+) -> None:
+    first, _, third = cluster.members.values()
+    await first.push()
+    await trio.sleep(1)  # The members clean up after the push.
+    from_a_tool = NEW_FILE + b"# from a tool"
+    for member in cluster.members.values():
+        member.file.path.write_bytes(from_a_tool)
+        member.settings = member.file.load()
+        member.common.on_file_changed()
+    if is_dry_run:
+        await first.pushing.preview(NEW_FILE, attachments={}, by="me", is_forced=True)
+    else:
+        third.refusal = ["a port is taken"]
+        with pytest.raises(AdminError):
+            await first.push(is_forced=True)
+    await trio.sleep(5)
+    reports = [member.common.running_config for member in cluster.members.values()]
+    assert reports == [RunningConfig(1, digest_of(from_a_tool))] * 3
+
+
 async def test_stolen_credentials_are_not_replaced_while_a_push_could_read_the_new_ones(
     mock_clock: MockClock, cluster: Cluster, nursery: trio.Nursery
 ) -> None:
