@@ -185,7 +185,8 @@ def maintenance(
 
     With --all, no backend of the pool gets requests: clients get 503, with the page for
     "maintenance" in `error_pages`, and sessions stay where they are. `meshlb ready --all` undoes
-    this.
+    this. A backend that a reload or discovery adds later is in service, and sessions may move to
+    it.
     """
     if backend is None and not are_all:
         raise CommandUsageError("name a BACKEND, or use --all")
