@@ -30,7 +30,7 @@ from meshlb.monitoring.facts.client_outcomes import (
     missing_port_outcomes,
     pack_port_outcomes,
 )
-from meshlb.monitoring.history_files import restore_events, restore_moves
+from meshlb.monitoring.history_files import restore_address_ages, restore_events, restore_moves
 from meshlb.native import is_compiled
 from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.start_progress import has_start_ended
@@ -91,6 +91,9 @@ class Phases:
                 restore_moves(
                     parts.directory.path, parts.state.moves, is_upgrade=parts.handoff is not None
                 )
+            with Contained("discovery"):
+                resolver = node.serving.plane.backend_watch.resolver
+                restore_address_ages(parts.directory.path, resolver.ages)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_running, "signals", self._handle_signals, nursery)

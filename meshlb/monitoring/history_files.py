@@ -20,10 +20,13 @@ from meshlb.logs.recent_events import RecentEvents, recent
 from meshlb.logs.recent_moves import RecentMoves, recent_moves
 from meshlb.net import alarms
 from meshlb.store.files import read_private, write_private
+from meshlb.upstream.discovery.host_names import AddressAges
 
 EVENTS_FILE: Final = "events"
 MOVES_FILE: Final = "moves"
 """The name of the file with the sums of moved sessions."""
+ADDRESS_AGES_FILE: Final = "address-ages"
+"""The name of the file that says since when the host names of backends have their addresses."""
 WEBHOOK_FILE: Final = "webhook"
 """The name of the history file of the webhook, which posts problems to operators."""
 
@@ -109,6 +112,12 @@ def restore_events(data_dir: Path) -> None:
         recent.inherit(HistoryFile(data_dir / EVENTS_FILE).load())
 
 
+def restore_address_ages(data_dir: Path, ages: AddressAges) -> None:
+    """Give `ages` those from before a restart."""
+    with contextlib.suppress(TypeError, ValueError):  # The rows have another form.
+        ages.inherit(HistoryFile(data_dir / ADDRESS_AGES_FILE).load())
+
+
 def restore_moves(
     data_dir: Path,
     handed_over: Sequence[Any],
@@ -136,7 +145,10 @@ class _SavedList:
     """Saves a list in memory to its file, within the limit on the write rate."""
 
     def __init__(
-        self, path: Path, source: RecentEvents | RecentMoves, rows: Callable[[], Sequence[object]]
+        self,
+        path: Path,
+        source: RecentEvents | RecentMoves | AddressAges,
+        rows: Callable[[], Sequence[object]],
     ) -> None:
         self._file = HistoryFile(path)
         self._source = source
@@ -176,11 +188,18 @@ async def keep_saving_events(
 ) -> None:
     """Save the recent events and moves when there are new ones, and when cancelled."""
     # The moves come first: events without that file look like those of releases up to 0.9.1.
-    lists = (
+    await _keep_saving(
         _SavedList(data_dir / MOVES_FILE, moves, moves.pack),
         _SavedList(data_dir / EVENTS_FILE, events, events.all),
     )
 
+
+async def keep_saving_address_ages(data_dir: Path, ages: AddressAges) -> None:
+    """Save the ages of backends' addresses when they have changed, and when cancelled."""
+    await _keep_saving(_SavedList(data_dir / ADDRESS_AGES_FILE, ages, ages.pack))
+
+
+async def _keep_saving(*lists: _SavedList) -> None:
     def is_any_due() -> bool:
         for saved in lists:
             saved.refill()

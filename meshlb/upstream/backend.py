@@ -691,7 +691,7 @@ class Endpoint(Backend):
 
     Attributes:
         since_ms: the wall-clock time at which the name got this address; 0 if the name already had
-            it at the first look-up.
+            it at the node's very first look-up.
         code: the short form of `ip` by which pins (stick-table entries) name this endpoint.
     """
 

@@ -22,6 +22,7 @@ OF_RUNNING_NODES = ("values/clock",)
 """The same, for files that only `tests/peers/store/test_damaged_files.py` can try."""
 
 WRITTEN_AGAIN = (
+    "address-ages",
     "address-leases",
     "address-sites",
     "addresses-permanent",

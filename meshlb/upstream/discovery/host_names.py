@@ -12,7 +12,7 @@ import socket
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import field
-from typing import Final
+from typing import Any, Final
 
 import structlog
 import trio
@@ -62,7 +62,41 @@ FORGET_REAPPEARANCES_AFTER_S: Final = 86_400.0
 ENDPOINTS_MAX: Final = 256
 """The most addresses of one name that are used; the others are ignored."""
 
+AGED_BACKENDS_MAX: Final = 4_096
+"""The most backends in `AddressAges`; those that were resolved longest ago are forgotten."""
+
 log = structlog.get_logger()
+
+
+class AddressAges:
+    """The addresses that each backend had last, with their `since_ms`; saved in `data_dir`.
+
+    A session that began while a name had one address has no pin to it, so only these ages keep it
+    there. They date the addresses of a DNS answer, and never add an address.
+    """
+
+    def __init__(self) -> None:
+        self.by_backend: dict[tuple[PoolName, BackendName], dict[str, int]] = {}
+        self.added_count = 0
+        """How often the ages have changed; it shows whether they need to be saved."""
+
+    def record(self, pool: PoolName, backend: Backend) -> None:
+        """Remember the addresses that `backend` has now."""
+        ages = {endpoint.ip: endpoint.since_ms for endpoint in backend.endpoints}
+        if ages != self.by_backend.get((pool, backend.name)):
+            self.added_count += 1
+        keep_newest(self.by_backend, (pool, backend.name), ages, AGED_BACKENDS_MAX)
+
+    def pack(self) -> list[Any]:
+        """Return the rows for `inherit`, in an order that look-ups do not change."""
+        return sorted([*key, ages] for key, ages in self.by_backend.items())
+
+    def inherit(self, rows: Iterable[Any]) -> None:
+        """Take over the ages from before a restart."""
+        # An address that a wrong clock has dated in the future would get no sessions until then.
+        now_ms = int(time.time() * 1_000)
+        for pool, name, ages in rows:
+            self.by_backend[pool, name] = {ip: min(ms, now_ms) for ip, ms in dict(ages).items()}
 
 
 @dataclass(slots=True)
@@ -93,6 +127,7 @@ class BackendResolver:
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         """Begin without names; `on_change` is called when the addresses of a name have changed."""
+        self.ages = AddressAges()
         self._on_change = on_change
         self._watches: dict[Backend, _NameWatch] = {}
         self._nursery: trio.Nursery | None = None
@@ -223,21 +258,25 @@ class BackendResolver:
         if watch.fault:
             watch.fault = ""
             log.info("the name of a backend resolves again", pool=watch.pool, backend=backend.name)
-        self._record_answer(watch, ips)
+        self._record_answer(backend, watch, ips)
         self._set_endpoints(backend, watch)
+        self.ages.record(watch.pool, backend)
 
-    def _record_answer(self, watch: _NameWatch, answer: list[str]) -> None:
+    def _record_answer(self, backend: Backend, watch: _NameWatch, answer: list[str]) -> None:
         """Add the addresses of a DNS answer to `watch`, and remove those that are gone."""
         watch.ignored_count = max(0, len(answer) - ENDPOINTS_MAX)
         now = trio.current_time()
-        # The addresses of the first answer get the time 0, as their real age is unknown.
-        since_ms = int(time.time() * 1_000) if watch.addresses else 0
+        # A first answer continues with the backend's earlier ages, as from before a restart. If
+        # there are none, its addresses get the time 0, as their real age is unknown.
+        key = watch.pool, backend.name
+        earlier = {} if watch.addresses else self.ages.by_backend.get(key, {})
+        since_ms = int(time.time() * 1_000) if watch.addresses or earlier else 0
         if now > watch.reappeared_at + FORGET_REAPPEARANCES_AFTER_S:
             watch.reappearances = 0
         for ip in answer[:ENDPOINTS_MAX]:
             # An address that is known already keeps the time at which it was first seen.
             first_seen_ms, last_seen_at = watch.addresses.get(
-                ip, (since_ms, watch.former_ips.pop(ip, -math.inf))
+                ip, (earlier.get(ip, since_ms), watch.former_ips.pop(ip, -math.inf))
             )
             if now - BRIEF_ABSENCE_S_MAX < last_seen_at < watch.answered_at:
                 watch.reappearances += 1

@@ -13,6 +13,7 @@ import pytest
 from tests.peers.harness.child import Child, wait_until
 from tests.peers.harness.named_network import (
     MACHINES,
+    NODE,
     AddressServer,
     NamedNetwork,
     asked,
@@ -160,6 +161,33 @@ def test_sessions_stay_at_their_machine_over_a_reload_and_an_upgrade(network: Na
         wait_until(partial(has_followed, node), "the new process serves")
         assert [network.ask(address, X_S=key) for key in keys] == first
     assert [asked(tunnel) for tunnel in tunnels] == reached
+
+
+@pytest.mark.parametrize(("workers", "is_added_while_off"), [(0, False), (2, True)])
+def test_idle_sessions_stay_over_a_restart_at_the_address_that_their_name_had_alone(
+    network: NamedNetwork, workers: int, is_added_while_off: bool
+) -> None:
+    for ip in MACHINES:
+        AddressServer(network, ip)
+    network.places = MACHINES[:1]
+    template = NODE.replace("workers = {workers}", 'workers = {workers}, data_dir = "data"')
+    (node,) = network.start(1, workers=(workers,), template=template)
+    (address,) = network.nodes
+    keys = [str(number) for number in range(30)]
+    assert {network.ask(address, X_S=key) for key in keys} == {MACHINES[0]}
+    if not is_added_while_off:
+        network.places = MACHINES
+        wait_until(lambda: network.backend(address)["endpoints"] == MACHINES, "it knows them all")
+    for client in network.clients:
+        client.close()
+    node.signal(signal.SIGTERM)
+    wait_until(lambda: not node.is_running, "it has stopped")
+
+    network.places = MACHINES
+    node.start()
+    wait_until(partial(has_followed, node), "it serves again")
+    assert network.backend(address)["endpoints"] == MACHINES
+    assert {network.ask(address, X_S=key) for key in keys} == {MACHINES[0]}
 
 
 def has_followed(node: Child) -> bool:

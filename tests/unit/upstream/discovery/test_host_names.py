@@ -1,6 +1,7 @@
 """Where backends lead while the resolver answers, fails, is silent, or knows their name no more."""
 
 import socket
+import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,6 +11,7 @@ from trio.testing import MockClock
 
 from meshlb.config.schema import BackendSettings, PoolSettings
 from meshlb.config.schema.pool import RemotePoolSettings
+from meshlb.model import PoolName
 from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.discovery import host_names as resolving
 from meshlb.upstream.discovery.host_names import BackendResolver
@@ -155,6 +157,44 @@ async def test_a_backend_that_a_reload_recreates_keeps_its_addresses_and_their_a
     reloaded = NamedBackend()
     await scene.resolver.look_up_new(reloaded.pools)
     assert {endpoint.ip: endpoint.since_ms for endpoint in reloaded.backend.endpoints} == ages
+
+
+async def test_saved_ages_outlast_failing_dns_and_only_date_the_addresses_of_an_answer(
+    scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    saved = [["app", "s1", {A: 5, C: 0}]]
+    scene.resolver.ages.inherit(saved)
+    names = FakeResolver(A, B)
+    names.error = GONE
+    await scene.begin(nursery)
+    await some_looks(5)
+    assert scene.places == []
+    assert scene.resolver.ages.pack() == saved
+
+    names.error = None
+    await some_looks()
+    assert scene.places == [A, B]
+    old, new = scene.backend.endpoints
+    assert old.since_ms == 5 < new.since_ms
+
+
+async def test_an_age_that_was_saved_in_the_future_begins_now(
+    scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    scene.resolver.ages.inherit([["app", "s1", {A: 2**60}]])
+    FakeResolver(A)
+    await scene.begin(nursery)
+    assert scene.backend.endpoints[0].since_ms <= time.time() * 1_000
+
+
+def test_ages_are_kept_for_the_backends_that_were_resolved_last() -> None:
+    ages = resolving.AddressAges()
+    backend = NamedBackend().backend
+    for number in range(resolving.AGED_BACKENDS_MAX + 1):
+        ages.record(PoolName("app"), backend)
+        ages.record(PoolName(str(number)), backend)
+    assert len(ages.pack()) == resolving.AGED_BACKENDS_MAX
+    assert ["app", "s1", {}] in ages.pack()
 
 
 async def test_a_name_that_is_switched_back_and_forth_is_followed_at_once_each_time(
