@@ -81,6 +81,9 @@ _WILDCARD_TEMPLATES: Final = {
 }
 """The template of a route's wildcard pattern for each of HAProxy's match methods."""
 
+_TEXT_METHODS: Final = frozenset({"str", "beg", "end", "dom", "dir", "reg", "sub"})
+"""The match methods that compare a text with patterns, and so never match without a pattern."""
+
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9_*-]+(?:\.[A-Za-z0-9_*-]+)*", re.ASCII)
 
 HARMLESS_HOST_CONVERTERS: Final = frozenset({"lower", "host_only", "field(1,:)", "word(1,:)"})
@@ -379,7 +382,8 @@ def _try_convert_test(words: Sequence[str], context: ConditionContext) -> Condit
     if words[0] == "dst_port" and values and all(value.isdigit() for value in values):
         return ALWAYS if str(context.port) in values else NEVER
     needs_tls = sample.startswith(("ssl_c_verify", "ssl_fc_sni"))
-    if needs_tls and context.match_effect != NEUTRAL and not context.has_tls:
+    is_strict = context.match_effect != NEUTRAL or arguments.match_method == "found"
+    if needs_tls and is_strict and not context.has_tls:
         return NEVER
     if sample.startswith(("ssl_c_", "ssl_fc_has_crt")) and context.is_http:
         return _certificate_condition(words[0].lower(), arguments)
@@ -411,15 +415,17 @@ def _text_condition(
     ignores_case = arguments.ignores_case or "lower" in converters
     is_exact = context.must_be_exact and context.is_http
     is_access_rule = context.match_effect != NEUTRAL
+    tests_presence = method == "found" and fetch in _ROUTE_OPTION_BY_FETCH
     if context.match_effect == ALLOWS and ignores_case and not arguments.ignores_case:
         # After `lower` without `-i`, a value with capitals never matches in HAProxy. It must not
         # admit anybody here either.
         values = [value for value in values if not re.search(r"(?<!\\)[A-Z]", value)]
 
     # Routes test Host in place of the SNI name, but a client may send different names in the two.
-    if "sni" in fetch and is_access_rule:
+    # Routes also lack match methods such as `bool` and `len`.
+    if ("sni" in fetch and is_access_rule) or not (method in _TEXT_METHODS or tests_presence):
         return None
-    if "sni" in fetch or (fetch == "hdr" and name == "host"):
+    if "sni" in fetch or (fetch == "hdr" and name == "host" and not tests_presence):
         is_same_host = HARMLESS_HOST_CONVERTERS.issuperset(converters)
         condition = _host_condition(method, values, is_exact=is_exact) if is_same_host else None
         sample_has_port = {*converters} <= {"lower"}

@@ -62,3 +62,28 @@ def test_only_an_ipv6_network_around_the_mapped_addresses_has_both_families(
 ) -> None:
     found = imported(HAPROXY % f"http-request deny if {{ src {networks} }}")
     assert [ends(found, "/", client=each)[0] for each in (b"192.0.2.1", b"2001:db8::1")] == answers
+
+
+@pytest.mark.parametrize(
+    "test",
+    ["urlp(debug) -m bool", "req.hdr(x-a) -m bool", "req.cook(a) -m bool", "path -m found"],
+)
+def test_a_denial_by_a_method_without_patterns_fails_closed(test: str) -> None:
+    found = imported(HAPROXY % f"http-request deny if {{ {test} }}")
+    assert "CLOSED NOW" in "".join(found.notes.lines())
+
+
+def test_a_test_for_the_presence_of_host_is_carried_over() -> None:
+    found = imported(HAPROXY % "http-request deny if { hdr(host) -m found }")
+    assert ends(found, "/") == ["403"]
+
+
+def test_a_test_for_the_presence_of_a_server_name_gets_a_note() -> None:
+    text = HAPROXY.replace("http", "tcp") % "use_backend b if { req.ssl_sni -m found }"
+    found = imported(text + "backend b\n server s 10.0.0.2:80")
+    assert "ROUTE LOST" in "".join(found.notes.lines())
+
+
+def test_a_listener_without_tls_never_finds_a_server_name() -> None:
+    found = imported(HAPROXY % "redirect scheme https unless { ssl_fc_sni -m found }")
+    assert "redirect" in whole_listener(found)["routes"][0]
