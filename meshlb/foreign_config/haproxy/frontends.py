@@ -23,12 +23,16 @@ from meshlb.foreign_config.haproxy.logs import log_options
 from meshlb.foreign_config.haproxy.routes import NO_ROUTES_ADVICE, ListenerRoutes, ProxySection
 from meshlb.foreign_config.haproxy.rules import Target
 from meshlb.foreign_config.haproxy.syntax import Line, Section, last_line, timeout_of
-from meshlb.foreign_config.notes import ROUTE_LOST, UsedLines
+from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST, UsedLines
 from meshlb.foreign_config.routing.criteria import Case, TooManyCasesError, to_route_options
 from meshlb.foreign_config.source import UnreadableError
 
 _ONLY_BY_SNI_ADVICE: Final = (
     "a TCP listener can choose the pool only by the server name of TLS; left out"
+)
+_HTTP_BACKEND_ADVICE: Final = (
+    "a TCP listener neither reads nor sets cookies and headers: give the frontend `mode http`, "
+    "and import again"
 )
 
 
@@ -90,6 +94,17 @@ def add_listeners(
             listener.options["first_route_wins"] = True
         else:
             _convert_tcp_rules(routes, routes.rules.routes)
+            for backend in sorted(backend_names):
+                if backends[backend].is_http:
+                    _note_http_backend(draft, listener, backends[backend])
+
+
+def _note_http_backend(draft: Draft, listener: ListenerDraft, backend: ProxySection) -> None:
+    """Add a note on a backend in `mode http`, whose requests a TCP listener does not read."""
+    rules = draft.pools[backend.pool].options.get("sticky", ())
+    label = NOT_STICKY if any(rule["by"] != "source-ip" for rule in rules) else ""
+    subject = f"{listener.title}, with backend {backend.name} in `mode http`"
+    draft.notes.add(listener.place, subject, label + _HTTP_BACKEND_ADVICE)
 
 
 def _set_idle_timeouts(

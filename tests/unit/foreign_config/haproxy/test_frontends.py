@@ -114,3 +114,14 @@ def test_a_sticky_key_is_traced_only_through_computed_names_that_fit_the_backend
     )
     rules = tomllib.loads(found.text)["pool"]["app"]["sticky"]
     assert [rule["name"] for rule in rules] == cookies
+
+
+@pytest.mark.parametrize(
+    ("line", "is_not_sticky"),
+    [("cookie S insert", True), ("balance hdr(X-User)", True), ("balance source", False)],
+)
+def test_an_http_backend_behind_a_tcp_frontend_gets_a_note(line: str, is_not_sticky: bool) -> None:
+    text = "frontend f\n bind :80\n default_backend a\n"
+    text += f"backend a\n mode http\n {line}\n server s 10.0.0.1:80 cookie s\n"
+    (note,) = (note for note in imported(text).notes.lines() if "`mode http`" in note)
+    assert ("NOT STICKY" in note) == is_not_sticky
