@@ -427,7 +427,7 @@ def _text_condition(
         return None
     if "sni" in fetch or (fetch == "hdr" and name == "host" and not tests_presence):
         is_same_host = HARMLESS_HOST_CONVERTERS.issuperset(converters)
-        condition = _host_condition(method, values, is_exact=is_exact) if is_same_host else None
+        condition = _host_condition(method, values, context) if is_same_host else None
         sample_has_port = {*converters} <= {"lower"}
         # HAProxy sees the port in Host, and a route's `host` does not. So an access rule may have
         # to fall through, and test Host like any other header.
@@ -684,19 +684,22 @@ def parse_acl_arguments(words: Sequence[str]) -> AclArguments | None:
     return arguments
 
 
-def _host_condition(method: str, values: Sequence[str], *, is_exact: bool) -> Condition | None:
+def _host_condition(
+    method: str, values: Sequence[str], context: ConditionContext
+) -> Condition | None:
     """Convert a test of the host into host patterns; return None if they cannot express it.
 
     In these patterns, `**.example.com` matches the subdomains at any depth.
     """
     if method == "reg":
         return _any_of_or_none(map(host_regex_condition, values))
+    is_exact = context.must_be_exact and context.is_http
     patterns: dict[str, None] = {}
     for value in values:
         host = re.sub(r":\d+\Z", "", value.lower())  # Routes match a host on all ports.
         if method == "end" and host.startswith("."):
             host_patterns = [f"**{host}"]
-        elif method == "end" and is_exact:
+        elif method == "end" and context.is_http:
             host_patterns = [f"*{host}"]
         elif method in ("dom", "end") and "." in host and not is_exact:
             host_patterns = [host, f"**.{host}"]

@@ -87,3 +87,12 @@ def test_a_test_for_the_presence_of_a_server_name_gets_a_note() -> None:
 def test_a_listener_without_tls_never_finds_a_server_name() -> None:
     found = imported(HAPROXY % "redirect scheme https unless { ssl_fc_sni -m found }")
     assert "redirect" in whole_listener(found)["routes"][0]
+
+
+@pytest.mark.parametrize(
+    ("host", "pool"),
+    [("dev.test", "b"), ("a.b.dev.test", "b"), ("shop-dev.test", "b"), ("dev.tests", "app")],
+)
+def test_the_end_of_a_host_need_not_begin_at_a_dot(host: str, pool: str) -> None:
+    text = HAPROXY % "use_backend b if { hdr_end(host) -i dev.test }"
+    assert ends(imported(text + "backend b\n server s 10.0.0.2:80"), "/", host=host) == [pool]
