@@ -236,6 +236,18 @@ def tests_in(lines: Iterable[Line], acls: Acls) -> Iterator[Sequence[str]]:
                 yield from (acl.words[2:] for acl in acls[name])
 
 
+def ports_by_host_in(line: Line, acls: Acls) -> dict[str, set[str]]:
+    """Return the hosts that a rule compares Host with, and their ports; "" stands for no port."""
+    ports_by_host: dict[str, set[str]] = {}
+    for words in tests_in([line], acls):
+        if re.fullmatch(r"(?i)(?:req\.)?hdr(?:_end)?\(host\)(?:,lower)?", "".join(words[:1])):
+            arguments = parse_acl_arguments(words[1:])
+            for value in arguments.values if arguments else ():
+                host, _, port = value.lower().partition(":")
+                ports_by_host.setdefault(host, set()).add(port)
+    return ports_by_host
+
+
 def _split_at_or(words: Sequence[str]) -> list[list[str]]:
     """Split the words of a condition at each `or` and `||` outside braces."""
     alternatives: list[list[str]] = [[]]

@@ -55,6 +55,7 @@ from meshlb.foreign_config.haproxy.conditions import (
     Acls,
     ConditionContext,
     condition_of,
+    ports_by_host_in,
     statuses_in,
     tests_in,
 )
@@ -107,6 +108,10 @@ _NORMALISED_ADVICE: Final = (
 )
 _APPROXIMATED_ADVICE: Final = (
     "routes only approximate this test, such as the name in TLS by Host, and a later backend denies"
+)
+_HOST_PORT_ADVICE: Final = (
+    "routes ignore the port in Host, so an earlier rule for this host may get these requests: "
+    "give each port a frontend of its own, and import again"
 )
 _AFTER_EDIT_ADVICE: Final = "tests the request after a change, but routes match what clients send"
 _OVERRIDDEN_EDIT_ADVICE: Final = (
@@ -297,6 +302,7 @@ class ListenerRoutes:
             self._refuse_dot_segments(self.listener.place)
 
         if self.is_http:
+            self._note_choices_by_port()
             edits = [
                 (rule, self.frontend)
                 for rule in self.frontend.rules
@@ -304,6 +310,22 @@ class ListenerRoutes:
             ]
             for name in backend_names or [self.frontend.name]:
                 self._note_reordered_header_edits(edits, self.backends.get(name, self.frontend))
+
+    def _note_choices_by_port(self) -> None:
+        """Add a note on each `use_backend` whose requests an earlier rule for another port gets."""
+        # For each host: the backend of each rule so far, and the ports that the rule names.
+        rules_by_host: dict[str, list[tuple[str, set[str]]]] = {}
+        for line in self.frontend.rules:
+            if line.words[0] != "use_backend" or not self._condition(line, self.frontend):
+                continue
+            for host, ports in ports_by_host_in(line, self.frontend.acls).items():
+                earlier = rules_by_host.setdefault(host, [])
+                if any(
+                    backend != line.first_argument and ports.isdisjoint(other_ports)
+                    for backend, other_ports in earlier
+                ):
+                    self.draft.notes.add_route_lost(line, _HOST_PORT_ADVICE)
+                earlier.append((line.first_argument, ports))
 
     def _refuse_dot_segments(self, source_line: SourceLine) -> None:
         """Refuse the paths with a `..` segment, unless an earlier route matches them as written.

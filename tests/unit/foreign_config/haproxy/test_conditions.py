@@ -96,3 +96,19 @@ def test_a_listener_without_tls_never_finds_a_server_name() -> None:
 def test_the_end_of_a_host_need_not_begin_at_a_dot(host: str, pool: str) -> None:
     text = HAPROXY % "use_backend b if { hdr_end(host) -i dev.test }"
     assert ends(imported(text + "backend b\n server s 10.0.0.2:80"), "/", host=host) == [pool]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_lost"),
+    [
+        ("a.test:81 }", "a.test:82 }", True),
+        ("a.test }", "a.test:82 }", True),
+        ("a.test a.test:82 } { path /a }", "a.test:82 }", False),
+        ("a.test:81 } { dst_port 81 }", "a.test }", False),
+        ("a.test:81 }", "b.test:82 }", False),
+    ],
+)
+def test_a_choice_by_the_port_in_host_gets_a_note(first: str, second: str, is_lost: bool) -> None:
+    rules = f"use_backend app if {{ hdr(host) {first}\nuse_backend b if {{ hdr(host) {second}"
+    found = imported(HAPROXY % rules + "backend b\n server s 10.0.0.2:80")
+    assert ("ROUTE LOST" in "".join(found.notes.lines())) == is_lost
