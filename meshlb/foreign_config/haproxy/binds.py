@@ -37,6 +37,8 @@ from meshlb.model import Address
 
 _FAMILY_PREFIX: Final = re.compile(r"(?:stream\+)?(?:ipv[46]|tcp[46]?)@")
 """Matches a prefix such as `ipv4@` or `tcp6@`, which only names the address family."""
+_IPV6_WILDCARD: Final = re.compile(r"(?:stream\+)?(?:ipv|tcp)6@\*?(?=:[\d-]+$)")
+"""Matches such a prefix for IPv6 without a host, as in `ipv6@:80`, which stands for `[::]`."""
 _QUIC_PREFIX: Final = re.compile(r"quic[46]?@")
 _ONLY_TLS_1_3: Final = frozenset({"force-tlsv13", "no-tlsv12"})
 _ALSO_WITHOUT_TLS: Final = ("accept-netscaler-cip", "transparent")
@@ -151,7 +153,8 @@ def addresses_of(lines: Sequence[Line], draft: Draft) -> Iterator[tuple[Line, Ad
     bound: list[tuple[Line, Address]] = []
     for line in lines:
         for text in line.first_argument.split(","):
-            addresses = listener_addresses(_FAMILY_PREFIX.sub("", text, count=1))
+            with_host = _IPV6_WILDCARD.sub("[::]", text)
+            addresses = listener_addresses(_FAMILY_PREFIX.sub("", with_host, count=1))
             bound += [(line, address) for address in addresses]
             if _QUIC_PREFIX.match(text):
                 draft.notes.add_for_line(line, NO_HTTP3_ADVICE)

@@ -1,5 +1,6 @@
 """Where clients of HAProxy come in, and by which certificates."""
 
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from meshlb.foreign_config.haproxy.binds import BindReader, GlobalState, address
 from meshlb.foreign_config.source import SourceLine
 from meshlb.model import Address
 from tests.unit.foreign_config.haproxy.samples import line
+from tests.unit.migration.importing import imported
 
 
 @pytest.mark.parametrize(
@@ -59,3 +61,10 @@ def test_certificates_in_a_folder_may_have_any_ending(tmp_path: Path) -> None:
     reader.read(line(f"bind :443 ssl crt {tmp_path}"), listener)
     names = [Path(row.options["cert"]).name for row in listener.certificates]
     assert names == ["a.pem", "b.example", "c.cer"]
+
+
+@pytest.mark.parametrize("addresses", ["ipv6@:80", "tcp6@*:80", "ipv4@:80,ipv6@:80", "ipv6@:::80"])
+def test_an_ipv6_prefix_without_a_host_binds_all_ipv6_addresses(addresses: str) -> None:
+    found = imported(f"listen a\n bind {addresses}\n server s 10.0.0.1:80\n")
+    binds = [listener["bind"] for listener in tomllib.loads(found.text)["listener"]]
+    assert binds == ["0.0.0.0:80", "[::]:80"]
