@@ -597,7 +597,7 @@ class _PoolReader:
         line = self._use_last_line("balance")
         if line is None or len(line.words) < 2:
             return
-        algorithm = line.words[1]
+        algorithm = re.sub(r"^random\(.*", "random", line.words[1])  # Drop the number of draws.
         options = self.pool.options
         if algorithm == "leastconn":
             options["balance"] = "least-connections"

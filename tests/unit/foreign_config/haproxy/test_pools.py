@@ -187,3 +187,8 @@ def test_a_first_server_without_checks_does_not_set_the_timing_of_the_others() -
     with_timing = pool("web", "server s0 10.0.0.2:80 inter 9s rise 9 fall 9", "check")
     without_timing = pool("web", "server s0 10.0.0.2:80", "check")
     assert with_timing.get("health") == without_timing.get("health")
+
+
+def test_balance_random_with_a_number_of_draws_is_not_a_hash() -> None:
+    found = imported("listen a\n bind :80\n balance random(2)\n server s 10.0.0.1:80\n")
+    assert not found.notes, list(found.notes.lines())
