@@ -93,7 +93,11 @@ class Policy:
             # Allowed clients skip the login; all others fall through to the routes that have it.
             unless_denied = {"not_from": self.denied} if self.denied else {}
             # `from` matches the clients inside its networks, and `not_from` those outside its own.
-            yield {"from": self.allowed, **unless_denied, **main_route}
+            yield {
+                "from": self.allowed,
+                **unless_denied,
+                **_without_login_headers(main_route, login),
+            }
         elif not (login and self.satisfies_any):
             if self.denied:
                 yield {"from": self.denied, "refuse": 403}
@@ -108,6 +112,14 @@ class Policy:
             }
             yield {"from": self.limit_exempt, **without_limit}
         yield main_route
+
+
+def _without_login_headers(route: Options, login: Options) -> Options:
+    """Return `route`, made to drop the request headers that only the login service may set."""
+    names = login.get("auth", {}).get("fields")
+    if not names or "pool" not in route:
+        return route
+    return {**route, "headers": {**route.get("headers", {}), "remove_request": names}}
 
 
 def policy_of(annotations: Annotations) -> Policy:

@@ -30,3 +30,10 @@ def test_a_host_for_the_pods_cannot_have_variables(host: str) -> None:
 def test_with_satisfy_any_only_listed_clients_need_no_login() -> None:
     made = translated(ingress("app", "/", {**OFFICE, **LOGIN, "satisfy": "any"}))
     assert [(bool(each.from_), bool(each.auth)) for each in made.plain] == [(1, 0), (0, 1)]
+
+
+def test_a_client_that_skips_the_login_cannot_send_the_headers_of_the_login_service() -> None:
+    annotations = {"satisfy": "any", "auth-response-headers": "X-User", "upstream-vhost": "b.test"}
+    listed, others = translated(ingress("app", "/", {**OFFICE, **LOGIN, **annotations})).plain
+    assert listed.headers.remove_request == others.auth.fields == ("X-User",)
+    assert listed.headers.set_request == others.headers.set_request == (("Host", "b.test"),)
