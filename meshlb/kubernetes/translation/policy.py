@@ -91,13 +91,12 @@ class Policy:
 
         if login and self.satisfies_any and self.allowed:
             # Allowed clients skip the login; all others fall through to the routes that have it.
-            unless_denied = {"not_from": self.denied} if self.denied else {}
+            route = {"from": self.allowed, **_without_login_headers(main_route, login)}
             # `from` matches the clients inside its networks, and `not_from` those outside its own.
-            yield {
-                "from": self.allowed,
-                **unless_denied,
-                **_without_login_headers(main_route, login),
-            }
+            if self.limit_exempt and "limit" in route:
+                yield {**route, "not_from": Networks((*self.denied, *self.limit_exempt))}
+                route = _without_limit(route)
+            yield {**route, "not_from": self.denied} if self.denied else route
         elif not (login and self.satisfies_any):
             if self.denied:
                 yield {"from": self.denied, "refuse": 403}
@@ -107,11 +106,12 @@ class Policy:
         if "pool" in main_route:
             main_route = {**main_route, **login}
         if self.limit_exempt and "limit" in main_route:
-            without_limit = {
-                option: value for option, value in main_route.items() if option != "limit"
-            }
-            yield {"from": self.limit_exempt, **without_limit}
+            yield {"from": self.limit_exempt, **_without_limit(main_route)}
         yield main_route
+
+
+def _without_limit(route: Options) -> Options:
+    return {option: value for option, value in route.items() if option != "limit"}
 
 
 def _without_login_headers(route: Options, login: Options) -> Options:

@@ -37,3 +37,12 @@ def test_a_client_that_skips_the_login_cannot_send_the_headers_of_the_login_serv
     listed, others = translated(ingress("app", "/", {**OFFICE, **LOGIN, **annotations})).plain
     assert listed.headers.remove_request == others.auth.fields == ("X-User",)
     assert listed.headers.set_request == others.headers.set_request == (("Host", "b.test"),)
+
+
+def test_with_satisfy_any_the_clients_that_are_exempt_from_the_limit_have_none() -> None:
+    annotations = {"satisfy": "any", "limit-rps": "5", "limit-allowlist": "10.1.0.0/16"}
+    made = translated(ingress("app", "/", {**OFFICE, **LOGIN, **annotations}))
+    assert [(each.from_, each.not_from, bool(each.limit)) for each in made.plain[:2]] == [
+        (("10.0.0.0/8",), ("10.1.0.0/16",), True),
+        (("10.0.0.0/8",), (), False),
+    ]
