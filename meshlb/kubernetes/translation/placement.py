@@ -199,7 +199,7 @@ def _check_wildcard_paths(host: HostState) -> None:
 
     Such a path takes requests that ingress-nginx gives to a shorter path. It is dropped if that
     path belongs to another namespace, or if clients would bypass its access rule or its 503.
-    Otherwise it stays, on a node with a warning.
+    Otherwise it stays, on a node with a warning, behind the restricted paths that it overlaps.
     """
     for location in list(host.locations):
         owner = location.owner
@@ -224,11 +224,34 @@ def _check_wildcard_paths(host: HostState) -> None:
         ):
             advice = "needs `use-regex`, or a shorter path of another object applies; left out"
             host.locations.remove(location)
-        elif host.context.is_import:
-            continue
         else:
+            if is_unrestricted:
+                _move_restricted_paths_ahead(host, location)
+            if host.context.is_import:
+                continue
             advice = "has no `use-regex`, so each `*` stands for any characters"
         owner.annotations.add_finding(Finding(f"path {path.text}", advice))
+
+
+def _move_restricted_paths_ahead(host: HostState, wildcard: Location) -> None:
+    """Try a restricted `/admin` before the longer `/*.html`, which matches `/admin/a.html` too.
+
+    The paths below `/admin` move with it, because they are exceptions to its access rule.
+    """
+    prefix = wildcard.match.get("path", "").partition("*")[0].lower()
+    index = host.locations.index(wildcard)
+    later = host.locations[index:]
+    restricted = tuple(
+        path
+        for other in later
+        if other.owner.rejection or other.owner.restricts_access
+        if "*" not in (path := _path_with_slash(other.match))
+        # A pattern may ignore case.
+        if path.lower().startswith(prefix) or prefix.startswith(path.lower())
+    )
+    host.locations[index:] = sorted(
+        later, key=lambda other: not _path_with_slash(other.match).startswith(restricted)
+    )
 
 
 def _widen_access_rules(host: HostState) -> None:

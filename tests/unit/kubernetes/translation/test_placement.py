@@ -23,3 +23,14 @@ def test_the_guard_of_a_path_without_a_type_also_covers_its_beginning() -> None:
     assert answers(made, "/admin.php", "/b.php") == ["403", "web"]
     assert answers(made, "/admin.php", "/admin/a", client=b"10.0.0.1") == ["web", "admin"]
     assert "its access rule also covers" in told(made)["admin"]
+
+
+def test_a_wildcard_takes_no_requests_from_a_path_with_an_access_rule() -> None:
+    pages = ingress("pages", "/*/*.html:ImplementationSpecific")
+    others = ingress("admin", "/adm", OFFICE), ingress("open", "/adm/a /blog")
+    paths = "/adm/x.html", "/adm/a/x.html", "/blog/x.html"
+    assert answers(translated(pages, *others), *paths) == ["403", "open", "pages"]
+
+    prefix = ingress("pages", "/admin*:ImplementationSpecific")
+    made = translated(prefix, ingress("admin", "/admin/", OFFICE))
+    assert answers(made, "/admin/x", "/admins") == ["403", "pages"]
