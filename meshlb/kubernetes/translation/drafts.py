@@ -157,6 +157,8 @@ class Location:
         target: the route options that say what answers: a pool, a redirect or a refusal. It is
             empty if the whole Ingress redirects, or was rejected before the target was chosen.
         canary: if its Service has a canary, the canary's rules and the name of its pool.
+        served_by: if the location only adds its owner's rules to some requests of another location,
+            that location.
     """
 
     owner: IngressState
@@ -164,6 +166,7 @@ class Location:
     match: Options
     target: Options = field(default_factory=dict)
     canary: tuple[CanaryRules, str] | None = None
+    served_by: "Location | None" = None
 
     @property
     def service_key(self) -> object:

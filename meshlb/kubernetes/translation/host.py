@@ -94,6 +94,11 @@ def translate_host(
     resolve_login_services(host)
     add_passthrough(host)
     add_canaries(host)
+    # The last two steps may have changed where the requests of a location go.
+    for location in host.locations:
+        if location.served_by is not None:
+            location.target = location.served_by.target
+            location.canary = location.served_by.canary
     # Building the routes may reject an Ingress, if its snippet conflicts with a path. That changes
     # its routes, so repeat until no further Ingress is rejected.
     while not add_routes(host):

@@ -283,7 +283,9 @@ def _widen_access_rules(host: HostState) -> None:
         if parent is None or parent.owner.restricts_access or parent.owner.rejection:
             continue
         if "pool" in parent.target and parent.owner.name.namespace == owner.name.namespace:
-            widened = Location(owner, location.path, {"path": f"{text}*"}, parent.target)
+            widened = Location(
+                owner, location.path, {"path": f"{text}*"}, parent.target, served_by=parent
+            )
             host.locations.insert(index + 1, widened)
             advice = f"its access rule also covers {text}…; `pathType: Prefix` ends it at a slash"
             owner.annotations.add_finding(Finding(f"path {text}", advice))

@@ -379,7 +379,8 @@ def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]
             yield route
         else:
             canary, canary_pool = location.canary
-            sticky_rules = location.owner.pool_options_at(location.path).get("sticky", ())
+            primary = location.served_by or location
+            sticky_rules = primary.owner.pool_options_at(primary.path).get("sticky", ())
             has_non_cookie_affinity = any(rule["by"] != "cookie" for rule in sticky_rules)
             yield from canary.routes(
                 route, canary_pool, has_non_cookie_affinity=has_non_cookie_affinity

@@ -49,3 +49,16 @@ def test_the_oldest_canary_of_a_service_applies() -> None:
     made = translated(ingress("app", "/"), canary(weight="5"), canary("newer", weight="50"))
     assert table(made) == ["app=95 new=5"]
     assert "shop/new" in made.rejected[Name("shop", "newer")]
+
+
+@pytest.mark.parametrize(
+    ("path", "routes"),
+    [
+        ("/api", ["403", "api=95 new=5", "403", "web", "web"]),
+        ("/", ["403", "api", "403", "web=95 new=5", "web=95 new=5"]),
+    ],
+)
+def test_requests_that_only_share_the_access_rule_of_a_path_keep_their_canary(path, routes) -> None:
+    """The second 403 is for paths such as /api-docs, which belong to the Service `web`."""
+    api = ingress("api", "/api:ImplementationSpecific", OFFICE)
+    assert table(translated(ingress("web", "/"), api, canary(paths=path, weight="5"))) == routes
