@@ -803,6 +803,7 @@ def _draft_options(options: Options) -> Options:
             re.sub(r"(\.\d+)/32$|/128$", r"\1", str(network)) for network in copy[option]
         ]
     # A draft keeps the headers to remove as the keys of a dict, and not in a list.
-    if removed := copy.get("headers", {}).get("remove_request"):
-        copy["headers"] = {**copy["headers"], "remove_request": dict.fromkeys(removed, "")}
+    for action in ("remove_request", "remove_response"):
+        if removed := copy.get("headers", {}).get(action):
+            copy["headers"] = {**copy["headers"], action: dict.fromkeys(removed, "")}
     return copy

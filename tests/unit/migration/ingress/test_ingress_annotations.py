@@ -162,3 +162,8 @@ def test_the_cookie_comes_before_the_hash_and_the_hash_before_the_method(
 ) -> None:
     (pool,) = tomllib.loads(read(*annotations).text)["pool"].values()
     assert [rule["by"] for rule in pool["sticky"]] == rules
+
+
+def test_a_snippet_can_remove_a_header_from_responses() -> None:
+    listener = whole_listener(read("configuration-snippet: 'proxy_hide_header X-Powered-By;'"))
+    assert listener["headers"]["remove_response"] == ["X-Powered-By"]
