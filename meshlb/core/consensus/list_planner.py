@@ -287,9 +287,17 @@ class ListPlanner:
         others = {voter.name for voter in self._member.state.voters} - {self._name}
         members = {self._name, *others, *membership.live.difference(self._member.abstainers)}
         votes = Counter(map(self._domain_of, others))
-        shares = votes_by_domain(Counter(map(self._domain_of, members)), votes, VOTERS_MAX)
         own = self._domain_of(self._name)
-        self._spare_in_list = number if shares[own] <= votes[own] else 0
+        # The zone needs the vote only if it does so both with and without the absent voters.
+        share = min(
+            votes_by_domain(Counter(map(self._domain_of, counted)), votes, VOTERS_MAX)[own]
+            for counted in (members, members.difference(self._away_since))
+        )
+        is_unneeded_witness = (
+            self._name in membership.witnesses
+            and len(members - membership.witnesses) < MEMBERS_FOR_WITNESS_MIN
+        )
+        self._spare_in_list = number if share <= votes[own] or is_unneeded_witness else 0
 
     def _next_list(self, now: float) -> NextVoters | None:
         """Return the list that ought to follow the present one; None if no change is due."""

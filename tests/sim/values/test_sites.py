@@ -134,3 +134,28 @@ def test_votes_are_spread_again_once_a_site_is_back() -> None:
         cluster.run(0.1)
         assert votes()[0] >= 3, "a site has lost votes that it ought to keep"
     assert votes() == [3, 3, 1]
+
+
+def test_the_witness_of_a_single_node_is_ready_and_votes_once_there_is_a_second() -> None:
+    cluster = cluster_of("", "", witness=True)
+    cluster.kill(1)
+    cluster.run(3.0)
+    cluster.give_up(0, "n1")
+    cluster.run(10.0)
+    assert (cluster.voters(0), not_ready(cluster)) == (["n0"], {})
+    cluster.boot(1)
+    cluster.run(20.0)
+    assert (cluster.voters(0), not_ready(cluster)) == (["n0", "n1", "n2"], {})
+
+
+def test_a_member_that_can_replace_no_absent_voter_is_ready_after_a_restart() -> None:
+    cluster = cluster_of("a", "a", "b", "b", "c", "a")
+    cluster.run(20.0)
+    assert cluster.voters(1) == ["n0", "n1", "n2", "n3", "n4"]
+    for index in (0, 2, 5):
+        cluster.kill(index)
+    cluster.run(10.0)
+    cluster.boot(5)
+    cluster.run(20.0)
+    assert "n5" not in cluster.voters(1)
+    assert not_ready(cluster) == {}
