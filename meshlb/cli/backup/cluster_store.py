@@ -21,6 +21,10 @@ TIMEOUT_S: Final = 120.0
 RETRIES_MAX: Final = 30
 """The most retries of a request, a second apart: enough for an upgrade or a restart."""
 
+SIZE_POLL_S: Final = 0.1
+SIZE_POLLS_MAX: Final = 20
+"""How often a node without a vote is asked for the size of the values before 0 is believed."""
+
 T = TypeVar("T")
 
 
@@ -146,8 +150,16 @@ class ClusterStore:
         return int((self.status.get("values") or {}).get("keys", 0))
 
     def free_bytes(self) -> int:
-        """Return how much was left of `redis.max_total` at the start."""
+        """Return how much is left of `redis.max_total`."""
         values = self.status.get("values") or {}
+        if values and self.status["node"] not in values.get("voters", ()):
+            # A node without a vote reports the size 0, until a command makes it ask a voter.
+            for _ in range(SIZE_POLLS_MAX):
+                next(self.read([b"\0any key"]))
+                time.sleep(SIZE_POLL_S)
+                values = self._client.get("/v1/status")["values"]
+                if values["size_bytes"]:
+                    break
         return max(0, int(values.get("room_bytes", 0) - values.get("size_bytes", 0)))
 
     def scan(self) -> Iterator[Sequence[bytes]]:

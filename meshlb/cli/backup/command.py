@@ -476,8 +476,9 @@ def _copy_redis(
 
             if not is_backup:
                 # The check reads all keys once more, so skip it if Redis obviously fits.
-                if not 0 < redis.memory_bytes < cluster.free_bytes() / 4:
-                    copy_pass.check_free_space(cluster.free_bytes())
+                free_bytes = cluster.free_bytes()
+                if not 0 < redis.memory_bytes < free_bytes / 4:
+                    copy_pass.check_free_space(free_bytes)
                 for database, count in redis.key_counts.items():
                     if database >= records.DATABASE_COUNT:
                         tally.add_failure("values", count, f"meshlb has no database {database}")

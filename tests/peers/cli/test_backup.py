@@ -513,3 +513,30 @@ def test_a_backup_after_edits_has_the_files_that_are_in_force(
     (node.folder / "password").unlink()
     assert "no backup was made" in run(node, "backup", *file, f"--folder={node.folder}", status=1)
     assert saved() == in_force
+
+
+def cluster_with_non_voter(start_mesh: StartMesh, **plan: Any) -> tuple[Mesh, Node, Node]:
+    """Return a cluster with two nodes in one of three zones, and the voter and the other one."""
+    own = {f"lb-{number}": f'zone = "{zone}"' for number, zone in enumerate("aabc", start=1)}
+    mesh = start_mesh(size=4, tables=lambda _: "", redis_port=free_port(), own=own, **plan)
+
+    def has_settled() -> bool:
+        views = [node.status()["values"] for node in mesh.nodes]
+        lists = {tuple(view["voters"]) for view in views}
+        return lists == {("lb-1", "lb-3", "lb-4")} and all(view["in_sync"] for view in views)
+
+    wait_until(has_settled, "each zone has one vote")
+    return mesh, mesh.nodes[0], mesh.nodes[1]
+
+
+def test_a_copy_through_a_non_voter_leaves_room_for_clients(
+    start_mesh: StartMesh, tmp_path: Path
+) -> None:
+    mesh, voter, non_voter = cluster_with_non_voter(start_mesh, redis='max_total = "2MiB"')
+    port = start_redis(tmp_path)
+    words = ["restore", f"redis://127.0.0.1:{port}", "--state", str(tmp_path / "state")]
+    for number in range(100):
+        mesh.redis(voter).set(f"old{number}", bytes(12_000))
+        client(port).set(f"new{number}", bytes(12_000))
+    assert "raise redis.max_total" in run(non_voter, *words, status=1)
+    assert run(non_voter, *words, "--match", "new?")["values"] == {"copied": 10}
