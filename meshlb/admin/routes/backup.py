@@ -92,12 +92,12 @@ async def _begin_backup(call: Call) -> MsgpackResponse:
     """
     _refuse_unless_up_to_date(call)
     stores = call.parts.stores
-    # A node without a Redis port (`ports.values`) cannot read out Redis data. If it holds some as a
-    # voter, one of the members that agree on each write, refuse rather than omit it. The key of a
-    # Redis value begins with the number of its database.
+    # A node without a Redis port (`ports.values`) cannot read out Redis data. If the cluster has
+    # some, refuse rather than omit it. The key of a Redis value begins with the number of its
+    # database.
     if stores.ports.values is None and stores.voting is not None:
-        with suppress(ValuesError):  # This node has no vote, and so holds no values.
-            if any(key[0] < backup.DATABASE_COUNT for key in stores.voting.shared.keys(None, 1)):
+        with suppress(ValuesError):  # Too few voters answer, and most clusters have no such data.
+            if await stores.voting.shared.has_key_below(bytes([backup.DATABASE_COUNT])):
                 raise _no_values_error()
 
     overrides = encode(stores.mesh.overrides.all())

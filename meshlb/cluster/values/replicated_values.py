@@ -429,7 +429,25 @@ class ReplicatedValues(Machine[Effect]):
 
         return await answer_of(start_read)
 
-    async def sync_keys(self, after: bytes | None, limit: int) -> bytes | None:
+    async def has_key_below(self, bound: bytes) -> bool:
+        """Return whether a live key sorts below `bound`; ask the voters if this member lacks keys.
+
+        Raises:
+            ValuesError: too few members answer.
+        """
+        after = upto = None
+        while True:
+            if self.consensus.abstains or not self.consensus.has_all_keys:
+                upto = await self.sync_keys(after, RANGE_KEYS_MAX, asks_without_vote=True)
+            if keys := self.keys(after, 1, upto):
+                return keys[0] < bound
+            if upto is None or upto >= bound:
+                return False
+            after, upto = upto, None
+
+    async def sync_keys(
+        self, after: bytes | None, limit: int, *, asks_without_vote: bool = False
+    ) -> bytes | None:
         """Bring this member up to date on the keys above `after`; see `SharedValues.sync_keys`.
 
         Return the last key that is up to date now, or None if all further keys are.
@@ -451,7 +469,7 @@ class ReplicatedValues(Machine[Effect]):
         deadline = self.clock() - self.stalled_s + CHANGE_TIMEOUT_S
         try:
             while not answers and self._account_for_lag(self.clock()) - self.stalled_s < deadline:
-                self.receive(RangeRequested(token, after, limit))
+                self.receive(RangeRequested(token, after, limit, asks_without_vote))
                 with trio.move_on_after(RANGE_RETRY_S):
                     await answered.wait()
             # A member that was away, or is new, may still be receiving records.
@@ -465,7 +483,7 @@ class ReplicatedValues(Machine[Effect]):
 
         if not answers:
             raise NoMajorityError("too few members answer; nothing was changed")
-        if isinstance(answers[0], ListedKeys):  # This member abstains, so it has stored nothing.
+        if isinstance(answers[0], ListedKeys):  # This member has stored nothing.
             self._listed_keys = trio.lowlevel.current_task(), answers[0]
             return answers[0].upto
         return answers[0]
@@ -492,7 +510,7 @@ class ReplicatedValues(Machine[Effect]):
             ValuesError: this member does not have all keys.
         """
         if self._listed_keys is not None and self._listed_keys[0] is trio.lowlevel.current_task():
-            # This member abstains, and the calling task has just fetched the keys from others.
+            # The calling task has just fetched the keys from others, without storing them.
             now_ms = self._wall_clock_event().wall_ms
             expiries_ms = self._listed_keys[1].expiries_ms
             live_keys = (

@@ -698,6 +698,8 @@ class Agreement:
         elif self._member.abstains:
             if self._proposer.can_read_without_votes:
                 self._listing.request_range(event, self._proposer.voters.reachable)
+        elif event.asks_without_vote and not self._acceptor.is_voter:
+            self._listing.request_range(event, self._proposer.voters.reachable)
         elif not (self._acceptor.is_voter or self._proposer.is_in_minority):
             # A non-voter must store no records, as it would miss their deletion. If it gets a vote,
             # it compares all keys before it lists any.

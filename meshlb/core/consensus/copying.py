@@ -289,9 +289,12 @@ class Listing:
         limit = min(event.limit, KEY_BALLOTS_PER_MESSAGE_MAX)
         pull = self._acceptor.build_pull(self._last_request, after, limit)
         others_needed = self._member.quorum.majority - 1
-        if self._member.abstains:
+        if self._member.abstains or (event.asks_without_vote and not self._acceptor.is_voter):
+            answers_needed = len(reachable_voters)
+            if not self._member.abstains:
+                answers_needed = min(answers_needed, self._member.quorum.majority)
             pending = self._ranges[pull.request] = _PendingRange(
-                event.token, pull.upto, len(reachable_voters), {}
+                event.token, pull.upto, answers_needed, {}
             )
             for key, _ in pull.known if self._acceptor.is_voter else ():
                 pending.add(key, self._acceptor.record_of(key))

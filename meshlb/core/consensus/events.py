@@ -103,6 +103,8 @@ class RangeRequested:
     token: int
     after: bytes | None
     limit: int
+    asks_without_vote: bool = False
+    """Whether a member without a vote gets `ListedKeys` too, instead of asking nobody."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -540,3 +540,17 @@ def test_a_copy_through_a_non_voter_leaves_room_for_clients(
         client(port).set(f"new{number}", bytes(12_000))
     assert "raise redis.max_total" in run(non_voter, *words, status=1)
     assert run(non_voter, *words, "--match", "new?")["values"] == {"copied": 10}
+
+
+def test_a_non_voter_without_a_redis_port_makes_no_backup_that_lacks_the_redis_data(
+    start_mesh: StartMesh, file: tuple[str, ...]
+) -> None:
+    mesh, voter, non_voter = cluster_with_non_voter(start_mesh)
+    non_voter.kill()
+    non_voter.write_config(replace(mesh.plan, redis_port=None), mesh.nodes)
+    mesh.start_again([non_voter])
+    wait_until(lambda: non_voter.name not in voter.status()["values"]["voters"], "it has no vote")
+    run(non_voter, "backup", *file)
+
+    mesh.redis(voter).set("session", "cart")
+    assert "ask a node that has one" in run(non_voter, "backup", *file, status=1)
