@@ -141,6 +141,15 @@ class IngressState:
             or self.login_service
         )
 
+    def restricts_more_than(self, other: "IngressState") -> bool:
+        """Return whether this Ingress may refuse a client that `other` admits."""
+        if not (self.restricts_access and other.restricts_access):
+            return self.restricts_access
+        names = (*_ACCESS_RULE_ANNOTATIONS, "auth-secret", "configuration-snippet")
+        return self.annotations.text("satisfy") != other.annotations.text("satisfy") or any(
+            self.annotations.text(name) not in ("", other.annotations.text(name)) for name in names
+        )
+
     @cached_property
     def restricts_host(self) -> bool:
         """Whether this Ingress has an access rule that ingress-nginx applies to the whole host."""

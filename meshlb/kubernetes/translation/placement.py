@@ -225,7 +225,7 @@ def _check_wildcard_paths(host: HostState) -> None:
             advice = "needs `use-regex`, or a shorter path of another object applies; left out"
             host.locations.remove(location)
         else:
-            if is_unrestricted:
+            if not owner.rejection:
                 _move_restricted_paths_ahead(host, location)
             if host.context.is_import:
                 continue
@@ -244,13 +244,16 @@ def _move_restricted_paths_ahead(host: HostState, wildcard: Location) -> None:
     restricted = tuple(
         path
         for other in later
-        if other.owner.rejection or other.owner.restricts_access
+        if other.owner.rejection or other.owner.restricts_more_than(wildcard.owner)
         if "*" not in (path := _path_with_slash(other.match))
         # A pattern may ignore case.
         if path.lower().startswith(prefix) or prefix.startswith(path.lower())
     )
     host.locations[index:] = sorted(
-        later, key=lambda other: not _path_with_slash(other.match).startswith(restricted)
+        later,
+        key=lambda other: (
+            other is wildcard or not _path_with_slash(other.match).startswith(restricted)
+        ),
     )
 
 

@@ -34,3 +34,15 @@ def test_a_wildcard_takes_no_requests_from_a_path_with_an_access_rule() -> None:
     prefix = ingress("pages", "/admin*:ImplementationSpecific")
     made = translated(prefix, ingress("admin", "/admin/", OFFICE))
     assert answers(made, "/admin/x", "/admins") == ["403", "pages"]
+
+
+def test_a_wildcard_with_a_weaker_access_rule_does_not_bypass_a_stronger_one() -> None:
+    blocking = {"denylist-source-range": "240.0.0.0/8"}
+    site = ingress("site", "/", blocking)
+    admin = ingress("admin", "/admin", blocking | OFFICE)
+    for wildcard in ("/*.html", "/admin/*.html"):
+        pages = ingress("pages", f"{wildcard}:ImplementationSpecific", blocking)
+        assert answers(translated(pages, site, admin), "/admin/a.html") == ["403"]
+
+    pages = ingress("pages", "/*.html:ImplementationSpecific", blocking)
+    assert answers(translated(pages, site, admin), "/a.html", "/a") == ["pages", "site"]
