@@ -56,10 +56,11 @@ class SiteContexts(Generic[T]):
         path = self._sites.default_certificate
         return None if path is None else next(self._usable([path]), None)
 
-    def find(self, host: str, name: str) -> Candidate[T] | None:
+    def find(self, host: str, name: str, now: float) -> Candidate[T] | None:
         """Return the certificate that the site of `host` has for the SNI name `name`, or None.
 
-        `host` is the site's key, which may be a wildcard such as `*.example.com`.
+        `host` is the site's key, which may be a wildcard such as `*.example.com`. A certificate
+        that is valid at the Unix time `now` is preferred.
         """
         site = self._sites.hosts.get(host)
         if (
@@ -71,9 +72,14 @@ class SiteContexts(Generic[T]):
             return None
 
         matching_names = {name, f"*.{name.partition('.')[2]}"}
+        out_of_date = None
         for candidate in self._usable(site.certificates):
             if not matching_names.isdisjoint(candidate.names):
-                return candidate
+                if candidate.not_before <= now <= candidate.not_after:
+                    return candidate
+                out_of_date = out_of_date or candidate
+        if out_of_date is not None:
+            return out_of_date
 
         # None of the site's certificates is valid for the name. If the default one is, leave the
         # client to that.

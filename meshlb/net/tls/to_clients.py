@@ -628,15 +628,16 @@ class ServerTls:
         """
         if self._sites is None:
             return listener_matches
+        now = self._wall_clock()
         for host in (name, f"*.{name.partition('.')[2]}") if name else ():
             if listener_matches and host in listener_matches[0].names:
                 return listener_matches
-            if (candidate := self._sites.find(host, name)) is not None:
+            if (candidate := self._sites.find(host, name, now)) is not None:
                 return [candidate]
 
         # Next try the broader hosts of sites: `**` stands for any number of labels.
         for host in () if listener_matches else (*deep_wildcards(name), "**"):
-            if (candidate := self._sites.find(host, name)) is not None:
+            if (candidate := self._sites.find(host, name, now)) is not None:
                 return [candidate]
 
         # The sites' default certificate takes the place of the listener's self-signed one.

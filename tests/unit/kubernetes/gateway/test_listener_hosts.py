@@ -122,10 +122,11 @@ def test_a_faulty_reference_leaves_a_listener_its_other_certificates(cluster, fa
 def has_certificate(cluster: GatewayCluster, name: str) -> bool:
     cluster.translator.translate()
     contexts = SiteContexts(
-        cluster.translator.routes.sites, lambda _: SimpleNamespace(names=[name])
+        cluster.translator.routes.sites,
+        lambda _: SimpleNamespace(names=[name], not_before=0, not_after=2),
     )
     hosts = name, f"*.{name.partition('.')[2]}", *deep_wildcards(name), "**"
-    return any(contexts.find(each, name) for each in hosts)
+    return any(contexts.find(each, name, now=1) for each in hosts)
 
 
 @pytest.mark.parametrize("hostname", ["", "*.test", "*.bank.test"])

@@ -1,6 +1,7 @@
 """Which certificate the clients of a site get, and when it is read."""
 
 import ssl
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -11,15 +12,16 @@ from meshlb.config.schema import TlsSettings
 from meshlb.config.schema.sites import Site, Sites
 from meshlb.net.sockets.tcp import connected_pair
 from meshlb.net.tls.to_clients import ServerTls
-from tests.fakes.certificates import Authority, unverified
+from tests.fakes.certificates import DAY, Authority, unverified
 
 
 class Secrets:
     def __init__(self, folder: Path) -> None:
         self.folder, self.authority = folder, Authority(folder)
 
-    def file(self, name: str) -> Path:
-        files, path = self.authority.sign(name), self.folder / f"{name}.both"
+    def file(self, name: str, begins: timedelta = -DAY, ends: timedelta = 9 * DAY) -> Path:
+        files = self.authority.sign(name, begins=begins, ends=ends)
+        path = self.folder / f"{name}.both"
         path.write_bytes(files.cert.read_bytes() + files.key.read_bytes())
         return path
 
@@ -89,3 +91,14 @@ def test_the_certificate_of_the_file_comes_before_those_of_secrets(secrets: Secr
     sites = Sites({"a.test": Site((), (), (other,), 1)}, default_certificate=other)
     tls = tls_of(sites, cert=own, key=own)
     assert (shown(tls, "a.test"), shown(tls, "unknown.test")) == ("a.test", "a.test")
+
+
+@pytest.mark.parametrize("dates", [(-9 * DAY, -DAY), (DAY, 9 * DAY)])
+def test_a_secret_that_is_out_of_date_is_used_only_if_no_other_fits(
+    secrets: Secrets, dates: tuple[timedelta, timedelta]
+) -> None:
+    outdated = secrets.file("*.a.test", *dates)
+    both = outdated, secrets.file("new.a.test")
+    sites = Sites({"*.a.test": Site((), (), both, 2)}, default_certificate=secrets.file("b.test"))
+    tls = tls_of(sites)
+    assert (shown(tls, "new.a.test"), shown(tls, "old.a.test")) == ("new.a.test", "*.a.test")
