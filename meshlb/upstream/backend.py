@@ -558,6 +558,7 @@ class Backend:
         reactor: Reactor,
         limit_sharing: Callable[[], LimitSharing],
         redispatchable: Queue,
+        wake_pool: Callable[[], None] | None = None,
     ) -> None:
         """Limit the concurrent exchanges and tunnels; see `Capacity`.
 
@@ -566,6 +567,7 @@ class Backend:
             queue_timeout_s: how long a request may wait in the queue.
             limit_sharing: returns the processes of the cluster that share the limit.
             redispatchable: the pool's queued requests that any of its backends may serve.
+            wake_pool: see `Capacity.set_limit`.
         """
         capacity = self.capacity
         if max_connections is not None and capacity is None:
@@ -576,6 +578,7 @@ class Backend:
                 max_connections or math.inf,
                 queue_timeout_s=queue_timeout_s,
                 redispatchable=redispatchable,
+                wake_pool=wake_pool,
             )
         if max_connections is None:
             self.capacity = None

@@ -343,10 +343,17 @@ class Pool:
                 reactor=self._reactor,
                 limit_sharing=self.limit_sharing,
                 redispatchable=self._redispatchable,
+                wake_pool=self._wake_queues,
             )
         self.chooser.balancer.has_connection_limit = self.settings.max_connections is not None
         self.chooser.balancer.backends_changed()
         self.chooser.balancer.is_notified_of_changes = True
+
+    def _wake_queues(self) -> None:
+        """Offer the free slots of all backends to the queued requests."""
+        for backend in self.backends.values():
+            if backend.capacity is not None:
+                backend.capacity.wake_next()
 
     def _on_backend_state(self, backend: Backend) -> None:
         self.on_state.notify(backend)

@@ -251,6 +251,7 @@ class Capacity:
         "_peak",
         "_reactor",
         "_wait_count",
+        "_wake_pool",
         "backend",
         "max_connections",
         "process_quota",
@@ -285,6 +286,7 @@ class Capacity:
         self.queue_timeout_s = 0.0
         self.waiting = Queue()
         self.redispatchable = Queue()
+        self._wake_pool: Callable[[], None] | None = None
 
     @property
     def counters(self) -> QueueCounters:
@@ -292,13 +294,22 @@ class Capacity:
         return QueueCounters(len(self.waiting), self._wait_count, self._failed_wait_count)
 
     def set_limit(
-        self, max_connections: float, *, queue_timeout_s: float, redispatchable: Queue
+        self,
+        max_connections: float,
+        *,
+        queue_timeout_s: float,
+        redispatchable: Queue,
+        wake_pool: Callable[[], None] | None = None,
     ) -> None:
-        """Set the limit, which may free slots for requests that wait."""
+        """Set the limit, which may free slots for requests that wait.
+
+        `wake_pool` calls `wake_next` for all backends that share `redispatchable`.
+        """
         self.max_connections = max_connections
         self.queue_timeout_s = queue_timeout_s
         self.quota_valid_until = -math.inf
         self.redispatchable = redispatchable
+        self._wake_pool = wake_pool
         self.wake_next()
 
     @property
@@ -448,6 +459,11 @@ class Capacity:
             self._check_later()
             self._may_exceed_share = True
             self.wake_next()
+            # Backends without a queue have no check of their own. One check is enough for all of
+            # them, so it is left to the queue of the oldest request that could use their slots.
+            oldest = next(iter(self.redispatchable), None)
+            if oldest is not None and oldest.capacity is self and self._wake_pool is not None:
+                self._wake_pool()
             self._reactor.for_each_in_batches(
                 [queue_entry for queue_entry in self.waiting if queue_entry.deadline <= now],
                 _time_out,

@@ -104,6 +104,20 @@ async def test_a_client_without_a_session_goes_to_the_first_backend_with_room(tm
         assert {(await client.message()).body for client in first} == {b"s1", b"s2"}
 
 
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
+async def test_a_waiting_client_takes_a_slot_that_another_process_frees(tmp_path, protocol):
+    async with scripted(tmp_path, "s1", "s2", pool=f'{ONE}"1h"', protocol=protocol) as rig:
+        backends = [rig.backend("s1"), rig.backend("s2")]
+        for backend in backends:
+            backend.enter()
+        await rig.exchange(get())
+        await eventually(lambda: any(backend.capacity.waiting for backend in backends))
+        other, awaited = sorted(backends, key=lambda backend: len(backend.capacity.waiting))
+        other.connections -= 1  # Unlike `leave`, this wakes no queue.
+        await rig.accept_request(other.name)
+        awaited.leave()
+
+
 async def test_the_streams_of_a_backend_that_speaks_http2_count_one_by_one(tmp_path):
     async with before_http2(tmp_path, pool='max_connections = 2\nqueue_timeout = "1m"') as rig:
         client = await client_of(rig)
