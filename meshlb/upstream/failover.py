@@ -73,24 +73,25 @@ class _Failover:
         # `precedence[0]` is the backend's tier.
         tier = backend.precedence[0] if backend.is_in_service else math.inf
         if backend is self._active_backend and tier > self._active_tier:
-            self._choose_active_tier()  # It has left its tier, so a backup may have to take over.
-        elif (
-            self._pool.settings.close_backups
-            and tier < self._active_tier
-            and not self._is_choice_scheduled
-        ):
+            # It has left its tier, so a backup may have to take over.
+            self._choose_active_tier(is_settled=False)
+        elif self._pool.settings.close_backups and tier < self._active_tier:
             # A lower tier is in service again. Switch to it later, because a new backend gets an
             # operator's overrides, such as maintenance, just after it appears.
+            self._schedule_choice()
+        self._update_cut_off(backend, is_settled=False)
+
+    def _schedule_choice(self) -> None:
+        if not self._is_choice_scheduled:
             self._is_choice_scheduled = True
             self._call_soon(self._choose_active_tier)
-        self._update_cut_off(backend)
 
     def abort(self) -> None:
         """Recover from an internal error, so that the tier is chosen again at the next probe."""
         self._is_choice_scheduled = False
         self._active_tier = math.inf
 
-    def _choose_active_tier(self) -> None:
+    def _choose_active_tier(self, *, is_settled: bool = True) -> None:
         """Find the lowest tier that is in service, and update the cut-off of all backends."""
         self._is_choice_scheduled = False
         if not self._pool.chooser.balancer.is_notified_of_changes:
@@ -108,12 +109,20 @@ class _Failover:
             math.inf if self._active_backend is None else self._active_backend.precedence[0]
         )
         for backend in backends:
-            self._update_cut_off(backend)
+            self._update_cut_off(backend, is_settled=is_settled)
 
-    def _update_cut_off(self, backend: Backend) -> None:
-        """Work out at which addresses `backend` is cut off, and report it if that has changed."""
+    def _update_cut_off(self, backend: Backend, *, is_settled: bool) -> None:
+        """Work out at which addresses `backend` is cut off, and report it if that has changed.
+
+        Without `is_settled`, the pool may be in the middle of a change: a DNS answer renumbers the
+        tiers one backend at a time. A cut-off because of the tier then has to wait for the result.
+        """
+        is_unneeded = backend.precedence[0] > self._active_tier
+        if is_unneeded and not (is_settled or backend.is_cut_off):
+            is_unneeded = False
+            self._schedule_choice()
         addresses: tuple[str, ...]
-        if backend.precedence[0] > self._active_tier or self._must_close_as_down(backend):
+        if is_unneeded or self._must_close_as_down(backend):
             addresses = ALL_ADDRESSES
         else:
             addresses = tuple(

@@ -10,7 +10,9 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from meshlb.model import BackendState
+from meshlb.config.schema import BackendSettings
+from meshlb.model import Address, BackendState
+from meshlb.upstream.discovery.service_discovery import mark_arriving
 from meshlb.upstream.health.prober import Prober
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import eventually, running, scripted
@@ -163,6 +165,23 @@ async def test_a_backup_loses_connections_and_sessions_when_the_primary_is_back(
         assert rig.plane.pools["app"].backends_in_reserve() == {"s2": "in reserve, as a backup"}
         await rig.reload(("close_backups = true", ""))
         assert rig.backend("s2").accepts_pinned
+
+
+async def test_a_discovered_primary_closes_nothing_until_it_has_passed_a_probe(tmp_path):
+    async with scripted(tmp_path, "s1", "s2", protocol="tcp", pool="close_backups = true") as rig:
+        rig.backend("s2").set_admin_state(BackendState.DRAINING)
+        ends = await connected(rig)
+        rig.backend("s2").set_admin_state(BackendState.UP)
+        pool = rig.plane.pools["app"]
+        # An SRV record with a lower priority number makes backups of all others.
+        demoted = [each.model_copy(update={"backup": 1}) for each in pool.settings.backends]
+        record = BackendSettings.model_construct(name="new", address=Address("127.0.0.1", 1))
+        (primary,) = pool.set_backends([*demoted, record])
+        mark_arriving(primary)
+        await chat(*ends)
+        primary.reason = ""
+        primary.set_healthy(True)
+        await ends[0].broken()
 
 
 async def test_a_backup_takes_over_from_a_primary_that_refuses_connections(tmp_path, unhurried):
