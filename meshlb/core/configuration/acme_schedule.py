@@ -425,23 +425,22 @@ def inherited(issuance: Issuance, parent: Issuance, names: Sequence[str]) -> Iss
     )
 
 
-def stand_ins(names: Iterable[str], others: Iterable[Issuance]) -> list[Issuance]:
+def stand_ins(names: Iterable[str], others: Iterable[Issuance], now_ms: int) -> list[Issuance]:
     """Return a few existing certificates that cover `names` until their own one is issued.
 
     This way, adding a name to the configuration does not leave the other names without a
-    certificate.
+    certificate. An expired certificate is chosen only for names that no valid one has.
     """
     uncovered = {*names}
     chosen = []
     candidates = [(frozenset(other.names.split()), other) for other in others if other.chain]
-    while candidates:
-        # Greedy set cover: take the certificate with the most uncovered names, and among equals
-        # the one that expires last.
+    while candidates := [pair for pair in candidates if uncovered & pair[0]]:
+        # Greedy set cover: take the valid certificate with the most uncovered names, and among
+        # equals the one that expires last.
         best_names, best = max(
-            candidates, key=lambda pair: (len(uncovered & pair[0]), pair[1].ends_ms)
+            candidates,
+            key=lambda pair: (now_ms < pair[1].ends_ms, len(uncovered & pair[0]), pair[1].ends_ms),
         )
-        if not uncovered & best_names:
-            break
         chosen.append(best)
         uncovered -= best_names
     return chosen

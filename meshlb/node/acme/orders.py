@@ -437,9 +437,11 @@ class CertificateIssuer:
             self._issuances[certificate.ident] for certificate in self._certificates_of(table)
         ]
         issued = [issuance for issuance in states if issuance.chain]
-        covered = {name for issuance in issued for name in issuance.names.split()}
-        # For names without a certificate yet, use other certificates that cover them.
-        issued += acme_schedule.stand_ins({*table.hosts} - covered, self._issuances.values())
+        now_ms = self._local_copies.clock_ms()
+        valid = [issuance for issuance in issued if now_ms < issuance.ends_ms]
+        uncovered = {*table.hosts} - {name for issuance in valid for name in issuance.names.split()}
+        # For names without a valid certificate, use other certificates that cover them.
+        issued += acme_schedule.stand_ins(uncovered, self._issuances.values(), now_ms)
         return tuple(
             dict.fromkeys(CertificatePair(issuance.chain, issuance.key) for issuance in issued)
         )
@@ -565,7 +567,8 @@ class CertificateIssuer:
             if ident not in self.wanted:
                 return  # The certificate was removed while this task was waiting to run.
             names = acme_schedule.shares(self.wanted[ident].hosts, self._issuances[ident])[0]
-            if not acme_schedule.stand_ins(names, self._issuances.values()):
+            now_ms = self._local_copies.clock_ms()
+            if not acme_schedule.stand_ins(names, self._issuances.values(), now_ms):
                 _log.warning("serving a self-signed certificate until one is issued", names=names)
             await keep_running(COMPONENT, repeat_steps)
 

@@ -171,9 +171,16 @@ def test_the_fewest_existing_certificates_stand_in_for_names_without_one() -> No
         replace(issued(), names="c.test"),
     )
     others = [Issuance(), replace(Issuance(), names="a.test b.test c.test"), one, third, both]
-    assert issuance.stand_ins(["a.test", "b.test", "c.test"], others) == [both, third]
-    assert issuance.stand_ins(["d.test"], others) == []
-    assert issuance.stand_ins(["a.test"], []) == []
+    assert issuance.stand_ins(["a.test", "b.test", "c.test"], others, NOW) == [both, third]
+    assert issuance.stand_ins(["d.test"], others, NOW) == []
+    assert issuance.stand_ins(["a.test"], [], NOW) == []
+
+
+def test_an_expired_certificate_stands_in_only_for_names_that_no_valid_one_has() -> None:
+    expired = issue(Issuance(), NOW - 100 * DAY_MS, names=[*NAMES, "c.test"])
+    others = [expired, issued()]
+    assert issuance.stand_ins(NAMES, others, NOW) == [issued()]
+    assert issuance.stand_ins([*NAMES, "c.test"], others, NOW) == [issued(), expired]
 
 
 # When some names fail ----------------------------------------------------------------------

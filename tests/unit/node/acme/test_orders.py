@@ -398,6 +398,26 @@ async def test_a_name_that_a_reload_adds_costs_the_others_nothing(
         assert member.served == {"a.test", "b.test"}
 
 
+@pytest.mark.parametrize("added", [["c.test"], ["c.test", "d.test"]])
+async def test_a_name_that_returns_does_not_replace_a_valid_certificate_with_an_expired_one(
+    tmp_path: Path, added: list[str]
+) -> None:
+    values, names = Clocked(), ["a.test", "b.test"]
+    kept = KeptValues(tmp_path / "lb-1", Keyring((b"s" * 32,)), clock_ms=values.clock_ms)
+    for hosts, days_left in (([*names, "c.test"], -10), (names, 50)):
+        (wanted,) = wanted_certificates(settings(names=hosts)).values()
+        pair = self_signed(hosts)
+        ends_ms = values.clock_ms() + days_left * DAY_S * 1_000
+        state = Issuance(pair.chain, pair.key, " ".join(hosts), ends_ms=ends_ms)
+        value = Value(pack(state), state.kept_until_ms)
+        await kept.change(wanted.key, lambda _, value=value: (value, None))
+    member = Member("lb-1", tmp_path, values, Played(), [], names)
+    ((valid,),) = member.shown.pairs.values()
+    member.issuing.use(settings(names=[*names, *added]))
+    (pairs,) = member.shown.pairs.values()
+    assert valid in pairs
+
+
 async def test_listeners_that_share_a_name_do_not_order_at_the_same_time(
     clock: MockClock, tmp_path: Path
 ) -> None:
