@@ -43,7 +43,7 @@ from meshlb.monitoring.facts.client_outcomes import (
     BuiltinServices,
 )
 from meshlb.monitoring.findings.cluster_findings import ClusterFindings
-from meshlb.monitoring.history_files import keep_saving_address_ages, keep_saving_events
+from meshlb.monitoring.history_files import keep_saving_history
 from meshlb.monitoring.state import MonitoringState
 from meshlb.net.containment import Contained, call_each, keep_running
 from meshlb.net.reactor import Reactor
@@ -627,9 +627,8 @@ class Node:
         keep("upkeep of the stores", maintain_pin_store, self.store, self.mesh)
         keep("upkeep of the stores", forget_expired_pins, self.mesh)
         keep("overrides", age_overrides, self.mesh)
-        keep("recent events", keep_saving_events, parts.directory.path)
         address_ages = self.serving.plane.backend_watch.resolver.ages
-        keep("discovery", keep_saving_address_ages, parts.directory.path, address_ages)
+        keep("recent events", keep_saving_history, parts.directory.path, address_ages)
         keep("upkeep of the stores", touch_temporary_directory, parts.directory)
         keep("certificates", watch_dates, lambda: self.reloader.certificate_dates)
         keep("certificates", self.certificate_watch.run)

@@ -183,23 +183,20 @@ class _SavedList:
             self._file.write(rows)
 
 
-async def keep_saving_events(
-    data_dir: Path, events: RecentEvents = recent, moves: RecentMoves = recent_moves
+async def keep_saving_history(
+    data_dir: Path,
+    ages: AddressAges,
+    events: RecentEvents = recent,
+    moves: RecentMoves = recent_moves,
 ) -> None:
-    """Save the recent events and moves when there are new ones, and when cancelled."""
+    """Save events, moves and the ages of addresses when they have changed, and when cancelled."""
     # The moves come first: events without that file look like those of releases up to 0.9.1.
-    await _keep_saving(
+    lists = (
         _SavedList(data_dir / MOVES_FILE, moves, moves.pack),
         _SavedList(data_dir / EVENTS_FILE, events, events.all),
+        _SavedList(data_dir / ADDRESS_AGES_FILE, ages, ages.pack),
     )
 
-
-async def keep_saving_address_ages(data_dir: Path, ages: AddressAges) -> None:
-    """Save the ages of backends' addresses when they have changed, and when cancelled."""
-    await _keep_saving(_SavedList(data_dir / ADDRESS_AGES_FILE, ages, ages.pack))
-
-
-async def _keep_saving(*lists: _SavedList) -> None:
     def is_any_due() -> bool:
         for saved in lists:
             saved.refill()

@@ -284,6 +284,9 @@ class ListPlanner:
         number, membership = self._electorate.list_number, self._electorate.membership
         if number == self._spare_in_list or not membership.zones:
             return
+        if self._name in self._member.quorum.names and not any(membership.zones.values()):
+            self._spare_in_list = 0  # Only zones take a vote from a member that is present.
+            return
         others = {voter.name for voter in self._member.state.voters} - {self._name}
         members = {self._name, *others, *membership.live.difference(self._member.abstainers)}
         votes = Counter(map(self._domain_of, others))

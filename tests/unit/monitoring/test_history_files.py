@@ -12,9 +12,10 @@ from meshlb.logs.recent_moves import RecentMoves
 from meshlb.monitoring.history_files import (
     MOVES_FILE,
     HistoryFile,
-    keep_saving_events,
+    keep_saving_history,
     restore_moves,
 )
+from meshlb.upstream.discovery.host_names import AddressAges
 
 SAVED = [0.0, [60.0, 61.0, "app", "s1", "down", 7, "a column of a later release"]]
 OWN = {"version": "0.10.0"}
@@ -52,7 +53,7 @@ async def test_moves_are_saved_once_the_disk_works_again(tmp_path: Path, autojum
     moves.add("app", "s1", "down", time.time())
     folder = tmp_path / "missing"
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(keep_saving_events, folder, RecentEvents(), moves)
+        nursery.start_soon(keep_saving_history, folder, AddressAges(), RecentEvents(), moves)
         await trio.sleep(5)
         folder.mkdir()
         with trio.fail_after(100_000):
