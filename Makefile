@@ -31,7 +31,8 @@ unexport PYTHONDONTWRITEBYTECODE
 # What `make bench` measures: http, https, deployed, options, bytecode, bodies, kinds, crowds, workers,
 # growth, websocket, idle_tunnels, rooms, room_costs, editors, race, sessions, visibility, join, restart,
 # crash, replacement, upgrades, stored, backup, losses, express, latency, sites, addresses, acme, limits,
-# clients, limited, ingresses, memory, scale, overload, pause, functions, mqtt or start.
+# clients, limited, ingresses, memory, ageing, scale, overload, pause, functions, mqtt, frozen_peer
+# or start.
 BENCH      ?= http
 BENCH_ARGS ?=
 # `https` and `deployed` run in a root of Debian 13 where the machine has another release:
