@@ -52,7 +52,7 @@ def build_monitor(
 
     traffic = Traffic(
         serving.counters,
-        ClusterResponseStatistics(mesh, partial(serving.counters, with_earlier=False)),
+        ClusterResponseStatistics(mesh, serving.counters),
         # The PIDs of this node, including those of old processes that remain after an upgrade.
         lambda: [*serving.pids, *(process.pid for process in serving.earlier.all if process.pid)],
     )

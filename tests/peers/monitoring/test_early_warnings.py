@@ -105,7 +105,7 @@ def test_tunnels_count_towards_the_warning_about_max_connections(tmp_path: Path)
         wait_until(lambda: text in texts(node), text)
 
 
-def test_an_upgrade_does_not_take_earlier_requests_and_refusals_for_new_ones(
+def test_an_upgrade_keeps_recent_requests_and_takes_no_earlier_refusal_for_a_new_one(
     tmp_path: Path,
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as backend:
@@ -126,7 +126,7 @@ def test_an_upgrade_does_not_take_earlier_requests_and_refusals_for_new_ones(
         exceed_the_limit_of_heads()
         upgrade(node)
         wait_until(lambda: node.metric("meshlb_outcomes_total") >= 1, "the counts are inherited")
-        assert recent_requests() == 0
+        assert recent_requests() == 1
         assert "A limit is reached" not in texts(node)
         exceed_the_limit_of_heads()
         wait_until(lambda: "A limit is reached" in texts(node), "a new refusal is reported")
