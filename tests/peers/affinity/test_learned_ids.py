@@ -47,4 +47,8 @@ def test_follow_ups_at_another_node_reach_the_issuer(start_mesh: StartMesh) -> N
         for _ in backends:
             client.post(here, json={"id": "job-0"})
         wait_until(lambda: "duplicate_ids" in str(node.status()), "the second issuer is reported")
-        assert node.metric("meshlb_learned_ids_total", pool="app", outcome="duplicate") == 2
+        # Workers report their counts periodically, so the finding may come after only one of them.
+        wait_until(
+            lambda: node.metric("meshlb_learned_ids_total", pool="app", outcome="duplicate") == 2,
+            "both other issuers are counted",
+        )
