@@ -1,5 +1,6 @@
 """Saves recent events and similar history in `data_dir`, so that they survive a restart.
 
+That includes the moves of sessions, and since when the backends' host names have their addresses.
 A damaged or unwritable file does not stop the node, which continues without that history.
 """
 

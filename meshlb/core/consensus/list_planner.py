@@ -144,7 +144,7 @@ class ListPlanner:
 
     @property
     def is_spare(self) -> bool:
-        """Whether this member needs no vote: the list is full, or its zone has its share."""
+        """Whether this member needs no vote: the list is full, or see `_track_own_need`."""
         return self._electorate.is_full or self._spare_in_list != 0
 
     def founding_quorum(self) -> Quorum:
@@ -276,7 +276,7 @@ class ListPlanner:
         self._given_up_voters &= self._away_since.keys()  # A voter that is back was not lost.
 
     def _track_own_need(self) -> None:
-        """Note whether the voters of this member's zone are enough without it.
+        """Note whether this member needs no vote: its zone has enough, or no witness is needed.
 
         That then holds until the list changes. Otherwise this member would stop being ready
         whenever a voter of its zone restarts, just when it has to serve that voter's clients.
@@ -285,7 +285,9 @@ class ListPlanner:
         if number == self._spare_in_list or not membership.zones:
             return
         if self._name in self._member.quorum.names and not any(membership.zones.values()):
-            self._spare_in_list = 0  # Only zones take a vote from a member that is present.
+            # This saves the count in the usual cluster. A voter that loses its vote anyway, as a
+            # witness can, counts at the next check.
+            self._spare_in_list = 0
             return
         others = {voter.name for voter in self._member.state.voters} - {self._name}
         members = {self._name, *others, *membership.live.difference(self._member.abstainers)}
