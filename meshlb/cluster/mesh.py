@@ -89,7 +89,7 @@ from meshlb.store.disk_queue import DiskQueue
 from meshlb.store.files import NO_CLUSTER, keyring_file, members_file, overrides_file
 from meshlb.store.pins.lmdb_pins import TombstoneKeeper
 from meshlb.wire.handshake import Identity
-from meshlb.wire.messages import BEST_EFFORT_NUMBER, BackendOverride, Broadcast, Override
+from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, Override
 from meshlb.wire.seal import DatagramOpener, DatagramSealer, cluster_label
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature, versions_to_announce
@@ -400,18 +400,30 @@ class Mesh(TombstoneKeeper):
             self.overrides.make(pool, backends, state, wall_ms=wall_ms())
         )
 
-    async def set_pool_maintenance(
-        self, pool: PoolName, backends: Sequence[BackendName]
+    async def set_pool_state(
+        self,
+        pool: PoolName,
+        backends: Sequence[BackendName],
+        state: BackendState,
+        *,
+        has_pins_without_failover: bool,
     ) -> Receipt:
-        """Put all `backends` of a pool into a maintenance that keeps the pins without failover.
+        """Set the state of all `backends` of a pool; maintenance also applies to later ones.
 
         The result and the errors are those of `set_backend_states`.
         """
-        stamp_ms = self.overrides.next_common_stamp(pool, backends, wall_ms=wall_ms())
-        # Members need the setting first, or they would move pins until it arrives.
-        setting_receipt = await self.override_setting(POOL_MAINTENANCE, pool, "", stamp_ms)
-        states = self.overrides.make(pool, backends, BackendState.MAINTENANCE, wall_ms=stamp_ms)
-        return merge_receipts([setting_receipt, await self._apply_and_replicate(states)])
+        stamp_ms = wall_ms()
+        receipts = []
+        if state is BackendState.MAINTENANCE and has_pins_without_failover:
+            stamp_ms = self.overrides.next_pool_stamp(pool, wall_ms=stamp_ms)
+            # Members need the setting first, or they would move pins until it arrives.
+            receipts.append(await self.override_setting(POOL_MAINTENANCE, pool, "", stamp_ms))
+        # A pool is closed by a setting, which the first releases cannot read (R30).
+        is_whole_pool = not self.members_lacking(Feature.SETTINGS)
+        overrides = self.overrides.make(
+            pool, backends, state, wall_ms=stamp_ms, is_whole_pool=is_whole_pool
+        )
+        return merge_receipts([*receipts, await self._apply_and_replicate(overrides)])
 
     async def override_setting(
         self, setting: Setting[T], scope: str, name: str, value: T | None
@@ -458,11 +470,10 @@ class Mesh(TombstoneKeeper):
             receipts.append(receipt)
             full_members.update(refused_by)
 
-        states = [override for override in overrides if isinstance(override, BackendOverride)]
-        if len(states) > 1:
+        if len(overrides) > 1:
             # Each broadcast carries one override, and sessions would move between their arrivals.
             # A refresh carries many, which a member applies in one step.
-            gossip.refresh(states)
+            gossip.refresh(overrides)
         async with trio.open_nursery() as nursery:
             for override in overrides:
                 nursery.start_soon(broadcast_one, override)

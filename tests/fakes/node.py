@@ -279,6 +279,7 @@ class FakeNode:
                 membership=self,
                 forget=self.forget,
                 set_backend_states=self.set_backend_states,
+                set_pool_state=self.set_backend_states,
                 pins=SimpleNamespace(healed_partitions=SimpleNamespace(all=self.healed_partitions)),
             ),
             config=SimpleNamespace(
@@ -543,7 +544,7 @@ class FakeNode:
         return self.pinned.pop(key, None) is not None
 
     async def set_backend_states(
-        self, pool: PoolName, backends: list[BackendName], state: BackendState
+        self, pool: PoolName, backends: list[BackendName], state: BackendState, **options: bool
     ) -> Receipt:
         self.states |= dict.fromkeys(backends, state)
         return Receipt(acknowledged=("lb-2",), waiting_for=self.deaf, gone=())

@@ -49,11 +49,11 @@ async def override_states(
 
 async def override_pool_states(mesh: Mesh, pool: Pool, state: BackendState) -> Receipt:
     """Set the state of all backends of `pool`, like `override_states`."""
-    backends = list(pool.backends)
-    if state is not BackendState.MAINTENANCE or all(rule.fails_over for rule in pool.rules):
-        return await override_states(mesh, pool.name, backends, state)
+    stays_pinned = not all(rule.fails_over for rule in pool.rules)
     try:
-        return await mesh.set_pool_maintenance(pool.name, backends)
+        return await mesh.set_pool_state(
+            pool.name, list(pool.backends), state, has_pins_without_failover=stays_pinned
+        )
     except OverrideLimitError as error:
         raise AdminError(409, "too_many", str(error)) from None
 

@@ -185,8 +185,8 @@ def maintenance(
 
     With --all, no backend of the pool gets requests: clients get 503, with the page for
     "maintenance" in `error_pages`, and sessions stay where they are. `meshlb ready --all` undoes
-    this. A backend that a reload or discovery adds later is in service, and sessions may move to
-    it.
+    this. A backend that a reload or discovery adds meanwhile is in maintenance too, until you put
+    any backend back into service.
     """
     if backend is None and not are_all:
         raise CommandUsageError("name a BACKEND, or use --all")

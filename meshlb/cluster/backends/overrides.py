@@ -14,7 +14,7 @@ Spec: protocol/spec/replication.md, "Overrides".
 """
 
 import heapq
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
@@ -110,6 +110,12 @@ An override's scope is the pool, and its value the stamp of the states that this
 The states alone do not show it: they reach other members one by one, and may be undone one by one.
 """
 
+POOL_CLOSED: Final = Setting("pool-closed", bool)
+"""The setting that extends `meshlb maintenance --all` to backends that join the pool later.
+
+An override's scope is the pool. It lasts until any backend is put back into service.
+"""
+
 OverrideTarget = tuple[str, ...]
 """The key of an override: `("app", "web1")` for the state of backend web1 in pool app, or
 `("weight", "app", "web1")` for a setting, with its scope and name.
@@ -132,6 +138,10 @@ def _is_acceptable(override: Override) -> bool:
     if isinstance(override, BackendOverride):
         return override.state in OPERATOR_STATES
     return len(override.value) <= VALUE_BYTES_MAX
+
+
+def _reopening(pool: PoolName, stamp_ms: int, by: NodeName) -> SettingOverride:
+    return SettingOverride(POOL_CLOSED.name, pool, "", Payload(b""), stamp_ms, by)
 
 
 def is_reset(override: Override) -> bool:
@@ -266,22 +276,46 @@ class Overrides:
                     self._entries[age.subject] = _Entry(entry.override, *age[2:])
 
     def make(
-        self, pool: PoolName, backends: Iterable[BackendName], state: BackendState, *, wall_ms: int
-    ) -> list[BackendOverride]:
+        self,
+        pool: PoolName,
+        backends: Iterable[BackendName],
+        state: BackendState,
+        *,
+        wall_ms: int,
+        is_whole_pool: bool = False,
+    ) -> list[Override]:
         """Create and store overrides of these backends' state, for this node's operator.
 
-        Each is stamped later than the backend's previous override, so that it wins.
+        Each is stamped later than the backend's previous override, so that it wins. With
+        `is_whole_pool`, maintenance also closes the pool, and another state opens it.
 
         Raises:
             OverrideLimitError: there are too many overrides; nothing has changed.
         """
         assert state in OPERATOR_STATES
-        overrides = [
+        names = list(backends)
+        closure_changes: list[Override] = []
+        if (closure := self._closure_of(pool)) is not None:
+            wall_ms = self._next_stamp(target_of(closure), wall_ms)
+        if is_whole_pool and state is BackendState.MAINTENANCE:
+            wall_ms = self.next_pool_stamp(pool, wall_ms=wall_ms)
+            closed = POOL_CLOSED.pack(True)
+            closure_changes = [
+                SettingOverride(POOL_CLOSED.name, pool, "", closed, wall_ms, self._me)
+            ]
+        elif is_whole_pool and closure is not None:
+            closure_changes = [_reopening(pool, wall_ms, self._me)]
+            # A backend that is out of the pool for now would else return in maintenance.
+            names += [
+                earlier.backend
+                for earlier in self._states_of(pool)
+                if earlier.stamp_ms == closure.stamp_ms and earlier.backend not in names
+            ]
+        states = [
             BackendOverride(pool, name, state, self._next_stamp((pool, name), wall_ms), self._me)
-            for name in backends
+            for name in names
         ]
-        self._add_own(overrides)
-        return overrides
+        return self._add_own([*states, *closure_changes])
 
     def make_setting(
         self, setting: Setting[T], scope: str, name: str, value: T | None, *, wall_ms: int
@@ -302,8 +336,8 @@ class Overrides:
         self._add_own([override])
         return override
 
-    def _add_own(self, overrides: Sequence[Override]) -> None:
-        """Store overrides of this node's operator, either all of them or none."""
+    def _add_own(self, overrides: Sequence[Override]) -> list[Override]:
+        """Store overrides of this node's operator, all or none; return them with their effects."""
         # An override that cannot be encoded would keep all others from being saved.
         for override in overrides:
             encode_message(override)
@@ -320,17 +354,46 @@ class Overrides:
         self._forget(to_evict)
         self._is_saved = False
         self.save()
+        return list(({target_of(override): override for override in overrides} | inserted).values())
 
     def _next_stamp(self, target: OverrideTarget, wall_ms: int) -> int:
         """Return a stamp that beats the target's present override, even if the clock is behind."""
         present = self.of(target)
         return min(max(wall_ms, present.stamp_ms + 1 if present else 0), STAMP_MS_MAX)
 
-    def next_common_stamp(
-        self, pool: PoolName, backends: Iterable[BackendName], *, wall_ms: int
-    ) -> int:
-        """Return a stamp that beats the present overrides of all these backends' states."""
-        return max((self._next_stamp((pool, name), wall_ms) for name in backends), default=wall_ms)
+    def next_pool_stamp(self, pool: PoolName, *, wall_ms: int) -> int:
+        """Return a stamp that beats the present overrides of all states in `pool`."""
+        targets = [(POOL_CLOSED.name, pool, ""), *map(target_of, self._states_of(pool))]
+        return max(self._next_stamp(target, wall_ms) for target in targets)
+
+    def _states_of(self, pool: PoolName) -> list[BackendOverride]:
+        """Return the overrides of states in `pool`, also of backends that it lacks now."""
+        return [
+            override
+            for override in self.all()
+            if isinstance(override, BackendOverride) and override.pool == pool
+        ]
+
+    def _closure_of(self, pool: PoolName) -> SettingOverride | None:
+        """Return the override that keeps `pool` closed, or None if the pool is open."""
+        closure = self.setting(POOL_CLOSED, pool, "")
+        return closure if POOL_CLOSED.value_of(closure) else None
+
+    def _reopenings(self, pools: Iterable[PoolName]) -> Iterator[Override]:
+        """Yield a reset for each closed pool that has had a backend put back into service.
+
+        Every node derives it, because releases up to 0.9.1 send none. It must be stored, since the
+        backend's own override expires if the backend is removed.
+        """
+        for pool in pools:
+            if (closure := self._closure_of(pool)) is None:
+                continue
+            for later in self._states_of(pool):
+                if (
+                    later.state is not BackendState.MAINTENANCE
+                    and later.stamp_ms > closure.stamp_ms
+                ):
+                    yield _reopening(pool, later.stamp_ms, later.by)
 
     def is_pool_maintenance(self, override: BackendOverride) -> bool:
         """Return whether `override` is a maintenance that was ordered for its whole pool."""
@@ -380,6 +443,10 @@ class Overrides:
                 entry.absent_s = 0
                 # If the sender's override is outdated, have the next `review` send ours.
                 entry.since_refresh_s = 0 if override == entry.override else REFRESH_EVERY_S
+
+        # The last but one part of a target is a backend state's pool, or a setting's scope.
+        if reopenings := list(self._reopenings({PoolName(target[-2]) for target in inserted})):
+            inserted |= self._insert(reopenings, is_in_use=is_in_use)
         return inserted
 
     def _targets_to_evict(self, new_targets: Container[OverrideTarget]) -> list[OverrideTarget]:
@@ -504,10 +571,17 @@ class Overrides:
         return None if entry is None else entry.override
 
     def latest(self, pool: PoolName, backend: BackendName) -> BackendOverride | None:
-        """Return the latest override of a backend's state, or None."""
+        """Return the latest override of a backend's state, or None.
+
+        In a closed pool, that is the pool's maintenance, unless the backend has a later override.
+        """
         override = self.of((pool, backend))
         assert not isinstance(override, SettingOverride)
-        return override
+        closure = self._closure_of(pool)
+        if closure is None or (override is not None and override.stamp_ms > closure.stamp_ms):
+            return override
+        state = BackendState.MAINTENANCE
+        return BackendOverride(pool, backend, state, closure.stamp_ms, closure.by)
 
     def setting(self, setting: Setting[Any], scope: str, name: str) -> SettingOverride | None:
         """Return the latest override of a setting, which may be a reset, or None."""

@@ -14,6 +14,7 @@ import structlog
 
 from meshlb.cluster.backends.mute_overrides import MUTE
 from meshlb.cluster.backends.overrides import (
+    POOL_CLOSED,
     POOL_MAINTENANCE,
     WEIGHT,
     LocalTarget,
@@ -74,7 +75,7 @@ class AppliedOverrides(OverrideTargets):
             # Mutes (silenced findings) are stored in slots that are reused, so their target always
             # exists. The target of a rollout or a pool's maintenance exists while the pool does.
             target_exists = override.setting == MUTE.name or (
-                override.setting in ("rollout", POOL_MAINTENANCE.name)
+                override.setting in ("rollout", POOL_MAINTENANCE.name, POOL_CLOSED.name)
                 and override.scope in plane.pools
             )
         return LocalTarget() if target_exists else None
@@ -102,8 +103,8 @@ class AppliedOverrides(OverrideTargets):
             self._apply_weight(override)
         elif override.setting == SPLIT.name:
             self._apply_split(override)
-        elif override.setting == POOL_MAINTENANCE.name:
-            self._apply_pool_maintenance(PoolName(override.scope))
+        elif override.setting in (POOL_MAINTENANCE.name, POOL_CLOSED.name):
+            self._apply_states_of(PoolName(override.scope))
         elif override.setting == MUTE.name:
             _log_mute(override)
 
@@ -113,8 +114,7 @@ class AppliedOverrides(OverrideTargets):
         # checks.
         self._overrides.note_discovery(pool.name)
         for backend in new_backends:
-            if (override := self._overrides.latest(pool.name, backend.name)) is not None:
-                self._set_state(backend, override)
+            self._set_state(pool.name, backend)
             weight = self._overrides.setting(WEIGHT, pool.name, backend.name)
             backend.override_weight(WEIGHT.value_of(weight))
 
@@ -136,9 +136,10 @@ class AppliedOverrides(OverrideTargets):
             if state_override is not None and backend not in weights_before:
                 self._apply_state(state_override)
                 if state_override.state is not BackendState.UP:
-                    yield _reminder(
-                        pool, name, state_override.state, state_override, f"ready {name}"
-                    )
+                    # A backend that has no such override of its own is in a closed pool.
+                    is_own = state_override == self._overrides.of((pool, name))
+                    undo = f"ready {name}" if is_own else "ready --all"
+                    yield _reminder(pool, name, state_override.state, state_override, undo)
 
             weight_override = self._overrides.setting(WEIGHT, pool, name)
             if (
@@ -182,20 +183,23 @@ class AppliedOverrides(OverrideTargets):
             by=override.by,
             at=_time_of(override),
         )
-        self._set_state(backend, override)
+        self._set_state(override.pool, backend)
 
-    def _set_state(self, backend: Backend, override: BackendOverride) -> None:
+    def _set_state(self, pool: PoolName, backend: Backend) -> None:
+        if (override := self._overrides.latest(pool, backend.name)) is None:
+            if backend.admin_state is BackendState.MAINTENANCE:  # Its pool has been opened.
+                backend.set_admin_state(BackendState.UP)
+            return
         backend.set_admin_state(
             override.state,
             override.stamp_ms / 1_000,
             is_pool_maintenance=self._overrides.is_pool_maintenance(override),
         )
 
-    def _apply_pool_maintenance(self, pool: PoolName) -> None:
-        """Apply the states of a pool's backends again, in case they have arrived first."""
-        for (_, name), backend in self._serving.backends([pool]):
-            if (override := self._overrides.latest(pool, name)) is not None:
-                self._set_state(backend, override)
+    def _apply_states_of(self, pool: PoolName) -> None:
+        """Apply the states of a pool's backends again, as they depend on the pool's settings."""
+        for _, backend in self._serving.backends([pool]):
+            self._set_state(pool, backend)
 
     def _apply_weight(self, override: SettingOverride) -> None:
         backend = self._serving.backend(PoolName(override.scope), BackendName(override.name))

@@ -461,6 +461,7 @@ async def test_a_member_that_misses_the_override_of_one_partner_is_waited_for(
         keys=None,
         members_lacking=lambda feature: (),
         set_backend_states=override,
+        set_pool_state=override,
         override_setting=override,
     )
     async with httpx.AsyncClient(transport=httpx.ASGITransport(build_app(parts))) as client:

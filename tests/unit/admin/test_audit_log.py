@@ -76,7 +76,7 @@ async def test_a_refused_state_is_logged_only_if_a_partner_has_got_it(pools_chan
     app, other = parts.serving.plane.pools.values()
     app.partners = (other,)
     results = [*[Receipt((), (), ())] * pools_changed, OverrideLimitError("too many")]
-    parts.mesh.set_backend_states = AsyncMock(side_effect=results)
+    parts.mesh.set_pool_state = AsyncMock(side_effect=results)
     is_logged = await is_failure_logged(parts, "PUT", "/v1/pools/app/state", {"state": "draining"})
     assert is_logged == bool(pools_changed)
 

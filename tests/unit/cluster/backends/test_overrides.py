@@ -160,3 +160,61 @@ def test_a_drain_reaches_a_member_after_years_of_other_drains() -> None:
         for override in here.make(APP, names, BackendState.DRAINING, wall_ms=wall_ms):
             there.merge([override])
     assert there.latest(APP, S1) is not None
+
+
+S2, ADDED = BackendName("s2"), BackendName("added")
+
+
+def closed_pool(*backends: BackendName) -> backend_states.Overrides:
+    known = bare_overrides(A, Kept())
+    known.make(APP, backends, BackendState.MAINTENANCE, wall_ms=1_000, is_whole_pool=True)
+    assert known.latest(APP, ADDED).state is BackendState.MAINTENANCE
+    return known
+
+
+@pytest.mark.parametrize("state", [BackendState.UP, BackendState.DRAINING])
+def test_any_backend_that_returns_to_service_opens_its_pool_despite_the_clock(
+    state: BackendState,
+) -> None:
+    known = closed_pool(S1)
+    known.make(APP, [S2], state, wall_ms=5)
+    assert known.latest(APP, ADDED) is None
+    assert known.latest(APP, S1).state is BackendState.MAINTENANCE
+
+
+def test_maintenance_of_one_backend_and_older_states_leave_a_pool_closed() -> None:
+    known = closed_pool(S2)
+    known.make(APP, [S2], BackendState.MAINTENANCE, wall_ms=2_000)
+    known.merge([an_override(BackendState.UP, 999)])
+    assert {known.latest(APP, name).state for name in (S1, ADDED)} == {BackendState.MAINTENANCE}
+
+
+def test_a_pool_closes_although_an_absent_backend_has_a_state_from_a_fast_clock() -> None:
+    known = bare_overrides(A, Kept())
+    known.merge([an_override(BackendState.UP, 10_000)])
+    known.make(APP, [S2], BackendState.MAINTENANCE, wall_ms=5, is_whole_pool=True)
+    assert {known.latest(APP, name).state for name in (S1, ADDED)} == {BackendState.MAINTENANCE}
+
+
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_a_pool_stays_open_after_the_state_that_opened_it_has_expired(is_reversed: bool) -> None:
+    heard = [*closed_pool(S2).all(), an_override(BackendState.UP, 2_000)]
+    known = bare_overrides(B, Kept())
+    for override in reversed(heard) if is_reversed else heard:
+        known.merge([override])
+    known.targets.get().locate = lambda override: (
+        None if isinstance(override, BackendOverride) else LocalTarget()
+    )
+    known.review(backend_states.ABSENT_S_MAX)
+    assert known.of((APP, S1)) is None
+    assert known.latest(APP, ADDED) is None
+
+
+@pytest.mark.parametrize("closed_with", [(), (S1,)])
+def test_a_pool_that_has_no_backends_for_now_opens_for_all_of_them(
+    closed_with: tuple[BackendName, ...],
+) -> None:
+    known = closed_pool(*closed_with)
+    known.make(APP, [], BackendState.UP, wall_ms=2_000, is_whole_pool=True)
+    assert known.latest(APP, ADDED) is None
+    assert [known.latest(APP, name).state for name in closed_with] in ([], [BackendState.UP])

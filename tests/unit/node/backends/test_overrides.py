@@ -14,6 +14,6 @@ from meshlb.wire.messages import BackendOverride
 def test_a_stamp_outside_the_calendar_is_applied(stamp_ms: int, year: str) -> None:
     serving, state = Mock(), BackendState.DRAINING
     override = BackendOverride(PoolName("web"), BackendName("s1"), state, stamp_ms, NodeName("a"))
-    AppliedOverrides(Mock(), serving).apply(override)
+    AppliedOverrides(Mock(latest=lambda pool, backend: override), serving).apply(override)
     serving.backend().set_admin_state.assert_called_once()
     assert iso_time(stamp_ms / 1_000).startswith(year)
