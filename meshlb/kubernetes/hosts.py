@@ -117,7 +117,10 @@ def _entry_of(draft: RouteDraft, route: RouteSettings) -> IngressEntry:
     owner = location.owner  # The Ingress with this path, and its parsed annotations.
     path = None if route.redirect == TO_HTTPS else location.path
     is_restricted = bool(
-        owner.restricts_access or owner.rejection or "limit" in owner.policy.options
+        owner.restricts_access
+        or location.guards
+        or owner.rejection
+        or "limit" in owner.policy.options
     )
     return IngressEntry(draft.owner, route, location.match, path, is_restricted)
 

@@ -141,15 +141,6 @@ class IngressState:
             or self.login_service
         )
 
-    def restricts_more_than(self, other: "IngressState") -> bool:
-        """Return whether this Ingress may refuse a client that `other` admits."""
-        if not (self.restricts_access and other.restricts_access):
-            return self.restricts_access
-        names = (*_ACCESS_RULE_ANNOTATIONS, "auth-secret", "configuration-snippet")
-        return self.annotations.text("satisfy") != other.annotations.text("satisfy") or any(
-            self.annotations.text(name) not in ("", other.annotations.text(name)) for name in names
-        )
-
     @cached_property
     def restricts_host(self) -> bool:
         """Whether this Ingress has an access rule that ingress-nginx applies to the whole host."""
@@ -168,6 +159,8 @@ class Location:
         canary: if its Service has a canary, the canary's rules and the name of its pool.
         served_by: if the location only adds its owner's rules to some requests of another location,
             that location.
+        guards: the overlapping locations whose refusals apply to this location's requests too, each
+            with the conditions for the requests that are exempt.
     """
 
     owner: IngressState
@@ -176,6 +169,7 @@ class Location:
     target: Options = field(default_factory=dict)
     canary: tuple[CanaryRules, str] | None = None
     served_by: "Location | None" = None
+    guards: "list[tuple[Location, list[Options]]]" = field(default_factory=list, compare=False)
 
     @property
     def service_key(self) -> object:
@@ -210,6 +204,7 @@ class HostState:
         has_regex_paths: whether all paths are regular expressions, because one Ingress asks for it.
         aliases: the host's further names, from the `server-alias` of the Ingress `alias_owner`.
         locations: the paths of all Ingresses, in the order in which nginx tries them.
+        guard_entry_count: the size of the `guards` of all locations, for `GUARD_ENTRIES_MAX`.
         client_certificates: the requirements for client certificates; None if there are none.
     """
 
@@ -224,6 +219,7 @@ class HostState:
     aliases: list[str] = field(default_factory=list)
     alias_owner: IngressState | None = None
     locations: list[Location] = field(default_factory=list)
+    guard_entry_count: int = 0
     client_certificates: ClientCertificates | None = None
 
     def oldest_with_annotation(self, name: str) -> IngressState | None:

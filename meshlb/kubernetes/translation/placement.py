@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from meshlb.kubernetes.translation import locations
+from meshlb.kubernetes.translation import locations, snippets
 from meshlb.kubernetes.translation.drafts import (
     REFUSE_WITH_503,
     HostState,
@@ -28,6 +28,15 @@ from meshlb.kubernetes.translation.objects import (
     Options,
     RejectedError,
 )
+
+GUARD_ENTRIES_MAX: Final = 100_000
+"""The most networks and exceptions in all `Location.guards` of a host, whose routes repeat them.
+
+Beyond it, the Ingress of a path with `*` is rejected.
+"""
+
+_ENTRIES_PER_GUARD: Final = 100
+"""The cost of a guard's routes themselves, in list entries."""
 
 _NOT_A_SERVICE: Final = "expected a Service; its paths get 503"
 
@@ -199,7 +208,7 @@ def _check_wildcard_paths(host: HostState) -> None:
 
     Such a path takes requests that ingress-nginx gives to a shorter path. It is dropped if that
     path belongs to another namespace, or if clients would bypass its access rule or its 503.
-    Otherwise it stays, on a node with a warning, behind the restricted paths that it overlaps.
+    Otherwise it stays, on a node with a warning, and bypasses no rule of a path that it overlaps.
     """
     for location in list(host.locations):
         owner = location.owner
@@ -226,35 +235,122 @@ def _check_wildcard_paths(host: HostState) -> None:
             host.locations.remove(location)
         else:
             if not owner.rejection:
-                _move_restricted_paths_ahead(host, location)
+                _keep_overlapped_rules(host, location)
             if host.context.is_import:
                 continue
             advice = "has no `use-regex`, so each `*` stands for any characters"
         owner.annotations.add_finding(Finding(f"path {path.text}", advice))
 
 
-def _move_restricted_paths_ahead(host: HostState, wildcard: Location) -> None:
-    """Try a restricted `/admin` before the longer `/*.html`, which matches `/admin/a.html` too.
+def _keep_overlapped_rules(host: HostState, wildcard: Location) -> None:
+    """Apply the access rules of both `/*.html` and a shorter `/admin` to `/admin/a.html`.
 
-    The paths below `/admin` move with it, because they are exceptions to its access rule.
+    One of the two paths serves the request, and the other one's refusals come first. The wildcard
+    serves it, unless that would skip a login.
     """
-    prefix = wildcard.match.get("path", "").partition("*")[0].lower()
     index = host.locations.index(wildcard)
     later = host.locations[index:]
-    restricted = tuple(
-        path
-        for other in later
-        if other.owner.rejection or other.owner.restricts_more_than(wildcard.owner)
-        if "*" not in (path := _path_with_slash(other.match))
-        # A pattern may ignore case.
-        if path.lower().startswith(prefix) or prefix.startswith(path.lower())
-    )
+    overlapped = [other for other in later[1:] if _takes_requests_of(wildcard, other)]
+    # The paths below a login move with it, because they are exceptions to it.
+    logins: tuple[str, ...] = ()
+    for other in overlapped:
+        if _skips_login(host, wildcard, other):
+            logins += (_path_with_slash(other.match),)
+        if _literal_start(wildcard).startswith(_literal_start(other)):
+            break  # It contains the whole pattern, and is an exception to the shorter paths.
     host.locations[index:] = sorted(
         later,
-        key=lambda other: (
-            other is wildcard or not _path_with_slash(other.match).startswith(restricted)
-        ),
+        key=lambda other: other is wildcard or not _path_with_slash(other.match).startswith(logins),
     )
+
+    owner = wildcard.owner
+    for position, other in enumerate(overlapped):
+        path = _path_with_slash(other.match)
+        if path.startswith(logins):
+            # One namespace must not block the paths of another.
+            if other.owner.name.namespace != owner.name.namespace:
+                continue
+            serving, guard, earlier = other, wildcard, []
+        else:
+            serving, guard, earlier = wildcard, other, overlapped[:position]
+        if not _refuses_other_clients(guard.owner, serving.owner):
+            continue
+        exceptions = [
+            longer.match
+            for longer in earlier
+            if "*" not in (below := _path_with_slash(longer.match)) and below.startswith(path)
+        ]
+        lists = exceptions, guard.owner.policy.allowed, guard.owner.policy.denied
+        entry_count = host.guard_entry_count + _ENTRIES_PER_GUARD + sum(map(len, lists))
+        if entry_count > GUARD_ENTRIES_MAX:
+            advice = "overlaps too many paths with other access rules; remove the `*`"
+            owner.rejection = Finding(f"path {wildcard.path.text}", advice)
+            host.locations[index:] = later  # Its 503 comes first.
+            return
+        host.guard_entry_count = entry_count
+        serving.guards.append((guard, exceptions))
+
+
+def _takes_requests_of(wildcard: Location, other: Location) -> bool:
+    """Return whether `wildcard` may match requests to which the rules of a later path apply."""
+    prefix = _literal_start(wildcard).lower()  # A pattern may ignore case.
+    start = _literal_start(other).lower()
+    if prefix.startswith(start):
+        # `/public/*` is an exception to `/*`; in ingress-nginx, neither has these requests.
+        return "*" not in other.match.get("path", "")
+    return start.startswith(prefix)
+
+
+def _literal_start(location: Location) -> str:
+    """Return the start of all paths that a location matches: `/a/` for both `/a` and `/a/*.js`."""
+    return _path_with_slash(location.match).partition("*")[0]
+
+
+def _refuses_other_clients(ingress: IngressState, other: IngressState) -> bool:
+    """Return whether the refusals of `ingress` may apply to a request that `other` admits."""
+    if ingress.rejection:
+        return ingress.restricts_access or not other.restricts_access
+    own_rules, other_rules = (
+        (
+            each.policy.allowed,
+            each.policy.denied,
+            each.policy.satisfies_any,
+            each.snippets.get(snippets.LOCATION_SNIPPET),
+        )
+        for each in (ingress, other)
+    )
+    return ingress.restricts_access and own_rules != other_rules
+
+
+def _skips_login(host: HostState, wildcard: Location, other: Location) -> bool:
+    """Return whether `wildcard` would let clients skip the login of a path that it overlaps.
+
+    A route has only one login. Like any longer path, `/admin/*` may replace that of `/` by its own.
+    """
+    if other.owner.rejection or other.owner is wildcard.owner:
+        return False
+    if other.owner.annotations.unenforceable_rule:  # An import refuses only that object's routes.
+        return True
+    own_login = _login_at(host, wildcard)
+    if _login_at(host, other) in (None, own_login):
+        return False
+    is_global_login = wildcard.owner.login_service and not wildcard.owner.annotations.has(
+        "auth-url"
+    )
+    if own_login is None or is_global_login:
+        return True
+    return not _literal_start(wildcard).startswith(_literal_start(other))
+
+
+def _login_at(host: HostState, location: Location) -> object:
+    """Return a value that is equal for locations with the same login; None if there is no login."""
+    owner = location.owner
+    if any("auth" in route for route in owner.snippets.get(snippets.LOCATION_SNIPPET, ())):
+        return owner.snippets[snippets.LOCATION_SNIPPET]
+    login = owner.login_service or owner.policy.login
+    if not login or host.skips_login(location, is_below=False):
+        return None
+    return login, owner.policy.satisfies_any and (owner.policy.allowed, owner.policy.denied)
 
 
 def _widen_access_rules(host: HostState) -> None:

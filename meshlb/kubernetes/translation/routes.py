@@ -11,6 +11,7 @@ HTTPS.
 
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -154,7 +155,7 @@ def _route_groups(
             yield None, ahead + refusals
 
         try:
-            routes = _routes_at(host, location, wrapping_routes)
+            routes = [*_guard_routes(host, location), *_routes_at(host, location, wrapping_routes)]
         except RejectedError as error:
             owner.rejection = error.finding
         else:
@@ -255,6 +256,20 @@ def _host_routes(host: HostState, served: Sequence[IngressState]) -> Iterator[Ro
                         "app-root", f"that of {ingress.name} applies to the host"
                     )
             break
+
+
+def _guard_routes(host: HostState, location: Location) -> Iterator[Options]:
+    """Yield the refusals of the locations that overlap `location`, for their common requests."""
+    for guard, exceptions in location.guards:
+        routes = []
+        with suppress(RejectedError):  # This rejects its own Ingress, and the routes are rebuilt.
+            routes = _routes_at(host, guard, None)
+        for route in routes:
+            if "refuse" not in route:
+                continue
+            refusal = snippets.with_condition(route, location.match) if location.match else route
+            unless = [*route.get("unless", ()), *exceptions]
+            yield {**refusal, "unless": unless} if unless else refusal
 
 
 def _routes_at(

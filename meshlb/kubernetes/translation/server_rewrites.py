@@ -85,7 +85,11 @@ def _location_for(
         [*wrapping_routes, *location.owner.snippets.get(snippets.LOCATION_SNIPPET, ())]
     ):
         return None
-    return replace(location, match=match, target={**location.target, "rewrite": options["rewrite"]})
+    # A guard's refusals would test the old path.
+    if any(locations.matches(guard.match, new_path) for guard, _ in location.guards):
+        return None
+    target = {**location.target, "rewrite": options["rewrite"]}
+    return replace(location, match=match, target=target, guards=[])
 
 
 def _depend_on_path(routes: Sequence[Options]) -> bool:

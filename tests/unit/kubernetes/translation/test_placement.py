@@ -1,6 +1,8 @@
 """Which object gets a path."""
 
+from meshlb.kubernetes.translation.config_map import ControllerConfig
 from tests.unit.kubernetes.translation.cluster import (
+    LOGIN,
     OFFICE,
     answers,
     backend,
@@ -8,6 +10,9 @@ from tests.unit.kubernetes.translation.cluster import (
     told,
     translated,
 )
+
+UNTYPED = ":ImplementationSpecific"
+BLOCKING = {"denylist-source-range": "10.6.0.0/16"}
 
 
 def test_the_default_backend_of_a_newer_object_gets_no_requests() -> None:
@@ -29,7 +34,7 @@ def test_a_wildcard_takes_no_requests_from_a_path_with_an_access_rule() -> None:
     pages = ingress("pages", "/*/*.html:ImplementationSpecific")
     others = ingress("admin", "/adm", OFFICE), ingress("open", "/adm/a /blog")
     paths = "/adm/x.html", "/adm/a/x.html", "/blog/x.html"
-    assert answers(translated(pages, *others), *paths) == ["403", "open", "pages"]
+    assert answers(translated(pages, *others), *paths) == ["403", "pages", "pages"]
 
     prefix = ingress("pages", "/admin*:ImplementationSpecific")
     made = translated(prefix, ingress("admin", "/admin/", OFFICE))
@@ -46,3 +51,59 @@ def test_a_wildcard_with_a_weaker_access_rule_does_not_bypass_a_stronger_one() -
 
     pages = ingress("pages", "/*.html:ImplementationSpecific", blocking)
     assert answers(translated(pages, site, admin), "/a.html", "/a") == ["pages", "site"]
+
+
+def test_a_wildcard_keeps_its_service_and_its_rule_below_a_path_with_another_rule() -> None:
+    site = ingress("site", "/", BLOCKING)
+    made = translated(site, ingress("admin", f"/admin/*{UNTYPED}", OFFICE))
+    assert answers(made, "/admin/a", "/a") == ["403", "site"]
+    assert answers(made, "/admin/a", client=b"10.0.0.1") == ["admin"]
+    assert answers(made, "/admin/a", client=b"10.6.0.1") == ["403"]
+
+
+def test_a_wildcard_replaces_the_login_of_an_enclosing_path_only_by_its_own() -> None:
+    site = ingress("site", "/", LOGIN)
+    own_login = {"auth-url": "http://login.test/admins"}
+    made = translated(site, ingress("admin", f"/admin/*{UNTYPED}", own_login))
+    assert answers(made, "/admin/a") == ["admin"]
+
+    made = translated(site, ingress("admin", f"/admin/*{UNTYPED}", OFFICE))
+    assert answers(made, "/admin/a", "/a") == ["403", "site"]
+    assert answers(made, "/admin/a", client=b"10.0.0.1") == ["site"]
+
+
+def test_a_wildcard_does_not_bypass_the_rules_that_a_path_has_from_the_config_map() -> None:
+    admin = ingress("admin", "/admin")
+    pages = ingress("pages", f"/*.html{UNTYPED}", BLOCKING | {"enable-global-auth": "false"})
+    config = ControllerConfig.from_data({"global-auth-url": LOGIN["auth-url"]})
+    made = translated(admin, pages, config=config)
+    assert answers(made, "/admin/a.html", "/a.html") == ["admin", "pages"]
+
+    pages = ingress("pages", f"/*.html{UNTYPED}", {"allowlist-source-range": "0.0.0.0/0"})
+    config = ControllerConfig.from_data({"whitelist-source-range": "10.0.0.0/8"})
+    made = translated(admin, pages, config=config)
+    assert answers(made, "/admin/a.html", "/a.html") == ["403", "pages"]
+
+
+def test_a_wildcard_does_not_bypass_the_rule_of_another_wildcard() -> None:
+    pages = ingress("pages", f"/*/index.html{UNTYPED}")
+    for rule, answer in ((OFFICE, "403"), (LOGIN, "admin")):
+        made = translated(ingress("admin", f"/admin/*{UNTYPED}", rule), pages)
+        assert answers(made, "/admin/index.html", "/a/index.html") == [answer, "pages"]
+
+
+def test_wildcards_that_overlap_too_many_restricted_paths_are_rejected() -> None:
+    admin = ingress("admin", " ".join(f"/{number}" for number in range(40)), OFFICE)
+    pages = ingress("pages", " ".join(f"/*.a{number}{UNTYPED}" for number in range(40)))
+    made = translated(admin, pages)
+    assert "overlaps too many paths" in told(made)["pages"]
+    assert answers(made, "/1", "/b.a1") == ["403", "503"]
+
+
+def test_a_wildcard_is_exempt_from_the_rules_of_paths_that_would_not_get_its_requests() -> None:
+    public = ingress("public", f"/public/*{UNTYPED}", BLOCKING)
+    for rule in (OFFICE, LOGIN):
+        made = translated(ingress("site", f"/*{UNTYPED}", rule), public)
+        assert answers(made, "/public/a") == ["public"]
+        made = translated(ingress("site", "/", rule), ingress("open", "/public"), public)
+        assert answers(made, "/public/a") == ["public"]
