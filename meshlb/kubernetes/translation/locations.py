@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 from meshlb.config.schema import RouteSettings
 from meshlb.core.expressions import ExpressionError, path_expression_of
+from meshlb.core.protocols.http import path_patterns
 from meshlb.kubernetes.translation.objects import Options, RejectedError, schema_error
 from meshlb.kubernetes.translation.policy import redirect_to
 
@@ -171,6 +172,8 @@ def matches(match: Options, path: str) -> bool:
     route_path = match.get("path", "")
     if match.get("exact"):
         return bool(path == route_path)
-    if "*" in route_path:  # Only the part before the first wildcard is compared.
-        return path.startswith(route_path.partition("*")[0])
+    if path_patterns.is_pattern(route_path):
+        return path_patterns.matches(path_patterns.pieces_of(route_path.encode()), path.encode())
+    if route_path.endswith("*"):
+        return path.startswith(route_path.removesuffix("*"))
     return f"{path}/".startswith(f"{route_path}/")

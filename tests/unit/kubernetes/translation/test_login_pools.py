@@ -137,3 +137,12 @@ def test_a_rejected_snippet_does_not_close_a_login_at_a_longer_path(
         allows_snippets=False,
     )
     assert answers(made, "/admin") == ["admin" if is_served else "503"]
+
+
+def test_the_pods_of_a_pattern_that_does_not_match_the_login_path_are_not_asked() -> None:
+    made = translated(
+        ingress("admin", "/admin", {"auth-url": "http://$host/sso/verify"}),
+        ingress("sso", "/sso"),
+        ingress("pictures", "/*.png:ImplementationSpecific"),
+    )
+    assert {route.auth.pool for route in made.plain if route.auth} == {"shop_sso_80"}
