@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote
 
+from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.foreign_config import toml_text
 from meshlb.foreign_config.closing import add_refusals_for_lost_rules
@@ -476,12 +477,14 @@ def limit_to_paths(match: Options, route: Options) -> Options | None:
         return with_condition(route, match)
 
     route_path = route.get("path", "")
-    location_path = match.get("path", "*")
-    is_plain_prefix = "*" not in location_path and not match.get("exact")
-    if is_plain_prefix and route_path.startswith("/"):
-        if f"{route_path}/".startswith(f"{location_path}/"):
+    location_path = match.get("path", "**")
+    is_prefix = not (is_pattern(location_path) or match.get("exact"))
+    if is_prefix and route_path.startswith("/"):
+        # `/api` ends at a slash, whereas `/api*` may end within a segment.
+        start = f"{location_path}/".partition("*")[0]
+        if f"{route_path}/".startswith(start):
             return route  # Its path is already within the location.
-        if not f"{location_path}/".startswith(route_path.partition("*")[0]):
+        if not start.startswith(route_path.partition("*")[0]):
             return None  # The two paths do not overlap.
     raise RejectedError(
         LOCATION_SNIPPET, "has a condition on the path, which only works for the path /"

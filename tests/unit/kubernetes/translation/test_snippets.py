@@ -358,3 +358,10 @@ def test_a_regex_location_does_not_overtake_a_preferred_prefix_that_rewrites() -
     assert answers(made, "/api/a.js")[0].endswith(":/v1/api/a.js")
     made = translated(web, ingress("v2", "/api/v2"), allows_snippets=True)
     assert answers(made, "/api/v2/x") == ["v2"]
+
+
+def test_a_snippet_may_refuse_a_path_below_one_whose_access_rule_is_widened() -> None:
+    snippet = {"configuration-snippet": "if ($uri = /api/metrics) { return 403; }"}
+    api = ingress("api", "/api:ImplementationSpecific", snippet)
+    made = translated(ingress("web", "/"), api, allows_snippets=True)
+    assert answers(made, "/api/metrics", "/api/a", "/api-docs") == ["403", "api", "web"]
