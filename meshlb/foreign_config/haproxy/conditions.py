@@ -393,10 +393,10 @@ def _try_convert_test(words: Sequence[str], context: ConditionContext) -> Condit
         return NEVER  # An empty list of patterns matches nothing.
     if words[0] == "dst_port" and values and all(value.isdigit() for value in values):
         return ALWAYS if str(context.port) in values else NEVER
-    needs_tls = sample.startswith(("ssl_c_verify", "ssl_fc_sni"))
-    is_strict = context.match_effect != NEUTRAL or arguments.match_method == "found"
-    if needs_tls and is_strict and not context.has_tls:
-        return NEVER
+    if sample.startswith(("ssl_c_verify", "ssl_fc_sni")) and not context.has_tls:
+        return NEVER  # Without TLS there is no such sample, and a missing sample matches nothing.
+    if re.match(r"req[._]ssl_sni", sample) and context.is_http:
+        return NEVER  # HAProxy reads a raw ClientHello only in `mode tcp`.
     if sample.startswith(("ssl_c_", "ssl_fc_has_crt")) and context.is_http:
         return _certificate_condition(words[0].lower(), arguments)
     if sample == "src":

@@ -112,3 +112,18 @@ def test_a_choice_by_the_port_in_host_gets_a_note(first: str, second: str, is_lo
     rules = f"use_backend app if {{ hdr(host) {first}\nuse_backend b if {{ hdr(host) {second}"
     found = imported(HAPROXY % rules + "backend b\n server s 10.0.0.2:80")
     assert ("ROUTE LOST" in "".join(found.notes.lines())) == is_lost
+
+
+@pytest.mark.parametrize(
+    ("condition", "pool"),
+    [
+        ("if { ssl_fc_sni a.test }", "app"),
+        ("if { ssl_c_verify 0 }", "app"),
+        ("if { req.ssl_sni a.test }", "app"),
+        ("unless { ssl_fc_sni_end .test }", "b"),
+        ("unless { ssl_c_verify 0 }", "b"),
+    ],
+)
+def test_a_client_without_tls_passes_no_test_of_tls(condition: str, pool: str) -> None:
+    text = HAPROXY % f"use_backend b {condition}" + "backend b\n server s 10.0.0.2:80"
+    assert ends(imported(text), "/", host="a.test") == [pool]
