@@ -78,6 +78,9 @@ _SHUTDOWN_PARAMS: Final = {
 }
 """For each server parameter that closes connections: its action, and the pool's option for it."""
 
+_OPPOSITE_PARAMS: Final = {"disabled": "enabled", "enabled": "disabled", "stick": "non-stick"}
+"""The server parameter that each of these cancels; the others do so with the prefix `no-`."""
+
 _UNSUPPORTED_COOKIE_OPTIONS: Final = {
     "postonly": "meshlb sets the cookie in its first response to a client",
     "preserve": (
@@ -119,21 +122,15 @@ def parse_server_params(words: Sequence[str]) -> dict[str, str]:
 
 
 def _merge_params(earlier: Mapping[str, str], later: Mapping[str, str]) -> dict[str, str]:
-    """Return the options of both; a later value wins, but lists of `proxy-v2-options` add up."""
-    params = {**earlier, **later}
+    """Return the options of both; a later option wins, but lists of `proxy-v2-options` add up."""
+    # `no-check` cancels an earlier `check`, for example.
+    cancelled = {_OPPOSITE_PARAMS.get(word) for word in later}
+    cancelled |= {word.removeprefix("no-") for word in later if word.startswith("no-")}
+    params = {word: value for word, value in earlier.items() if word not in cancelled}
+    params |= later
     if (word := "proxy-v2-options") in earlier and word in later:
         params[word] = f"{earlier[word]},{later[word]}"
     return params
-
-
-def _with_defaults(inherited: Mapping[str, str], own_params: Mapping[str, str]) -> dict[str, str]:
-    """Return the options in force for a server: its own, and those of `default-server`."""
-    # `no-check` cancels an inherited `check`, and `enabled` and `disabled` cancel each other.
-    cancelled = {word.removeprefix("no-") for word in own_params if word.startswith("no-")}
-    state = next((word for word in own_params if word in ("enabled", "disabled")), "")
-    cancelled |= {"enabled": {"disabled"}, "disabled": {"enabled"}}.get(state, set())
-    remaining = {word: value for word, value in inherited.items() if word not in cancelled}
-    return _merge_params(remaining, own_params)
 
 
 @dataclass(slots=True)
@@ -183,10 +180,10 @@ class _PoolReader:
         servers: list[tuple[Line, dict[str, str]]] = []
         for line in self.lines:
             if line.words[0] == "default-server":
-                default_params = _with_defaults(default_params, parse_server_params(line.words[1:]))
+                default_params = _merge_params(default_params, parse_server_params(line.words[1:]))
             elif line.words[0] == "server" and len(line.words) > 2:
                 servers.append(
-                    (line, _with_defaults(default_params, parse_server_params(line.words[3:])))
+                    (line, _merge_params(default_params, parse_server_params(line.words[3:])))
                 )
             elif line.words[0] == "server-template" and len(line.words) > 3:
                 # HAProxy makes a server of each address of the name; meshlb makes one backend.
@@ -194,7 +191,7 @@ class _PoolReader:
                 servers.append(
                     (
                         Line(line.place, words),
-                        _with_defaults(default_params, parse_server_params(line.words[4:])),
+                        _merge_params(default_params, parse_server_params(line.words[4:])),
                     )
                 )
             else:
@@ -520,18 +517,20 @@ class _PoolReader:
             self._prepare_table_import()
         self.pool.set_sticky_rules(rules)
 
-        # HAProxy moves clients off a backup unless a stick table or its cookie binds them to it.
-        sticks_to_every_server = any(
-            line.words[0] == "stick" or (line.words[0] == "cookie" and "dynamic" in line.words)
-            for line in self.lines
-        )
+        has_table = any(line.words[0] == "stick" for line in self.lines)
+        has_dynamic_cookie = cookie is not None and "dynamic" in cookie.words
+        named_by_rules = {
+            line.first_argument for line in self.lines if line.words[0] == "use-server"
+        }
         self.converted_params.add("non-stick")
-        if rules:
-            for params, options in self.added_servers:
-                is_bound = sticks_to_every_server or "cookie" in params
-                if "non-stick" in params or ("backup" in params and not is_bound):
-                    # The backend then does not keep the sessions that it gets.
-                    options["sticky"] = False
+        for params, options in self.added_servers if rules else ():
+            has_cookie = has_dynamic_cookie or (cookie is not None and "cookie" in params)
+            if has_cookie or params[""] in named_by_rules:
+                continue  # HAProxy follows these to any server; `non-stick` is only about tables.
+            # Without a table, HAProxy moves clients off a backup as soon as it can.
+            if ("non-stick" if has_table else "backup") in params:
+                # The backend then does not keep the sessions that it gets.
+                options["sticky"] = False
 
     def _prepare_table_import(self) -> None:
         """Prepare the pool for the entries of its stick tables, and say how to load them."""

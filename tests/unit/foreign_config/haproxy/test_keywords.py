@@ -71,6 +71,7 @@ quic-cc-algo; quic-force-retry; quic-socket; ssl; transparent; ciphers; no-tls-t
 [bind silent]
 alpn; backlog; ca-file; id; mode; no-sslv3; ssl-min-ver; v6only; verify
 [server carried]
+no-check;
 backup; inter; maxconn; rise; send-proxy; send-proxy-v2; slowstart; weight; check-ssl;
 on-marked-down; on-marked-up; check-send-proxy
 [server noted]
@@ -80,7 +81,7 @@ redir; proxy-v2-options; source; ssl; socks4; tcp-md5sig; track;
 ciphers; minconn; maxqueue; resolvers; send-proxy-v2-ssl
 [server silent]
 agent-port; alpn; ca-file; check; cookie; crl-file; crt; enabled; fall; id;
-no-check; no-ssl; non-stick; port; sni; ssl-min-ver; stick; verify; verifyhost
+no-ssl; non-stick; port; sni; ssl-min-ver; stick; verify; verifyhost
 """
 """`carried`: the new file has it. `closed`: it kept somebody out, so it is `CLOSED NOW`. `noted`: a
 note says what is missing. `silent`: nobody loses anything by it, or it says nothing alone; of these

@@ -100,6 +100,10 @@ SORRY = "server sorry 10.0.0.9:80 backup"
         (f"stick on src; {SORRY} non-stick", {"backup": True, "sticky": False}),
         (f"cookie SRV insert; {SORRY}", {"backup": True, "sticky": False}),
         (f"cookie SRV insert; {SORRY} cookie b", {"backup": True}),
+        # `non-stick` only keeps a server out of the table, and `stick` cancels it.
+        (f"cookie SRV insert; {SORRY} cookie b non-stick", {"backup": True}),
+        (f"cookie SRV insert; stick on src; {SORRY} cookie b non-stick", {"backup": True}),
+        (f"stick on src; {SORRY} non-stick stick", {"backup": True}),
         (f"balance source; {SORRY}", {"backup": True, "sticky": False}),
     ],
 )
