@@ -72,6 +72,12 @@ _REQUESTED_HOST: Final = re.compile(
 )
 """Matches the values of a server's `sni` that pass on the name which the client asked for."""
 
+_RESPONSE_KEY: Final = re.compile(
+    r"(?:(?:res\.|s)?cook|(?:set-)?cookie|(?P<header>(?:res\.|s)?f?hdr))"
+    r"\((?P<name>[^(),]+)(?:,-?1)?\)(?P<converters>.*)"
+)
+"""Matches the samples of `stick store-response` that sticky rules learn: a cookie or a header."""
+
 _SHUTDOWN_PARAMS: Final = {
     "on-marked-down": ("shutdown-sessions", "close_when_down"),
     "on-marked-up": ("shutdown-backup-sessions", "close_backups"),
@@ -557,12 +563,14 @@ class _PoolReader:
         self.pool.tables.add(table)
         # A table without `expire` has no limit, but a rule needs a `ttl`: it gets a day.
         ttl = self.global_state.stick_tables.expiry_s(table) or HASHED_TTL_S
+        matched_samples = self.global_state.stick_tables.samples_matched_in(table)
+        if verb != "match" and any(self._misses(sample, line_sample) for sample in matched_samples):
+            self.notes.add_not_sticky(line, SAME_KEY_NAME_ADVICE)
         if verb in ("on", "match"):
             self._add_rules_for_sample(rules, line, line_sample, ttl)
             return
 
         # This line only stores a key. Find the samples by which that key is looked up.
-        matched_samples = self.global_state.stick_tables.samples_matched_in(table)
         lookups = [
             sample
             for sample in matched_samples
@@ -575,6 +583,24 @@ class _PoolReader:
             # Only another section looks up the sessions that begin here, so add its rules here too.
             for sample in lookups:
                 self._add_rules_for_sample(rules, line, sample, ttl)
+
+    def _misses(self, matched: str, stored: str) -> bool:
+        """Return whether only HAProxy may find the key of a `stored` sample by a `matched` one.
+
+        A table holds bare values, whatever their source, but a pin belongs to one sticky rule.
+        """
+        matched_keys = self._keys_of_sample(matched)
+        stored_keys = self._keys_of_sample(stored)
+        if matched == stored or matched_keys == stored_keys:
+            return False
+        if any(all(key.by == "source-ip" for key in keys) for keys in (matched_keys, stored_keys)):
+            return False  # An address does not equal a session id.
+        # A look-up of an id that the responses issue is taken to be meant for that id alone.
+        return not any(
+            _is_learned_from("".join(line.words[2:3]), matched, matched_keys)
+            for line in self.lines
+            if line.words[:2] == ("stick", "store-response")
+        )
 
     def _add_rules_for_sample(
         self, rules: list[Options], line: Line, sample: str, ttl: float
@@ -704,6 +730,20 @@ def _have_same_name(matched: str, stored: str) -> bool:
         for sample in (matched, stored)
     )
     return matched_name == stored_name
+
+
+def _is_learned_from(stored: str, matched: str, keys: Keys) -> bool:
+    """Return whether the rules for the `keys` of `matched` learn the response sample `stored`."""
+    source = _RESPONSE_KEY.fullmatch(stored)
+    if source is None or source["converters"] != matched.partition(")")[2]:
+        return False
+    name = source["name"]
+    kinds = ("header",) if source["header"] else ("query", "path")
+    return all(
+        (key.by in kinds and key.name.lower() == name.lower())
+        or (key.by == "app-cookie" and key.name == name and not source["header"])
+        for key in keys
+    )
 
 
 def _transport_of(params: Mapping[str, str]) -> tuple[object, ...]:

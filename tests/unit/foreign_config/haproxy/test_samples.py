@@ -118,3 +118,25 @@ def test_a_backend_may_ask_for_its_drain_with_404() -> None:
     pool, notes = pool_and_notes(text)
     assert pool["health"]["drain_status"] == "404"
     assert "404" not in notes
+
+
+STORE = "stick store-response res."
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_lost"),
+    [
+        (f"{STORE}cook(SID) | stick match cook(SID) | stick match hdr(Token)", True),
+        (f"{STORE}cook(SID) | stick on cook(SID) | stick on urlp(session)", True),
+        (f"{STORE}cook(SID) | stick on cook(SID) | stick on hdr(SID)", True),
+        (f"{STORE}hdr(SID) | stick on urlp(SID)", True),
+        (f"{STORE}cook(SID) | stick on cook(sid)", True),
+        (f"{STORE}cook(SID),concat(x) | stick match cook(SID)", True),
+        ("stick on hdr(Room) | stick on urlp(room)", True),
+        (f"{STORE}cook(SID) | stick on cook(SID) | stick on urlp(sid,;) | stick on src", False),
+        (f"{STORE}cook(A) | {STORE}hdr(B) | stick on cook(A) | stick on hdr(b)", False),
+        (f"{STORE}cook(SID),lower | stick match cook(SID),lower", False),
+    ],
+)
+def test_a_key_that_is_looked_up_elsewhere_is_noted(lines: str, is_lost: bool) -> None:
+    assert ("NOT STICKY" in pool_and_notes(haproxy(lines))[1]) == is_lost
