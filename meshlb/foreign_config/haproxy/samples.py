@@ -223,9 +223,12 @@ def _keys_of_fetch(call: Sequence[str], assigned: AssignedValues) -> Keys:
             return [ForeignKey("certificate")]
         case ("cook" | "cookie", name, *_):
             return [ForeignKey("app-cookie", name)]
-        case ("hdr" | "fhdr", name, *_):
+        case ("hdr" | "fhdr", name, *index):
             may_come_from_script = "script" in assigned and name.lower() != "host"
             keys = _current_keys(f"hdr {name}", assigned)
+            if index not in ([], ["-1"]) and name.lower() != "host":
+                # The index selects one element of a list, whose other elements may change.
+                keys = [key.with_note(WHOLE_VALUE_ADVICE) for key in keys]
             return [key.with_note(_SCRIPT_ADVICE) if may_come_from_script else key for key in keys]
         case ("urlp" | "url_param" | "urlp_val", name, *rest):
             # With the delimiter `;`, this is a path parameter, as in `/a;jsessionid=1`.

@@ -91,6 +91,8 @@ def test_only_the_frontends_of_a_backend_compute_its_key() -> None:
         "stick on url",
         "stick on var(txn.unset)",
         "stick on url,field(2,=)",
+        "stick on req.hdr(X-Forwarded-For,1)",
+        "balance hash req.hdr(X-Forwarded-For,-2)",
         "stick on urlp(room),map(rooms.map)",
         "stick on urlp(room),regsub(-,_,g)",
         "stick on urlp(room),sha1,bytes(0,1)",
