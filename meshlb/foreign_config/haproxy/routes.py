@@ -113,6 +113,10 @@ _HOST_PORT_ADVICE: Final = (
     "routes ignore the port in Host, so an earlier rule for this host may get these requests: "
     "give each port a frontend of its own, and import again"
 )
+_PROXY_PORT_ADVICE: Final = (
+    "tested the port in the PROXY header, and now that of the listener: if they differ, test the "
+    "listener's port, and import again"
+)
 _AFTER_EDIT_ADVICE: Final = "tests the request after a change, but routes match what clients send"
 _OVERRIDDEN_EDIT_ADVICE: Final = (
     "no longer overrides another rule that sets this header: remove that value from `headers`"
@@ -430,6 +434,10 @@ class ListenerRoutes:
             context = replace(
                 context, edited_tests_regex=f"^dst_port|{context.edited_tests_regex}".rstrip("|")
             )
+        elif has_proxy_header and any(
+            test[:1] == ("dst_port",) for test in tests_in([line], section.acls)
+        ):
+            self.draft.notes.add_for_line(line, _PROXY_PORT_ADVICE)
         return condition_of(words, section.acls, context)
 
     def _edits_before(self, line: Line, section: ProxySection) -> dict[Line, ProxySection]:

@@ -127,3 +127,9 @@ def test_a_choice_by_the_port_in_host_gets_a_note(first: str, second: str, is_lo
 def test_a_client_without_tls_passes_no_test_of_tls(condition: str, pool: str) -> None:
     text = HAPROXY % f"use_backend b {condition}" + "backend b\n server s 10.0.0.2:80"
     assert ends(imported(text), "/", host="a.test") == [pool]
+
+
+@pytest.mark.parametrize("bind", ["", "bind :8080 accept-proxy"])
+def test_a_test_of_the_port_in_a_proxy_header_gets_a_note(bind: str) -> None:
+    found = imported(HAPROXY % f"{bind}\nredirect scheme https if {{ dst_port 80 }}")
+    assert ("PROXY header" in "".join(found.notes.lines())) == bool(bind)
