@@ -176,6 +176,8 @@ class ConditionContext:
     """Whether HAProxy's `src` is the address that routes see; a rule may have replaced it."""
     is_http: bool = True
     """Whether there are HTTP requests, rather than only TCP connections."""
+    waits_for_content: bool = False
+    """Whether the frontend has `tcp-request inspect-delay`, and so sees a client's first bytes."""
     must_be_exact: bool = False
     """Whether access may depend on the tests, so that they must not be approximated."""
     match_effect: int = NEUTRAL
@@ -365,7 +367,8 @@ def _try_convert_test(words: Sequence[str], context: ConditionContext) -> Condit
     # The first word is a sample fetch and its converters, separated by commas outside parentheses.
     sample, *converters = re.findall(r"(?:[^,(]|\([^)]*\))+", words[0]) or [""]
     if not context.is_http and _HTTP_TEST.match(sample):
-        return None if context.must_be_exact else NEVER
+        # Unless HAProxy waits for the request, it decides before there is anything to test.
+        return None if context.must_be_exact or context.waits_for_content else NEVER
     arguments = parse_acl_arguments(words[1:])
     # In HAProxy, `-i` and `-m` do not apply to the pattern files before them. Here they would, so
     # an `allow` could match too much.

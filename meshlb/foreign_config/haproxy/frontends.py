@@ -183,6 +183,7 @@ def _condition_context_of(
         port=listener.bind.port,
         directory=Path(section.place.file).parent.absolute(),
         is_http=listener.protocol == "http",
+        waits_for_content=last_line(frontend.lines, "tcp-request", "inspect-delay") is not None,
         src_is_client="accept-netscaler-cip" not in bind.words,
         uses_rates=any("_rate" in line.text for line in frontend.lines),
     )

@@ -133,3 +133,10 @@ def test_a_client_without_tls_passes_no_test_of_tls(condition: str, pool: str) -
 def test_a_test_of_the_port_in_a_proxy_header_gets_a_note(bind: str) -> None:
     found = imported(HAPROXY % f"{bind}\nredirect scheme https if {{ dst_port 80 }}")
     assert ("PROXY header" in "".join(found.notes.lines())) == bool(bind)
+
+
+def test_a_choice_by_a_header_in_tcp_mode_gets_a_note() -> None:
+    rules = "tcp-request inspect-delay 5s\nuse_backend b if { hdr(host) a.test }"
+    text = HAPROXY.replace("http", "tcp") % rules
+    found = imported(text + "backend b\n server s 10.0.0.2:80")
+    assert "ROUTE LOST" in "".join(found.notes.lines())
