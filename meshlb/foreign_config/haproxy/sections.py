@@ -181,6 +181,7 @@ class _Reader:
                     *inherited,
                     Line(section.place, (UNREADABLE_RULE, f"defaults {section.parent}", advice)),
                 ]
+            lines = [*_redefined_acls(inherited, lines), *lines]
             if last_line(lines, "stats", "auth"):  # These users replace the inherited ones.
                 inherited = [line for line in inherited if line.words[:2] != ("stats", "auth")]
             lines = [*without_replaced_check_rules(inherited, lines), *lines]
@@ -269,6 +270,20 @@ class _Reader:
                 fallback = "no route leads to this rule; left out" if is_rule else NO_COUNTERPART
                 quoted = line.text if is_rule or advice is None else " ".join(keyword)
                 self.draft.notes.add(line.place, quoted, advice or fallback)
+
+
+def _redefined_acls(inherited: Sequence[Line], lines: Sequence[Line]) -> list[Line]:
+    """Return an `UNREADABLE_RULE` for each ACL in `lines` whose name their `defaults` has too.
+
+    HAProxy keeps the two apart. Merged, either could admit the clients of the other.
+    """
+    names = {line.first_argument for line in inherited if line.words[0] == "acl"}
+    advice = "has the name of another ACL in `defaults`: rename one of them, and import again"
+    return [
+        Line(line.place, (UNREADABLE_RULE, line.text, advice))
+        for line in lines
+        if line.words[0] == "acl" and line.first_argument in names
+    ]
 
 
 def _note_label_for(line: Line) -> str:

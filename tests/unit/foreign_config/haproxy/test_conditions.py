@@ -140,3 +140,9 @@ def test_a_choice_by_a_header_in_tcp_mode_gets_a_note() -> None:
     text = HAPROXY.replace("http", "tcp") % rules
     found = imported(text + "backend b\n server s 10.0.0.2:80")
     assert "ROUTE LOST" in "".join(found.notes.lines())
+
+
+def test_an_acl_does_not_admit_the_clients_of_its_namesake_in_defaults() -> None:
+    text = HAPROXY.replace("defaults", "defaults web\nacl office src 10.0.0.0/8")
+    found = imported(text % "acl office src 192.0.2.1\nhttp-request deny unless office")
+    assert "CLOSED NOW" in "".join(found.notes.lines())
