@@ -635,8 +635,10 @@ def _http_method_condition(arguments: "AclArguments") -> Condition | None:
     if arguments.match_method not in ("", "str"):
         return None
     names = arguments.values
-    if arguments.ignores_case:  # HAProxy ignores case only for methods that it does not know.
-        names = [name if name.upper() in _HTTP_METHODS else name.upper() for name in names]
+    if arguments.ignores_case:
+        # Without `-m str`, HAProxy ignores case only for methods that it does not know.
+        known = () if arguments.match_method else _HTTP_METHODS
+        names = [name if name.upper() in known else name.upper() for name in names]
     valid_names = tuple(dict.fromkeys(filter(_is_http_method, names)))
     return one_of([Criterion("method", valid_names)]) if valid_names else NEVER
 

@@ -146,3 +146,8 @@ def test_an_acl_does_not_admit_the_clients_of_its_namesake_in_defaults() -> None
     text = HAPROXY.replace("defaults", "defaults web\nacl office src 10.0.0.0/8")
     found = imported(text % "acl office src 192.0.2.1\nhttp-request deny unless office")
     assert "CLOSED NOW" in "".join(found.notes.lines())
+
+
+def test_a_method_that_is_compared_as_a_string_may_ignore_case() -> None:
+    found = imported(HAPROXY % "http-request deny if { method -m str -i delete }")
+    assert ends(found, "/", method="DELETE") == ["403"]
