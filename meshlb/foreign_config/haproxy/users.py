@@ -171,7 +171,7 @@ def _parse_userlist(lines: Iterable[Line]) -> tuple[dict[str, User], dict[str, s
         options = dict(zip(words[2::2], words[3::2], strict=False))
         if words[0] == "group" and words[1:]:
             groups.setdefault(words[1], set()).update(options.get("users", "").split(","))
-        elif words[0] == "user" and words[1:]:
+        elif words[0] == "user" and words[1:] and words[1] not in users:  # The first line wins.
             is_plain = "insecure-password" in options
             secret = options.get("insecure-password" if is_plain else "password", "")
             users[words[1]] = User(words[1], secret, is_plain, line.place)

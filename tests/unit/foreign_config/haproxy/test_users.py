@@ -47,3 +47,9 @@ def test_a_plain_password_that_is_too_long_for_bcrypt_is_imported() -> None:
         WITH_USERS % "http-request auth unless { http_auth(long) }" + users, has_files=True
     )
     assert "ali:$2" in found.files["long.users"]
+
+
+def test_a_user_who_is_listed_twice_keeps_the_first_password() -> None:
+    text = WITH_USERS.replace("    user old", "    user ali insecure-password x\n    user old")
+    found = imported(text % "http-request auth unless staff", has_files=True)
+    assert f"ali:{SHA}" in found.files["staff.users"].splitlines()
