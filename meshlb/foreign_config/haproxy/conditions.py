@@ -395,7 +395,7 @@ def _try_convert_test(words: Sequence[str], context: ConditionContext) -> Condit
     if arguments.files and not values:
         return NEVER  # An empty list of patterns matches nothing.
     if words[0] == "dst_port" and values and all(value.isdigit() for value in values):
-        return ALWAYS if str(context.port) in values else NEVER
+        return ALWAYS if str(context.port) in (value.lstrip("0") for value in values) else NEVER
     if sample.startswith(("ssl_c_verify", "ssl_fc_sni")) and not context.has_tls:
         return NEVER  # Without TLS there is no such sample, and a missing sample matches nothing.
     if re.match(r"req[._]ssl_sni", sample) and context.is_http:
@@ -473,10 +473,13 @@ def _text_condition(
         or name.startswith(("x-forwarded", "forwarded"))  # `trusted_proxies` handles these.
     ):
         return None
-    if (option, method) == ("cookie", "found") and context.match_effect == ALLOWS:
-        # HAProxy may miss an empty cookie, so require at least one character.
+    if method == "found" and option != "header" and context.match_effect == ALLOWS:
+        # HAProxy may miss an empty cookie, and misses `?debug`, so require at least one character.
         method = "reg"
         values = ["."]
+    elif (option, method) == ("cookie", "found") and context.match_effect == DENIES:
+        method = "reg"  # Only an expression finds a cookie after a comma, as HAProxy does.
+        values = ["^"]
     # Wildcard patterns ignore case, which is too lax for a token or another credential.
     is_secret = _IDENTIFIES_CLIENT.match(match[0]) is not None and not ignores_case
     needs_regex = is_exact or is_secret or method == "reg"
@@ -714,6 +717,8 @@ def _host_condition(
     patterns: dict[str, None] = {}
     for value in values:
         host = re.sub(r":\d+\Z", "", value.lower())  # Routes match a host on all ports.
+        if method in ("end", "sub") and host.isdigit():
+            return None  # This may be part of the port.
         if method == "end" and host.startswith("."):
             host_patterns = [f"**{host}"]
         elif method == "end" and context.is_http:

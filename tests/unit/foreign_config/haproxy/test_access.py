@@ -67,6 +67,10 @@ def is_refused(found: Conversion, text: str) -> bool:
         ("tcp-request content silent-drop if { path /a }", "/a", "/"),
         (f"=> stats uri /s; stats http-request deny unless {OFFICE}", "/s", "/"),
         (DENY + " unless { cook(a) -m found }", "/ Cookie: a=", "/ Cookie: a=b"),
+        (DENY + " if { cook(a) -m found }", "/ Cookie: c=d, a=b", "/ Cookie: ca=b"),
+        (DENY + " unless { urlp(a) -m found }", "/?a", "/?a=b"),
+        (DENY + " if { hdr_end(host) 8080 }", "/ Host: x:8080", "/ Host: x"),
+        (DENY + " if { dst_port 080 } { path /a }", "/a", "/"),
         (
             f"use_backend b if !{{ req.fhdr(a) b }} => {DENY}; backend b; server s 10.0.0.2:80",
             "/ A: b\r\nA: c",
