@@ -2,7 +2,7 @@
 
 import time
 from bisect import bisect_right, insort
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Self
 
 import trio
@@ -71,6 +71,9 @@ class ValuesInMemory(SharedValues):
     def peek(self, key: bytes) -> list[Value]:
         value = self._live(key)
         return [] if value is None else [value]
+
+    def peek_marked(self, keys: Sequence[bytes], marker: bytes) -> dict[bytes, Value]:
+        return {key: it for key in keys for it in self.peek(key) if it.data.startswith(marker)}
 
     def may_be_superseded(self, key: bytes) -> bool:
         return False

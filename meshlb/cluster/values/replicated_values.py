@@ -647,6 +647,10 @@ class ReplicatedValues(Machine[Effect]):
         value = self.consensus.peek(key)
         return () if value is None else (value,)
 
+    def peek_marked(self, keys: Sequence[bytes], marker: bytes) -> dict[bytes, Value]:
+        """Return this member's values of `keys` that begin with `marker`; see `SharedValues`."""
+        return self._store.marked_values(keys, marker)
+
     def may_be_superseded(self, key: bytes) -> bool:
         """Return whether an absent voter may undo the last change of `key`; see `SharedValues`."""
         return self.consensus.may_be_superseded(key)

@@ -313,6 +313,12 @@ class SharedValues(Protocol):
         Nobody is asked, so they may be outdated or expired. There are two only during a commit.
         """
 
+    def peek_marked(self, keys: Sequence[bytes], marker: bytes) -> dict[bytes, Value]:
+        """Return those values of `keys` that have no expiry and begin with `marker`, by key.
+
+        They come from this member's own records, as with `peek`, but many keys cost far less.
+        """
+
     async def peek_with_peers(self, key: bytes) -> Sequence[Value] | None:
         """Return the values of `key` on which this member or a connected voter may still build.
 

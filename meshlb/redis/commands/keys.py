@@ -356,7 +356,7 @@ async def _count_keys(client: ClientState, keyspace: Keyspace, arguments: Reques
 
 async def _delete_all(keyspace: Keyspace) -> None:
     start = b""
-    while page := await keyspace.keys(start):
+    while page := await keyspace.keys(start, with_intents=True):
         await _delete_page(keyspace, page)
         start = key_after(page[-1])
 
@@ -371,7 +371,7 @@ async def _all_key_pages(keyspace: Keyspace) -> list[list[bytes]]:
     """Return all keys, in pages."""
     pages: list[list[bytes]] = []
     start = b""
-    while page := await keyspace.keys(start):
+    while page := await keyspace.keys(start, with_intents=True):
         pages.append(page)
         start = key_after(page[-1])
         await trio.lowlevel.checkpoint()

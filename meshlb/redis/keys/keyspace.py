@@ -522,12 +522,18 @@ class Keyspace:
         return found[0]
 
     async def keys(
-        self, start: bytes = b"", *, prefix: bytes = b"", limit: int = KEYS_PER_PAGE
+        self,
+        start: bytes = b"",
+        *,
+        prefix: bytes = b"",
+        limit: int = KEYS_PER_PAGE,
+        with_intents: bool = False,
     ) -> list[bytes]:
         """Return at most `limit` keys from `start` on that begin with `prefix`, in order.
 
         The result includes every key whose change was confirmed before the call. An empty result
-        means that there are no further keys.
+        means that there are no further keys. With `with_intents`, it also includes keys that have
+        no value, but are part of an unfinished commit.
         """
         after_key: bytes | None = _key_before(self._key_prefix + max(start, prefix))
         while after_key is not None:
@@ -539,8 +545,11 @@ class Keyspace:
                 for key in self.values.keys(after_key, limit, upto)
                 if key.startswith(self._key_prefix + prefix) and (upto is None or key <= upto)
             ]
+            if existing := found if with_intents else await self.values.existing(found):
+                return [key[1:] for key in existing]
             if found:
-                return [key[1:] for key in found]
+                after_key = found[-1]
+                continue
 
             # The page has no matching key. Try the next one, unless all matches lie behind us.
             is_past_prefix = (

@@ -60,6 +60,10 @@ class ValueLayer(SharedValues, Generic[Wrapped]):
         """Return the values that `key` may have according to this node's own record."""
         return self._values.peek(key)
 
+    def peek_marked(self, keys: Sequence[bytes], marker: bytes) -> dict[bytes, Value]:
+        """Return the stored values of `keys` that have no expiry and begin with `marker`."""
+        return self._values.peek_marked(keys, marker)
+
     def may_be_superseded(self, key: bytes) -> bool:
         """Return whether an absent voter may yet undo the last change of `key`."""
         return self._values.may_be_superseded(key)

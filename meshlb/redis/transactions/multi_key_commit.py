@@ -52,6 +52,7 @@ from meshlb.net.containment import Contained, keep_running
 from meshlb.records import dataclass
 from meshlb.redis.keys.removal import delete_soon
 from meshlb.redis.keys.value_layer import ValueLayer
+from meshlb.redis.time_slices import for_each_concurrently
 from meshlb.wire.values import is_past
 
 INTENT_VERSION: Final = 16
@@ -100,6 +101,9 @@ consensus, so that no other request is refused.
 
 DECISIONS_MAX: Final = 4_096
 """The most decisions that a node caches; it asks the cluster for others."""
+
+CONCURRENT_DECISIONS_MAX: Final = 32
+"""The most decisions that are read at the same time for one listing of keys."""
 
 PAUSE_S_MAX: Final = 0.008
 """The longest pause before a node asks again for a decision that has not been made yet."""
@@ -206,8 +210,6 @@ class Commits(ValueLayer[SharedValues]):
         """For each undecided commit, when this node first found one of its write intents."""
         self._waiting: dict[bytes, deque[_ChangeRequest]] = {}
         """For each key, the changes that wait for a commit's decision, in their order."""
-        self._releasing: set[trio.Event] = set()
-        """An event for each commit that is removing its write intents, which it sets when done."""
         self._in_flight = 0
         """The number of values that commits are changing now."""
 
@@ -216,14 +218,59 @@ class Commits(ValueLayer[SharedValues]):
 
         Returns the last key for which it is up to date now, or None if it is for all keys.
         """
-        # A key that a commit has deleted would still be listed while it holds a write intent.
-        for released in [*self._releasing]:
-            await released.wait()
         return await self._values.sync_keys(after, limit)
 
     def keys(self, after: bytes | None, limit: int, upto: bytes | None = None) -> list[bytes]:
         """Return at most `limit` keys above `after`, in order; see `SharedValues`."""
         return self._values.keys(after, limit, upto)
+
+    async def existing(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Return those of `keys`, which were just listed, that have a value for clients.
+
+        A write intent is listed like a value. This neither waits for its commit nor aborts it, so a
+        client that polls DBSIZE disturbs no transaction.
+        """
+        absent: set[bytes] = set()
+        in_doubt: dict[bytes, dict[bytes, _WriteIntent]] = {}
+        for key, stored in self._values.peek_marked(keys, _INTENT_PREFIX).items():
+            intent = _unpack_intent(stored)
+            if self._is_live(intent.before) != self._is_live(intent.after):
+                in_doubt.setdefault(intent.commit_id, {})[key] = intent
+            elif not self._is_live(intent.before):
+                absent.add(key)
+
+        async def find_absent(commit_id: bytes) -> None:
+            values = await self._values_in_force(commit_id, in_doubt[commit_id])
+            absent.update(key for key, value in values.items() if not self._is_live(value))
+
+        await for_each_concurrently([*in_doubt], find_absent, at_a_time=CONCURRENT_DECISIONS_MAX)
+        return [key for key in keys if key not in absent]
+
+    async def _values_in_force(
+        self, commit_id: bytes, intents: Mapping[bytes, _WriteIntent]
+    ) -> dict[bytes, Value | None]:
+        """Return the values of the keys that held these `intents`; the old ones if undecided."""
+        if self._decisions.get(commit_id) is None:
+            decision = await self._values.change(DECISION_PREFIX + commit_id, _read)
+            if decision is not None:
+                self._cache_decision(commit_id, is_committed=decision.data == _COMMITTED)
+        if (is_committed := self._decisions.get(commit_id)) is not None:
+            return {key: it.after if is_committed else it.before for key, it in intents.items()}
+
+        def read_old_value(current: Value | None) -> tuple[Value | None, Value | None]:
+            if current is not None and current.data.startswith(_INTENT_PREFIX):
+                return current, _unpack_intent(current).before
+            return current, current
+
+        # A decision is also missing once all its intents were replaced, so read the keys again.
+        values = await self._run_all(
+            [partial(self._values.change_soon, key, read_old_value) for key in intents]
+        )
+        assert values is not None, "a read has no conflicts"
+        return dict(zip(intents, values, strict=True))
+
+    def _is_live(self, value: Value | None) -> bool:
+        return value is not None and not is_past(value.expires_at_ms, self.clock_ms())
 
     # One value ---------------------------------------------------------------------------
 
@@ -294,7 +341,7 @@ class Commits(ValueLayer[SharedValues]):
         if is_committed is None:
             raise _UndecidedError(intent.commit_id)
         value = intent.after if is_committed else intent.before
-        return None if value is None or is_past(value.expires_at_ms, self.clock_ms()) else value
+        return value if self._is_live(value) else None
 
     async def _retry_waiting(self, key: bytes, commit_id: bytes) -> None:
         """Ask for a commit's decision, and then submit the waiting changes of `key` again."""
@@ -632,20 +679,12 @@ class Commits(ValueLayer[SharedValues]):
         the intents that way from now on, so an aborted `commit_id` must never be committed.
         """
         self._cache_decision(commit_id, is_committed=is_committed)
-        released = trio.Event()
-        self._releasing.add(released)
         trio.lowlevel.spawn_system_task(
-            keep_running,
-            "Redis server",
-            self._release_intents,
-            commit_id,
-            keys,
-            is_committed,
-            released,
+            keep_running, "Redis server", self._release_intents, commit_id, keys, is_committed
         )
 
     async def _release_intents(
-        self, commit_id: bytes, keys: Sequence[bytes], is_committed: bool, released: trio.Event
+        self, commit_id: bytes, keys: Sequence[bytes], is_committed: bool
     ) -> None:
         """Replace write intents with values, and then delete the decision if it was a success."""
 
@@ -668,9 +707,6 @@ class Commits(ValueLayer[SharedValues]):
                 "Redis server",
                 "internal error while cleaning up after a Redis write to several keys",
             )
-        finally:
-            self._releasing.remove(released)
-            released.set()
 
 
 def _read(current: Value | None) -> tuple[Value | None, Value | None]:

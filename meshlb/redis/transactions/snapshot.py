@@ -10,7 +10,7 @@ before the commit's decision, and replaced ones are deleted after it.
 """
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, Final, NamedTuple, Self
 
@@ -419,3 +419,8 @@ class TransactionSnapshot(ValueLayer[Commits]):
         # No stored keys are left, so only keys that the transaction has written remain.
         written = [key for key, value in self.write_set.items() if value is not None]
         return sorted(key for key in written if after is None or key > after)[:limit]
+
+    async def existing(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Return those of the listed `keys` that have a value; see `Commits.existing`."""
+        stored = await self._values.existing([key for key in keys if key not in self.write_set])
+        return sorted({*stored, *(key for key in keys if key in self.write_set)})

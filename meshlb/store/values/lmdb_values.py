@@ -38,7 +38,7 @@ import shutil
 import struct
 import time
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice, takewhile
@@ -597,6 +597,38 @@ class LmdbValues:
         rows = takewhile(lambda item: item[0] <= last, self._rows_after(after))
         live = (key for key, row in rows if _is_live(row, now_ms))
         return list(islice(live, limit))
+
+    def marked_values(self, keys: Iterable[bytes], marker: bytes) -> dict[bytes, Value]:
+        """Return those values of `keys` that have no expiry and begin with `marker`, by key.
+
+        Other values are not decompressed, and do not fill the cache.
+        """
+        transaction = self.environment.read_transaction()
+        found: dict[bytes, Value] = {}
+        for key in keys:
+            if key not in self._not_in_lmdb:
+                packed = transaction.get(key, db=self._records_table)
+                if packed is None or not self._is_marked(key, packed, marker):
+                    continue
+            record = self.get(key)
+            value = None if record is None else record.value
+            if value is not None and not value.expires_at_ms and value.data.startswith(marker):
+                found[key] = value
+        return found
+
+    def _is_marked(self, key: bytes, packed: bytes, marker: bytes) -> bool:
+        """Return whether a packed record has a value without expiry that begins with `marker`."""
+        try:
+            encoding, expires_at_ms, _, ballots_bytes = _HEADER.unpack_from(packed)
+            if encoding == _NONE or expires_at_ms:
+                return False
+            ballots_end = _HEADER.size + ballots_bytes
+            data = self._encryption_key.decrypt(packed[ballots_end:], packed[:ballots_end] + key)
+            if encoding != _PLAIN:
+                data = zlib.decompressobj().decompress(data, len(marker))
+        except _DAMAGE_ERRORS as error:
+            raise self._damaged_record_error() from error
+        return data.startswith(marker)
 
     def live_values(
         self, after: bytes | None, *, now_ms: int

@@ -1,6 +1,7 @@
 """Commits of many values, beside each other."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -17,6 +18,8 @@ from meshlb.core.consensus.value import (
     Value,
 )
 from meshlb.errors import NoMajorityError, ValuesError
+from meshlb.redis.keys.keyspace import KEYS_PER_PAGE
+from meshlb.redis.protocol.resp import bulk
 from meshlb.redis.transactions import multi_key_commit as commits
 from meshlb.redis.transactions.multi_key_commit import RENEW_EVERY_S, UNDECIDED_S_MAX, Commits
 from meshlb.redis.transactions.snapshot import TransactionSnapshot
@@ -238,3 +241,28 @@ async def test_a_value_of_over_half_of_max_value_can_be_locked_and_stay_locked()
     locked = await values.lock_and_read(bytes(16), [b"key"])
     assert locked[b"key"].answer == large
     assert await values.renew_locks(bytes(16), [b"key"]) is not None
+
+
+@pytest.mark.parametrize(
+    ("decision", "listed"), [(None, b"old"), (b"called off", b"old"), (b"done", b"new")]
+)
+async def test_only_keys_with_a_value_are_listed_after_a_commit_was_abandoned(
+    decision: bytes | None, listed: bytes
+) -> None:
+    values = ValuesInMemory()
+    commit_id = bytes(16)
+    expired = Value(b"x", 1)
+    changes = {b"new": (None, VALUE), b"old": (VALUE, None), b"expired": (expired, expired)}
+    changes |= {b"locked:%d" % number: (None, None) for number in range(KEYS_PER_PAGE * 2)}
+    for key, (before, after) in changes.items():
+        intent = commits._pack_intent(commits._WriteIntent(commit_id, before, after))
+        await values.change(b"\0" + key, partial(commits._put, intent))
+    if decision is not None:
+        await values.change(DECISION_PREFIX + commit_id, partial(commits._put, Value(decision)))
+
+    client = RedisClient(values)
+    assert await client.ask("KEYS", "*") == b"*1\r\n" + bulk(listed)
+    assert await client.ask("SCAN", 0) == b"*2\r\n" + bulk(b"0") + b"*1\r\n" + bulk(listed)
+    assert await client.ask("DBSIZE") == b":1\r\n"
+    if decision is None:
+        assert DECISION_PREFIX + commit_id not in values.stored, "a listing has aborted the commit"

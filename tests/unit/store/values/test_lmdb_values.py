@@ -736,3 +736,16 @@ def test_values_that_are_set_aside_long_after_the_first_do_not_age_out_early(
         assert store.set_aside(b"second", a_record(b"new"))
     opened().close()
     assert folder.exists()
+
+
+def test_marked_values_are_found_on_disk_and_in_memory(tmp_path: Path) -> None:
+    store = LmdbValues(tmp_path, KEYRING)
+    marked = {b"plain": b"mark", b"compressed": b"mark" + bytes(1_000)}
+    for key, data in (*marked.items(), (b"other", b"man" + bytes(1_000)), (b"deleted", None)):
+        store.put(key, a_record(data))
+    store.put(b"expiring", a_record(b"mark", expires_at_ms=1_000))
+    for _ in range(2):
+        found = store.marked_values([*marked, b"other", b"deleted", b"expiring", b"none"], b"mark")
+        assert {key: value.data for key, value in found.items()} == marked
+        store.commit()
+    store.close()
