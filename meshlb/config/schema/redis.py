@@ -62,8 +62,8 @@ class RedisSettings(PubsubSettings):
     )
     """The limit on the total size of all values and their keys. Every node stores all values on its
     disk, so more nodes do not add capacity. At the limit, writes that need more space fail with
-    `OOM`. Reads still work, and so do commands that remove elements from one key, such as LPOP and
-    HDEL. Nothing is evicted; only expired values are removed."""
+    `OOM`. Reads still work, and so do commands that remove or move elements, such as LPOP, HDEL
+    and SMOVE. Nothing is evicted; only expired values are removed."""
 
     max_value_bytes: Annotated[int, size("1KiB", "1MiB")] = Field(
         default=VALUE_BYTES_MAX, alias="max_value"

@@ -45,8 +45,10 @@ from meshlb.redis.keys.changes import (
     KeyOutcome,
     KeyStep,
     MultiKeyChange,
+    RemovalChange,
     SeveralKeysError,
     SteppedChange,
+    adds_no_data,
     transaction_plan,
 )
 from meshlb.redis.keys.document import ELEMENTS_MAX, Document
@@ -251,11 +253,9 @@ async def _run_in_transaction(invocation: _Invocation, keyspace: Keyspace) -> Re
         if effects.guessed:  # These keys were read only now, perhaps after the client has left.
             has_begun = is_client_waiting()
 
-        writes = [
-            KeyStep(key, partial(_replace_document, document))
-            for key, document in effects.changed_documents()
-        ]
-        await keyspace.execute_all_or_nothing(CommandPlan(writes, lambda replies: None))
+        await keyspace.execute_all_or_nothing(
+            CommandPlan([*effects.writes()], lambda replies: None)
+        )
         pace = TaskPace()
         for key, events in effects.events:
             keyspace.publish_events(key, events)
@@ -403,6 +403,8 @@ class _ScriptEffects:
         self._original_documents = dict(self._documents)
         self._elements_used = 0
         self._command_bytes = 0
+        self._with_new_data: set[bytes] = set()
+        """The keys to which commands have added data, for which a full store has no room."""
         self.events: list[tuple[bytes, Sequence[str | Publication]]] = []
 
     def changed_documents(self) -> Iterator[tuple[bytes, Document | None]]:
@@ -410,6 +412,12 @@ class _ScriptEffects:
         for key, document in self._documents.items():
             if document is not self._original_documents[key]:
                 yield key, document
+
+    def writes(self) -> Iterator[KeyStep]:
+        """Yield the steps that store the changed keys."""
+        for key, document in self.changed_documents():
+            change = partial(_replace_document, document)
+            yield KeyStep(key, change if key in self._with_new_data else RemovalChange(change))
 
     def redis_call(self, request: list[bytes], *, is_read_only: bool) -> Reply:
         """Execute one command of the script completely, or not at all if it fails."""
@@ -470,6 +478,11 @@ class _ScriptEffects:
         self._growth_bytes_left -= _string_size(self._documents[step.key]) - _string_size(document)
         if self._growth_bytes_left < 0:
             raise StoreFullError
+        may_be_first_addition = new_document is not document and step.key not in self._with_new_data
+        if may_be_first_addition and not adds_no_data(
+            step.change, outcome.events, follows_new_data=bool(self._with_new_data)
+        ):
+            self._with_new_data.add(step.key)
         if outcome.events:
             self.events.append((step.key, outcome.events))
         return outcome.reply

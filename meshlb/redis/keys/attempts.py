@@ -32,13 +32,12 @@ from meshlb.core.consensus.value import (
 from meshlb.errors import RedisLimit
 from meshlb.records import dataclass
 from meshlb.redis.keys.changes import (
-    REMOVAL_EVENTS,
     CommandError,
     KeyChange,
     KeyOutcome,
     NeedsLockError,
-    PutBackChange,
     SeveralKeysError,
+    adds_no_data,
     is_script,
     retry_until_loaded,
     steps_of,
@@ -198,10 +197,7 @@ class ChangeAttempt:
     @property
     def _adds_no_data(self) -> bool:
         """Whether the latest write that was computed only removes elements, or puts some back."""
-        if isinstance(self._change, PutBackChange):
-            return True
-        names = {event for event in self._events if isinstance(event, str)}
-        return bool(names) and names <= REMOVAL_EVENTS
+        return adds_no_data(self._change, self._events, follows_new_data=self._parts.has_new_data)
 
     # Inside consensus --------------------------------------------------------------------
 

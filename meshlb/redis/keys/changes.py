@@ -89,13 +89,38 @@ the missing parts of a large key are loaded. Either way, it has changed nothing.
 
 @dataclass(frozen=True, slots=True)
 class PutBackChange:
-    """A `KeyChange` that undoes a pop. A full store accepts it, or the elements would be lost."""
+    """A `KeyChange` that adds elements which were just removed, to undo a pop or to end a move.
+
+    A full store accepts it, or the elements would be lost, and a queue could not be worked off.
+    """
 
     change: KeyChange
 
     def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
         """Apply the change."""
         return self.change(document, now_ms)
+
+
+@dataclass(frozen=True, slots=True)
+class RemovalChange:
+    """A `KeyChange` without events that stores the result of commands which have added no data."""
+
+    change: KeyChange
+
+    def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
+        """Apply the change."""
+        return self.change(document, now_ms)
+
+
+def adds_no_data(change: KeyChange, events: Iterable[object], *, follows_new_data: bool) -> bool:
+    """Return whether a write with these `events` only removes elements, or puts some back.
+
+    `follows_new_data` says that its transaction has added data, which may be what it moves.
+    """
+    if isinstance(change, PutBackChange):
+        return not follows_new_data
+    names = {event for event in events if isinstance(event, str)}
+    return isinstance(change, RemovalChange) or (bool(names) and names <= REMOVAL_EVENTS)
 
 
 class KeyStep(NamedTuple):

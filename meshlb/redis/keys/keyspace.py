@@ -293,9 +293,12 @@ class Keyspace:
             return change
 
         limited_changes = {attempt.key: with_limits(attempt) for attempt in attempts}
+        attempts_by_key = {attempt.key: attempt for attempt in attempts}
         try:
             commit_id = os.urandom(16)
-            outcomes = await self.values.change_atomically(commit_id, limited_changes)
+            outcomes = await self.values.change_atomically(
+                commit_id, limited_changes, lambda key: attempts_by_key[key].frees_space
+            )
         except _TooMuchError:
             return None
         if outcomes is None:  # Another client is changing one of the keys.

@@ -216,6 +216,11 @@ class Parts:
         """Whether this instance belongs to a transaction."""
         return self._snapshot is not None
 
+    @property
+    def has_new_data(self) -> bool:
+        """Whether this instance belongs to a transaction that has added data to some key."""
+        return self._snapshot is not None and self._snapshot.has_new_data
+
     def inline_room_bytes(self, owner: bytes) -> int:
         """Return the size beyond which even a bulk write must not leave the value of `owner`.
 
@@ -276,7 +281,7 @@ class Parts:
         if self._snapshot is None:
             await self._values.change(key, _PartWrite(partial(_put, value), stored.frees_space))
         else:
-            self._snapshot.add_part(key, value)
+            self._snapshot.add_part(key, value, frees_space=stored.frees_space)
 
     def begin_storing(self) -> StoredParts:
         """Return the record of new parts for one change, to pass to `store` and `end_change`."""
@@ -287,6 +292,8 @@ class Parts:
     ) -> None:
         """Store new parts of the key `owner`, which will refer to them; note them in `stored`."""
         stored.at_ms = self.clock_ms()
+        if self._snapshot is not None and not self._snapshot.adds_no_data(owner):
+            stored.frees_space = False  # The parts may get what an earlier command has added.
         pace = TaskPace()
 
         async def store_one(name: bytes) -> None:

@@ -129,10 +129,12 @@ class _WriteIntent(NamedTuple):
 class _CommitChange:
     """A change that may store a write intent, which holds the old value next to the new one."""
 
-    __slots__ = ("_change", "_new_value")
+    __slots__ = ("_adds_no_data", "_change", "_new_value")
 
-    def __init__(self, change: Change[Any]) -> None:
+    def __init__(self, change: Change[Any], adds_no_data: Callable[[], bool] | None = None) -> None:
+        """Wrap `change`; `adds_no_data` says whether its commands only remove or move elements."""
         self._change = change
+        self._adds_no_data = adds_no_data
         self._new_value: Value | None = None
 
     def __call__(self, current: Value | None) -> tuple[Value | None, Any]:
@@ -147,11 +149,13 @@ class _CommitChange:
 
     @property
     def frees_space(self) -> bool:
-        """Whether it is an intent to delete or shrink a value; see `MayFreeSpace`."""
+        """Whether the key takes no more space once the commit has ended; see `MayFreeSpace`."""
+        if self._adds_no_data is not None and self._adds_no_data():
+            return True
         if self._new_value is None or not self._new_value.data.startswith(_INTENT_PREFIX):
             return False
         _, before, after = _unpack_intent(self._new_value)
-        return after is None or (before is not None and len(after.data) < len(before.data))
+        return after is None or (before is not None and len(after.data) <= len(before.data))
 
 
 class _UndecidedError(MeshlbError):
@@ -197,6 +201,13 @@ _CONFLICTS: Final = (ChangedError, _UndecidedError)
 _Callback: TypeAlias = Callable[[Any], None]
 _ReadSet: TypeAlias = Mapping[bytes, VersionedAnswer[Value | None]]
 """The values that a transaction has read, by key. A key that it has locked has the version None."""
+_AddsNoData: TypeAlias = Callable[[bytes], bool]
+"""Returns whether a commit only removes or moves elements under a key, as a full store allows."""
+
+
+def _may_add_data(key: bytes) -> bool:
+    """Return False: as an `_AddsNoData`, it exempts no key from the store's limit."""
+    return False
 
 
 class Commits(ValueLayer[SharedValues]):
@@ -454,6 +465,7 @@ class Commits(ValueLayer[SharedValues]):
         read_set: _ReadSet,
         new_values: Mapping[bytes, Value | None],
         new_parts: Mapping[bytes, Value] = MappingProxyType({}),
+        adds_no_data: _AddsNoData = _may_add_data,
     ) -> bool:
         """Write the values in `new_values` atomically, unless a key in `read_set` has changed.
 
@@ -463,6 +475,7 @@ class Commits(ValueLayer[SharedValues]):
                 them.
             new_values: the new values for some of these keys; None deletes a key.
             new_parts: values under unused keys, to which only the new values refer.
+            adds_no_data: says which of the new values and parts even a full store accepts.
 
         Returns:
             Whether the commit has succeeded; otherwise nothing was changed.
@@ -481,7 +494,7 @@ class Commits(ValueLayer[SharedValues]):
             # A single read is atomic anyway; several reads have to be validated.
             return len(only_read) == 1 or await self._are_unchanged(commit_id, only_read, read_set)
         if len(read_set) == 1 and not locked and not new_parts:
-            return await self._compare_and_set(commit_id, read_set, changed)
+            return await self._compare_and_set(commit_id, read_set, changed, adds_no_data)
 
         # First phase: write the intents, store the parts, and validate the keys that were only
         # read. The intents come first, so that a commit which has already lost stores no parts.
@@ -491,12 +504,14 @@ class Commits(ValueLayer[SharedValues]):
                 key: _pack_intent(_WriteIntent(commit_id, read_set[key].answer, value))
                 for key, value in changed.items()
             }
-            is_prepared = await self._compare_and_set(commit_id, read_set, intents)
+            is_prepared = await self._compare_and_set(commit_id, read_set, intents, adds_no_data)
             if is_prepared and len(new_parts) > PARTS_PER_BATCH:  # This is worth a second check.
                 is_prepared = await self._are_unchanged(commit_id, only_read, read_set)
             is_prepared = (
                 is_prepared
-                and await self._store_parts(prepared, new_parts, has_locked=bool(locked))
+                and await self._store_parts(
+                    prepared, new_parts, adds_no_data, has_locked=bool(locked)
+                )
                 and await self._are_unchanged(prepared.commit_id, only_read, read_set)
             )
         except ValuesError:
@@ -515,9 +530,19 @@ class Commits(ValueLayer[SharedValues]):
             delete_soon(self, prepared.part_keys)
 
     async def _store_parts(
-        self, prepared: _PreparedCommit, parts: Mapping[bytes, Value], *, has_locked: bool
+        self,
+        prepared: _PreparedCommit,
+        parts: Mapping[bytes, Value],
+        adds_no_data: _AddsNoData,
+        *,
+        has_locked: bool,
     ) -> bool:
         """Store `parts` in batches; return False if the commit has lost an intent meanwhile."""
+
+        def put(key: bytes, on_done: _Callback) -> None:
+            change = _CommitChange(partial(_put, parts[key]), partial(adds_no_data, key))
+            self._values.change_soon(key, change, on_done)
+
         keys = [*parts]
         # Others have waited for a lock since before the transaction's commands ran.
         renew_at = trio.current_time() + (0 if has_locked else RENEW_EVERY_S)
@@ -530,9 +555,7 @@ class Commits(ValueLayer[SharedValues]):
                     return False
             batch = keys[start : start + PARTS_PER_BATCH]
             prepared.part_keys += batch
-            await self._run_all(
-                [partial(self._values.change_soon, key, partial(_put, parts[key])) for key in batch]
-            )
+            await self._run_all([partial(put, key) for key in batch])
         return True
 
     async def _renew_intents(self, prepared: _PreparedCommit) -> bool:
@@ -563,7 +586,10 @@ class Commits(ValueLayer[SharedValues]):
         return is_renewed
 
     async def change_atomically(
-        self, commit_id: bytes, changes: Mapping[bytes, Change[Any]]
+        self,
+        commit_id: bytes,
+        changes: Mapping[bytes, Change[Any]],
+        adds_no_data: _AddsNoData = _may_add_data,
     ) -> list[Any] | None:
         """Apply `changes` to their keys atomically; `commit_id` is a new id for the commit.
 
@@ -579,18 +605,21 @@ class Commits(ValueLayer[SharedValues]):
             ValuesError: nothing was changed, or the outcome is unknown (the error says so).
         """
 
-        def as_intent(change: Change[T]) -> Change[T]:
+        def as_intent(key: bytes, change: Change[T]) -> Change[T]:
             def write_intent(current: Value | None) -> tuple[Value | None, T]:
                 after, answer = change(current)
                 return _pack_intent(_WriteIntent(commit_id, current, after)), answer
 
-            return _CommitChange(write_intent)
+            return _CommitChange(write_intent, partial(adds_no_data, key))
 
         try:
             answers = await self._run_all(
                 [
                     partial(
-                        self._values.change_soon, key, as_intent(key_change), resolve=self._resolve
+                        self._values.change_soon,
+                        key,
+                        as_intent(key, key_change),
+                        resolve=self._resolve,
                     )
                     for key, key_change in changes.items()
                 ]
@@ -612,7 +641,11 @@ class Commits(ValueLayer[SharedValues]):
         return decision.data == _COMMITTED
 
     async def _compare_and_set(
-        self, commit_id: bytes, read_set: _ReadSet, values: Mapping[bytes, Value | None]
+        self,
+        commit_id: bytes,
+        read_set: _ReadSet,
+        values: Mapping[bytes, Value | None],
+        adds_no_data: _AddsNoData = _may_add_data,
     ) -> bool:
         """Write `values` if their keys are still as in `read_set`; return whether all were."""
 
@@ -630,7 +663,8 @@ class Commits(ValueLayer[SharedValues]):
                     return current, False
                 return (current if value is before else value), True
 
-            self._values.change_soon(key, _CommitChange(swap), on_done, since=version)
+            change = _CommitChange(swap, partial(adds_no_data, key))
+            self._values.change_soon(key, change, on_done, since=version)
 
         calls = [partial(put, key, value) for key, value in values.items()]
         return await self._run_all(calls) is not None

@@ -183,6 +183,8 @@ class TransactionSnapshot(ValueLayer[Commits]):
         self._script_output_bytes = 0
         self._uncommitted_bytes = 0
         """The size of the values in `write_set` and `new_parts`."""
+        self._with_new_data: set[bytes] = set()
+        """The keys in `write_set` and `new_parts` to which commands have added data."""
         self._has_refused_write = False
         self._renewal: _LockRenewal | None = None
         self.read_set: dict[bytes, VersionedAnswer[Value | None]] = {}
@@ -215,7 +217,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
 
         with client_check(None if outlives_client else IS_CLIENT_WAITING.get()):
             is_committed = await self._values.commit(
-                self._commit_id, self.read_set, self.write_set, self.new_parts
+                self._commit_id, self.read_set, self.write_set, self.new_parts, self.adds_no_data
             )
         if is_committed:
             for key in self._deleted:
@@ -229,6 +231,15 @@ class TransactionSnapshot(ValueLayer[Commits]):
         write that has changed nothing, such as the deletion of a missing key.
         """
         self._reads_of_script = len(self.read_set)
+
+    @property
+    def has_new_data(self) -> bool:
+        """Whether the transaction has added data to some key."""
+        return bool(self._with_new_data)
+
+    def adds_no_data(self, key: bytes) -> bool:
+        """Return whether the transaction has so far at most removed or moved elements of `key`."""
+        return key not in self._with_new_data
 
     def room_for_new_value(self, key: bytes) -> int:
         """Return the size of the largest value to which the commit can change `key`."""
@@ -269,10 +280,12 @@ class TransactionSnapshot(ValueLayer[Commits]):
             self.read_set[key] = fetched
         return fetched.answer
 
-    def add_part(self, key: bytes, value: Value) -> None:
-        """Have the commit store a new part under `key`."""
+    def add_part(self, key: bytes, value: Value, *, frees_space: bool = False) -> None:
+        """Have the commit store a new part under `key`; see `MayFreeSpace` for `frees_space`."""
         self._count_write(value, replaces=self.new_parts.get(key))
         self.new_parts[key] = value
+        if not frees_space:
+            self._with_new_data.add(key)
 
     def remove_part(self, owner: bytes, key: bytes) -> None:
         """Have a part of `owner` deleted after the commit, or never stored if it is new."""
@@ -384,6 +397,9 @@ class TransactionSnapshot(ValueLayer[Commits]):
         if new_value is not current:
             self._count_write(new_value, replaces=self.write_set.get(key))
             self.write_set[key] = new_value
+            # This tests for `MayFreeSpace`, with which `isinstance` is slow.
+            if not getattr(change, "frees_space", False):
+                self._with_new_data.add(key)
         if isinstance(answer, Exception):
             raise answer
         return answer

@@ -100,3 +100,53 @@ def test_a_stream_takes_an_entry_below_max_value_after_others(start_values: Star
     for text in texts:
         client.xadd("stream", {"f": text})
     assert [fields["f"] for _, fields in client.xrange("stream")] == texts
+
+
+def test_a_full_store_accepts_removals_and_moves_on_several_keys(start_values: StartMesh) -> None:
+    mesh = start_values(size=1, redis='max_total = "1MiB"')
+    client = mesh.redis(mesh.nodes[0])
+    jobs = [f"{number:01000}" for number in range(100)]
+    members = [f"{number:0500}" for number in range(200)]
+    client.rpush("jobs", *jobs)
+    client.sadd("members", *members)
+    client.mset({"filling": "", "read": "x"})
+
+    def fill() -> None:
+        step_bytes = 1 << 19
+        while step_bytes:  # This leaves no byte free.
+            with suppress(RedisError):
+                client.append("filling", "x" * step_bytes)
+            step_bytes //= 2
+
+    def remove_in_transaction(*, watched: str = "") -> None:
+        transaction = client.pipeline()
+        if watched:
+            transaction.watch(watched)
+            transaction.multi()
+        transaction.lpop("jobs").srem("members", members.pop()).get("read")
+        assert transaction.execute() == [jobs.pop(0), 1, "x"]
+
+    script = "redis.call('LPOP', KEYS[1]) return redis.call('SREM', KEYS[2], unpack(ARGV))"
+    for _ in range(3):
+        for watched in ("", "jobs"):
+            fill()
+            remove_in_transaction(watched=watched)
+        fill()
+        assert client.smove("members", "moved", members.pop())
+        fill()
+        assert client.lmove("jobs", "running") == jobs.pop(0)
+        fill()  # So many removals rewrite parts.
+        assert client.eval(script, 2, "jobs", "members", *members[-50:]) == 50
+        del jobs[0], members[-50:]
+    assert client.lrange("jobs", 0, -1) == jobs
+    assert client.smembers("members") == {*members}
+
+    fill()
+    adding = client.pipeline().sadd("members", "y" * 100_000).srem("members", members[0])
+    with pytest.raises(RedisError, match="maxmemory"):
+        adding.lpop("jobs").execute()
+    with pytest.raises(RedisError, match="maxmemory"):
+        client.pipeline().rpush("new", "job").lmove("new", "running").execute()
+    script = "redis.call('RPUSH', KEYS[1], 'job') return redis.call('RPOPLPUSH', unpack(KEYS))"
+    with pytest.raises(RedisError, match="maxmemory"):
+        client.eval(script, 2, "new", "running")

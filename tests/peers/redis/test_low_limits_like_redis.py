@@ -122,11 +122,11 @@ class Comparison:
             is_equal = reply == ask(self._redis, *requests)[-1]
             assert is_equal, f"Redis does not reply {reply!r:.200} to {shown(commands)}"
             return
-        if all(map(self._works_in_a_full_store, commands)) and len(_keys_of(commands)) == 1:
+        if all(map(self._works_in_a_full_store, commands)):
             pytest.fail(f"a full Redis runs {shown(commands)}, but the node replies OOM")
 
     def _works_in_a_full_store(self, words: Words) -> bool:
-        """Return whether a full Redis runs it; the manual excepts changes of several keys."""
+        """Return whether a full Redis runs it; the manual excepts commands such as RENAME."""
         ((description,),) = ask(self._redis, ["COMMAND", "INFO", words[0]])
         flags, first_key, last_key = description[2:5]
         return b"denyoom" not in flags and first_key == last_key == 1

@@ -30,6 +30,7 @@ from meshlb.redis.keys.changes import (
     CommandPlan,
     KeyOutcome,
     KeyStep,
+    PutBackChange,
     content_of,
     read_plan,
     with_content,
@@ -146,7 +147,9 @@ def _move(arguments: Request) -> CommandPlan:
     pop_plan = write_plan(
         source, ListItems, pop_source, f"{source_end.event_prefix}pop", preload=ON_DEMAND
     )
-    return CommandPlan([*pop_plan.steps, KeyStep(target, push_target)], lambda replies: replies[-1])
+    return CommandPlan(
+        [*pop_plan.steps, KeyStep(target, PutBackChange(push_target))], lambda replies: replies[-1]
+    )
 
 
 COMMANDS.atomic_plan("RPOPLPUSH", 2)(lambda arguments: _move([*arguments, b"RIGHT", b"LEFT"]))

@@ -24,6 +24,7 @@ from meshlb.redis.keys.changes import (
     CommandPlan,
     KeyOutcome,
     KeyStep,
+    PutBackChange,
     content_of,
     read_plan,
     write_plan,
@@ -99,7 +100,8 @@ def _move(arguments: Request) -> CommandPlan:
         return CommandPlan(read_steps)
     remove_steps = remove_planner(SetMembers, "srem")([source, member]).steps
     return CommandPlan(
-        [*read_steps, KeyStep(target, add_to_target), *remove_steps], lambda replies: replies[0]
+        [*read_steps, KeyStep(target, PutBackChange(add_to_target)), *remove_steps],
+        lambda replies: replies[0],
     )
 
 
