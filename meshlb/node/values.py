@@ -113,11 +113,14 @@ class NodeValues:
             mesh.keys.store.bind(self._store)
             mesh.keys.clock_ms = self._clock.now_ms
 
-        quota = (
-            ValueSizeLimits(redis_settings.max_total_bytes, redis_settings.max_value_bytes)
-            if redis_settings
-            else NO_QUOTA
-        )
+        quota = NO_QUOTA
+        if redis_settings:
+            # A node without the Redis port need not load this module.
+            from meshlb.redis.transactions.multi_key_commit import client_value_bytes
+
+            quota = ValueSizeLimits(
+                redis_settings.max_total_bytes, redis_settings.max_value_bytes, client_value_bytes
+            )
         self.shared = ReplicatedValues(
             self._agreement,
             self._store,

@@ -70,7 +70,6 @@ from meshlb.core.consensus.value import (
     Ballot,
     Change,
     MayFreeSpace,
-    MayKeepOldValue,
     Resolve,
     Standing,
     Value,
@@ -191,6 +190,8 @@ class ValueSizeLimits:
     """
     value_bytes: int
     """The limit for one value."""
+    measure: Callable[[Value], int] = lambda value: len(value.data)
+    """Returns the size to which `value_bytes` applies, for a value that is larger as a whole."""
 
 
 class LazyHistogram:
@@ -1178,9 +1179,7 @@ class _Command(ChangeRequested):
         limits = self._values.size_limits
         value_bytes = len(new_value.data)
         change: object = self.change
-        if value_bytes > limits.value_bytes and not (
-            isinstance(change, MayKeepOldValue) and change.larger_value_bytes <= limits.value_bytes
-        ):
+        if value_bytes > limits.value_bytes and limits.measure(new_value) > limits.value_bytes:
             return ValuesError(
                 "ERR",
                 f"a value may have at most {limits.value_bytes:,} bytes",

@@ -68,6 +68,6 @@ class RedisSettings(PubsubSettings):
     max_value_bytes: Annotated[int, size("1KiB", "1MiB")] = Field(
         default=VALUE_BYTES_MAX, alias="max_value"
     )
-    """The limit on the size of one value, such as a string. Each change sends the whole value to
-    the other members. Hashes and sets may be larger, because their elements are divided among
-    several values. That needs a limit of at least 64KiB."""
+    """The limit on the size of a string, or of one element of a hash, set, list or stream. Each
+    change sends the whole string or element to the other members. A collection may be larger,
+    because its elements are divided among several values."""

@@ -226,15 +226,6 @@ class MayFreeSpace(Protocol):
         """Whether that holds for the latest call, so that a full store has to accept the value."""
 
 
-@runtime_checkable
-class MayKeepOldValue(Protocol):
-    """A `Change` whose stored value may hold the client's old value next to the new one."""
-
-    @property
-    def larger_value_bytes(self) -> int:
-        """The size of the larger of both in the latest call, to which `max_value` applies."""
-
-
 Resolve = Callable[[Value], Value | None]
 """Returns the value that a stored one stands for, or raises an error if that is not known yet."""
 

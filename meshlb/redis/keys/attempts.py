@@ -291,7 +291,7 @@ class ChangeAttempt:
         # new value together, and may need the space that a split frees. `may_divide` says that the
         # releases of all members can read parts.
         may_split = self._parts.may_divide and (self._parts.is_in_transaction or not keeps_content)
-        room_bytes = self._parts.inline_room_bytes(self.key)
+        room_bytes = self._parts.inline_room_bytes(self.key, len(parts_before.names))
         if may_split and _needs_split(value, content, current, room_bytes):
             # A stream's new entries may move to chunks only in a transaction, which stores these
             # together with the key, or not at all.
@@ -300,7 +300,7 @@ class ChangeAttempt:
                 cast("EntryStream", content).allow_moving_new_entries()
             yield _NeedsSplit(content)
             value = _encode_if_fits(new_document)  # Elements may have moved to parts.
-            is_too_large = value is None or len(value.data) > self._parts.value_bytes_max
+            is_too_large = value is None or len(value.data) > room_bytes
             if is_bulk_add and is_too_large and not self._parts.is_in_transaction:
                 raise SeveralKeysError
         return _ChangeResult(

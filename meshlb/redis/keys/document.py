@@ -208,6 +208,30 @@ def _unpack_value(value: Value) -> Any:
     )
 
 
+def largest_element_bytes(value: Value) -> int:
+    """Return the size of the largest element that a key's value or a part holds.
+
+    For a string, and for a value that this release cannot read, it is the size of the whole value.
+    """
+    elements: Iterable[Any]
+    try:
+        if value.data.startswith(_PACKED_PART_LETTER, _LETTER_OFFSET):
+            elements = decode_part(value)[1].items()
+        elif isinstance(content := decode(value).content, bytes):
+            return len(value.data)
+        elif isinstance(content, EntryStream):
+            elements = (entry.fields for entry in content.tail)
+        elif isinstance(content, ListItems):
+            elements = zip([*content.left, *content.right])
+        else:
+            elements = content.items()
+    except DocumentError:
+        return len(value.data)
+    # Scores, and the indexes of items in a part, do not count.
+    sizes = (sum([len(it) for it in element if type(it) is bytes]) for element in elements)
+    return max(sizes, default=0)
+
+
 def encode_part(owner: bytes, content: PartContent) -> Value:
     """Return the value in which a part is stored; `owner` is the key that it belongs to."""
     return _pack_value([DIVIDED_VERSION, PART_LETTER, [owner, dict(content)]])
@@ -315,5 +339,6 @@ _CODECS_BY_TYPE: Final[dict[type, _Codec]] = {
 _CODECS_BY_LETTER: Final = {codec.letter: codec for codec in _CODECS_BY_TYPE.values()}
 _packer = msgpack.Packer(autoreset=True)
 _PACKED_STREAM_LETTER: Final[bytes] = _packer.pack(_CODECS_BY_TYPE[EntryStream].letter)
+_PACKED_PART_LETTER: Final[bytes] = _packer.pack(PART_LETTER)
 _LETTER_OFFSET: Final = 2
 """Where the type's letter is in a value: the list's header and the version take a byte each."""

@@ -36,7 +36,7 @@ from meshlb.core.consensus.value import (
 from meshlb.errors import ValuesError
 from meshlb.records import dataclass
 from meshlb.redis.keys.document import Document, decode, decode_part, encode, encode_part
-from meshlb.redis.keys.elements import Elements, PartContent, PartRewrite
+from meshlb.redis.keys.elements import INLINE_BYTES_MAX, Elements, PartContent, PartRewrite
 from meshlb.redis.keys.list_items import ItemMove
 from meshlb.redis.keys.part_keys import keys_of, part_key, shared_key
 from meshlb.redis.keys.scores import Ranking
@@ -68,6 +68,9 @@ Beyond it the least recently used order is dropped, and computed again when it i
 
 SPLIT_VALUE_BYTES: Final = 128 * 1024
 """More than any key's value takes after a split: the list of its parts, and a few elements."""
+
+LISTED_PART_BYTES_MAX: Final = 40
+"""The most that a part adds to its key's value, as a stream's chunk does."""
 
 CHUNK_MARGIN_S: Final = 3600
 """How much longer a chunk is stored than the expiry that its stream has recorded for it."""
@@ -207,11 +210,6 @@ class Parts:
         return self._values.may_divide
 
     @property
-    def value_bytes_max(self) -> int:
-        """The limit on the size of one stored value."""
-        return self._values.value_bytes_max
-
-    @property
     def is_in_transaction(self) -> bool:
         """Whether this instance belongs to a transaction."""
         return self._snapshot is not None
@@ -221,12 +219,16 @@ class Parts:
         """Whether this instance belongs to a transaction that has added data to some key."""
         return self._snapshot is not None and self._snapshot.has_new_data
 
-    def inline_room_bytes(self, owner: bytes) -> int:
+    def inline_room_bytes(self, owner: bytes, part_count: int) -> int:
         """Return the size beyond which even a bulk write must not leave the value of `owner`.
 
         A transaction stores the old and the new value together, also a later one on this key.
         """
-        room_bytes = min(VALUE_BYTES_MAX - SPLIT_VALUE_BYTES, self._values.value_bytes_max)
+        # However low `max_value` is, a split has to gain space, or each change would cause one.
+        needed_bytes = 2 * INLINE_BYTES_MAX + LISTED_PART_BYTES_MAX * part_count
+        room_bytes = min(
+            VALUE_BYTES_MAX - SPLIT_VALUE_BYTES, max(self._values.value_bytes_max, needed_bytes)
+        )
         if self._snapshot is None:
             return room_bytes
         return min(room_bytes, self._snapshot.room_for_new_value(owner))

@@ -50,6 +50,7 @@ from meshlb.logs.bugs import report_bug
 from meshlb.net.callbacks import answer_of, await_callbacks
 from meshlb.net.containment import Contained, keep_running
 from meshlb.records import dataclass
+from meshlb.redis.keys.document import largest_element_bytes
 from meshlb.redis.keys.removal import delete_soon
 from meshlb.redis.keys.value_layer import ValueLayer
 from meshlb.redis.time_slices import for_each_concurrently
@@ -140,12 +141,6 @@ class _CommitChange:
     def __call__(self, current: Value | None) -> tuple[Value | None, Any]:
         self._new_value, answer = self._change(current)
         return self._new_value, answer
-
-    @property
-    def larger_value_bytes(self) -> int:
-        """The size of the larger value that the key can end up with; see `MayKeepOldValue`."""
-        stored = [] if self._new_value is None else [self._new_value]
-        return max((len(value.data) for value in _possible_values(stored)), default=0)
 
     @property
     def frees_space(self) -> bool:
@@ -741,6 +736,14 @@ class Commits(ValueLayer[SharedValues]):
                 "Redis server",
                 "internal error while cleaning up after a Redis write to several keys",
             )
+
+
+def client_value_bytes(stored: Value) -> int:
+    """Return the size to which `max_value` applies: that of the largest string or element.
+
+    How many elements share a stored value, or whether that is a write intent, is not up to clients.
+    """
+    return max(map(largest_element_bytes, _possible_values([stored])), default=0)
 
 
 def _read(current: Value | None) -> tuple[Value | None, Value | None]:

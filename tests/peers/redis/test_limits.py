@@ -1,10 +1,11 @@
 """What an operator sees when the Redis port refuses something for a limit."""
 
 import json
+from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
-from redis import RedisError
+from redis import Redis, RedisError
 
 from meshlb.core.consensus.value import VALUE_BYTES_MAX
 from tests.peers.conftest import StartMesh
@@ -150,3 +151,29 @@ def test_a_full_store_accepts_removals_and_moves_on_several_keys(start_values: S
     script = "redis.call('RPUSH', KEYS[1], 'job') return redis.call('RPOPLPUSH', unpack(KEYS))"
     with pytest.raises(RedisError, match="maxmemory"):
         client.eval(script, 2, "new", "running")
+
+
+def test_a_low_max_value_limits_elements_but_not_collections(start_values: StartMesh) -> None:
+    mesh = start_values(size=1, redis='max_value = "1KiB"')
+    client = mesh.redis(mesh.nodes[0])
+    ways: dict[str, Callable[[Redis, bytes], object]] = {
+        "HLEN": lambda to, element: to.hset("HLEN", element[-4:], element),
+        "SCARD": lambda to, element: to.sadd("SCARD", element),
+        "ZCARD": lambda to, element: to.zadd("ZCARD", {element: 1}),
+        "LLEN": lambda to, element: to.rpush("LLEN", element),
+        "XLEN": lambda to, element: to.xadd("XLEN", {"field": element}),
+    }
+    for length_command, add in ways.items():
+        for number in range(50):
+            add(client, b"%0900d" % number)
+        for is_transaction, numbers in ((False, range(50, 600)), (True, range(600, 1_200))):
+            pipeline = client.pipeline(transaction=is_transaction).incr("other key")
+            for number in numbers:
+                add(pipeline, b"%0900d" % number)
+            pipeline.execute()
+        for size_bytes in (2_000, 50_000):
+            with pytest.raises(RedisError, match="at most 1,024"):
+                add(client, bytes(size_bytes))
+        assert client.execute_command(length_command, length_command) == 1_200
+    with pytest.raises(RedisError, match="at most 1,024"):
+        client.mset({"small": "", "string": bytes(2_000)})

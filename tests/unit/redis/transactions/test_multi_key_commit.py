@@ -12,7 +12,6 @@ from meshlb.core.consensus.value import (
     VALUE_BYTES_MAX,
     Ballot,
     Change,
-    MayKeepOldValue,
     Resolve,
     T,
     Value,
@@ -224,10 +223,7 @@ class WithLowLimit(ValuesInMemory):
     ) -> None:
         def limited(current: Value | None) -> tuple[Value | None, T]:
             value, answer = change(current)
-            size_bytes = 0 if value is None else len(value.data)
-            if isinstance(change, MayKeepOldValue):
-                size_bytes = change.larger_value_bytes
-            if size_bytes > self.value_bytes_max:
+            if value is not None and commits.client_value_bytes(value) > self.value_bytes_max:
                 raise ValuesError("ERR", "the value is too large")
             return value, answer
 
