@@ -4,7 +4,8 @@ Nodes query DNS at different moments, so one node may pin a session to a backend
 has not seen yet. These rules make the nodes behave alike:
 
 - The name of a backend depends only on its own DNS record, and not on the rest of the answer,
-  because pins refer to backends by name.
+  because pins refer to backends by name. Only the further ports of a target in the service's
+  domain are an exception; see `PoolDiscovery.backends_in`.
 - A new backend is probed before it gets new sessions. Sessions that another node has begun there
   are served at once.
 - A backend that is missing from an answer is "leaving": it gets no new sessions, but keeps its own
@@ -118,9 +119,13 @@ def backend_name(service: "ServiceAddress", source: BackendSource, domain: str) 
     if source.port is not None:  # Only a `dns:` source has a port.
         return BackendName(service.ip.replace(":", "-"))
     label, _, parent_domain = service.host.partition(".")
-    return BackendName(
-        shorten_to_label(label if parent_domain == domain else f"{service.host}-{service.port}")
-    )
+    if parent_domain == domain:
+        return BackendName(shorten_to_label(label))
+    return _name_with_port(service)
+
+
+def _name_with_port(service: "ServiceAddress | Address") -> BackendName:
+    return BackendName(shorten_to_label(f"{service.host}-{service.port}"))
 
 
 @dataclass(slots=True, eq=False)
@@ -181,17 +186,27 @@ class PoolDiscovery:
     ) -> dict[BackendName, BackendSettings]:
         """Return the settings of the backends in a DNS answer, by name, and update `ignored_count`.
 
-        If two backends have the same name, the one with the lower priority number is used, then the
-        one with the lower port. `known` holds the backends that were discovered earlier.
+        If two records have the same `backend_name`, the one with the lower priority number gets it,
+        then the one with the lower port. A record with another port is named after its whole target
+        and its port. `known` holds the backends that were discovered earlier.
         """
-        by_priority: dict[int, list[ServiceAddress]] = {}
-        for service in answer.services:
-            by_priority.setdefault(service.priority, []).append(service)
+        # Without a label such as `_http`, Kubernetes lists all ports of a pod, also for metrics.
+        is_one_service = self.source.name.startswith("_")
+        first_ports: dict[BackendName, int] = {}
+        by_priority: dict[int, list[tuple[BackendName, ServiceAddress]]] = {}
+        for service in sorted(answer.services, key=lambda s: (s.priority, s.host, s.port, s.ip)):
+            name = backend_name(service, self.source, answer.domain)
+            is_further_port = (
+                service.port and first_ports.setdefault(name, service.port) != service.port
+            )
+            if is_further_port and is_one_service:
+                name = _name_with_port(service)
+            by_priority.setdefault(service.priority, []).append((name, service))
 
         # The best priority gets backup level 0, which means that its backends are not backups.
         found: dict[BackendName, BackendSettings] = {}
         for backup_level, priority in enumerate(sorted(by_priority)):
-            group = self._settings_of(by_priority[priority], answer.domain, known, backup_level)
+            group = self._settings_of(by_priority[priority], known, backup_level)
             found = {**group, **found}
 
         self.ignored_count = max(0, len(found) - DISCOVERED_MAX)
@@ -200,13 +215,12 @@ class PoolDiscovery:
 
     def _settings_of(
         self,
-        services: "Sequence[ServiceAddress]",
-        domain: str,
+        services: "Sequence[tuple[BackendName, ServiceAddress]]",
         known: Mapping[BackendName, BackendSettings],
         backup: int,
     ) -> dict[BackendName, BackendSettings]:
         """Return the settings of the backends that have one SRV priority, by name."""
-        weights = [service.weight for service in services]
+        weights = [service.weight for _, service in services]
         # Scale the SRV weights so that the highest becomes `WEIGHT_MAX`. A weight of 0 becomes 1
         # below, and should be tiny next to the others (RFC 2782). Without a 0, only scale down.
         scale = WEIGHT_MAX / max([1, *weights])
@@ -214,8 +228,7 @@ class PoolDiscovery:
             scale = min(1.0, scale)
 
         found: dict[BackendName, BackendSettings] = {}
-        for service in sorted(services, key=lambda s: (s.host, s.port, s.ip)):
-            name = backend_name(service, self.source, domain)
+        for name, service in services:
             if _is_valid_backend_name(name) is None or name in found or not service.port:
                 continue
             weight = max(1, int(service.weight * scale))
@@ -674,6 +687,12 @@ class Discoverer:
                 discovery.leaving[name] = now + LEAVING_S
         for name in found.keys() & discovery.leaving.keys():
             del discovery.leaving[name]
+        # A further port takes over its target's short name when the first port disappears. Its own
+        # sessions stay at its old name for as long as the answers list it.
+        if discovery.leaving and discovery.source.port is None:
+            listed = {_name_with_port(settings.address) for settings in found.values()}
+            for name in discovery.leaving.keys() & listed:
+                discovery.leaving[name] = now + TTL_S_MAX + LEAVING_S
         leaving = {name: previous[name] for name in discovery.leaving if name in previous}
         self._set_backends(pool, discovery, {**found, **leaving})
 

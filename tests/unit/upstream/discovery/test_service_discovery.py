@@ -568,3 +568,33 @@ async def test_a_bug_in_a_look_up_keeps_the_backends_and_discovery_goes_on(
     scene.services = [pod(0), pod(1), pod(2)]
     await trio.sleep(60)
     assert scene.held == ["app-0", "app-1", "app-2"]
+
+
+async def test_each_port_of_a_target_is_a_backend_and_keeps_its_sessions(
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
+    backup = ServiceAddress("app-0.app.test", 79, "10.0.0.0", priority=5)
+    scene.services = [backup, pod(0, port=81), pod(0)]
+    await scene.begin(nursery)
+    ports = {name: backend.address.port for name, backend in scene.pool.backends.items()}
+    assert ports == {"app-0": 80, "app-0.app.test-81": 81, "app-0.app.test-79": 79}
+    assert scene.first == ["app-0", "app-0.app.test-81"]
+
+    second = scene.backend("app-0.app.test-81")
+    scene.services.pop()
+    await trio.sleep(10 * service_discovery.LEAVING_S)
+    assert scene.backend("app-0").address.port == 81
+    assert second.accepts_pinned
+    assert not second.accepts_new
+    scene.services.pop()
+    await trio.sleep(3 * service_discovery.LEAVING_S)
+    assert second.is_retired
+
+
+async def test_a_name_without_a_service_gives_only_the_first_port_of_a_target(
+    autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
+    scene = DiscoveredPool(BackendSource("app.test"))
+    scene.services = [pod(0), pod(0, port=9_090)]
+    await scene.begin(nursery)
+    assert scene.open == ["app-0"]
