@@ -166,9 +166,13 @@ def lacks_source_address(address: Address) -> bool:
     return _local_errno(address) == errno.EADDRNOTAVAIL
 
 
+NO_ROUTE_ERRNOS: Final = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EACCES, errno.EINVAL)
+"""The errors for a missing route, and for the route types unreachable, prohibit and blackhole."""
+
+
 def lacks_route(address: Address) -> bool:
     """Return whether this machine has no route or no source address for `address`."""
-    return _local_errno(address) in (errno.ENETUNREACH, errno.EADDRNOTAVAIL)
+    return _local_errno(address) in (*NO_ROUTE_ERRNOS, errno.EADDRNOTAVAIL)
 
 
 def _local_errno(address: Address) -> int | None:

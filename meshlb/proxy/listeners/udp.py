@@ -60,6 +60,7 @@ from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.tunnel.backend_closing import IsLeaving
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.upstream.backend import Backend
+from meshlb.upstream.connections.connector import has_no_route
 from meshlb.upstream.health.closed_port import wait_until_reopened
 from meshlb.upstream.pool import Pool
 
@@ -412,18 +413,25 @@ class UdpListener:
         if backend not in self.closed_ports:
             self.closed_ports[backend] = {}
             self.context.nursery.start_soon(
-                keep_running, "health checks", self._wait_for_port, backend
+                keep_running, "health checks", self._wait_for_port, pool, backend
             )
             pool.connector.log_restart(backend, Reason.PORT_UNREACHABLE.description)
 
-    async def _wait_for_port(self, backend: Backend) -> None:
+    async def _wait_for_port(self, pool: Pool, backend: Backend) -> None:
         """Wait for a backend's port to reopen, and tell the waiting flows whether it has."""
         has_reopened = False
         held_flows = self.closed_ports.get(backend, {})
 
         def divert() -> None:
             """Send the waiting flows elsewhere, because the port stays closed for too long."""
-            self._end_holds(backend, list(held_flows), has_reopened=False)
+            backends = self.pools.by_name.get(pool.name, pool).backends.values()
+            if held_flows and backend.udp_port.lacks_route and has_no_route(backends, backend):
+                self.reactor.update_time()
+                self.reactor.for_each_in_batches(
+                    list(held_flows), lambda flow: flow.end_hold_without_route(backend)
+                )
+            else:
+                self._end_holds(backend, list(held_flows), has_reopened=False)
             if self._sock is None:  # A reload has removed the listener.
                 scope.cancel()
 

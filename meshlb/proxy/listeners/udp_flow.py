@@ -5,10 +5,11 @@ in one of these states:
 
     deciding  a pool and a backend are chosen by the client's address; for a new sticky session,
               the cluster has to agree; `_sock` is None, and datagrams are buffered
-              → open (a backend is known), closed (no backend is available)
+              → open (a backend is known), held (without a socket, as the backend has no route),
+              closed (no backend is available)
     open      datagrams are forwarded immediately, once the backlog has been sent
-              → held (the backend's port is closed), deciding (it has failed otherwise, or accepts
-              the flow no longer), closed
+              → held (the backend's port is closed, or has no route), deciding (it has failed
+              otherwise, or accepts the flow no longer), closed
     held      the backend may be restarting; the socket stays, and datagrams are buffered
               → open (it is back), deciding (it is not), closed
 
@@ -54,9 +55,10 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import AT_LISTENER, ListenerCounters, ProxyCounters
 from meshlb.errors import UpstreamError
-from meshlb.model import BackendName, PoolName
+from meshlb.model import Address, BackendName, PoolName
 from meshlb.net.containment import Contained, run_or_abort
 from meshlb.net.reactor import READ, Reactor
+from meshlb.net.sockets.connecting import NO_ROUTE_ERRNOS, lacks_route
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.net.sockets.transparent import TransparentHeaders, send_transparently
 from meshlb.net.sockets.udp import (
@@ -377,7 +379,7 @@ class UdpFlow:
         self._send_or_buffer(datagram)
         if choice is not None:
             self._follow_decision(*choice)
-        elif self._sock is None and not self._is_deciding:
+        elif self._backend is None and not self._is_deciding:
             self._choose_from_scratch()
 
     def _count_received(self, datagram: bytearray) -> None:
@@ -434,10 +436,15 @@ class UdpFlow:
             # The error belongs to an earlier datagram; this one has not been sent.
             self._enqueue(datagram, at_front=True)
             self.on_error(error)
-        except OSError:
-            # The queue is full, the datagram too long, or there is no route; networks lose
-            # datagrams, too.
-            listener.count_dropped("unsent")
+        except OSError as error:
+            if error.errno in NO_ROUTE_ERRNOS and lacks_route(
+                Address(*self._sock.getpeername()[:2])
+            ):
+                self._enqueue(datagram, at_front=True)
+                self._wait_for_route()
+            else:
+                # The queue is full, or the datagram too long; networks lose datagrams, too.
+                listener.count_dropped("unsent")
         else:
             listener.counters.relayed_up_bytes += len(datagram)
 
@@ -654,10 +661,7 @@ class UdpFlow:
         backend = self._decision.backend
         assert backend is not None
         if is_ip(backend.address.host):
-            try:
-                self._open(backend, self._listener.ports.open(backend.address))
-            except UpstreamError as error:
-                self._give_up(error.outcome)
+            self._connect_to(backend, backend.address)
         else:
             self._listener.context.nursery.start_soon(
                 run_or_abort, self, self._resolve_and_open, backend
@@ -680,20 +684,35 @@ class UdpFlow:
                         endpoints = self._current_pool.connector.endpoints
                         found = await endpoints.find(self._decision, self._failed_endpoints)
                         backend = found or backend
-                    sock = self._listener.ports.open(await first_address(backend.address))
+                    address = await first_address(backend.address)
                 except UpstreamError as error:
                     self._give_up(error.outcome)
                     return
-                self._open(backend, sock)
+                self._connect_to(backend, address)
         finally:
             self._cancel_scope = None
 
-    def _open(self, backend: Backend, sock: socket.socket) -> None:
-        """Take ownership of `sock`, which is connected to `backend`, and start forwarding."""
+    def _connect_to(self, backend: Backend, address: Address) -> None:
+        """Open the flow's socket to `backend`, whose IP address and port are `address`."""
+        try:
+            sock = self._listener.ports.open(address)
+        except UpstreamError as error:
+            if not lacks_route(address):
+                self._give_up(error.outcome)
+                return
+            sock = None
+        self._open(backend, sock)
+
+    def _open(self, backend: Backend, sock: socket.socket | None) -> None:
+        """Take ownership of `sock`, which is connected to `backend`, and start forwarding.
+
+        `sock` is None if there is no route to the backend.
+        """
         if backend.is_cut_off:  # While the flow waited, a failover has forbidden connections to it.
             self.close()
         if self.closed:
-            sock.close()
+            if sock is not None:
+                sock.close()
             return
         self._is_deciding = False
         self._sock = sock
@@ -701,6 +720,9 @@ class UdpFlow:
         self._labels = labels_of(self._pool, backend)
         backend.enter()  # The flow counts as one of the backend's connections.
         self._listener.reactor.update_time()
+        if sock is None:
+            self._wait_for_route()
+            return
         self._listener.reactor.register(sock.fileno(), self._on_replies, READ)
         self._send_backlog()
 
@@ -746,6 +768,15 @@ class UdpFlow:
         port.note_refusal(sock.getpeername()[0])
         self._listener.watch_port(self._current_pool, backend)
 
+    def _wait_for_route(self) -> None:
+        """Treat the backend's port as closed, because this node has no route to it."""
+        backend = self._backend
+        assert backend is not None
+        is_known = backend in self._listener.closed_ports
+        backend.udp_port.lacks_route = True
+        self._listener.watch_port(self._current_pool, backend)
+        self._hold_or_redispatch(UNUSED if is_known else UNREACHED)
+
     @property
     def _must_protect_tcp_clients(self) -> bool:
         """Whether a closed UDP port must leave the backend's health and its pins as they are.
@@ -771,7 +802,9 @@ class UdpFlow:
         skips_hold = (
             is_closed_now and self._datagrams_received == 1 and self._must_protect_tcp_clients
         )
-        may_move = self._decision.rule is None or skips_hold
+        # Like a TCP connection, an open flow outlasts a route that is missing for a moment.
+        awaits_route = backend.udp_port.lacks_route and self._sock is not None
+        may_move = (self._decision.rule is None or skips_hold) and not awaits_route
         # The alternative is an untried address of the same backend, or another backend.
         if may_move and (
             len(self._failed_endpoints) + 1 < len(backend.configured_backend.endpoints)
@@ -799,10 +832,30 @@ class UdpFlow:
                 self._choose_from_scratch()
             elif not has_reopened:
                 self._redispatch(self._outcome_if_hold_fails)
+            elif self._sock is None:  # There was no route when the flow began.
+                self._leave_backend()
+                self._is_deciding = True
+                self._connect()
             elif self._replies_sent:  # Only the backlog of a flow without replies is paced.
                 self._send_backlog()
             else:
                 self._listener.pacer.add(self, backend)
+
+    def end_hold_without_route(self, backend: Backend) -> None:
+        """Stop holding the flow, but leave its pin, because no backend of its pool has a route."""
+        if not self._is_held or backend is not self._backend:
+            return
+        if self._sock is not None:  # The flow keeps its port, by which the backend knows it.
+            self._is_held = False
+            self._listener.closed_ports.get(backend, {}).pop(self, None)
+            self._listener.count_dropped("unsent", len(self._backlog.take_all()))
+            return
+        self._leave_backend()
+        self._is_deciding = True
+        dispatch = self._dispatch_in(self._current_pool)
+        error = UpstreamError(502, "there is no route", outcome=Reason.PORT_UNREACHABLE)
+        dispatch.on_pool_unreachable(backend, error)
+        self._take_step(dispatch)
 
     def _redispatch(self, outcome: BackendOutcome) -> None:
         """Choose another backend, because this one cannot be reached.

@@ -649,7 +649,9 @@ class Connector:
         except ServerNameError as error:
             dispatch.fail(UpstreamError(502, str(error), outcome=Reason.HOST_UNKNOWN))
         except UpstreamError as error:
-            if error.outcome is Reason.CONNECT_FAILED and _has_no_route(dispatch, backend):
+            if error.outcome is Reason.CONNECT_FAILED and has_no_route(
+                dispatch.pool.backends.values(), backend
+            ):
                 dispatch.on_pool_unreachable(backend, error)
             elif dispatch.on_unreachable(backend, error):
                 on_failed(backend)
@@ -1029,9 +1031,9 @@ def _has_no_session(decision: Decision[Backend]) -> bool:
     return decision.minted or decision.rule is None
 
 
-def _has_no_route(dispatch: Dispatch[Any, Backend], failed: Backend) -> bool:
+def has_no_route(pool_backends: Collection[Backend], failed: Backend) -> bool:
     """Return whether this node has a route neither to `failed` nor to the rest of its pool."""
-    targets = list(probe_targets((failed, *dispatch.pool.backends.values())))
+    targets = list(probe_targets((failed, *pool_backends)))
     return bool(targets) and all(lacks_route(target.address) for target in targets)
 
 

@@ -13,6 +13,8 @@ A machine rate-limits its refusals, so its other closed ports may use them all u
 `INCONCLUSIVE_S_MAX`, the flows of a backend that has never replied move elsewhere, as nobody would
 resend their datagrams. The flows of other backends stay.
 
+A port to which this node has no route is treated like a closed one, until the route is back.
+
 A flow is the UDP traffic of one client address and port. A port `is_one_way` if no flow has ever
 had a reply from it, and `stays_closed` once it has been closed for longer than a restart takes.
 """
@@ -26,7 +28,8 @@ import trio
 
 from meshlb.errors import UpstreamError
 from meshlb.net import own_time
-from meshlb.net.sockets.udp import connect_udp
+from meshlb.net.sockets.connecting import lacks_route
+from meshlb.net.sockets.udp import first_address, open_udp
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.health.outage import RESTART_S_MAX, TRY_EVERY_S
 from meshlb.upstream.health.udp_port import UdpPort
@@ -50,27 +53,41 @@ async def wait_until_reopened(backend: Backend, waiting: Sized, divert: Callable
 
     Args:
         waiting: the flows that wait for the port; the caller keeps this collection up to date.
-        divert: sends those flows elsewhere; called at each refusal after `RESTART_S_MAX`.
+        divert: sends those flows elsewhere; called at each failure after `RESTART_S_MAX`.
     """
     port = backend.udp_port
     restart_deadline = own_time.current_time() + RESTART_S_MAX
+
+    def divert_if_overdue() -> None:
+        if own_time.current_time() >= restart_deadline:
+            port.stays_closed = True
+            divert()
+
     try:
-        with await connect_udp(backend.address) as sock:
-            while True:
-                await _wait_for_next_probe(backend, waiting)
-                if not await _is_refused(backend, sock):
-                    return backend.accepts_pinned  # False if it serves no sessions any more.
-                if own_time.current_time() >= restart_deadline:
-                    port.stays_closed = True
-                    divert()
+        address = await first_address(backend.address)
+        try:
+            if not (port.lacks_route or lacks_route(address)):
+                with open_udp(address) as sock:
+                    while True:
+                        await _wait_for_next_probe(backend, waiting)
+                        if not await _is_refused(backend, sock):
+                            return backend.accepts_pinned  # False if it serves no sessions.
+                        divert_if_overdue()
+        except OSError:  # This is an error other than a refusal, such as a firewall's rejection.
+            if not lacks_route(address):
+                port.note_unreachable()
+                return False
+
+        while backend.accepts_pinned and lacks_route(address):
+            port.lacks_route = True
+            divert_if_overdue()
+            await trio.sleep(TRY_EVERY_S)
+        return backend.accepts_pinned
     except UpstreamError:
         await trio.sleep(TRY_EVERY_S)
         return True  # This node has no socket for a probe, so the flows have to find out.
-    except OSError:  # This is an error other than a refusal, such as a firewall's rejection.
-        port.note_unreachable()
-        return False
     finally:
-        port.stays_closed = False
+        port.stays_closed = port.lacks_route = False
 
 
 async def _wait_for_next_probe(backend: Backend, waiting: Sized) -> None:

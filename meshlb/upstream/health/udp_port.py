@@ -50,14 +50,23 @@ class UdpPort:
         replied_at: when a flow last got a reply; the C code reports that a few seconds late.
         refused_at: when the latest refusal came.
         stays_closed: whether the port has been closed for longer than a restart takes.
+        lacks_route: whether flows wait because this node has no route to the port.
     """
 
-    __slots__ = ("_machine", "_unreachable_at", "refused_at", "replied_at", "stays_closed")
+    __slots__ = (
+        "_machine",
+        "_unreachable_at",
+        "lacks_route",
+        "refused_at",
+        "replied_at",
+        "stays_closed",
+    )
 
     def __init__(self) -> None:
         self._machine: _Machine | None = None
         self.replied_at = self.refused_at = self._unreachable_at = -math.inf
         self.stays_closed = False
+        self.lacks_route = False
 
     def note_refusal(self, ip: str) -> None:
         """Record that the machine at `ip` has just refused a datagram to this port."""

@@ -382,6 +382,10 @@ forward_datagram(FastPath *self, Flow *flow, Span datagram)
                       : send(flow->fd, datagram.at, datagram.size, 0) >= 0;
     if (!is_sent && errno == ECONNREFUSED) /* The backend's port is closed. */
         return hand_off_flow(self, flow, errno, datagram);
+    /* These are Python's `NO_ROUTE_ERRNOS`. Python tries again, and waits for the route. */
+    if (!is_sent &&
+        (errno == ENETUNREACH || errno == EHOSTUNREACH || errno == EACCES || errno == EINVAL))
+        return hand_off_flow(self, flow, 0, datagram);
 
     flow->progress_at = self->now_s;
     flow->received++;

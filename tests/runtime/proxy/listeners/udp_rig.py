@@ -28,6 +28,7 @@ class Port:
         sock.bind((host, port))
         enlarge_queue(sock)
         self.sock = trio.socket.from_stdlib_socket(sock)
+        self.host = host
         self.port: int = sock.getsockname()[1]
         self.peer: object = None
 
@@ -105,13 +106,13 @@ async def running(
     pool: str = "",
     is_probed: bool = True,
     last: str = "",
+    ports: dict[str, Port] | None = None,
 ) -> AsyncIterator[UdpRig]:
     host = "::1" if bind.startswith("[") else "127.0.0.1"
     # Once a test has closed an ephemeral port, the kernel may give it to a client or a flow.
-    ports = {name: Port(host, free_port()) for name in names or ("s1",)}
-    shown = f"[{host}]" if ":" in host else host
+    ports = ports or {name: Port(host, free_port()) for name in names or ("s1",)}
     backends = "\n".join(
-        f'[[pool.app.backend]]\nname = "{name}"\naddress = "{shown}:{port.port}"'
+        f'[[pool.app.backend]]\nname = "{name}"\naddress = "{Address(port.host, port.port)}"'
         for name, port in ports.items()
     )
     probes = 'interval = "50ms"\nfall = 2' if is_probed else 'interval = "5m"'
