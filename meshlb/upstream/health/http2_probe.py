@@ -113,10 +113,8 @@ async def check_grpc_health(sock: socket.socket, host: str, *, has_tls: bool) ->
     if response.status != 200 or not grpc_status:
         raise UpstreamError(502, f"answered {response.status}, which is not a gRPC response")
     if grpc_status != b"0":
-        message = response.fields.get(b"grpc-message", b"").decode("latin-1")
-        raise UpstreamError(
-            502, f"the health service answered {grpc_status.decode()} {message}".strip()
-        )
+        answer = b"%b %b" % (grpc_status, response.fields.get(b"grpc-message", b""))
+        raise UpstreamError(502, f"the health service answered {answer.decode('latin-1')}".strip())
     if response.body != _SERVING:
         state = _OTHER_STATUSES.get(response.body[5:], "an unknown status")
         raise UpstreamError(502, f"the health service says {state}")

@@ -51,6 +51,7 @@ async def test_a_page_is_judged_by_its_status(tmp_path, status, said):
         (b"\x08\x02", {}, OK, "the health service says NOT_SERVING"),
         (b"", {}, OK, "the health service says UNKNOWN"),
         (None, {b"grpc-status": b"12"}, {}, "the health service answered 12"),
+        (None, {b"grpc-status": b"\xff"}, {}, "the health service answered \xff"),
         (
             None,
             {b"grpc-status": b"5", b"grpc-message": b"who?"},
