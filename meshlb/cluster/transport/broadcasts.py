@@ -156,10 +156,12 @@ class Broadcasts:
         """By topic name, the `topic`, `handler`, `on_refused` and `defer_ack` given to `handle`."""
         self._on_gone: list[OnPeer] = []
         self._in_flight: dict[int, _InFlight] = {}
-        self._handled: OrderedDict[tuple[NodeName, BootId, int], None] = OrderedDict()
-        """The sender, its boot id and the number of each recently handled broadcast.
+        self._handled: OrderedDict[tuple[NodeName, BootId, int, int], None] = OrderedDict()
+        """The sender, its boot id, the number and a checksum of each recently handled broadcast.
 
         The boot id identifies one start of the sender, whose numbers begin again after a restart.
+        A machine that is restored from a snapshot with memory keeps its boot id, and uses numbers
+        again. So a duplicate must have the same content too.
         """
         self._link_tokens: dict[NodeName, object] = {}
         """A token for each peer's current link, by which a deferred ack notices a reconnect."""
@@ -280,7 +282,7 @@ class Broadcasts:
 
     def _handle_once(self, peer: NodeName, boot_id: BootId, message: Broadcast) -> None:
         """Handle a broadcast unless it is a duplicate, and acknowledge it in either case."""
-        message_id = (peer, boot_id, message.number)
+        message_id = (peer, boot_id, message.number, hash((message.topic, message.payload)))
         if message_id not in self._handled:
             if len(self._handled) >= HANDLED_MAX:
                 self._handled.popitem(last=False)

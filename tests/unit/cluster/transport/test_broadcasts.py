@@ -171,6 +171,13 @@ def test_a_duplicate_is_acknowledged_again_and_handled_once() -> None:
     assert rig.sent == [(B, BroadcastAck(1))] * 3
 
 
+def test_a_number_that_a_restored_machine_uses_again_is_not_a_duplicate() -> None:
+    rig = Broadcaster()
+    for payload in (b"x", b"y", b"y"):
+        rig.broadcasts.receive(B, BOOT, Broadcast(1, NEWS.name, Payload(payload)))
+    assert rig.handled == [(B, b"x"), (B, b"y")]
+
+
 def test_a_malformed_broadcast_is_logged_and_acknowledged() -> None:
     rig = Broadcaster()
     rig.broadcasts.handle(NEWS, lambda sender, payload: msgpack.unpackb(payload))
