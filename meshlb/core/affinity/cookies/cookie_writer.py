@@ -20,6 +20,7 @@ from meshlb.core.affinity.cookies.cookie import (
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.affinity.migration.old_proxy import OldCookie
+from meshlb.core.affinity.sessions import COOKIES_TRIED_MAX
 from meshlb.core.protocols.http.request import RequestHead, find_cookie
 from meshlb.core.protocols.http.set_cookie import SetCookie
 from meshlb.core.upstream.balancing import Routable
@@ -184,7 +185,13 @@ def _is_name_taken(
     if not request.lb_cookies:
         return False
     if not rule.cookie.shares_name:
-        return sealer.is_of_another_pool(request.lb_cookies[0])
+        # Skip values that this cluster has not sealed, such as a stale cookie of another name.
+        for lb_value in request.lb_cookies[:COOKIES_TRIED_MAX]:
+            if sealer.is_of_another_pool(lb_value):
+                return True
+            if sealer.open(lb_value) is not None:
+                break
+        return False
 
     # Applications and other pools may use the name too, so see what the client has under it.
     if (value := find_cookie(request.cookies, rule.token)) is None:

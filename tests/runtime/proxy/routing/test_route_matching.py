@@ -245,3 +245,11 @@ async def test_answers_of_the_node_have_the_fields_of_the_listener(rig: Rig, req
     answer = await rig.response_to(request_)
     assert answer.status == status
     assert answer["strict-transport-security"] == b"max-age=31536000"
+
+
+async def test_a_stale_cookie_does_not_hide_that_another_pool_has_the_name(rig: Rig):
+    _, response = await routed_to(rig, "s1", b"/")
+    jar = b"MESHLB=stale; " + response.all("set-cookie")[0].partition(b";")[0]
+    _, response = await routed_to(rig, "a1", b"/api/", b"Cookie: " + jar)
+    names = [cookie.partition(b"=")[0] for cookie in response.all("set-cookie")]
+    assert names == [b"MESHLB+api+http"]
