@@ -295,6 +295,7 @@ class Dispatcher(LinkEvents, TieWatch):
         self._check_sync()
         self._streak_gossip.upkeep(now)
         self._synced_peers.upkeep()
+        self._table_sync.fetch_missed_uses()
         self._review_ties()
         try:
             self.fitness.tick()

@@ -111,4 +111,22 @@ def test_uses_behind_a_cut_reach_the_other_side_even_if_their_node_dies(*, dies:
     assert {len(live_keys(process)) for process in trial.mesh.processes()} == {KEYS}
     for process in trial.mesh.processes():
         has_pulled = process.counters.pulls_started > pulls_before[process.name]
-        assert has_pulled == (dies and process.name == one[1])
+        if not dies or process.name == one[1]:  # The other side may pull from that neighbour.
+            assert has_pulled == dies
+
+
+@pytest.mark.parametrize("is_cut", [True, False], ids=["cut", "whole"])
+def test_uses_reach_a_member_that_lacks_only_the_link_to_their_node(*, is_cut: bool) -> None:
+    user, _, other = everybody = names(0, 1, 2)
+    trial = trial_of((everybody, ()))
+    if is_cut:
+        trial.plan_fault(Fault(CUT_AT_S, "cut", CUT_S, ways=((user, other), (other, user))))
+    for number, use in product(range(KEYS), range(8)):
+        trial.plan_step(Step(5.0 + use * USED_EVERY_S, "request", user, number))
+    trial.world.run(CUT_AT_S)
+    pulls_before = {each.name: each.counters.pulls_started for each in trial.mesh.processes()}
+    trial.world.run(CUT_AT_S + TTL_S + 60.0)
+    for process in trial.mesh.processes():
+        assert len(live_keys(process)) == KEYS
+        has_pulled = process.counters.pulls_started > pulls_before[process.name]
+        assert has_pulled == (is_cut and process.name == other)

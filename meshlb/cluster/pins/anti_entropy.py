@@ -192,6 +192,10 @@ class RepairSchedule:
         """The peer and the start of the last complete comparison that this node has started."""
         self._postponed_requests: dict[NodeName, BucketHashes] = {}
         """Comparisons that peers have started while this node was still receiving its table."""
+        self.peer_with_later_uses: NodeName | None = None
+        """A peer that has read log entries which this node has only covered by a comparison. That
+        does not show how long pins live, so this node has to pull the peer's table.
+        """
         self._on_compared = on_compared
         """Called with a peer after each complete comparison that this node has started."""
         self.on_peer_up_to_date: Notification[NodeName] = Notification()
@@ -383,6 +387,10 @@ class RepairSchedule:
             PEERS_MAX,
         )
 
+        if self._version_vector.has_fallen_behind(
+            comparison.peer_positions, self._replication.positions(), self._connected_peers
+        ):
+            self.peer_with_later_uses = comparison.peer
         # The log entries that the peer had merged at the start now count as merged here too.
         self._version_vector.mark_merged(comparison.peer_positions)
         if comparison.peer_log_end is not None:

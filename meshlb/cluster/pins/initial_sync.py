@@ -298,6 +298,14 @@ class TableSync:
         others = self._membership.members()[1:]
         return not any(member.is_live and not member.is_witness for member in others)
 
+    def fetch_missed_uses(self) -> None:
+        """Get the lifetimes of pins that were used at a member to which there is no stream."""
+        peer = self._pins.repair.peer_with_later_uses
+        if peer is None or not self.is_complete:
+            return
+        if any(member.name == peer and member.synced for member in self._membership.members()):
+            self._pins.pull_missed_uses(peer)
+
     def advance(self, connected: set[NodeName], now: float) -> None:
         """Pull a table if something is missing, and determine whether this node is in sync.
 

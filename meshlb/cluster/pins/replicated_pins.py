@@ -422,6 +422,16 @@ class ReplicatedPins(Machine[Effect]):
             replication.pull_lifetimes(peer, self._now())
             self.wake()
 
+    def pull_missed_uses(self, peer: NodeName) -> None:
+        """Pull the table of `peer`, the `peer_with_later_uses`, unless it is too early for that."""
+        replication = self.replication
+        is_busy = replication.pulling_from is not None or self.repair.is_comparing
+        if is_busy or self._now() < replication.repeat_pull_at or not self.repair.is_linked(peer):
+            return
+        self.repair.peer_with_later_uses = None
+        replication.pull_lifetimes(peer, self._now())
+        self.wake()
+
     def on_frame(self, peer: NodeName, messages: Iterable[PinsMessage]) -> None:
         """Handle the messages in a frame from `peer`; the next round carries out the effects."""
         now = self._now()

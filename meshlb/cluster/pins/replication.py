@@ -44,6 +44,7 @@ from meshlb.cluster.pins.absence import Absence
 from meshlb.cluster.pins.interfaces import IncomingCopy, LocalTable
 from meshlb.core.pins.log import LogPositions, ReplicationLog
 from meshlb.core.pins.pin import (
+    GRACE_S_MAX,
     LIFETIME_S_MAX,
     MS_PER_S,
     Pin,
@@ -100,6 +101,11 @@ differences come from delays and from the wall clock at a restart.
 GRACE_PIN_TTL_S: Final = 5.0
 """The lifetime with which a pin in its grace period is told, since peers ignore expired records."""
 
+PULL_PAUSE_FACTOR: Final = 10
+"""How many times as long as a pull of lifetimes has taken this node pauses before it repeats one,
+which it does throughout a partial partition. The pause is at most `GRACE_S_MAX`.
+"""
+
 UNKNOWN_PEER: Final = NodeName("")
 """The placeholder for the peer of a pull that was interrupted by a restart of this node."""
 
@@ -117,6 +123,7 @@ class _Pull:
     progress_at: float
     timeout_s: float
     """For how long after `progress_at` the pull may make no progress before it is given up."""
+    began_at: float = 0.0
     last_key: SessionKey | None = None
     """The last key received in a chunk, or read from the old table; None at the beginning."""
     copy: IncomingCopy | None = None
@@ -178,6 +185,8 @@ class Replication:
         They may have missed uses of pins that are on this node's disk, but in no log. A pull from
         one of them finds those uses, and tells them to all.
         """
+        self.repeat_pull_at = -math.inf
+        """When the pause after the latest pull of lifetimes ends."""
         self.last_delta_numbers: dict[NodeName, int] = {}
         """For each peer, the count of all deltas received, as of its latest delta with pins."""
         self._held_markers: dict[NodeName, ViewMarker] = {}
@@ -311,6 +320,9 @@ class Replication:
             self.absence.end()
         if not pull.is_comparison and pull.peer in self.lifetimes_wanted_from:
             self.lifetimes_wanted_from.clear()
+        if pull.is_for_lifetimes:
+            pause_s = PULL_PAUSE_FACTOR * (pull.progress_at - pull.began_at)
+            self.repeat_pull_at = pull.progress_at + min(pause_s, GRACE_S_MAX)
         self.pulled_from.add(pull.peer)
         self.has_pulled_synced |= pull.is_peer_synced
         self.gaps -= pull.gaps_filled
@@ -545,6 +557,7 @@ class Replication:
             gaps_filled=gaps_filled,
             progress_at=now,
             timeout_s=timeout_s,
+            began_at=now,
             covers_absence=is_synced and self.absence.is_covered_by(peer),
         )
         self._counters.pulls_started += 1

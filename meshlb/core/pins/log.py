@@ -379,6 +379,23 @@ class VersionVector:
                 if origin in reported
             }
 
+    def has_fallen_behind(
+        self,
+        positions: Mapping[NodeName, tuple[BootId, int]],
+        own_positions: Mapping[NodeName, DeltaAck],
+        connected: Collection[NodeName],
+    ) -> bool:
+        """Return whether `positions` cover entries that this node lacks, and cannot read itself.
+
+        Origins that are new to this node are ignored: they may have been gone before its start.
+        """
+        return any(
+            origin not in connected
+            and (origin in own_positions or origin in self._merged_by_comparison)
+            and seq > self._merged_seq(origin, boot_id, own_positions.get(origin))
+            for origin, (boot_id, seq) in positions.items()
+        )
+
     def find_peer_ahead(
         self,
         own_positions: Mapping[NodeName, DeltaAck],
