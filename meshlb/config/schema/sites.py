@@ -40,7 +40,8 @@ class Site:
         plain: the routes for clients without TLS, in order.
         secure: the routes for clients with TLS, in order.
         certificates: files that each have a chain and its key, not yet validated. Clients get the
-            first usable certificate that is valid for their SNI name, preferably within its dates.
+            first usable certificate that is valid for their SNI name, preferably within its dates
+            and with a type of key that they support.
         named_certificates: how many of the first `certificates` may be used even if they are not
             valid for that name.
         passthrough: the pool to which TLS is passed through; the TLS routes are then not used.

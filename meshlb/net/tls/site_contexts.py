@@ -3,6 +3,7 @@
 Making thousands of TLS contexts takes seconds, and most are never needed by a given process.
 """
 
+import math
 from collections.abc import Callable, Iterable, Iterator
 from errno import EMFILE, ENFILE, ENOMEM
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import Generic, TypeVar
 import structlog
 
 from meshlb.config.schema.sites import Sites
-from meshlb.core.protocols.tls.certificate_choice import Candidate
+from meshlb.core.protocols.tls.certificate_choice import Candidate, ClientOffer
 
 T = TypeVar("T")
 
@@ -56,11 +57,14 @@ class SiteContexts(Generic[T]):
         path = self._sites.default_certificate
         return None if path is None else next(self._usable([path]), None)
 
-    def find(self, host: str, name: str, now: float) -> Candidate[T] | None:
+    def find(
+        self, host: str, name: str, now: float, offer: ClientOffer | None = None
+    ) -> Candidate[T] | None:
         """Return the certificate that the site of `host` has for the SNI name `name`, or None.
 
         `host` is the site's key, which may be a wildcard such as `*.example.com`. A certificate
-        that is valid at the Unix time `now` is preferred.
+        that is valid at the Unix time `now` is preferred, and among those the first whose type of
+        key suits the client's `offer`, if that is known.
         """
         site = self._sites.hosts.get(host)
         if (
@@ -72,14 +76,18 @@ class SiteContexts(Generic[T]):
             return None
 
         matching_names = {name, f"*.{name.partition('.')[2]}"}
-        out_of_date = None
+        unsupported = out_of_date = None
         for candidate in self._usable(site.certificates):
-            if not matching_names.isdisjoint(candidate.names):
-                if candidate.not_before <= now <= candidate.not_after:
-                    return candidate
+            if matching_names.isdisjoint(candidate.names):
+                continue
+            if not candidate.not_before <= now <= candidate.not_after:
                 out_of_date = out_of_date or candidate
-        if out_of_date is not None:
-            return out_of_date
+            elif offer is not None and offer.rank(candidate.key_type) == math.inf:
+                unsupported = unsupported or candidate
+            else:
+                return candidate
+        if (fallback := unsupported or out_of_date) is not None:
+            return fallback
 
         # None of the site's certificates is valid for the name. If the default one is, leave the
         # client to that.

@@ -39,7 +39,7 @@ from meshlb.config.schema.client_checks import (
     ClientChecksByHost,
     client_check_params,
 )
-from meshlb.config.schema.sites import NO_SITES, Sites, deep_wildcards
+from meshlb.config.schema.sites import NO_SITES, Site, Sites, deep_wildcards
 from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.core.configuration.acme_schedule import NOTHING_ISSUED, IssuedCertificates
 from meshlb.core.protocols.http.forwarded import as_ip
@@ -252,6 +252,8 @@ class ServerTls:
 
     _is_acme_hello = False
     """Whether the latest ClientHello is for an ACME challenge."""
+    _watches_hellos = False
+    """Whether `_watch_hellos` has been called."""
     _offer: ClientOffer | None = None
     """The versions, ciphers, signature schemes and curves of the latest ClientHello."""
     _default_policy: ClientCertPolicy
@@ -339,6 +341,8 @@ class ServerTls:
         self._sites = None if sites is None else SiteContexts(sites, self._load_site_certificate)
         if self._challenges or self._settings_by_host or len(candidates) > 1 or sites is not None:
             self._install_callbacks(candidates)
+        if sites is not None:
+            self._watch_hellos_for(sites.hosts.values())
 
     def _inherit_from(
         self, previous: "ServerTls | None", key_purpose: bytes
@@ -362,7 +366,9 @@ class ServerTls:
     def use_sites(self, sites: Sites, changed: Iterable[str]) -> None:
         """Switch to `sites`, which differ from the current ones only in the `changed` hosts."""
         if self._sites is not None:
+            changed = list(changed)
             self._sites.update_sites(sites, changed)
+            self._watch_hellos_for(filter(None, map(sites.hosts.get, changed)))
             self._settings_by_host = ClientChecksByHost(self._settings, sites)
             # Forget the policies for client certificates that nothing uses any more.
             used = (
@@ -535,8 +541,16 @@ class ServerTls:
             verify_in_handshakes(self._default_context)
             self._watch_hellos()
 
+    def _watch_hellos_for(self, sites: Iterable[Site]) -> None:
+        """Inspect ClientHellos if one of `sites` may have certificates with different keys."""
+        if any(len(site.certificates) > 1 for site in sites):
+            self._watch_hellos()
+
     def _watch_hellos(self) -> None:
         """Have `_on_client_hello` called with each ClientHello, given direct access to OpenSSL."""
+        if self._watches_hellos:
+            return
+        self._watches_hellos = True
         # The low 16 bits of OpenSSL's id are the cipher suite's number on the wire.
         self._cipher_ids = frozenset(
             cipher["id"] & 0xFFFF for cipher in self._default_context.get_ciphers()
@@ -632,12 +646,12 @@ class ServerTls:
         for host in (name, f"*.{name.partition('.')[2]}") if name else ():
             if listener_matches and host in listener_matches[0].names:
                 return listener_matches
-            if (candidate := self._sites.find(host, name, now)) is not None:
+            if (candidate := self._sites.find(host, name, now, self._offer)) is not None:
                 return [candidate]
 
         # Next try the broader hosts of sites: `**` stands for any number of labels.
         for host in () if listener_matches else (*deep_wildcards(name), "**"):
-            if (candidate := self._sites.find(host, name, now)) is not None:
+            if (candidate := self._sites.find(host, name, now, self._offer)) is not None:
                 return [candidate]
 
         # The sites' default certificate takes the place of the listener's self-signed one.

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 from meshlb.config.certificates.loading import served_names
 from meshlb.config.schema import TlsSettings
@@ -37,9 +38,12 @@ def tls_of(sites: Sites, **own: str) -> ServerTls:
     )
 
 
-def shown(tls: ServerTls, name: str | None) -> str:
+def shown(tls: ServerTls, name: str | None, ciphers: str = "") -> str:
     """Return the first name in the certificate that a client of `name` gets."""
     context = unverified()
+    if ciphers:
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+        context.set_ciphers(ciphers)
     near, far = connected_pair()
     near.setblocking(False)
     far.setblocking(False)
@@ -102,3 +106,18 @@ def test_a_secret_that_is_out_of_date_is_used_only_if_no_other_fits(
     sites = Sites({"*.a.test": Site((), (), both, 2)}, default_certificate=secrets.file("b.test"))
     tls = tls_of(sites)
     assert (shown(tls, "new.a.test"), shown(tls, "old.a.test")) == ("new.a.test", "*.a.test")
+
+
+@pytest.mark.parametrize("is_added_later", [False, True])
+def test_a_client_gets_the_first_secret_whose_type_of_key_it_supports(
+    secrets: Secrets, *, is_added_later: bool
+) -> None:
+    files = secrets.authority.sign("*.a.test", private_key=rsa.generate_private_key(65537, 2048))
+    with_rsa = secrets.folder / "rsa"
+    with_rsa.write_bytes(files.cert.read_bytes() + files.key.read_bytes())
+    sites = Sites({"x.a.test": Site((), (), (secrets.file("x.a.test"), with_rsa), 2)})
+    tls = tls_of(Sites() if is_added_later else sites)
+    if is_added_later:
+        tls.use_sites(sites, ["x.a.test"])
+    offers = ("aRSA", "aECDSA", "aRSA:aECDSA")
+    assert [shown(tls, "x.a.test", each) for each in offers] == ["*.a.test", "x.a.test", "x.a.test"]
