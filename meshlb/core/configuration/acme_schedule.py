@@ -106,6 +106,8 @@ class CertificatePair(NamedTuple):
 
     chain: bytes
     key: bytes
+    names: tuple[str, ...] = ()
+    """The names for which listeners serve the certificate; empty for all that it has."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -425,12 +427,19 @@ def inherited(issuance: Issuance, parent: Issuance, names: Sequence[str]) -> Iss
     )
 
 
-def stand_ins(names: Iterable[str], others: Iterable[Issuance], now_ms: int) -> list[Issuance]:
+def stand_ins(
+    names: Iterable[str],
+    others: Iterable[Issuance],
+    now_ms: int,
+    preferred: Collection[Issuance] = (),
+) -> list[Issuance]:
     """Return a few existing certificates that cover `names` until their own one is issued.
 
     This way, adding a name to the configuration does not leave the other names without a
-    certificate. An expired certificate is chosen only for names that no valid one has.
+    certificate. An expired certificate is chosen only for names that no valid one has. Among the
+    valid ones, those in `preferred` come first.
     """
+    preferred_chains = {issuance.chain for issuance in preferred}
     uncovered = {*names}
     chosen = []
     candidates = [(frozenset(other.names.split()), other) for other in others if other.chain]
@@ -439,7 +448,12 @@ def stand_ins(names: Iterable[str], others: Iterable[Issuance], now_ms: int) -> 
         # equals the one that expires last.
         best_names, best = max(
             candidates,
-            key=lambda pair: (now_ms < pair[1].ends_ms, len(uncovered & pair[0]), pair[1].ends_ms),
+            key=lambda pair: (
+                now_ms < pair[1].ends_ms,
+                pair[1].chain in preferred_chains,
+                len(uncovered & pair[0]),
+                pair[1].ends_ms,
+            ),
         )
         chosen.append(best)
         uncovered -= best_names

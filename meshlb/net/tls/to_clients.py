@@ -762,11 +762,16 @@ def _acme_pairs(
     from meshlb.net.tls.made_certificates import as_file, self_signed
 
     # `ident` is a hash of the CA and the names in these ACME settings.
-    paths = [files.enter_context(as_file(pair)) for pair in issued.pairs.get(acme.ident, ())]
+    pairs = [*issued.pairs.get(acme.ident, ())]
+    paths = [files.enter_context(as_file(pair)) for pair in pairs]
     covered_names = {name for path in paths for name in served_names(read_certificates(path)[0])}
     if uncovered_hosts := [host for host in acme.hosts if host not in covered_names]:
-        paths.append(files.enter_context(as_file(self_signed(uncovered_hosts))))
-    return [CertificateSettings.model_construct(cert=path, key=path) for path in paths]
+        pairs.append(self_signed(uncovered_hosts))
+        paths.append(files.enter_context(as_file(pairs[-1])))
+    return [
+        CertificateSettings.model_construct(cert=path, key=path, names=pair.names)
+        for pair, path in zip(pairs, paths, strict=True)
+    ]
 
 
 def _self_signed_pair(files: ExitStack) -> CertificateSettings:

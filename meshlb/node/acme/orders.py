@@ -169,6 +169,12 @@ class WantedCertificate:
         """The identifier of the certificate."""
         return self.acme.ident_of(self.hosts)
 
+    def has_ca_of(self, ident: bytes, other: Issuance) -> bool:
+        """Return whether `other`, which is stored under `ident`, is known to be from this CA."""
+        # The record does not name its CA, but `ident` is a hash of the CA and the hosts.
+        hosts = {*other.names.split(), *other.apart.split()}
+        return self.acme.ident_of(sorted(hosts)) == ident
+
     @property
     def dns(self) -> "AcmeDnsSettings | None":
         """The settings of the DNS challenge, if that is the one to answer."""
@@ -439,12 +445,23 @@ class CertificateIssuer:
         issued = [issuance for issuance in states if issuance.chain]
         now_ms = self._local_copies.clock_ms()
         valid = [issuance for issuance in issued if now_ms < issuance.ends_ms]
-        uncovered = {*table.hosts} - {name for issuance in valid for name in issuance.names.split()}
-        # For names without a valid certificate, use other certificates that cover them.
-        issued += acme_schedule.stand_ins(uncovered, self._issuances.values(), now_ms)
-        return tuple(
-            dict.fromkeys(CertificatePair(issuance.chain, issuance.key) for issuance in issued)
-        )
+        covered = {name for issuance in valid for name in issuance.names.split()}
+        pairs = [CertificatePair(issuance.chain, issuance.key) for issuance in issued]
+
+        # For names without a valid certificate, use other certificates that cover them. Clients may
+        # not trust those of another CA, such as a staging one, so these get no further names.
+        uncovered = {*table.hosts} - covered
+        others = self._issuances
+        of_this_ca = [
+            other for ident, other in others.items() if uncovered and table.has_ca_of(ident, other)
+        ]
+        for other in acme_schedule.stand_ins(uncovered, others.values(), now_ms, of_this_ca):
+            names = {*other.names.split()}
+            is_limited = other not in of_this_ca and not names.isdisjoint(covered)
+            limited_to = tuple(sorted(names - covered)) if is_limited else ()
+            pairs.append(CertificatePair(other.chain, other.key, limited_to))
+            covered |= names
+        return tuple(dict.fromkeys(pairs))
 
     def _challenge_responses(self) -> dict[str, tuple[ChallengeResponse, ...]]:
         """Return the responses to all current challenges by host name, the latest last."""

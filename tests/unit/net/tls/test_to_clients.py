@@ -225,6 +225,20 @@ def test_the_newer_of_two_issued_certificates_for_a_name_is_served(
     assert {*served_names(shown_to(server, name="b.example")[0])} == {*names}
 
 
+def test_an_issued_certificate_with_names_displaces_no_older_one(authority: Authority) -> None:
+    names = ("a.example", "b.example")
+    ident = AcmeSettings.model_construct(names=names, directory="https://ca").ident
+    old = authority.sign("a.example")
+    young = authority.sign("young", names=names, ends=90 * DAY)
+    pairs = [
+        CertificatePair(old.cert.read_bytes(), old.key.read_bytes()),
+        CertificatePair(young.cert.read_bytes(), young.key.read_bytes(), ("b.example",)),
+    ]
+    server = acme_tls(IssuedCertificates(pairs={ident: pairs}), names)
+    assert served_names(shown_to(server)[0]) == ["a.example"]
+    assert {*served_names(shown_to(server, name="b.example")[0])} == {*names}
+
+
 def test_a_certificate_with_names_is_shown_only_for_these_also_after_a_reload(
     authority: Authority,
 ) -> None:

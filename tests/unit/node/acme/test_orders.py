@@ -418,6 +418,26 @@ async def test_a_name_that_returns_does_not_replace_a_valid_certificate_with_an_
     assert valid in pairs
 
 
+@pytest.mark.parametrize(("added", "staged_for"), [("b.test", [("b.test",)]), ("c.test", [])])
+async def test_a_certificate_of_another_authority_stands_in_only_for_names_without_any(
+    tmp_path: Path, added: str, staged_for: list[tuple[str, ...]]
+) -> None:
+    values = Clocked()
+    kept = KeptValues(tmp_path / "lb-1", Keyring((b"s" * 32,)), clock_ms=values.clock_ms)
+    staging = ', directory = "https://staging.test/dir"'
+    for hosts, more, days_left in ((["a.test", "b.test"], staging, 80), (["a.test"], "", 50)):
+        (wanted,) = wanted_certificates(settings(more=more, names=hosts)).values()
+        pair = self_signed(hosts)
+        ends_ms = values.clock_ms() + days_left * DAY_S * 1_000
+        state = Issuance(pair.chain, pair.key, " ".join(hosts), ends_ms=ends_ms)
+        value = Value(pack(state), state.kept_until_ms)
+        await kept.change(wanted.key, lambda _, value=value: (value, None))
+    member = Member("lb-1", tmp_path, values, Played(), [], ["a.test", added])
+    ((first, *others),) = member.shown.pairs.values()
+    assert first == pair
+    assert [other.names for other in others] == staged_for
+
+
 async def test_listeners_that_share_a_name_do_not_order_at_the_same_time(
     clock: MockClock, tmp_path: Path
 ) -> None:
