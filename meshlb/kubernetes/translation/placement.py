@@ -5,6 +5,7 @@ Ingresses both have `/api`, the older one wins. The host's oldest Ingress also g
 requests, if it has a `defaultBackend` or a redirect.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 from typing import Final
@@ -44,13 +45,16 @@ _NOT_A_SERVICE: Final = "expected a Service; its paths get 503"
 def add_locations(host: HostState) -> None:
     """Fill in `host.locations` from all Ingresses, in the order in which they are tried."""
     location_by_match: dict[tuple[object, ...], Location] = {}
+    # The exact paths of the current Ingress and of the newer ones.
+    exact_paths = Counter(text for ingress in host.ingresses for text in _exact_paths_of(ingress))
     for ingress in host.ingresses:
-        for location in _locations_of(host, ingress):
+        for location in _locations_of(host, ingress, exact_paths):
             first = location_by_match.setdefault(tuple(location.match.items()), location)
             is_harmless_duplicate = first.owner is ingress and first.target == location.target
             if first is not location and not is_harmless_duplicate:
                 advice = f"{first.owner.name} already has this path; left out"
                 ingress.annotations.add_finding(Finding(f"path {location.path.text}", advice))
+        exact_paths.subtract(_exact_paths_of(ingress))
 
     # The empty key is that of the path `/`, which matches all requests.
     if () not in location_by_match and (default := _default_location(host)):
@@ -92,9 +96,17 @@ def _location_sort_key(host: HostState, location: Location) -> tuple[bool, int, 
     return locations.path_sort_key(text, location.match, has_regex_paths=host.has_regex_paths)
 
 
-def _locations_of(host: HostState, ingress: IngressState) -> Iterator[Location]:
-    """Yield the locations for the paths of an Ingress; an invalid path rejects the Ingress."""
-    exact_paths = {path.text for path in ingress.paths if path.kind == EXACT}
+def _exact_paths_of(ingress: IngressState) -> list[str]:
+    return [path.text for path in ingress.paths if path.kind == EXACT]
+
+
+def _locations_of(
+    host: HostState, ingress: IngressState, exact_paths: Counter[str]
+) -> Iterator[Location]:
+    """Yield the locations for the paths of an Ingress; an invalid path rejects the Ingress.
+
+    `exact_paths` counts the exact paths that its prefixes must not hide.
+    """
     pool_names: dict[tuple[str, str], str] = {}
     for path in ingress.paths:
         try:
@@ -102,7 +114,7 @@ def _locations_of(host: HostState, ingress: IngressState) -> Iterator[Location]:
             # as `/api/*`.
             if host.has_regex_paths and path.kind != locations.WILDCARDS:
                 wants_regex = ingress.wants_regex(path.text)
-                if not wants_regex and path.kind != EXACT and path.text in exact_paths:
+                if not wants_regex and path.kind != EXACT and exact_paths[path.text]:
                     # The prefix would get the same regex as the exact path with the same text.
                     path = path._replace(text=f"{path.text.rstrip('/')}/")
                 match = locations.regex_match(path, wants_regex=wants_regex)

@@ -4,9 +4,12 @@ from meshlb.kubernetes.translation.config_map import ControllerConfig
 from tests.unit.kubernetes.translation.cluster import (
     LOGIN,
     OFFICE,
+    PATTERN,
     answers,
     backend,
+    canary,
     ingress,
+    table,
     told,
     translated,
 )
@@ -107,3 +110,18 @@ def test_a_wildcard_is_exempt_from_the_rules_of_paths_that_would_not_get_its_req
         assert answers(made, "/public/a") == ["public"]
         made = translated(ingress("site", "/", rule), ingress("open", "/public"), public)
         assert answers(made, "/public/a") == ["public"]
+
+
+def test_an_exact_path_applies_next_to_an_older_prefix_at_a_host_with_regexes() -> None:
+    others = ingress("api", "/api"), ingress("index", "/api:Exact", OFFICE)
+    regex = ingress("shop", "/shop/(.*)", PATTERN)
+    made = translated(*others, regex)
+    assert answers(made, "/api", "/api/a") == ["403", "api"]
+    assert told(made) == {}
+
+    made = translated(*others, regex, canary(paths="/api", weight="10"))
+    assert any("new" in route for route in table(made))
+
+    # The older exact path comes first, and as a regex it matches the paths below it too.
+    made = translated(*reversed(others), regex)
+    assert answers(made, "/api", "/api/a") == ["403", "403"]
