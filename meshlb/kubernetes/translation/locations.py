@@ -141,11 +141,12 @@ def rewrite_options(target: str, match: Options) -> Options:
         if "{10}" in template:  # The shifted `$9`; a redirect's placeholders end at `{9}`.
             advice = "expected only $1 to $8 in a URL with $request_uri; use fewer groups"
             raise RejectedError("rewrite-target", advice, target)
-        has_path = "/" in template.partition("://")[2]
-        # Pass the request's query on, unless the URL has a query or variables of its own.
-        keeps_query = has_path and not {*"$?"} & {*template}
-        query = "$is_args$args" if keeps_query else ""
-        return {**redirect_to("rewrite-target", template + query), "redirect_status": 302}
+        # As in nginx, the request's query is appended unless the URL ends in `?`.
+        if template.endswith("?"):
+            template = template.removesuffix("?")
+        elif "$request_uri" not in template and "$is_args$args" not in template:
+            template += "$is_args$args"
+        return {**redirect_to("rewrite-target", template), "redirect_status": 302}
 
     template = template if template.startswith(("/", "{")) else f"/{template}"
     if "{" in target or "$" in template or schema_error(RouteSettings, "rewrite", template):

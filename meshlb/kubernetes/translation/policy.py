@@ -227,10 +227,7 @@ def redirect_to(subject: str, url: str) -> Options:
         options["path_regex"] = "^/(.*)"
     elif not request_uri and host_and_path and "/" not in host_and_path:
         # The request's path must not be kept, so give the address the path `/`.
-        if "?" in host_and_path:
-            with_root_path = host_and_path.replace("?", "/?", 1)
-        else:
-            with_root_path = f"{host_and_path}/"
+        with_root_path = re.sub(r"(?=\?|\{query\}|$)", "/", host_and_path, count=1)
         address = f"{scheme}://{with_root_path}"
 
     if after_request_uri or "$" in address or schema_error(RouteSettings, "redirect", address):

@@ -117,3 +117,23 @@ def test_a_redirect_that_appends_the_path_matches_all_that_its_expression_does(
     made = translated(ingress("app", path, annotations), ingress("rest", "/"))
     expected = [base.removesuffix("/") + each for each in redirected]
     assert answers(made, *redirected, "/other") == [*expected, "rest"]
+
+
+@pytest.mark.parametrize(
+    ("target", "expected"),
+    [
+        ("https://b.test/$1?x=1", "https://b.test/a?x=1&q=2"),
+        ("https://$host/new/$1", "https://a.test/new/a?q=2"),
+        ("https://b.test", "https://b.test/?q=2"),
+        ("https://b.test?x=$1", "https://b.test/?x=a&q=2"),
+        ("https://b.test/$1?", "https://b.test/a"),
+        ("https://b.test/$1$is_args$args", "https://b.test/a?q=2"),
+        ("https://b.test$is_args$args", "https://b.test/?q=2"),
+        ("https://b.test$request_uri?", "https://b.test/old/a?q=2"),
+    ],
+)
+def test_a_rewrite_to_a_url_keeps_the_query_unless_it_ends_in_a_question_mark(
+    target: str, expected: str
+) -> None:
+    made = translated(ingress("app", "/old/(.*)", {"rewrite-target": target}))
+    assert answers(made, "/old/a?q=2") == [expected]
