@@ -383,7 +383,7 @@ def _widen_access_rules(host: HostState) -> None:
             or "*" in text
         ):
             continue
-        if not owner.restricts_access:
+        if not owner.restricts_access or owner.policy.redirect:  # A redirect precedes the rules.
             continue
 
         # Find the location that would otherwise get `/admin.php`.

@@ -12,6 +12,7 @@ HTTPS.
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -306,8 +307,17 @@ def _serving_routes(
     """Return the routes of a location that is neither rejected nor redirected as a whole."""
     owner = location.owner
     policy = owner.policy
+    snippet_routes = owner.snippets.get(snippets.LOCATION_SNIPPET)
+    if location.served_by is not None:
+        # The pods belong to another location, so only the owner's access rules apply.
+        serving = location.served_by.owner.policy
+        policy = replace(
+            policy, options=serving.options, cors=serving.cors, limit_exempt=serving.limit_exempt
+        )
+        snippet_routes = snippet_routes and [*map(snippets.only_access_rules, snippet_routes)]
+
     routes = list(policy.routes(location.target, needs_login=needs_login))
-    if (snippet_routes := owner.snippets.get(snippets.LOCATION_SNIPPET)) is not None:
+    if snippet_routes is not None:
         routes = snippets.combine_routes(
             snippets.LOCATION_SNIPPET, snippet_routes, routes, policy.login
         )

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote
 
+from meshlb.config.schema.route import CONDITIONS
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.foreign_config import toml_text
@@ -350,6 +351,13 @@ def _leads_to_pods(route: Options) -> bool:
 def passes_path_to_pods(route: Options) -> bool:
     """Return whether a snippet's route leads to the Ingress's pods, with the path unchanged."""
     return _leads_to_pods(route) and route.keys().isdisjoint(("rewrite", "strip_prefix"))
+
+
+def only_access_rules(route: Options) -> Options:
+    """Return a snippet's route; one to the Ingress's pods keeps only its conditions and login."""
+    if not _leads_to_pods(route):
+        return route
+    return {option: route[option] for option in (*CONDITIONS, "pool", "auth") if option in route}
 
 
 def split_at_pods(routes: list[Options]) -> tuple[list[Options], list[Options]]:

@@ -125,3 +125,20 @@ def test_an_exact_path_applies_next_to_an_older_prefix_at_a_host_with_regexes() 
     # The older exact path comes first, and as a regex it matches the paths below it too.
     made = translated(*reversed(others), regex)
     assert answers(made, "/api", "/api/a") == ["403", "403"]
+
+
+def test_only_the_access_rules_of_a_path_without_a_type_cover_its_beginning() -> None:
+    web = ingress("web", "/", {"upstream-vhost": "web.test", "limit-rps": "5"})
+    settings = {"upstream-vhost": "api.test", "proxy-body-size": "1k", "enable-cors": "true"}
+    made = translated(web, ingress("api", f"/api{UNTYPED}", OFFICE | settings))
+    widened, root = (route for route in made.plain if route.pool == "shop_web_80")
+    assert widened.model_copy(update={"path": None}) == root
+
+    snippet = "allow 10.0.0.0/8; deny all; rewrite ^/api(.*)$ /v1$1 break;"
+    api = ingress("api", f"/api{UNTYPED}", {"configuration-snippet": snippet})
+    made = translated(web, api, allows_snippets=True)
+    assert answers(made, "/api-docs") == ["403"]
+    assert answers(made, "/api-docs", "/api/a", client=b"10.0.0.1") == ["web", "api:/v1/a"]
+
+    api = ingress("api", f"/api{UNTYPED}", OFFICE | {"permanent-redirect": "https://b.test/"})
+    assert answers(translated(web, api), "/api-docs", "/api") == ["web", "https://b.test/"]
