@@ -397,7 +397,13 @@ def _widen_access_rules(host: HostState) -> None:
             widened = Location(
                 owner, location.path, {"path": f"{text}*"}, parent.target, served_by=parent
             )
-            host.locations.insert(index + 1, widened)
+            # A longer `/admin-panel` comes later if a login has moved ahead of a wildcard.
+            longer = (
+                position
+                for position, other in enumerate(later, start=index + 1)
+                if _literal_start(other).startswith(text)
+            )
+            host.locations.insert(max(longer, default=index) + 1, widened)
             advice = f"its access rule also covers {text}…; `pathType: Prefix` ends it at a slash"
             owner.annotations.add_finding(Finding(f"path {text}", advice))
 

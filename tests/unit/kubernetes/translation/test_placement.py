@@ -142,3 +142,14 @@ def test_only_the_access_rules_of_a_path_without_a_type_cover_its_beginning() ->
 
     api = ingress("api", f"/api{UNTYPED}", OFFICE | {"permanent-redirect": "https://b.test/"})
     assert answers(translated(web, api), "/api-docs", "/api") == ["web", "https://b.test/"]
+
+
+def test_a_login_that_moves_ahead_of_a_wildcard_does_not_overtake_a_longer_path() -> None:
+    made = translated(
+        ingress("web", "/"),
+        ingress("panel", "/adm-panel", OFFICE),
+        ingress("pages", f"/*/index.html{UNTYPED}"),
+        ingress("admin", f"/adm{UNTYPED}", LOGIN),
+    )
+    assert answers(made, "/adm-panel/a", "/adm/index.html") == ["403", "admin"]
+    assert answers(made, "/adm-panel/a", client=b"10.0.0.1") == ["panel"]
