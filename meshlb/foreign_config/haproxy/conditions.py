@@ -156,6 +156,13 @@ ALLOWS: Final = -1
 NEUTRAL: Final = 0
 """What a rule does with the requests that match its test: deny them, allow them, or neither."""
 
+_PRESENCE_REGEXES: Final = {
+    ("cookie", ALLOWS): ".",  # HAProxy may miss an empty cookie.
+    ("query", ALLOWS): ".",  # HAProxy misses `?debug`.
+    ("cookie", DENIES): "^",  # Only an expression finds a cookie after a comma, as HAProxy does.
+}
+"""The expression that stands for `-m found` in an access rule, by route option and effect."""
+
 
 @dataclass(frozen=True, slots=True)
 class ConditionContext:
@@ -473,13 +480,9 @@ def _text_condition(
         or name.startswith(("x-forwarded", "forwarded"))  # `trusted_proxies` handles these.
     ):
         return None
-    if method == "found" and option != "header" and context.match_effect == ALLOWS:
-        # HAProxy may miss an empty cookie, and misses `?debug`, so require at least one character.
+    if method == "found" and (regex := _PRESENCE_REGEXES.get((option, context.match_effect))):
         method = "reg"
-        values = ["."]
-    elif (option, method) == ("cookie", "found") and context.match_effect == DENIES:
-        method = "reg"  # Only an expression finds a cookie after a comma, as HAProxy does.
-        values = ["^"]
+        values = [regex]
     # Wildcard patterns ignore case, which is too lax for a token or another credential.
     is_secret = _IDENTIFIES_CLIENT.match(match[0]) is not None and not ignores_case
     needs_regex = is_exact or is_secret or method == "reg"
