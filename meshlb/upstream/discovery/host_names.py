@@ -12,13 +12,13 @@ import socket
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import field
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import structlog
 import trio
 
 from meshlb.bounded import keep_newest
-from meshlb.model import BackendName, PoolName
+from meshlb.model import Address, BackendName, PoolName
 from meshlb.net import own_time
 from meshlb.net.containment import keep_running, run_once
 from meshlb.net.dns.host_names import NO_SUCH_NAME, ONLY_LOOPBACK, is_loopback, look_up
@@ -112,14 +112,46 @@ class _NameWatch:
     """The addresses that the name has no longer, each with when it was last seen."""
     reappearances: int = 0
     """How often an address has come back after a brief absence."""
-    reappeared_at: float = -math.inf
+    forget_reappearances_at: float = -math.inf
     answered_at: float = -math.inf
+    """When the latest answer came, or else when the watch began."""
+    has_answer: bool = False
     nxdomain_count: int = 0
     """How many answers in a row have said that the name does not exist."""
     fault: str = ""
     """The reason, as logged, why the latest look-up has failed; empty if it has not."""
     ignored_count: int = 0
     """How many addresses the latest answer has beyond `ENDPOINTS_MAX`."""
+
+    @classmethod
+    def of(cls, pool: Pool, backend: Backend, previous: "_NameWatch | None") -> Self:
+        """Return a watch that begins with the addresses which `backend` already has.
+
+        `previous` is the watch of the same name from before a reload, if there is one.
+        """
+        now = trio.current_time()
+        addresses = {endpoint.ip: (endpoint.since_ms, now) for endpoint in backend.endpoints}
+        watch = cls(pool.name, pool.settings.allows_loopback, addresses=addresses, answered_at=now)
+        if previous is not None:
+            watch.has_answer = previous.has_answer
+            watch.reappearances = previous.reappearances
+            watch.forget_reappearances_at = previous.forget_reappearances_at
+        return watch
+
+    def bridge_gap(self, answer: list[str], now: float) -> None:
+        """Keep an answer with a subset of the addresses from removing the others after a gap.
+
+        An upgrade causes such a gap, and so do look-ups that fail.
+        """
+        # If there are more addresses than the first answer has, they probably came from subsets.
+        if not self.has_answer and len(self.addresses) > len(answer):
+            self.reappearances = REAPPEARANCES_MAX
+            self.forget_reappearances_at = now + BRIEF_ABSENCE_S_MAX
+        self.has_answer = True
+        # An address does not count as missing while there are no answers.
+        gap_s = max(0.0, now - self.answered_at - 2 * LOOK_UP_EVERY_S)
+        self.answered_at += gap_s
+        self.addresses = {ip: (ms, at + gap_s) for ip, (ms, at) in self.addresses.items()}
 
 
 class BackendResolver:
@@ -156,6 +188,7 @@ class BackendResolver:
         A backend that a reload has recreated begins with the addresses of the old one. DNS may be
         failing, and sessions without a pin to an address depend on the ages of the addresses.
         """
+        previous = self._watches_by_name()
         known_endpoints = {
             (watch.pool, watch.allows_loopback, backend.address): backend.endpoints
             for backend, watch in self._watches.items()
@@ -166,11 +199,12 @@ class BackendResolver:
                     if backend.has_host_name and backend not in self._watches:
                         backend.reason = f"the name {backend.address.host} is being looked up"
                         backend.set_healthy(False)
-                        allows_loopback = pool.settings.allows_loopback
-                        key = pool.name, allows_loopback, backend.address
+                        key = pool.name, pool.settings.allows_loopback, backend.address
                         if known := known_endpoints.get(key):
                             set_addresses(backend, [(old.ip, old.since_ms) for old in known])
-                        watch = _NameWatch(pool.name, allows_loopback)
+                        watch = _NameWatch.of(
+                            pool, backend, previous.get((pool.name, backend.address))
+                        )
                         # `run_once` reports an exception as a bug in "discovery", and does not
                         # raise it.
                         nursery.start_soon(
@@ -188,6 +222,7 @@ class BackendResolver:
             for candidate in pool.backends.values()
             if candidate.has_host_name
         }
+        previous = self._watches_by_name()
         watched = (
             candidate
             for candidate, watch in self._watches.items()
@@ -199,17 +234,14 @@ class BackendResolver:
         assert self._nursery is not None, "`run` comes first"
         for backend, pool in wanted.items():
             if backend not in self._watches:
-                watch = self._watches[backend] = _NameWatch(
-                    pool.name, pool.settings.allows_loopback
-                )
-                # Begin with the addresses that the backend already has, as from `look_up_new`.
-                watch.addresses = {
-                    endpoint.ip: (endpoint.since_ms, trio.current_time())
-                    for endpoint in backend.endpoints
-                }
+                watch = _NameWatch.of(pool, backend, previous.get((pool.name, backend.address)))
+                self._watches[backend] = watch
                 self._nursery.start_soon(
                     keep_running, "discovery", self._keep_polling, backend, watch
                 )
+
+    def _watches_by_name(self) -> dict[tuple[PoolName, Address], _NameWatch]:
+        return {(watch.pool, backend.address): watch for backend, watch in self._watches.items()}
 
     async def _keep_polling(self, backend: Backend, watch: _NameWatch) -> None:
         """Resolve the name regularly. After an internal error, `keep_running` calls this again."""
@@ -271,23 +303,26 @@ class BackendResolver:
         key = watch.pool, backend.name
         earlier = {} if watch.addresses else self.ages.by_backend.get(key, {})
         since_ms = int(time.time() * 1_000) if watch.addresses or earlier else 0
-        if now > watch.reappeared_at + FORGET_REAPPEARANCES_AFTER_S:
+        watch.bridge_gap(answer, now)
+        if now > watch.forget_reappearances_at:
             watch.reappearances = 0
-        for ip in answer[:ENDPOINTS_MAX]:
+        listed = dict.fromkeys(answer[:ENDPOINTS_MAX])
+        for ip in listed:
             # An address that is known already keeps the time at which it was first seen.
             first_seen_ms, last_seen_at = watch.addresses.get(
                 ip, (earlier.get(ip, since_ms), watch.former_ips.pop(ip, -math.inf))
             )
             if now - BRIEF_ABSENCE_S_MAX < last_seen_at < watch.answered_at:
                 watch.reappearances += 1
-                watch.reappeared_at = now
+                watch.forget_reappearances_at = now + FORGET_REAPPEARANCES_AFTER_S
             watch.addresses[ip] = first_seen_ms, now
         watch.answered_at = now
 
         hold_s = MISSING_HOLD_S if watch.reappearances >= REAPPEARANCES_MAX else 0.0
         # If there are too many addresses, those that have been missing for longest go first.
         for last_seen_at, ip in sorted((at, ip) for ip, (_, at) in watch.addresses.items()):
-            if last_seen_at < now - hold_s or len(watch.addresses) > ENDPOINTS_MAX:
+            is_gone = ip not in listed and last_seen_at <= now - hold_s
+            if is_gone or len(watch.addresses) > ENDPOINTS_MAX:
                 del watch.addresses[ip]
                 keep_newest(watch.former_ips, ip, last_seen_at, ENDPOINTS_MAX)
 

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from meshlb.config.schema import BackendSettings, PoolSettings
 from meshlb.config.schema.pool import RemotePoolSettings
 from meshlb.model import PoolName
-from meshlb.upstream.backend import Backend, Endpoint
+from meshlb.upstream.backend import Backend, Endpoint, set_addresses
 from meshlb.upstream.discovery import host_names as resolving
 from meshlb.upstream.discovery.host_names import BackendResolver
 from tests.unit.upstream.discovery.resolvers import FakeResolver
@@ -157,6 +157,45 @@ async def test_a_backend_that_a_reload_recreates_keeps_its_addresses_and_their_a
     reloaded = NamedBackend()
     await scene.resolver.look_up_new(reloaded.pools)
     assert {endpoint.ip: endpoint.since_ms for endpoint in reloaded.backend.endpoints} == ages
+
+
+@pytest.mark.parametrize("event", ["upgrade", "reload", "outage"])
+async def test_addresses_that_are_given_by_turns_outlast_a_gap_in_the_lookups(
+    scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock, event: str
+) -> None:
+    names = FakeResolver(A, B, C)
+    names.answer_size = 1
+    await scene.begin(nursery)
+    await some_looks(8)
+    after = NamedBackend()
+    if event == "upgrade":
+        set_addresses(after.backend, [(ip, 0) for ip in scene.places])
+        scene.resolver.follow([])
+        await nursery.start(after.resolver.run)
+        after.resolver.follow(after.pools)
+    elif event == "reload":
+        await scene.resolver.look_up_new(after.pools)
+        scene.resolver.follow(after.pools)
+    else:
+        after = scene
+        names.error = AWAY
+        await trio.sleep(100)
+        names.error = None
+    for _ in range(200):
+        await trio.sleep(1)
+        assert after.places == [A, B, C]
+
+
+async def test_a_name_that_loses_an_address_during_a_reload_is_followed_at_once(
+    scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    names = FakeResolver(A, B)
+    await scene.begin(nursery)
+    await some_looks()
+    names.places = [B]
+    reloaded = NamedBackend()
+    await scene.resolver.look_up_new(reloaded.pools)
+    assert reloaded.places == [B]
 
 
 async def test_saved_ages_outlast_failing_dns_and_only_date_the_addresses_of_an_answer(
