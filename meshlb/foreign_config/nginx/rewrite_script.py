@@ -21,6 +21,7 @@ import re
 from dataclasses import replace
 from typing import Final
 
+from meshlb.core.expressions import path_expression_of
 from meshlb.foreign_config.draft import (
     HOW_TO_REFUSE_ADVICE,
     NGINX_NO_RESPONSE,
@@ -80,6 +81,14 @@ _UNSUPPORTED_RESPONSE_ADVICE: Final = (
 PATH_UNCHANGED_ADVICE: Final = (
     "meshlb cannot convert this pattern, so the path stays as it is: see `rewrite` of a route"
 )
+_IGNORED_BREAK_ADVICE: Final = (
+    "nginx skipped this line after a `break`, but routes change the path of those requests too: "
+    "put a route without the change in front of them"
+)
+_ANSWERED_LATER_ADVICE: Final = (
+    "nginx passed these requests on with their new path, but now a later `return` or redirect of "
+    "this location answers them: write a route with `rewrite` for them"
+)
 SCRIPT_DIRECTIVES: Final = ("break", "if", "return", "rewrite", "set")
 _FILE_TEST: Final = re.compile(r"\(\s*!?-[defx]\b")
 """Matches the condition of an `if` that tests a file, such as `(!-f $request_filename)`."""
@@ -98,6 +107,9 @@ def read_script(server: ServerDraft, scope: Scope, in_block: Condition) -> bool:
                 # The mark keeps it from being reported again as unconverted.
                 scope.usage.mark(include)
                 server.fail_closed(in_block, LostAccessRule(include, MISSING_FILE_ADVICE))
+
+    if scope.blocks[0].name == "location":
+        _note_rewrites_out_of_order(server, scope.blocks[0])
 
     still_running = ALWAYS  # The requests that no `break` has stopped so far.
     for directive in scope.blocks[0].block or ():
@@ -128,6 +140,37 @@ def read_script(server: ServerDraft, scope: Scope, in_block: Condition) -> bool:
                     line, "later lines of its block apply to its requests too"
                 )
     return False
+
+
+def _note_rewrites_out_of_order(server: ServerDraft, location: Directive) -> None:
+    """Note each `rewrite` of a path that routes apply to other requests than nginx did.
+
+    The routes that answer come first, and those of the backend then make all changes of the path.
+    """
+    has_break = False
+    earlier_rewrites = list[Directive]()
+    for line in location.block or ():
+        if line.name == "break" or (line.name == "if" and "break" in line.child_names):
+            has_break = True
+        elif line.name == "rewrite" and not _responds(line):
+            if has_break:
+                server.http.notes.add_for_line(line, _IGNORED_BREAK_ADVICE)
+            if line.words[2:] != ("break",):  # `_stopped_by` handles that flag.
+                earlier_rewrites.append(line)
+        elif line.name in ("return", "rewrite"):
+            server.count_steps(len(earlier_rewrites))
+            for rewrite in earlier_rewrites:
+                # After a `rewrite` without a flag, nginx carries out a `return` too.
+                if rewrite.words[2:] if line.name == "return" else _may_overlap(rewrite, line):
+                    server.http.notes.add_route_lost(rewrite, _ANSWERED_LATER_ADVICE)
+
+
+def _may_overlap(*rewrites: Directive) -> bool:
+    """Return whether one path may match two `rewrite`s, judging by their literal prefixes."""
+    expressions = (path_expression(rewrite.value) for rewrite in rewrites)
+    prefixes = (path_expression_of(each.text).beginning if each else b"" for each in expressions)
+    shorter, longer = sorted(prefixes, key=len)
+    return longer.startswith(shorter)
 
 
 def _test_to_use(server: ServerDraft, if_block: Directive, test: IfCondition) -> IfCondition:

@@ -122,3 +122,25 @@ def test_a_query_that_nginx_dropped_gets_a_note(path: str, is_noted: bool) -> No
 )
 def test_the_name_of_an_upstream_may_have_other_capitals(text: str) -> None:
     assert "10.0.0.1:81" in imported(text % "upstream myApp { server 10.0.0.1:81; }").text
+
+
+@pytest.mark.parametrize(
+    ("lines", "advice"),
+    [
+        ("if ($uri ~ ^/static) { break; } rewrite ^ /index.php break;", "after a `break`"),
+        ("break; rewrite ^/a/(.*) /$1 break;", "after a `break`"),
+        ("rewrite ^/a/(.*) /api/$1 last; return 403;", "a later `return`"),
+        ("rewrite ^/a/(.*) /b/$1 last; rewrite ^/a/ /z redirect;", "a later `return`"),
+        ("rewrite ^/a/(.*) /b/$1; rewrite ^/a/ /z redirect;", "a later `return`"),
+        ("rewrite ^/a/(.*) /b/$1 last; rewrite ^/old /z redirect;", ""),
+        ("rewrite ^/a/(.*) /b/$1 break; return 403;", ""),
+        ("rewrite ^/a/(.*) /b/$1; return 403;", ""),
+        ("rewrite ^/a/(.*) /b/$1; break;", ""),
+        ("if ($uri ~ ^/static) { break; } rewrite ^/a /z redirect;", ""),
+    ],
+)
+def test_a_rewrite_is_noted_if_routes_apply_it_to_other_requests(lines: str, advice: str) -> None:
+    location = f"location / {{ {lines} proxy_pass http://app; }}"
+    found = imported(f"server {{ {location} location /api/ {{ proxy_pass http://api; }} }}")
+    notes = "".join(found.notes.lines())
+    assert advice in notes if advice else not notes
