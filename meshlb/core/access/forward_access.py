@@ -45,7 +45,8 @@ class AccessRequest(NamedTuple):
         """Return the path without percent-encoding."""
         if len(self.path) > PATH_BYTES_MAX:
             raise DownstreamError(414, "the URL is too long for the expressions in `access`")
-        return unquote_to_bytes(self.path)
+        # `OPTIONS http://host` has the target `*`, but a rule for `^http://host/` must cover it.
+        return b"/" if self.path == b"*" else unquote_to_bytes(self.path)
 
     def url(self) -> bytes:
         """Return the normalised URL, without the default port; `host:port` for CONNECT."""

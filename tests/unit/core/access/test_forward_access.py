@@ -75,3 +75,8 @@ def test_a_name_without_addresses_is_in_no_network():
     assert not allowed_addresses_of([AccessRule(None, unless=inside), ALLOW], ASKED).allows_name(
         [], 443
     )
+
+
+def test_options_for_a_whole_server_has_the_url_of_its_root():
+    request = AccessRequest(None, "", "OPTIONS", Address("a.example", 80), b"*")
+    assert request.url() == b"http://a.example/"
