@@ -1201,9 +1201,31 @@ class ListenerRoutes:
             return
         else:
             hints = [criterion.value for criterion in unknown if criterion.option == "unknown"]
-            advice = [*hints, "set the header in `headers` of the routes that need it"][0]
+            verb = "remove" if action.startswith("remove") else "set"
+            advice = [*hints, f"{verb} the header in `headers` of the routes that need it"][0]
+            self.draft.notes.add_for_line(
+                line, advice, exposes=self._leaves_client_value(action, name, section)
+            )
+            return
         self.draft.notes.add_for_line(
             line, advice, exposes=advice == header_fields.FORGEABLE_HEADERS_ADVICE
+        )
+
+    def _leaves_client_value(self, action: str, name: str, section: ProxySection) -> bool:
+        """Return whether, without this edit, applications may trust a value that a client sent."""
+        name = name.lower()
+        # For this test, a header is one that applications trust if `add-header` would replace it.
+        is_trusted = header_fields.replaces_values("add_request", name)
+        overwrites = ("set_request", "remove_request")
+        if action not in overwrites or not is_trusted or "forwarded" in name.split("-")[:2]:
+            return False
+        return not any(
+            (edit := header_edit_of(rule, self.context))
+            and edit[0] in overwrites
+            and edit[1].lower() == name
+            and self._condition(rule, owner) == ALWAYS
+            for owner in (self.frontend, section)
+            for rule in owner.rules
         )
 
 

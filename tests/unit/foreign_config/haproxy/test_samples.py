@@ -50,7 +50,11 @@ def test_a_rule_finds_the_part_that_converters_leave(sample: str, key: str) -> N
             f"{SET}header R %[path] | http-request replace-header R .*/(.+) \\1 | stick on hdr(R)",
             "ws",
         ),
-        (f"{SET}header R %[urlp(token)] if {{ path_beg /docs }} | stick on hdr(R)", "1"),
+        (
+            f"http-request del-header R | {SET}header R %[urlp(token)] if {{ path_beg /docs }}"
+            " | stick on hdr(R)",
+            "1",
+        ),
         (f"{SET}var(txn.a) urlp(token) | {SET}var(txn.a,ifnotset) src | stick on var(txn.a)", "1"),
         (
             f"{SET}var(txn.a) urlp(token) | {SET}var(txn.a) src unless {{ var(txn.a) -m found }}"

@@ -1,0 +1,29 @@
+"""The notes on HAProxy's edits of a request that an import loses, or applies too late."""
+
+import pytest
+
+from tests.unit.migration.importing import HAPROXY, imported
+
+DELETE = "http-request del-header X-Role"
+
+
+@pytest.mark.parametrize(
+    ("in_frontend", "in_backend", "is_open"),
+    [
+        ("", f"{DELETE} unless {{ src 10.0.0.0/8 }}", True),
+        ("", "http-request set-header X-Role guest unless { src 10.0.0.0/8 }", True),
+        (f"{DELETE} unless {{ dst 10.0.0.1 }}", "", True),
+        (f"{DELETE} -m beg if {{ path_beg /a }}", "", True),
+        ("http-request set-header X-Role %[var(txn.role)] if { path_beg /a }", "", True),
+        (DELETE, "http-request set-header X-Role staff if { src 10.0.0.0/8 }", False),
+        ("", "http-request set-header Accept text/html if { path_beg /a }", False),
+        ("", "http-request set-header X-Forwarded-Ssl on if { path_beg /a }", False),
+        ("", "http-response set-header X-Role a if { src 10.0.0.0/8 }", False),
+    ],
+)
+def test_a_lost_edit_that_overwrote_the_value_of_a_client_is_open_now(
+    in_frontend: str, in_backend: str, is_open: bool
+) -> None:
+    notes = imported(HAPROXY % in_frontend + in_backend).notes
+    assert notes.has_losses
+    assert any("OPEN NOW" in note for note in notes.lines()) == is_open
