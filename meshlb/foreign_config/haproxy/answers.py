@@ -120,10 +120,14 @@ def redirect_options(line: Line, notes: Notes) -> Options:
         location = location.rstrip("/") if has_no_path else ""
     elif _REQUEST_PATH.search(location):  # As in `https://example.com%[path]`.
         location = _REQUEST_PATH.sub("", location)
-        location = location if _URL_WITHOUT_PATH.fullmatch(location) else ""
+        location = location.rstrip("/") if _URL_WITHOUT_PATH.fullmatch(location) else ""
     elif has_no_path:
         location = f"{location.rstrip('/')}/"  # HAProxy does not keep the path here.
     location = re.sub(r"\?%\[query\]$", QUERY, location)
+    if line.words[0] == "http-request":  # Only here is the location a log-format string.
+        if re.search(r"%[\[{A-Za-z]", location.replace("%%", "")):
+            return {}  # A route would send the text of the expression.
+        location = location.replace("%%", "%")
     if not is_valid_option("listener.*.routes.*.redirect", location):
         return {}
     for word in (

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from meshlb.foreign_config.haproxy.routes import PRIVATE_NETWORKS
 from meshlb.migration.convert import Conversion, convert
 from tests.unit.migration.importing import imported, listener_of, served
@@ -112,3 +114,25 @@ def test_a_stats_page_that_hides_a_path_of_the_application_is_noted(tmp_path) ->
     route, found = read("stats uri /admin?stats\nstats auth ali:open", tmp_path)
     assert route["path"] == "/admin"
     assert "hides the application's /admin" in "".join(found.notes.lines())
+
+
+@pytest.mark.parametrize(
+    "location",
+    ["/new?from=%[path]&a=1", "/new?a=1&%[query]", "/to/%[src]", "/to%HP", "/to/%{+E}[path]/"],
+)
+def test_a_redirect_with_an_unknown_expression_is_noted(location: str, tmp_path) -> None:
+    route, found = read(f"    http-request redirect location {location}", tmp_path)
+    assert "redirect" not in route
+    assert [*found.notes.urgent()]
+
+
+@pytest.mark.parametrize(
+    ("line", "target"),
+    [
+        ("http-request redirect location /a%%C3%%A4", "/a%C3%A4"),
+        ("redirect location /a%C3%A4", "/a%C3%A4"),
+        ("http-request redirect location https://b.example/%[path]", "https://b.example"),
+    ],
+)
+def test_a_redirect_has_the_target_of_its_expression(line: str, target: str, tmp_path) -> None:
+    assert read(f"    {line}", tmp_path)[0]["redirect"] == target
