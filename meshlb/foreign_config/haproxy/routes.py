@@ -870,6 +870,8 @@ class ListenerRoutes:
 
         if backend is not self.frontend:  # The rules of a `listen` section have been added already.
             self._add_direct_responses(backend, may_arrive)
+            if self.is_http and self.frontend.pool and not refusal:
+                self._leave_out_listen_rewrites(name, condition)
         path_edits = [*self._path_edits(backend, condition)] if self.is_http else []
         self._add_routes(target, may_arrive if refusal else condition, path_edits)
 
@@ -1046,6 +1048,15 @@ class ListenerRoutes:
                 )
             else:
                 self.draft.notes.add_for_line(line, advice)
+
+    def _leave_out_listen_rewrites(self, backend_name: str, precondition: Condition) -> None:
+        """Leave out the rewrites of a `listen` for the requests that it passes to a backend."""
+        advice = f"is left out for backend {backend_name}: see `rewrite` of its routes"
+        for line in self.frontend.lines:
+            if path_rewrite_of(line) is not None and all_of(
+                [precondition, self._condition(line, self.frontend)]
+            ):
+                self._leave_out_rewrite(line, self.frontend, precondition, advice)
 
     def _path_edits(
         self, backend: ProxySection, precondition: Condition

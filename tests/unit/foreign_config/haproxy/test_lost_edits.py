@@ -27,3 +27,24 @@ def test_a_lost_edit_that_overwrote_the_value_of_a_client_is_open_now(
     notes = imported(HAPROXY % in_frontend + in_backend).notes
     assert notes.has_losses
     assert any("OPEN NOW" in note for note in notes.lines()) == is_open
+
+
+LISTEN = """
+defaults
+    mode http
+listen a
+    bind :80
+    %s
+    server s1 10.0.0.1:80
+backend other
+    server s2 10.0.0.2:80
+"""
+REWRITE = "http-request set-path /app%[path]"
+
+
+@pytest.mark.parametrize(("condition", "is_noted"), [("", True), ("unless METH_POST", False)])
+def test_a_rewrite_of_a_listen_that_another_backend_misses_is_noted(
+    condition: str, is_noted: bool
+) -> None:
+    notes = imported(LISTEN % f"{REWRITE} {condition}\nuse_backend other if METH_POST").notes
+    assert any("left out for backend other" in note for note in notes.lines()) == is_noted
