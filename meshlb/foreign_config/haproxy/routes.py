@@ -25,6 +25,7 @@ from dataclasses import field, replace
 from itertools import groupby, takewhile
 from typing import Final
 
+from meshlb.core.protocols.http.placeholders import HOST
 from meshlb.foreign_config.defaults import DOT_SEGMENT, DOT_SEGMENT_DEFAULT
 from meshlb.foreign_config.draft import (
     CASE_SENSITIVE_ADVICE,
@@ -118,6 +119,9 @@ _PROXY_PORT_ADVICE: Final = (
     "listener's port, and import again"
 )
 _AFTER_EDIT_ADVICE: Final = "tests the request after a change, but routes match what clients send"
+_COPY_AFTER_EDIT_ADVICE: Final = (
+    "now has the host and the URL that the client sent, and not those after an earlier change"
+)
 _OVERRIDDEN_EDIT_ADVICE: Final = (
     "no longer overrides another rule that sets this header: remove that value from `headers`"
 )
@@ -519,6 +523,20 @@ class ListenerRoutes:
             )
             self.draft.notes.add_for_line(line, _AFTER_EDIT_ADVICE, exposes=is_forgeable)
 
+    def _note_copy_after_edit(
+        self, line: Line, section: ProxySection, text: str, *, copies_url: bool = False
+    ) -> None:
+        """Add a note if a redirect or a header, `text`, copies what an earlier rule has changed."""
+        samples = ["path", "url"] if copies_url else []
+        if HOST in text:
+            samples.append("hdr(host)")
+        # A made-up rule in the same place tests these samples.
+        tests = (word for sample in samples for word in ("{", sample, "}"))
+        probe = Line(line.place, (*line.words[:2], "if", *tests))
+        edited_requests = self._effect_of_edits(probe, section)[1]
+        if all_of([edited_requests, self._condition(line, section)]):
+            self.draft.notes.add_for_line(line, _COPY_AFTER_EDIT_ADVICE)
+
     def _tests_path(self, line: Line, section: ProxySection) -> bool:
         return any(map(_has_path, self._condition(line, section)))
 
@@ -702,6 +720,9 @@ class ListenerRoutes:
         advice = f"{NO_COUNTERPART}, and may refuse requests: see `refuse` of a route"
         if line.text.startswith(("redirect", "http-request redirect")):
             options = redirect_options(line, self.draft.notes)
+            location = options.get("redirect", "")
+            keeps_url = re.fullmatch(r"\w+://[^/]+", location) is not None
+            self._note_copy_after_edit(line, section, location, copies_url=keeps_url)
             advice = _REDIRECT_ADVICE
             target = replace(
                 target, options=options, redirects_to_https=is_https_redirect(line, context)
@@ -1177,6 +1198,8 @@ class ListenerRoutes:
         self._note_test_after_edit(line, section)
 
         action, name, value = edit
+        if HOST in value:
+            self._note_copy_after_edit(line, section, value)
         # `header_edit_of` leaves in the expressions, such as `%[…]`, for which meshlb has no
         # placeholder.
         is_plain_text = re.search(r"%[\[{\w]", value) is None

@@ -48,3 +48,25 @@ def test_a_rewrite_of_a_listen_that_another_backend_misses_is_noted(
 ) -> None:
     notes = imported(LISTEN % f"{REWRITE} {condition}\nuse_backend other if METH_POST").notes
     assert any("left out for backend other" in note for note in notes.lines()) == is_noted
+
+
+SET_HOST = "http-request set-header Host b.example"
+COPY_HOST = "http-request set-header X-Host %[hdr(host)]"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_noted"),
+    [
+        (REWRITE, "http-request redirect prefix https://b.example", True),
+        ("redirect scheme https", REWRITE, True),
+        (SET_HOST, "http-request redirect scheme https", True),
+        (SET_HOST, COPY_HOST, True),
+        (COPY_HOST, SET_HOST, False),
+        ("http-request redirect scheme https", REWRITE, False),
+        (REWRITE, "http-request redirect location https://b.example/new", False),
+        (REWRITE, "redirect scheme https if { ssl_fc }", False),
+    ],
+)
+def test_a_copy_of_a_changed_host_or_path_is_noted(first: str, second: str, is_noted: bool) -> None:
+    notes = imported(LISTEN % f"{first}\n{second}").notes
+    assert any("after an earlier change" in note for note in notes.lines()) == is_noted

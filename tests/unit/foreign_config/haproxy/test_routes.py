@@ -150,8 +150,9 @@ def test_capitals_that_a_later_rule_refuses_stay_refused(rules: str) -> None:
 def test_a_redirection_behind_a_changed_path_is_noted() -> None:
     rules = "http-request set-path %[path,regsub(^/a/,/)]\n    redirect scheme https if METH_GET"
     found = imported(HAPROXY % rules)
-    (note,) = found.notes.lines()
-    assert "routes match the path that the client sent" in note
+    rewrite_note, redirect_note = found.notes.lines()
+    assert "routes match the path that the client sent" in rewrite_note
+    assert "after an earlier change" in redirect_note
 
 
 @pytest.mark.parametrize("rest", [r"/x/\1 if { req.hdr_cnt(x) gt 1 }", r"/%[src]/\1"])
