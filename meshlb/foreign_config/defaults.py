@@ -59,6 +59,9 @@ HAPROXY_BACKEND_DEFAULTS: Final = {
 """The advice for a backend of HAProxy that lacks one of these lines."""
 
 NO_CHECK_ADVICE: Final = "meshlb probes every backend, by opening a connection: see `health`"
+UNCHECKED_SERVER_ADVICE: Final = (
+    "now gets no clients unless it passes the check of the other servers too: see `health`"
+)
 NO_ALPN_ADVICE: Final = "HAProxy 2.8 and later offered HTTP/2: set `http2 = true`"
 ERRORFILE_ADVICE: Final = (
     "meshlb sends its body and media type, but not its status or other headers"

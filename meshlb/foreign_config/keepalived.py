@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshlb.foreign_config.addresses import backend_address, listener_addresses
+from meshlb.foreign_config.defaults import UNCHECKED_SERVER_ADVICE
 from meshlb.foreign_config.draft import (
     Draft,
     Options,
@@ -198,6 +199,11 @@ def _read_virtual_server(server: Directive, groups: dict[str, Directive], draft:
         _add_backend(sorry_server, addresses[0].port, pool, draft, backup=True, **options)
     if protocol == "udp":
         _keep_tcp_checks(server, pool, draft)
+    if "path" in pool.options.get("health", ()):
+        for backend in server.find_all("real_server", "sorry_server"):
+            is_in_pool = any(row.place == backend.place for row in pool.backends)
+            if is_in_pool and not backend.find_last("HTTP_GET"):
+                draft.notes.add_for_line(backend, UNCHECKED_SERVER_ADVICE)
     _note_unconverted(server, _VIRTUAL_SERVER_ADVICE, draft)
 
 

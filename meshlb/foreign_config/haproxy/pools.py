@@ -25,6 +25,7 @@ from meshlb.foreign_config.addresses import (
     invalid_address_advice,
     note_hidden_socket,
 )
+from meshlb.foreign_config.defaults import UNCHECKED_SERVER_ADVICE
 from meshlb.foreign_config.draft import (
     HASHED_TTL_S,
     Draft,
@@ -715,6 +716,13 @@ class _PoolReader:
         self.global_state.used_lines.mark(*filter(is_read_by_checks, self.lines))
         if self.checked_servers:
             read_checks(self.lines, self.checked_servers, self.pool, self.notes)
+        # Any server that works passes a probe that only connects to it.
+        if health.keys() - {"interval", "timeout", "rise", "fall"}:
+            checked_ids = {id(server.options) for server in self.checked_servers}
+            for row in self.pool.backends:
+                if id(row.options) not in checked_ids:
+                    subject = f"server {row.options['name']}"
+                    self.notes.add(row.place, subject, UNCHECKED_SERVER_ADVICE)
         drains_on_404 = self._use_last_line("http-check", "disable-on-404")
         if drains_on_404 and "path" in health and health.get("status") != "404":
             # A backend that answers probes with this status keeps its sessions, but gets no new

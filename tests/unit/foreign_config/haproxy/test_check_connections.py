@@ -65,3 +65,20 @@ def test_only_a_connect_rule_of_the_check_in_force_removes_the_header(
 ) -> None:
     found = connections(rules, "send-proxy", "send-proxy check")
     assert found == [(port, None) for port in ports]
+
+
+@pytest.mark.parametrize(
+    ("rules", "first", "second", "is_noted"),
+    [
+        ("option httpchk GET /up", "", "backup", True),
+        ("option redis-check", "", "", True),
+        ("", "port 8008", "backup", True),
+        ("", "inter 1s", "backup", False),
+        ("option httpchk GET /up", "", "check", False),
+    ],
+)
+def test_an_unchecked_server_that_may_fail_the_probe_is_noted(
+    rules: str, first: str, second: str, is_noted: bool
+) -> None:
+    _, notes = pool_and_notes(OLD_FILE % (rules, first, second))
+    assert ("server s2: now gets no clients unless" in notes) == is_noted
