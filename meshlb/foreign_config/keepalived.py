@@ -108,6 +108,9 @@ _BALANCE_BY_SCHEDULER: Final = {
     **dict.fromkeys(("sh", "mh", "dh"), "rendezvous"),
 }
 """The `balance` for each IPVS scheduler; with any other scheduler the pool keeps its default."""
+_WEIGHTED_SCHEDULERS: Final = ("wrr", "wlc", "sed", "nq", "lblc", "lblcr", "sh", "mh")
+_UNWEIGHTED_SCHEDULERS: Final = ("rr", "lc")
+"""The schedulers that spread clients as a pool does: by weight, or equally. Others get a note."""
 
 _CHECK_TIMEOUT_S: Final = 5
 """The default of keepalived's `connect_timeout`."""
@@ -126,6 +129,10 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
     """
     # The types for nginx's directives fit here too: a name, further `words`, and perhaps a `block`.
     root = Directive(start, "", (), _Parser(draft).read(text, start))
+    for directive in root.block or ():
+        # A line for one machine (`@ID`), a repetition (`~SEQ`) or `includer` can hold whole blocks.
+        if directive.name.startswith(("@", "~", "include")):
+            draft.notes.add_route_lost(directive, "is not read: write it out, and import again")
     for instance in root.find_all("vrrp_instance"):
         _read_instance(instance, draft)
     for group in root.find_all("vrrp_sync_group"):
@@ -186,12 +193,12 @@ def _read_virtual_server(server: Directive, groups: dict[str, Directive], draft:
         listener.options |= {"protocol": protocol, "pool": pool.name}
     draft.notes.add_for_line(server, _CLIENT_ADDRESS_ADVICE)
 
-    _read_balancing(server, pool, draft)
     for real_server in server.find_all("real_server"):
         _read_real_server(real_server, server, addresses[0].port, pool, draft)
         if not real_server.words[1:] and len({address.port for address in addresses}) > 1:
             advice = f"gets all clients at port {addresses[0].port}: write a pool for each port"
             draft.notes.add_route_lost(real_server, advice)
+    _read_balancing(server, pool, draft)
     # A sorry server gets clients only while the real servers are down, so they must not stick.
     for sorry_server in server.find_all("sorry_server"):
         # With `sticky = false`, a backend does not keep the sessions that it gets.
@@ -258,6 +265,12 @@ def _read_balancing(server: Directive, pool: PoolDraft, draft: Draft) -> None:
     balance = _BALANCE_BY_SCHEDULER.get(algorithm.value) if algorithm else None
     if balance is not None:
         pool.options["balance"] = balance
+    if algorithm and algorithm.value in _UNWEIGHTED_SCHEDULERS:
+        for backend in pool.backends:
+            backend.options.pop("weight", None)
+    elif algorithm and algorithm.value not in _WEIGHTED_SCHEDULERS:
+        advice = "all backends now get clients, by their weights: see `balance` and `backup`"
+        draft.notes.add_for_line(algorithm, advice)
     persistence = server.find_last("persistence_timeout")
     ttl: float = 0
     if persistence is not None:
@@ -319,7 +332,10 @@ def _read_health(
         draft.notes.add(check.place, f"{check.name} of a server", _OTHER_CHECK_ADVICE)
 
     for check in real_server.find_all("HTTP_GET"):
-        for url in list(check.find_all("url"))[:1]:
+        urls = [*check.find_all("url")]
+        for url in urls[1:]:
+            draft.notes.add(url.place, "a further `url` of a check", _OTHER_CHECK_ADVICE)
+        for url in urls[:1]:
             for option, keyword in (("path", "path"), ("host", "virtualhost")):
                 # The innermost of these blocks that has the keyword decides.
                 text = Scope((url, check, real_server, server)).use_value(keyword)
@@ -329,8 +345,9 @@ def _read_health(
                         advice = f"all servers are now probed with this {keyword}: see `health`"
                         draft.notes.add(url.place, f"{keyword} {text}", advice)
                     health[option] = text
-            for digest in url.find_all("digest"):
-                draft.notes.add_for_line(digest, _OTHER_CHECK_ADVICE)
+            for entry in url.block or ():
+                if entry.name not in ("path", "status_code", "virtualhost"):
+                    draft.notes.add_for_line(entry, _OTHER_CHECK_ADVICE)
             statuses = ",".join(word for line in url.find_all("status_code") for word in line.words)
             health = pool.options.get("health", {})
             if "path" in health and is_valid_option("pool.*.health.status", statuses):

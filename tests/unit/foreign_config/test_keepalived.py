@@ -231,3 +231,24 @@ def test_addresses_and_checks_that_are_not_carried_over_are_noted(noted: str) ->
 def test_a_sorry_server_that_gets_the_check_of_the_others_is_noted(check: str, count: int) -> None:
     notes = read(VIRTUAL_SERVER % ("sorry_server 10.0.1.9 80", check)).notes
     assert sum("check of the other servers" in text for _, text, _ in notes.each()) == count
+
+
+@pytest.mark.parametrize(
+    ("text", "quoted"),
+    [
+        (VIRTUAL_SERVER % ("lb_algo fo", ""), "lb_algo fo"),
+        (VIRTUAL_SERVER % ("lb_algo ovf", ""), "lb_algo ovf"),
+        (VIRTUAL_SERVER % ("", "HTTP_GET { url { path /a\nregex OK } }"), "regex OK"),
+        (VIRTUAL_SERVER % ("", "HTTP_GET { url { path /a }\nurl { path /b } }"), "further `url`"),
+        (VIRTUAL_SERVER % ("", "") + "includer more.conf", "includer more.conf"),
+        (VIRTUAL_SERVER % ("", "") + "@lb1 virtual_server 10.0.0.9 80 { }", "@lb1"),
+    ],
+)
+def test_a_setting_that_is_not_understood_is_noted(text: str, quoted: str) -> None:
+    assert any(quoted in note for note in read(text).notes.lines())
+
+
+@pytest.mark.parametrize(("scheduler", "weight"), [("rr", None), ("lc", None), ("wrr", 3)])
+def test_a_weight_is_understood_only_by_some_schedulers(scheduler: str, weight: int | None) -> None:
+    written = tomllib.loads(read(VIRTUAL_SERVER % (f"lb_algo {scheduler}", "")).text)
+    assert written["pool"]["tcp-3306"]["backend"][0].get("weight") == weight
