@@ -184,6 +184,8 @@ class _Reader:
             lines = [*_redefined_acls(inherited, lines), *lines]
             if last_line(lines, "stats", "auth"):  # These users replace the inherited ones.
                 inherited = [line for line in inherited if line.words[:2] != ("stats", "auth")]
+            cancelled = {line.words[1:] for line in lines if line.words[:2] == ("no", "option")}
+            inherited = [line for line in inherited if line.words not in cancelled]
             lines = [*without_replaced_check_rules(inherited, lines), *lines]
             if is_defaults:
                 latest_defaults = lines

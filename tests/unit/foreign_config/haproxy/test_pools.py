@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.migration.importing import imported
+from tests.unit.migration.importing import imported, pool_and_notes
 
 HAPROXY = """
 defaults web
@@ -196,3 +196,11 @@ def test_a_first_server_without_checks_does_not_set_the_timing_of_the_others() -
 def test_balance_random_with_a_number_of_draws_is_not_a_hash() -> None:
     found = imported("listen a\n bind :80\n balance random(2)\n server s 10.0.0.1:80\n")
     assert not found.notes, list(found.notes.lines())
+
+
+def test_no_option_cancels_an_inherited_option() -> None:
+    pool, _ = pool_and_notes(
+        "defaults\n option allbackups\nlisten a\n bind :80\n no option allbackups\n"
+        " server s1 10.0.0.1:80\n server s2 10.0.0.2:80 backup\n server s3 10.0.0.3:80 backup\n"
+    )
+    assert [backend.get("backup") for backend in pool["backend"]] == [None, True, 2]
