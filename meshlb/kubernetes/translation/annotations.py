@@ -29,6 +29,7 @@ Further ones are dropped, except that an unenforceable access rule is still reco
 
 _BOOLEANS: Final = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
 _OFF_VALUES: Final = ("false", "off", "0")
+_ALLOW_LISTS: Final = ("allowlist-source-range", "whitelist-source-range")
 _REDUNDANT_AUTH_DIRECTIVES: Final = frozenset(
     (
         "",
@@ -300,6 +301,12 @@ class Annotations:
                 # If an annotation occurs with both prefixes, the current prefix wins.
                 self._values[name] = value if name.endswith("-snippet") else value.strip()
 
+        # ingress-nginx ignores an empty allow list only under its old name.
+        if PREFIXES[0] + _ALLOW_LISTS[0] in raw_annotations and not any(
+            self.has(name) or defaults.get(name) for name in _ALLOW_LISTS
+        ):
+            advice = f"is empty and so admits nobody, {AS_IN_NGINX}; list networks, or remove it"
+            self.add_finding(Finding(_ALLOW_LISTS[0], advice, is_access_rule=True))
         for name, value in self._values.items():
             self._report_if_unsupported(name, value)
         for name, value in self._values.items():

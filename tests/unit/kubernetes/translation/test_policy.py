@@ -46,3 +46,16 @@ def test_with_satisfy_any_the_clients_that_are_exempt_from_the_limit_have_none()
         (("10.0.0.0/8",), ("10.1.0.0/16",), True),
         (("10.0.0.0/8",), (), False),
     ]
+
+
+@pytest.mark.parametrize(
+    ("annotations", "answer"),
+    [
+        ({"allowlist-source-range": ""}, "503"),
+        ({"allowlist-source-range": " ", "whitelist-source-range": ""}, "503"),
+        ({"allowlist-source-range": "", "whitelist-source-range": "192.0.2.0/24"}, "app"),
+        ({"whitelist-source-range": ""}, "app"),
+    ],
+)
+def test_an_empty_allow_list_admits_nobody_unless_it_has_its_old_name(annotations, answer) -> None:
+    assert answers(translated(ingress("app", "/", annotations)), "/") == [answer]
