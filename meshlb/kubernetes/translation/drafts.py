@@ -85,6 +85,8 @@ class IngressState:
         snippets: the routes that its raw nginx snippets translate to, by annotation name.
         inherited_affinity: the options for sticky sessions that it inherits from other Ingresses,
             by Service and port.
+        tls_ports: those of its pairs of Service and port whose pods expect TLS, because the host
+            has `ssl-passthrough` for them.
         has_unrouted_paths: whether it is rejected and some of its paths could not be given a route.
             The host then answers 503 to requests that match no route.
     """
@@ -110,6 +112,7 @@ class IngressState:
         self.login_service: LoginService | None = None
         self.snippets: dict[str, list[Options]] = {}
         self.inherited_affinity: dict[tuple[str, str] | None, Options] = {}
+        self.tls_ports: set[tuple[str, str] | None] = set()
         self.has_unrouted_paths = False
         self._is_import = is_import
         self._uses_regex = annotations.flag("use-regex")
@@ -129,7 +132,9 @@ class IngressState:
 
     def pool_options_at(self, path: IngressPath) -> Options:
         """Return the options for the pool at one of its paths, with any inherited affinity."""
-        return self.pool_options | self.inherited_affinity.get(service_port_of(path), {})
+        service_port = service_port_of(path)
+        tls: Options = {"tls": {"verify": False}} if service_port in self.tls_ports else {}
+        return tls | self.pool_options | self.inherited_affinity.get(service_port, {})
 
     @cached_property
     def restricts_access(self) -> bool:

@@ -91,10 +91,10 @@ def translate_host(
     # Ingresses with the same pods share their sticky sessions; then each path gets its pool.
     share_affinity(host)
     add_locations(host)
-    resolve_login_services(host)
     add_passthrough(host)
+    resolve_login_services(host)
     add_canaries(host)
-    # The last two steps may have changed where the requests of a location go.
+    # Passthrough and canaries may have changed where the requests of a location go.
     for location in host.locations:
         if location.served_by is not None:
             location.target = location.served_by.target

@@ -1,7 +1,7 @@
 """Translates `ssl-passthrough`, without letting clients bypass an access rule of the host.
 
 With `ssl-passthrough`, the Service at the path `/` gets all TLS connections for the host, on the
-same port as other hosts. Plain HTTP follows the usual routes.
+same port as other hosts. Plain HTTP follows the usual routes, and is encrypted for that Service.
 
 If the namespace has a login or an address list at the host, or another namespace had the host
 first, the nodes terminate TLS and encrypt again. The Ingress then gets a warning, and needs a
@@ -17,7 +17,9 @@ from meshlb.kubernetes.translation.drafts import (
     IngressState,
     Location,
     RouteDraft,
+    port_spellings,
     service_port_of,
+    services_in,
 )
 from meshlb.kubernetes.translation.objects import (
     Finding,
@@ -49,12 +51,16 @@ def add_passthrough(host: HostState) -> None:
     if not (requesters and root):
         return
 
-    if blocker := _passthrough_blocker(host, root.owner.name.namespace):
+    service_port = service_port_of(root.path)
+    assert service_port is not None  # The root has a pool.
+    blocker = _passthrough_blocker(host, root.owner.name.namespace)
+    _encrypt_for_pods(host, root.owner, *service_port, is_terminated=bool(blocker))
+    if blocker:
         advice = f"{blocker}, so the nodes terminate TLS and encrypt again"
         for ingress in requesters:
             ingress.annotations.add_finding(Finding("ssl-passthrough", advice))
-        _reencrypt(host, root.owner)
-    elif service_port := service_port_of(root.path):
+        root.owner.policy.forces_https = True
+    else:
         host.passthrough_owner = root.owner
         host.draft.passthrough_pool = host.context.add_service_pool(
             root.owner.manifest, *service_port, {}
@@ -94,16 +100,27 @@ def _passthrough_blocker(host: HostState, namespace: str) -> str:
     return "" if owner is None else f"clients could bypass the access rule of {owner.name}"
 
 
-def _reencrypt(host: HostState, owner: IngressState) -> None:
-    """Make the paths of `owner` use TLS both from clients to the node and from there to pods."""
-    owner.pool_options = {"tls": {"verify": False}, **owner.pool_options}
-    owner.policy.forces_https = True
+def _encrypt_for_pods(
+    host: HostState, owner: IngressState, service: str, port: str, *, is_terminated: bool
+) -> None:
+    """Make all paths that lead to a port of a Service of `owner` use TLS from the node to the pods.
+
+    If the nodes terminate the clients' TLS, that applies to the other Services of `owner` too.
+    """
+    spellings = port_spellings(owner.manifest.services.get(service, {}), port)
+    for ingress in host.ingresses:
+        if ingress.name.namespace == owner.name.namespace:
+            ingress.tls_ports.update((service, spelling) for spelling in spellings)
+    if is_terminated:
+        owner.tls_ports.update(services_in(owner.manifest.spec))
 
     # The pool options have changed, so choose the pools again.
-    pool_names: dict[tuple[str, str], str] = {}
+    pool_names: dict[IngressState, dict[tuple[str, str], str]] = {}
     for location in host.locations:
-        if location.owner is owner and "pool" in location.target:
-            location.target = target_of(host, owner, location.path, location.match, pool_names)
+        ingress = location.owner
+        if "pool" in location.target and service_port_of(location.path) in ingress.tls_ports:
+            known_names = pool_names.setdefault(ingress, {})
+            location.target = target_of(host, ingress, location.path, location.match, known_names)
 
 
 def with_421_if_passthrough(host: HostState, https_routes: list[RouteDraft]) -> list[RouteDraft]:

@@ -2,11 +2,13 @@
 
 import pytest
 
+from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from tests.unit.kubernetes.translation.cluster import (
     COOKIE,
     LOGIN,
     OFFICE,
+    answers,
     ingress,
     note,
     table,
@@ -43,3 +45,17 @@ def test_tls_ends_at_the_node_if_it_would_bypass_a_guard_or_a_namespace(objects,
     assert (made.passthrough, table(made)[-1]) == (None, "app_tls")
     assert made.plain[-1].redirect == "https://{host}"
     assert "the nodes terminate TLS" in note(made, "shop/app")
+
+
+def test_plain_http_is_encrypted_for_the_pods_that_get_tls_passed_through() -> None:
+    made = translated(ingress("app", "/", PASSTHROUGH), ingress("api", "/api"))
+    assert made.passthrough == "shop_app_80"
+    assert answers(made, "/", "/api") == ["app_tls", "api"]
+
+
+def test_the_paths_of_another_object_are_encrypted_if_they_lead_to_the_same_pods() -> None:
+    _, admin = ingress("app", "/admin", OFFICE)
+    made = translated(
+        ingress("app", "/", PASSTHROUGH), (Name("shop", "admin"), admin), ingress("api", "/api")
+    )
+    assert table(made) == ["403", "app_tls", "api", "app_tls"]
