@@ -185,6 +185,11 @@ def _class_of(ingress: YamlNode) -> YamlNode:
     return ingress.at("spec", "ingressClassName") or by_annotation
 
 
+def _names_nginx(ingress: YamlNode) -> bool:
+    annotations = ingress.at("metadata", "annotations").items()
+    return "nginx" in _class_of(ingress).text or any("nginx" in key for key, _ in annotations)
+
+
 def _annotation(ingress: YamlNode, name: str) -> YamlNode:
     """Return an annotation of ingress-nginx, under its current prefix or its earlier one."""
     annotations = ingress.at("metadata", "annotations")
@@ -231,9 +236,12 @@ class _Reader:
         self.passthrough_pools: dict[str, str] = {}
         """The pool of each host with `ssl-passthrough`, whose backends terminate TLS."""
         self.path_count = 0
+        self.is_for_nginx = False
+        """Whether the class or an annotation of any Ingress says that nginx has served them."""
 
     def read(self, ingresses: Sequence[YamlNode]) -> None:
         """Translate the Ingresses, and add listeners for HTTP, HTTPS and TLS passthrough."""
+        self.is_for_nginx = any(map(_names_nginx, ingresses))
         # The oldest Ingress wins a conflict. One that was never applied counts as the newest.
         for ingress in sorted(ingresses, key=_age_key):
             self._read_ingress(ingress)
@@ -297,7 +305,12 @@ class _Reader:
         if default_backend and (backend := self._read_backend(name, default_backend)):
             common_spec["defaultBackend"] = backend
         self.subject_nodes[name, "defaultBackend"] = default_backend
-        rules_by_host: dict[str, list[Options]] = {"": []} if common_spec else {}
+        # In ingress-nginx, the default backend of an Ingress with rules serves only their hosts.
+        cloud = clouds.cloud_of(ingress_class.text, ingress.at("metadata", "annotations"))
+        is_for_own_hosts = self.is_for_nginx and not cloud and any(spec["rules"].elements())
+        rules_by_host: dict[str, list[Options]] = {}
+        if common_spec and not is_for_own_hosts:
+            rules_by_host[""] = []
         for rule in spec["rules"].elements():
             paths = [self._read_path(name, path) for path in rule.at("http", "paths").elements()]
             host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])

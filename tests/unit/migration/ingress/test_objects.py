@@ -244,3 +244,10 @@ def test_tls_is_passed_through_to_the_service_of_the_root_path() -> None:
     api = "      - {path: /api, backend: {service: {name: api, port: {number: 80}}}}\n"
     found = imported(text.replace("paths:\n", f"paths:\n{api}", 1))
     assert '{ names = ["app.example"], pool = "app" }' in found.text
+
+
+@pytest.mark.parametrize(("annotations", "answer"), [(OFFICE, "404"), ("", "login")])
+def test_in_nginx_a_default_backend_serves_only_the_hosts_of_its_rules(annotations, answer) -> None:
+    default = "  defaultBackend: {service: {name: login, port: {number: 4180}}}\n"
+    listener = served(imported(INGRESS.format(annotations=annotations) + default))
+    assert http_answer(listener, "other.example", "/") == answer
