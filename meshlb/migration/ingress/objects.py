@@ -38,12 +38,17 @@ from meshlb.foreign_config.session_keys import SHARED_KEY_ADVICE, URL_HASH_ADVIC
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import other_controllers
-from meshlb.kubernetes.translation.annotations import PREFIXES
+from meshlb.kubernetes.translation.annotations import PREFIXES, Annotations
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.drafts import HostDraft, RouteDraft
+from meshlb.kubernetes.translation.drafts import HostDraft, RouteDraft, service_port_of
 from meshlb.kubernetes.translation.host import translate_host
 from meshlb.kubernetes.translation.listener_headers import ingress_nginx_headers
-from meshlb.kubernetes.translation.locations import EXACT, IMPLEMENTATION_SPECIFIC, WILDCARDS
+from meshlb.kubernetes.translation.locations import (
+    EXACT,
+    IMPLEMENTATION_SPECIFIC,
+    WILDCARDS,
+    paths_in,
+)
 from meshlb.kubernetes.translation.objects import (
     HAS_OTHER_TLS,
     SERVICE_UPSTREAM,
@@ -235,6 +240,7 @@ class _Reader:
         """The folder of each TLS Secret, and the line that first names it."""
         self.passthrough_pools: dict[str, str] = {}
         """The pool of each host with `ssl-passthrough`, whose backends terminate TLS."""
+        self.passthrough_ingresses: set[Name] = set()
         self.path_count = 0
         self.is_for_nginx = False
         """Whether the class or an annotation of any Ingress says that nginx has served them."""
@@ -316,8 +322,10 @@ class _Reader:
             host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])
             host_rules.append({"http": {"paths": list(filter(None, paths))}})
 
-        is_passthrough = _annotation(ingress, "ssl-passthrough").text.lower() == "true"
-        tls_hosts = set() if is_passthrough else self._read_tls(name, spec)
+        passthrough_hosts = self._read_passthrough(name, rules_by_host)
+        # An Ingress whose hosts are all passed through needs none of its certificates.
+        is_all_passed = passthrough_hosts and rules_by_host.keys() <= {"", *passthrough_hosts}
+        tls_hosts = set() if is_all_passed else self._read_tls(name, spec)
         for host, host_rules in rules_by_host.items():
             # A `tls` entry covers the host if it names no host, this one, or its wildcard.
             has_tls = not tls_hosts.isdisjoint(("", host, f"*.{host.partition('.')[2]}"))
@@ -326,7 +334,7 @@ class _Reader:
             # The empty mappings are the Services and Secrets, which only a running node fills in.
             part = HostIngress(name, annotations, host_spec, {}, {})
             self.hosts.setdefault(host, []).append(
-                self._register_passthrough(host, part) if is_passthrough else part
+                _https_redirect_of(part) if host in passthrough_hosts else part
             )
 
     def _read_annotations(self, name: Name, ingress: YamlNode) -> dict[str, str]:
@@ -390,23 +398,32 @@ class _Reader:
                 self.certificates.setdefault(folder, secret.place)
         return hosts
 
-    def _register_passthrough(self, host: str, part: HostIngress) -> HostIngress:
-        """Record `host` for TLS passthrough, and return an Ingress that redirects HTTP to HTTPS."""
-        paths = [path for rule in part.spec["rules"] for path in rule["http"]["paths"]]
-        # The proxy cannot see paths within TLS, so one Service gets all clients: that of `/`, as in
-        # ingress-nginx, or else that of the first path.
-        paths.sort(key=lambda path: path["path"] != "/")
-        backends = (path["backend"] for path in paths)
-        if service := next((backend.get("service") for backend in backends), None):
-            try:
-                pool = self.add_service_pool(part, service["name"], service["port"]["name"], {})
-                self.passthrough_pools.setdefault(host, pool)
-            except RejectedError as error:
-                self._add_note(part.name, error.finding, is_rejected=True)
+    def _read_passthrough(self, name: Name, rules_by_host: dict[str, list[Options]]) -> set[str]:
+        """Record the hosts whose TLS an Ingress passes through, and return them.
 
-        redirect = {"path": "/", "backend": {"options": {"redirect": "https://{host}"}}}
-        rules = [{"http": {"paths": [redirect]}}] if host else []
-        return HostIngress(part.name, {}, {"rules": rules, "tls": []}, {}, {})
+        As in ingress-nginx, the Service at `/` of a named host gets all its TLS. Any other Service
+        is reached only through routes, with its access rules.
+        """
+        nodes = self.ingresses[name].at("metadata", "annotations")
+        values = Annotations({key: node.text for key, node in nodes.items()}, {})
+        hosts: set[str] = set()
+        if not values.flag("ssl-passthrough") or values.flag("canary"):
+            return hosts
+        for host, rules in rules_by_host.items():
+            part = HostIngress(name, {}, {"rules": rules}, {}, {})
+            roots = (service_port_of(path) for path in paths_in(part.spec) if path.text == "/")
+            if host and (service_port := next(roots, None)):
+                hosts.add(host)
+                self.passthrough_ingresses.add(name)
+                try:
+                    pool = self.add_service_pool(part, *service_port, {})
+                    self.passthrough_pools.setdefault(host, pool)
+                except RejectedError as error:
+                    self._add_note(name, error.finding, is_rejected=True)
+            elif rules:
+                advice = "needs a host, and a Service at the path / of this object; ignored"
+                self._add_note(name, Finding("ssl-passthrough", advice))
+        return hosts
 
     # The `TranslationContext` protocol -------------------------------------------------------
 
@@ -600,7 +617,7 @@ class _Reader:
 
         def affected_requests() -> Iterator[Requests]:
             """Yield the requests to refuse; this is called once the draft is finished."""
-            if _annotation(self.ingresses[name], "ssl-passthrough").text.lower() == "true":
+            if name in self.passthrough_ingresses:
                 yield from (
                     Requests(listener, {})
                     for listener in self.draft.listeners
@@ -773,10 +790,16 @@ class _Reader:
         title = "ssl-passthrough of the Ingress"
         listener = self.draft.add_listener(source_line, "tls", bind, title, protocol="tcp")
         listener.options["sni"] = [
-            {"names": [host], "pool": pool} for host, pool in self.passthrough_pools.items() if host
+            {"names": [host], "pool": pool} for host, pool in self.passthrough_pools.items()
         ]
-        if "" in self.passthrough_pools:
-            listener.options["pool"] = self.passthrough_pools[""]
+
+
+def _https_redirect_of(part: HostIngress) -> HostIngress:
+    """Return an Ingress that only redirects HTTP to HTTPS, for a host that is passed through."""
+    redirect = {"path": "/", "backend": {"options": {"redirect": TO_HTTPS}}}
+    return HostIngress(
+        part.name, {}, {"rules": [{"http": {"paths": [redirect]}}], "tls": []}, {}, {}
+    )
 
 
 def _wider_hosts(host: str) -> set[str]:

@@ -412,6 +412,7 @@ def test_tls_that_an_ingress_passes_through_reaches_its_backend_as_it_is() -> No
     text = INGRESS % ", ".join(
         annotations % each for each in (("ssl-passthrough", "true"), ("backend-protocol", "HTTPS"))
     )
+    text = text.replace("path: /app", "path: /")
     found = document(text.replace("- http:", "- host: app.example\n    http:"))
     plain, passing = found["listener"]
     assert plain["routes"] == [{"host": "app.example", "redirect": "https://{host}"}]

@@ -8,6 +8,7 @@ import pytest
 
 from meshlb.config import parse
 from meshlb.config.schema import RouteSettings
+from meshlb.kubernetes.translation.annotations import PREFIXES
 from tests.fakes.passwords import HASH_BY_TOOL
 from tests.unit.migration.importing import http_answer, imported, served
 
@@ -251,3 +252,21 @@ def test_in_nginx_a_default_backend_serves_only_the_hosts_of_its_rules(annotatio
     default = "  defaultBackend: {service: {name: login, port: {number: 4180}}}\n"
     listener = served(imported(INGRESS.format(annotations=annotations) + default))
     assert http_answer(listener, "other.example", "/") == answer
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("path: /\n", "path: /admin\n"), ("host: app.example", "host: ''")]
+)
+def test_tls_is_not_passed_through_without_a_host_and_a_root_path(old: str, new: str) -> None:
+    says = f"{OFFICE}, nginx.ingress.kubernetes.io/ssl-passthrough: true"
+    found = imported(INGRESS.format(annotations=says).replace(old, new))
+    assert http_answer(served(found), "app.example", "/admin") == "403"
+    assert "needs a host, and a Service at the path /" in "".join(found.notes.lines())
+
+
+def test_tls_is_not_passed_through_to_a_canary() -> None:
+    says = "nginx.ingress.kubernetes.io/ssl-passthrough: 'True'"
+    primary, _ = INGRESS.format(annotations=says).split("---")
+    canary, _ = INGRESS.format(annotations=f"{says}, {PREFIXES[0]}canary: true").split("---")
+    found = imported(f"{canary.replace('name: app', 'name: new')}---{primary}")
+    assert '{ names = ["app.example"], pool = "app" }' in found.text
