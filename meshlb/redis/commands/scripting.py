@@ -222,6 +222,7 @@ async def _run_in_transaction(invocation: _Invocation, keyspace: Keyspace) -> Re
             keyspace.clock_ms,
             guess=keyspace.guess,
             growth_bytes_max=uncommitted_bytes_max(keyspace.values),
+            follows_new_data=keyspace.has_new_data,
         )
         error: CommandError | None = None
         reply: Reply = None
@@ -383,6 +384,7 @@ class _ScriptEffects:
         *,
         guess: Callable[[bytes], tuple[Value | None, Document | None]] | None = None,
         growth_bytes_max: float = math.inf,
+        follows_new_data: bool = False,
     ) -> None:
         """Copy the keys' `documents`, in which None stands for a key that does not exist.
 
@@ -393,7 +395,9 @@ class _ScriptEffects:
                 the use of another key raises `_UnreadError`.
             growth_bytes_max: by how much all strings together may grow. Beyond it, a command raises
                 `StoreFullError`. A script with one key needs no such limit.
+            follows_new_data: whether an earlier command of the script's transaction has added data.
         """
+        self._follows_new_data = follows_new_data
         self._growth_bytes_left = growth_bytes_max
         self._now_ms = now_ms
         self._clock_ms = clock_ms
@@ -479,8 +483,9 @@ class _ScriptEffects:
         if self._growth_bytes_left < 0:
             raise StoreFullError
         may_be_first_addition = new_document is not document and step.key not in self._with_new_data
+        follows_new_data = self._follows_new_data or bool(self._with_new_data)
         if may_be_first_addition and not adds_no_data(
-            step.change, outcome.events, follows_new_data=bool(self._with_new_data)
+            step.change, outcome.events, follows_new_data=follows_new_data
         ):
             self._with_new_data.add(step.key)
         if outcome.events:

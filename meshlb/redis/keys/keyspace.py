@@ -341,6 +341,11 @@ class Keyspace:
         except DocumentError as error:
             raise CommandError(*error.args) from error
 
+    @property
+    def has_new_data(self) -> bool:
+        """Whether this keyspace belongs to a transaction that has added data to some key."""
+        return self._parts.has_new_data
+
     def count_script_output(self, reply: Reply) -> None:
         """Charge this transaction with a script's result; see `TransactionSnapshot`."""
         assert isinstance(self.values, TransactionSnapshot)

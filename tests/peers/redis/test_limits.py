@@ -151,6 +151,10 @@ def test_a_full_store_accepts_removals_and_moves_on_several_keys(start_values: S
     script = "redis.call('RPUSH', KEYS[1], 'job') return redis.call('RPOPLPUSH', unpack(KEYS))"
     with pytest.raises(RedisError, match="maxmemory"):
         client.eval(script, 2, "new", "running")
+    move = "return redis.call('RPOPLPUSH', unpack(KEYS))"
+    with pytest.raises(RedisError, match="maxmemory"):
+        client.pipeline().rpush("new", "job").eval(move, 2, "new", "running").execute()
+    assert client.pipeline().eval(move, 2, "jobs", "running").execute() == [jobs[-1]]
 
 
 def test_a_low_max_value_limits_elements_but_not_collections(start_values: StartMesh) -> None:
