@@ -264,6 +264,10 @@ class Overrides:
             target_of(override): _Entry(override, was_in_use=True)
             for override in filter(_is_acceptable, file.load() or ())
         }
+        # Releases up to 0.9.1 leave a pool closed in this file although they have opened it.
+        closed_pools = [PoolName(closure.scope) for closure in self.settings(POOL_CLOSED)]
+        for reset in sorted(self._reopenings(closed_pools), key=_precedence_of):
+            self._entries[target_of(reset)] = _Entry(reset, was_in_use=True)
         self._is_saved = True
         self._ages_hash = hash(())
         """The hash of the ages that were last saved, to skip writes that would change nothing."""

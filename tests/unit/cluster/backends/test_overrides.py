@@ -218,3 +218,13 @@ def test_a_pool_that_has_no_backends_for_now_opens_for_all_of_them(
     known.make(APP, [], BackendState.UP, wall_ms=2_000, is_whole_pool=True)
     assert known.latest(APP, ADDED) is None
     assert [known.latest(APP, name).state for name in closed_with] in ([], [BackendState.UP])
+
+
+def test_a_pool_that_an_older_release_has_opened_is_open_after_the_upgrade() -> None:
+    disk = Kept()
+    disk.save(closed_pool(S1).all())
+    assert bare_overrides(A, disk).latest(APP, ADDED).state is BackendState.MAINTENANCE
+
+    _, closure = disk.overrides
+    disk.save([an_override(BackendState.UP, 2_000), closure])
+    assert bare_overrides(A, disk).latest(APP, ADDED) is None
