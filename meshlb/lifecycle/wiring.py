@@ -317,7 +317,14 @@ class Node:
         """Exchange with the other nodes the addresses of backends that a reload has added."""
         if self.settings.cluster is not None:
             peers = PeerConfigurations(self.mesh, self.reloader, self.wall_clocks)
-            self.serving.plane.backend_watch.discoverer.peers.bind(peers)
+            discoverer = self.serving.plane.backend_watch.discoverer
+            discoverer.peers.bind(peers)
+            # The releases up to 0.9.1 are those that lack this feature.
+            self.mesh.watch_view(
+                lambda: discoverer.withhold_further_ports(
+                    has_older_member=bool(self.mesh.members_lacking(Feature.EVENTS, or_dead=True))
+                )
+            )
 
     def _share_slow_start(self) -> None:
         """Exchange with the other nodes since when each backend has been up, for slow start."""

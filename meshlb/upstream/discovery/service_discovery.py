@@ -145,6 +145,8 @@ class PoolDiscovery:
         ignored_count: how many backends the latest answer has beyond `DISCOVERED_MAX`.
         leaving: for each backend that is missing from the answers, the time on trio's clock until
             which it keeps its sessions.
+        by_port_name: the backends of the latest answer, by the names that consist of their targets
+            and ports. A pin may have such a name for a backend that has a short name by now.
     """
 
     source: BackendSource
@@ -159,6 +161,7 @@ class PoolDiscovery:
     common_port: int = 0
     ignored_count: int = 0
     leaving: dict[BackendName, float] = field(default_factory=dict)
+    by_port_name: dict[BackendName, BackendSettings] = field(default_factory=dict)
 
     def matches(self, pool: Pool) -> bool:
         """Return whether `pool` has the same DNS name and name servers."""
@@ -343,6 +346,17 @@ class Discoverer:
         self._find_host = find_host
         self._dns_discoveries: dict[PoolName, PoolDiscovery] = {}
         self._nursery: trio.Nursery | None = None
+        self._withholds_further_ports = False
+
+    def withhold_further_ports(self, *, has_older_member: bool) -> None:
+        """Begin no sessions at the further ports of SRV targets while a member lacks them.
+
+        Releases up to 0.9.1 know only a target's first port, and would move those sessions.
+        """
+        if has_older_member != self._withholds_further_ports:
+            self._withholds_further_ports = has_older_member
+            for discovery in self._dns_discoveries.values():
+                discovery.look_up_now.set()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Apply changes of pods, and host the tasks that poll DNS, until cancelled."""
@@ -683,18 +697,21 @@ class Discoverer:
         now = trio.current_time()
         previous = {settings.name: settings for settings in pool.discovered}
         for name in previous.keys() - found.keys():
-            if name not in discovery.leaving:
-                discovery.leaving[name] = now + LEAVING_S
+            discovery.leaving[name] = min(discovery.leaving.get(name, math.inf), now + LEAVING_S)
         for name in found.keys() & discovery.leaving.keys():
             del discovery.leaving[name]
-        # A further port takes over its target's short name when the first port disappears. Its own
-        # sessions stay at its old name for as long as the answers list it.
-        if discovery.leaving and discovery.source.port is None:
-            listed = {_name_with_port(settings.address) for settings in found.values()}
-            for name in discovery.leaving.keys() & listed:
-                discovery.leaving[name] = now + TTL_S_MAX + LEAVING_S
+        if discovery.source.port is None:
+            discovery.by_port_name = {_name_with_port(it.address): it for it in found.values()}
+        for name, settings in discovery.by_port_name.items():
+            # A further port takes over its target's short name when the first port disappears. Its
+            # own sessions stay at its old name for as long as the answers list it.
+            is_further_port = (
+                name in found and settings.address.host.partition(".")[2] == discovery.domain
+            )
+            if name in discovery.leaving or (is_further_port and self._withholds_further_ports):
+                discovery.leaving[name] = math.inf
         leaving = {name: previous[name] for name in discovery.leaving if name in previous}
-        self._set_backends(pool, discovery, {**found, **leaving})
+        self._set_backends(pool, discovery, {**leaving, **found})
 
     def _remove_missing(self, name: PoolName, discovery: PoolDiscovery, now: float) -> None:
         """Remove the backends that have been missing for long enough."""
@@ -771,7 +788,12 @@ class Discoverer:
         if discovery is None or self._nursery is None:
             pool.unknown.end_search(unknown.name, gone_before=None)
             return
-        if discovery.answered_at is not None:
+        is_old_name_of_port = (
+            isinstance(discovery, PoolDiscovery)
+            and unknown.name in discovery.by_port_name
+            and unknown.name not in pool.backends
+        )
+        if discovery.answered_at is not None and not is_old_name_of_port:
             # A pin made before this time cannot come from a newer answer than this node has.
             conclusive_until = discovery.answered_at - discovery.stale_s
             pin_made_at = unknown.pin_made_at
@@ -878,6 +900,8 @@ class Discoverer:
     ) -> BackendSettings | None:
         """Return the named backend's settings, or None if it is gone; retries while DNS fails."""
         while True:
+            if (listed := discovery.by_port_name.get(name)) is not None and listed.name != name:
+                return listed.model_copy(update={"name": name})
             if _is_locatable_by_name(name, discovery):
                 try:
                     return await self._locate_by_name(name, discovery)

@@ -598,3 +598,33 @@ async def test_a_name_without_a_service_gives_only_the_first_port_of_a_target(
     scene.services = [pod(0), pod(0, port=9_090)]
     await scene.begin(nursery)
     assert scene.open == ["app-0"]
+
+
+async def test_a_further_port_gets_no_new_sessions_while_there_is_an_older_member(
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
+    scene.services = [pod(0), pod(0, port=81), ServiceAddress("other.test", 80, "10.0.1.0")]
+    scene.ttl_s = service_discovery.TTL_S_MAX
+    await scene.begin(nursery)
+    everybody = ["app-0", "app-0.app.test-81", "other.test-80"]
+    scene.discoverer.withhold_further_ports(has_older_member=True)
+    for pause_s in (2 * service_discovery.TTL_S_MIN, 10 * service_discovery.LEAVING_S):
+        await trio.sleep(pause_s)
+        assert (scene.open, scene.held) == (["app-0", "other.test-80"], everybody)
+
+    scene.discoverer.withhold_further_ports(has_older_member=False)
+    await trio.sleep(2 * service_discovery.TTL_S_MIN)
+    assert scene.open == everybody
+
+
+async def test_a_node_that_starts_later_finds_a_port_by_its_old_name(
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
+    scene.services = [pod(0, port=81), pod(1)]
+    await scene.begin(nursery)
+    long_ago = trio.current_time() - 3_600
+    assert await met(scene, "app-0.app.test-80", made_at=long_ago) is None
+    found = await met(scene, "app-0.app.test-81", made_at=long_ago)
+    await trio.sleep(10 * service_discovery.LEAVING_S)
+    assert found is scene.backend("app-0.app.test-81")
+    assert scene.open == ["app-0", "app-1"]
