@@ -13,6 +13,7 @@ from meshlb.cluster.pins import absence
 from meshlb.core.pins import pin
 from meshlb.model import NodeName, SessionKey
 from meshlb.store.pins import expiry
+from meshlb.wire.versions import OUR_VERSIONS, Feature, Versions
 from tests.sim.mesh.plan import Fault, Step, draw_plan
 from tests.sim.mesh.process import Process
 from tests.sim.mesh.trial import Trial
@@ -43,10 +44,10 @@ def names(*numbers: int) -> tuple[NodeName, ...]:
     return tuple(NodeName(f"n{number}") for number in numbers)
 
 
-def trial_of(sides: Sides) -> Trial:
+def trial_of(sides: Sides, versions: Versions = OUR_VERSIONS) -> Trial:
     plan = draw_plan(SEED, nodes=sum(map(len, sides)), steps=60)
     plan = replace(plan, ttl_s=TTL_S, is_single=False, is_coded=False, faults=(), steps=())
-    trial = Trial(plan)
+    trial = Trial(replace(plan, versions=versions))
     trial.world.steps_max = 500_000
     trial.mesh.start_all()
     return trial
@@ -130,3 +131,16 @@ def test_uses_reach_a_member_that_lacks_only_the_link_to_their_node(*, is_cut: b
         assert len(live_keys(process)) == KEYS
         has_pulled = process.counters.pulls_started > pulls_before[process.name]
         assert has_pulled == (is_cut and process.name == other)
+
+
+def test_no_lifetimes_are_pulled_from_a_release_that_sends_chunks_without_pauses() -> None:
+    user, _, other = everybody = names(0, 1, 2)
+    older = replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.EVENTS)
+    trial = trial_of((everybody, ()), older)
+    trial.plan_fault(Fault(CUT_AT_S, "cut", CUT_S, ways=((user, other), (other, user))))
+    for number, use in product(range(KEYS), range(8)):
+        trial.plan_step(Step(5.0 + use * USED_EVERY_S, "request", user, number))
+    trial.world.run(CUT_AT_S)
+    pulls_before = [process.counters.pulls_started for process in trial.mesh.processes()]
+    trial.world.run(CUT_AT_S + TTL_S + 60.0)
+    assert [process.counters.pulls_started for process in trial.mesh.processes()] == pulls_before

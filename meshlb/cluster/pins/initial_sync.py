@@ -56,6 +56,7 @@ from meshlb.model import Address, BootId, MemberState, NodeName
 from meshlb.records import dataclass
 from meshlb.wire.messages import PushPull
 from meshlb.wire.refusal import Refusal
+from meshlb.wire.versions import Feature
 
 _log = structlog.get_logger("meshlb.cluster")
 
@@ -303,8 +304,11 @@ class TableSync:
         peer = self._pins.repair.peer_with_later_uses
         if peer is None or not self.is_complete:
             return
-        if any(member.name == peer and member.synced for member in self._membership.members()):
-            self._pins.pull_missed_uses(peer)
+        for member in self._membership.members():
+            # Releases up to 0.9.1, which lack this feature, send their table without pauses. The
+            # claims of new sessions would wait behind it, again and again.
+            if member.name == peer and member.synced and Feature.EVENTS in member.versions.features:
+                self._pins.pull_missed_uses(peer)
 
     def advance(self, connected: set[NodeName], now: float) -> None:
         """Pull a table if something is missing, and determine whether this node is in sync.
