@@ -54,6 +54,9 @@ MODULES_FOLDER: Final = "modules-enabled"
 """The folder where packages put files that only load modules."""
 
 MISSING_FILE_ADVICE: Final = "found no such file; put it there, and import again"
+_MISSING_FOLDER_ADVICE: Final = (
+    "found no such files; if the folder has sites, copy it here, and import again"
+)
 
 _is_well_known = re.compile(
     r"(?:^|/)(?:(?:options-ssl-nginx|fastcgi-php|self-signed|snakeoil|ssl-params)\.conf"
@@ -316,44 +319,20 @@ class Files:
     ) -> Iterator[Directive]:
         """Yield a directive without a block, or for an `include`, the directives of its files.
 
-        If a missing file may have had access rules, the `include` itself is yielded, so that the
-        code that converts its block can refuse clients. `in_server` says whether there is a
-        `server` or a `location` around the directive, in any file.
+        `in_server` says whether there is a `server` or a `location` around the directive, in any
+        file.
         """
         if words[0] != "include" or len(words) != 2:
             yield Directive(source_line, words[0], tuple(words[1:]))
             return
 
-        paths = self._included_files(words[1])
-        include_path = Path(words[1])
-        if (
-            not paths
-            and include_path.name not in _NOTHING_TO_IMPORT
-            and MODULES_FOLDER not in include_path.parts
-        ):
-            is_glob = glob.has_magic(words[1])
-            is_missing = not (is_glob and self._folder_exists(words[1]))
-            # Only the name can tell what a missing file had. A single file may have had access
-            # rules unless it is well known, and a glob pattern only if its name suggests so.
-            may_have_rules = (
-                _suggests_access_rules(words[1]) if is_glob else not _is_well_known(words[1])
+        pattern = words[1]
+        paths = self._included_files(pattern)
+        is_glob = glob.has_magic(pattern)
+        if not paths and not (is_glob and self._folder_exists(pattern)):
+            yield from self._report_missing(
+                source_line, pattern, is_glob=is_glob, in_server=in_server
             )
-            has_sites = not in_server and (
-                _is_site_file(words[1]) or include_path.parent.name in _SITE_FOLDERS
-            )
-            note_prefix = ROUTE_LOST if has_sites else ""
-            # The rules in a missing site are no reason to refuse the clients of other sites.
-            if is_missing and may_have_rules and (in_server or not _is_site_file(words[1])):
-                yield Directive(source_line, "include", (words[1],))
-            elif not is_glob:
-                self._notes.add(
-                    source_line, f"include {words[1]}", note_prefix + MISSING_FILE_ADVICE
-                )
-            elif is_missing:
-                advice = (
-                    "found no such files; if the folder has sites, copy it here, and import again"
-                )
-                self._notes.add(source_line, f"include {words[1]}", note_prefix + advice)
 
         if depth >= DEPTH_MAX:
             raise UnreadableError(f"{source_line}: files include each other too deeply")
@@ -361,22 +340,61 @@ class Files:
             self._file_count += 1
             if self._file_count > FILES_MAX:
                 raise UnreadableError(f"{source_line}: more than {FILES_MAX} files are included")
-            yield from self.read(
-                read_text(path), SourceLine(str(path), 1), depth + 1, in_server=in_server
-            )
+            if os.path.exists(path):
+                yield from self.read(
+                    read_text(path), SourceLine(str(path), 1), depth + 1, in_server=in_server
+                )
+            else:  # In a copy of a configuration, links with absolute targets are broken.
+                yield from self._report_missing(
+                    source_line, str(path), is_glob=False, in_server=in_server
+                )
+
+    def _report_missing(
+        self, source_line: SourceLine, name: str, *, is_glob: bool, in_server: bool
+    ) -> Iterator[Directive]:
+        """Add a note on a missing file, or on the missing folder of a glob pattern.
+
+        If it may have had access rules, an `include` is yielded instead, so that the code that
+        converts its block can refuse clients.
+        """
+        path = Path(name)
+        if path.name in _NOTHING_TO_IMPORT or MODULES_FOLDER in path.parts:
+            return
+        # Only the name can tell what a missing file had. A single file may have had access rules
+        # unless it is well known, and a glob pattern only if its name suggests so.
+        may_have_rules = _suggests_access_rules(name) if is_glob else not _is_well_known(name)
+        # The rules in a missing site are no reason to refuse the clients of other sites.
+        if may_have_rules and (in_server or not _is_site_file(name)):
+            yield Directive(source_line, "include", (name,))
+            return
+        has_sites = not in_server and (_is_site_file(name) or path.parent.name in _SITE_FOLDERS)
+        note_prefix = ROUTE_LOST if has_sites else ""
+        advice = _MISSING_FOLDER_ADVICE if is_glob else MISSING_FILE_ADVICE
+        self._notes.add(source_line, f"include {name}", note_prefix + advice)
 
     def _included_files(self, pattern: str) -> list[Path]:
-        """Return the files of an `include`, sorted by name as nginx reads them."""
+        """Return the files of an `include`, sorted by name as nginx reads them.
+
+        The result for a glob pattern also has the broken links that it matches.
+        """
         for candidate in self._candidate_paths(pattern):
+            if not glob.has_magic(pattern):
+                if os.path.isfile(candidate):
+                    return [candidate]
+                continue
+            # The name of the configuration's own folder may look like a pattern too.
+            escaped = re.sub(
+                rf"\A{re.escape(str(self._directory))}(?=/)",
+                lambda folder: glob.escape(folder[0]),
+                str(candidate),
+            )
             try:
-                paths = [
-                    path
-                    for path in map(Path, sorted(glob.glob(str(candidate))))
-                    if os.path.isfile(path)
-                ]
+                matches = map(Path, sorted(glob.glob(escaped)))
             except (OSError, ValueError):
                 continue
-            if paths:
+            if paths := [
+                path for path in matches if os.path.isfile(path) or not os.path.exists(path)
+            ]:
                 return paths
         return []
 
@@ -393,11 +411,17 @@ class Files:
         return candidates
 
     def _folder_exists(self, pattern: str) -> bool:
-        """Return whether the folder of an unmatched pattern exists, so that no file is missing."""
-        try:
-            return os.path.isdir(self._candidate_paths(pattern)[0].parent)
-        except (OSError, ValueError):
+        """Return whether the folder of an unmatched pattern exists, so that no file is missing.
+
+        Raises:
+            UnreadableError: this user may not list the folder, so it only looks empty.
+        """
+        folder = self._candidate_paths(pattern)[0].parent
+        if not os.path.isdir(folder):
             return False
+        if not os.access(folder, os.R_OK):
+            raise UnreadableError(f"{folder}: cannot be listed; import as a user who may read it")
+        return True
 
 
 def _comments_by_line(text: str, first_line_number: int) -> Iterator[tuple[int, str]]:

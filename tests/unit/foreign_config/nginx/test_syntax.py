@@ -6,7 +6,7 @@ from meshlb.foreign_config.nginx import syntax as nginx_syntax
 from meshlb.foreign_config.nginx.syntax import Directive, Files
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import FILE_BYTES_MAX, SourceLine, UnreadableError
-from meshlb.migration.convert import convert_text
+from meshlb.migration.convert import Conversion, convert_text
 from tests.unit.migration.importing import http_answer, imported, served
 
 START = SourceLine("nginx.conf", 1)
@@ -133,3 +133,43 @@ def test_a_missing_file_closes_its_server_also_if_another_file_includes_it(tmp_p
         text, str(tmp_path / "nginx.conf"), None, directory=tmp_path, secrets=tmp_path
     )
     assert http_answer(served(found), "a.test", "/") == "403"
+
+
+GUARDED = "server { listen 80; include rules/*.conf; location / { proxy_pass http://10.0.0.1; } }"
+
+
+def converted(text: str, folder: Path) -> Conversion:
+    return convert_text(text, str(folder / "nginx.conf"), None, directory=folder, secrets=folder)
+
+
+def test_a_broken_link_among_included_files_closes_its_server(tmp_path: Path) -> None:
+    (tmp_path / "rules").mkdir()
+    (tmp_path / "rules/empty.conf").touch()
+    (tmp_path / "rules/masked.conf").symlink_to("/dev/null")
+    assert http_answer(served(converted(GUARDED, tmp_path)), "a.test", "/") != "403"
+    (tmp_path / "rules/office.conf").symlink_to("/nonexistent/office.conf")
+    assert http_answer(served(converted(GUARDED, tmp_path)), "a.test", "/") == "403"
+
+
+@pytest.mark.parametrize("folder", ["sites-enabled", "modules-enabled"])
+def test_a_broken_link_to_a_site_is_a_lost_route(folder: str, tmp_path: Path) -> None:
+    (tmp_path / folder).mkdir()
+    (tmp_path / folder / "shop").symlink_to("/nonexistent/shop")
+    notes = Notes()
+    assert Files(notes, tmp_path).read(f"include /etc/nginx/{folder}/*;", START) == ()
+    assert ("ROUTE LOST" in "".join(notes.lines())) == (folder == "sites-enabled")
+
+
+def test_files_are_included_from_a_folder_with_brackets_in_its_name(tmp_path: Path) -> None:
+    (tmp_path / "copy [1]/rules").mkdir(parents=True)
+    (tmp_path / "copy [1]/rules/office.conf").write_text("deny all;")
+    assert [each.text for each in read("include rules/*;", tmp_path / "copy [1]")] == ["deny all"]
+
+
+def test_a_folder_that_cannot_be_listed_does_not_count_as_empty(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "rules").mkdir()
+    monkeypatch.setattr("os.access", lambda *_: False)  # Root may list every folder.
+    with pytest.raises(UnreadableError, match="rules: cannot be listed"):
+        converted(GUARDED, tmp_path)
