@@ -84,6 +84,12 @@ _WILDCARD_TEMPLATES: Final = {
 _TEXT_METHODS: Final = frozenset({"str", "beg", "end", "dom", "dir", "reg", "sub"})
 """The match methods that compare a text with patterns, and so never match without a pattern."""
 
+_LIST_HEADER: Final = re.compile(
+    r"accept(?:-\w+)?|cache-control|if-(?:none-)?match|pragma|prefer|sec-websocket-protocol|te|via",
+    re.IGNORECASE,
+)
+"""Matches the names of the headers in which clients commonly send a comma-separated list."""
+
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9_*-]+(?:\.[A-Za-z0-9_*-]+)*", re.ASCII)
 
 HARMLESS_HOST_CONVERTERS: Final = frozenset({"lower", "host_only", "field(1,:)", "word(1,:)"})
@@ -485,7 +491,7 @@ def _text_condition(
         values = [regex]
     # Wildcard patterns ignore case, which is too lax for a token or another credential.
     is_secret = _IDENTIFIES_CLIENT.match(match[0]) is not None and not ignores_case
-    needs_regex = is_exact or is_secret or method == "reg"
+    needs_regex = is_exact or is_secret or method == "reg" or _tests_list(match, method)
     if method == "found" or not needs_regex:
         condition = _wildcard_value_condition(option, match["name"], method, values)
     else:
@@ -497,6 +503,12 @@ def _text_condition(
         # HAProxy also finds a parameter after `;`, and routes do not.
         return any_of([condition, unknown("", context, _SEMICOLON_ADVICE)])
     return condition
+
+
+def _tests_list(match: re.Match[str], method: str) -> bool:
+    """Return whether a test compares the elements of a list, which a wildcard pattern cannot."""
+    is_list = match["index"] or _LIST_HEADER.fullmatch(match["name"])
+    return match["what"] == "hdr" and method != "sub" and bool(is_list)
 
 
 def _regex_for(method: str, value: str, start: str = "^", end: str = "$") -> str:
@@ -565,8 +577,8 @@ def _exact_value_condition(
     # HAProxy's `hdr` tests each element of a comma-separated list, and `fhdr` each occurrence of
     # the header. Routes see a repeated header as one list, so the anchors must accept commas. An
     # `allow` with `fhdr` keeps the strict anchors, because it must not match too much.
-    tests_each_element = context.must_be_exact and (
-        context.match_effect != ALLOWS or match["what"] == "hdr"
+    tests_each_element = _tests_list(match, method) or (
+        context.must_be_exact and (context.match_effect != ALLOWS or match["what"] == "hdr")
     )
     if option == "header" and tests_each_element and name.lower() != "host":
         start = "^" if index == "1" else r"(?:^|,\s*)"

@@ -151,3 +151,23 @@ def test_an_acl_does_not_admit_the_clients_of_its_namesake_in_defaults() -> None
 def test_a_method_that_is_compared_as_a_string_may_ignore_case() -> None:
     found = imported(HAPROXY % "http-request deny if { method -m str -i delete }")
     assert ends(found, "/", method="DELETE") == ["403"]
+
+
+@pytest.mark.parametrize(
+    ("test", "header", "pool"),
+    [
+        ("hdr(accept) application/json", "Accept: application/json, text/plain, */*", "b"),
+        ("hdr(accept) -i application/json", "Accept: text/plain,Application/JSON", "b"),
+        ("hdr(accept) application/json", "Accept: application/json-seq, text/plain", "app"),
+        ("hdr_beg(accept-language) de", "Accept-Language: en, de-CH", "b"),
+        ("hdr_reg(accept-encoding) ^br$", "Accept-Encoding: gzip, br", "b"),
+        ("hdr(x-tier,-1) gold", "X-Tier: free, gold", "b"),
+        ("hdr(x-tier,-1) gold", "X-Tier: gold, free", "app"),
+        ("fhdr(accept) application/json", "Accept: application/json, text/plain", "app"),
+    ],
+)
+def test_a_backend_is_chosen_by_any_element_of_a_list(test: str, header: str, pool: str) -> None:
+    found = imported(
+        HAPROXY % f"use_backend b if {{ {test} }}" + "backend b\n server s 10.0.0.2:80"
+    )
+    assert ends(found, "/", host=f"a.test\r\n{header}") == [pool]
