@@ -478,12 +478,28 @@ def _text_condition(
             for value in values
         )
 
-    # What remains is a header, a cookie or a query parameter.
-    option = _ROUTE_OPTION_BY_FETCH.get(fetch, "")
+    if {*converters} - {"lower"}:
+        return None
+    return _named_value_condition(match, method, values, context, ignores_case=ignores_case)
+
+
+def _named_value_condition(
+    match: re.Match[str],
+    method: str,
+    values: Sequence[str],
+    context: ConditionContext,
+    *,
+    ignores_case: bool,
+) -> Condition | None:
+    """Convert a test of a header, a cookie or a query parameter, like `_text_condition`."""
+    option = _ROUTE_OPTION_BY_FETCH.get(match["what"], "")
+    name = (match["name"] or "").lower()
+    is_exact = context.must_be_exact and context.is_http
     if (
-        {*converters} - {"lower"}
-        or not (option and name)
+        not (option and name)
         or name.startswith(("x-forwarded", "forwarded"))  # `trusted_proxies` handles these.
+        # HAProxy compares a parameter as it was sent, and routes decode it.
+        or (option == "query" and method != "reg" and re.search("[%+]", "".join(values)))
     ):
         return None
     if method == "found" and (regex := _PRESENCE_REGEXES.get((option, context.match_effect))):

@@ -171,3 +171,10 @@ def test_a_backend_is_chosen_by_any_element_of_a_list(test: str, header: str, po
         HAPROXY % f"use_backend b if {{ {test} }}" + "backend b\n server s 10.0.0.2:80"
     )
     assert ends(found, "/", host=f"a.test\r\n{header}") == [pool]
+
+
+@pytest.mark.parametrize("value", ["a+b", "a%20b"])
+def test_a_choice_by_an_encoded_parameter_gets_a_note(value: str) -> None:
+    rule = f"use_backend b if {{ url_param(x) {value} }}"
+    found = imported(HAPROXY % rule + "backend b\n server s 10.0.0.2:80")
+    assert "ROUTE LOST" in "".join(found.notes.lines())
