@@ -7,6 +7,7 @@ requests, if it has a `defaultBackend` or a redirect.
 
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -57,7 +58,9 @@ def add_locations(host: HostState) -> None:
         exact_paths.subtract(_exact_paths_of(ingress))
 
     # The empty key is that of the path `/`, which matches all requests.
-    if () not in location_by_match and (default := _default_location(host)):
+    if () not in location_by_match and (
+        default := _default_location(host) or _location_without_paths(host)
+    ):
         location_by_match[()] = default
     host.locations = sorted(
         location_by_match.values(), key=partial(_location_sort_key, host), reverse=True
@@ -172,6 +175,29 @@ def _default_location(host: HostState) -> Location | None:
         owner.policy.redirect = {}
     target = target_of(host, owner, path, {}, {}, applies_rewrite=has_rules)
     return Location(owner, path, {}, target)
+
+
+def _location_without_paths(host: HostState) -> Location | None:
+    """Return the location for a host that has no paths, if an Ingress refuses or redirects there.
+
+    ingress-nginx answers 404 at such a host, after applying the annotations. Without a location,
+    the requests would go to a wildcard host or to the catch-all host.
+    """
+    if not host.name or any(each.paths or each.has_unrouted_paths for each in host.ingresses):
+        return None
+    path = IngressPath("/", PREFIX, {})
+    for ingress in host.ingresses:
+        if (url := ingress.annotations.text("rewrite-target")).startswith(("http://", "https://")):
+            with suppress(RejectedError):
+                return Location(ingress, path, {}, locations.rewrite_options(url, {}))
+        snippet_routes = ingress.snippets.get(snippets.LOCATION_SNIPPET, ())
+        if (
+            ingress.restricts_access
+            or (ingress.rejection and ingress.restricts_host)
+            or any("pool" not in route for route in snippet_routes)
+        ):
+            return Location(ingress, path, {}, {"refuse": 404})
+    return None
 
 
 def target_of(

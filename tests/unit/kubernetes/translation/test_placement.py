@@ -1,6 +1,11 @@
 """Which object gets a path."""
 
+from pathlib import Path
+
+import pytest
+
 from meshlb.kubernetes.translation.config_map import ControllerConfig
+from tests.unit.kubernetes.cluster import Cluster
 from tests.unit.kubernetes.translation.cluster import (
     LOGIN,
     OFFICE,
@@ -13,6 +18,7 @@ from tests.unit.kubernetes.translation.cluster import (
     told,
     translated,
 )
+from tests.unit.migration.importing import http_answer
 
 UNTYPED = ":ImplementationSpecific"
 BLOCKING = {"denylist-source-range": "10.6.0.0/16"}
@@ -153,3 +159,25 @@ def test_a_login_that_moves_ahead_of_a_wildcard_does_not_overtake_a_longer_path(
     )
     assert answers(made, "/adm-panel/a", "/adm/index.html") == ["403", "admin"]
     assert answers(made, "/adm-panel/a", client=b"10.0.0.1") == ["panel"]
+
+
+@pytest.mark.parametrize(
+    ("says", "expected"),
+    [
+        (OFFICE, "403"),
+        (LOGIN, "404"),
+        ({"configuration-snippet": "deny all;"}, "403"),
+        ({"auth-tls-secret": "missing"}, "503"),
+        ({"configuration-snippet": "return 301 https://b.test$request_uri;"}, "https://b.test/a"),
+        ({"rewrite-target": "https://b.test/"}, "https://b.test/"),
+        ({"configuration-snippet": "add_header X-A b;"}, "shop_any_80"),
+        ({}, "shop_any_80"),
+    ],
+)
+def test_a_host_without_paths_refuses_or_redirects_before_its_wildcard_is_tried(
+    tmp_path: Path, says: dict[str, str], expected: str
+) -> None:
+    cluster = Cluster(tmp_path, allows_snippets=True)
+    cluster.ingress("any", "*.a.test/=any")
+    cluster.ingress("bare", "", says, rules=[{"host": "x.a.test"}])
+    assert http_answer(cluster.settings().listeners[0], "x.a.test", "/a") == expected
