@@ -60,7 +60,7 @@ from meshlb.kubernetes.translation.objects import (
 )
 from meshlb.kubernetes.translation.routes import TO_HTTPS
 from meshlb.kubernetes.translation.snippets import with_condition
-from meshlb.migration.ingress import clouds
+from meshlb.migration.ingress import alb_order, clouds
 from meshlb.migration.ingress.yaml_nodes import YamlNode, documents
 from meshlb.model import Address
 
@@ -241,6 +241,7 @@ class _Reader:
         self.passthrough_pools: dict[str, str] = {}
         """The pool of each host with `ssl-passthrough`, whose backends terminate TLS."""
         self.passthrough_ingresses: set[Name] = set()
+        self.alb_paths: list[alb_order.AlbPath] = []
         self.path_count = 0
         self.is_for_nginx = False
         """Whether the class or an annotation of any Ingress says that nginx has served them."""
@@ -276,6 +277,8 @@ class _Reader:
         if tls_routes:
             self._add_https(source_line, tls_routes, ingress_nginx_headers(config, has_tls=True))
             self._add_client_checks([drafts[host] for host in tls_routes])
+
+        alb_order.close_overtaking_routes(self.draft, self.alb_paths)
 
         # A listener traces only the routes that ask for it.
         for listener in self.draft.listeners:
@@ -317,8 +320,10 @@ class _Reader:
         rules_by_host: dict[str, list[Options]] = {}
         if common_spec and not is_for_own_hosts:
             rules_by_host[""] = []
-        for rule in spec["rules"].elements():
+        for index, rule in enumerate(spec["rules"].elements()):
             paths = [self._read_path(name, path) for path in rule.at("http", "paths").elements()]
+            if cloud == "AWS":
+                self.alb_paths += alb_order.alb_paths(name, ingress, index, rule, paths)
             host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])
             host_rules.append({"http": {"paths": list(filter(None, paths))}})
 

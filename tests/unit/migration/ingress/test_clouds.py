@@ -139,3 +139,59 @@ def test_a_default_action_that_cannot_be_converted_gets_a_note() -> None:
     default = "  defaultBackend: {service: {name: blue, port: {name: use-annotation}}}\n"
     (note,) = imported(TYPED % (ALB, "/api", "Prefix") + default).notes.lines()
     assert "actions.blue: cannot be converted" in note
+
+
+def alb_ingress(title: str, rules: str, **annotations: str) -> dict[str, Any]:
+    """An Ingress with a rule for each word such as `a.test/admin=deny`; `deny` answers 403."""
+    annotations = {f"group.{key}": value for key, value in annotations.items()}
+    annotations["actions.deny"] = (
+        '{"type":"fixed-response","fixedResponseConfig":{"statusCode":"403"}}'
+    )
+    listed = []
+    for word in rules.split():
+        host, _, rest = word.partition("/")
+        path, _, service = rest.partition("=")
+        port = {"name": "use-annotation"} if service == "deny" else {"number": 80}
+        backend = {"service": {"name": service, "port": port}}
+        paths = [{"path": f"/{path}", "pathType": "Prefix", "backend": backend}]
+        listed.append({"host": host, "http": {"paths": paths}})
+    prefixed = {f"alb.ingress.kubernetes.io/{key}": value for key, value in annotations.items()}
+    metadata = {"name": title, "annotations": prefixed}
+    return {"kind": "Ingress", "metadata": metadata, "spec": {"rules": listed}}
+
+
+def admin_answers(*objects: dict[str, Any]) -> tuple[list[str], bool]:
+    """The answers for two paths of a.test, and whether the import has closed anything."""
+    text = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}, indent=1)
+    found = imported(text)
+    answers = [http_answer(served(found), "a.test", path) for path in ("/admin/x", "/")]
+    return answers, "CLOSED NOW" in " ".join(found.notes.lines())
+
+
+@pytest.mark.parametrize(
+    ("rules", "answer", "is_closed"),
+    [
+        ("/admin=deny a.test/=app", "403", True),
+        ("*.test/admin=deny a.test/=app", "403", True),
+        ("a.test/admin=deny a.test/admin/x=app a.test/=app", "403", True),
+        ("a.test/admin=deny a.test/=app", "403", False),
+        ("a.test/admin/x=app a.test/admin=deny a.test/=app", "app", False),
+        ("b.test/admin=deny a.test/=app", "app", False),
+        ("a.test/=app /=deny", "app", False),
+    ],
+)
+def test_a_fixed_response_keeps_its_precedence_over_later_rules(
+    rules: str, answer: str, is_closed: bool
+) -> None:
+    assert admin_answers(alb_ingress("shop", rules)) == ([answer, "app"], is_closed)
+
+
+@pytest.mark.parametrize(
+    ("group", "order", "answer"), [("all", "-1", "403"), ("all", "1", "app"), ("own", "-1", "app")]
+)
+def test_a_fixed_response_keeps_its_precedence_within_its_group(
+    group: str, order: str, answer: str
+) -> None:
+    shop = alb_ingress("shop", "a.test/=app", name="all")
+    guard = alb_ingress("guard", "/admin=deny", name=group, order=order)
+    assert admin_answers(shop, guard)[0] == [answer, "app"]
