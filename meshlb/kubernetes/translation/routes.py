@@ -285,10 +285,9 @@ def _routes_at(
     policy = owner.policy
     if owner.rejection is not None:
         return [{**match, **REFUSE_WITH_503}]
-    if policy.redirect:
-        return [_redirect_route(match, policy.redirect)]
-    if "redirect" in location.target:  # Its `rewrite-target` is a URL.
-        return [_redirect_route(match, location.target)]
+    # The target is a redirect if `rewrite-target` is a URL.
+    if "redirect" in (redirect := policy.redirect or location.target):
+        return [{**_redirect_route(match, redirect), **policy.cors}]
 
     routes_for = partial(_serving_routes, host, location, wrapping_routes)
     needs_login = not host.skips_login(location, is_below=False)

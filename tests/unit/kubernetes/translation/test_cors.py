@@ -1,5 +1,7 @@
 """What `enable-cors` becomes."""
 
+import pytest
+
 from meshlb.kubernetes.translation.cors import LIST_ITEMS_MAX
 from tests.unit.kubernetes.translation.cluster import OFFICE, ingress, note, translated
 
@@ -19,3 +21,12 @@ def test_the_number_of_origins_has_a_limit() -> None:
     made = translated(ingress("app", "/", {"enable-cors": "true", "cors-allow-origin": origins}))
     assert len(made.secure[0].cors.origins) == LIST_ITEMS_MAX
     assert "at most" in note(made, "shop/app")
+
+
+@pytest.mark.parametrize("name", ["permanent-redirect", "temporal-redirect", "rewrite-target"])
+def test_cors_applies_to_the_redirect_of_an_object(name: str) -> None:
+    (route,) = translated(
+        ingress("app", "/", {"enable-cors": "true", name: "https://b.test/"})
+    ).plain
+    assert route.redirect
+    assert route.cors is not None
