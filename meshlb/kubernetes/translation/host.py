@@ -21,6 +21,7 @@ from meshlb.kubernetes.translation.client_certificates import (
 )
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.drafts import HostDraft, HostState, IngressState
+from meshlb.kubernetes.translation.locations import URL_SCHEMES
 from meshlb.kubernetes.translation.login_pools import resolve_login_services
 from meshlb.kubernetes.translation.logins import login_service, password_login
 from meshlb.kubernetes.translation.objects import (
@@ -52,6 +53,9 @@ LIST_ENTRIES_MAX: Final = 100_000
 """The most entries in the address and CORS lists of one Ingress at one host, multiplied by its
 number of paths, since each path repeats these lists.
 """
+
+_has_access_module: Final = re.compile(r"\b(?:deny|auth_basic|auth_request)\s").search
+"""Searches a snippet for a directive to which nginx's `satisfy` applies."""
 
 
 def translate_host(
@@ -173,6 +177,26 @@ def _read_annotations(host: HostState, ingress: IngressState) -> None:
         if not context.allows_snippets:
             raise RejectedError(name, "remove it, or set `kubernetes.allow_snippets`")
         ingress.snippets[name] = snippets.routes_of(name, manifest, annotations, context)
+        _warn_about_snippet_conflicts(ingress, name)
+
+
+def _warn_about_snippet_conflicts(ingress: IngressState, name: str) -> None:
+    """Warn where nginx combines the snippet `name` with other annotations, and meshlb does not."""
+    annotations = ingress.annotations
+    policy = ingress.policy
+    text = annotations.text(name)
+    has_own_rule = policy.login or ingress.login_service or policy.allowed or policy.denied
+    if has_own_rule and (
+        re.search(r"\bsatisfy\s+any\b", text) or (policy.satisfies_any and _has_access_module(text))
+    ):
+        advice = (
+            "`satisfy any` does not span a snippet and annotations, so clients must pass the rules"
+            " of both; use `satisfy` with `allowlist-source-range`"
+        )
+        annotations.add_finding(Finding(name, advice))
+    redirects = policy.redirect or annotations.text("rewrite-target").startswith(URL_SCHEMES)
+    if name == snippets.LOCATION_SNIPPET and redirects:
+        annotations.add_finding(Finding(name, "has no effect next to the object's redirect"))
 
 
 def _read_tls(host: HostState) -> None:

@@ -22,6 +22,9 @@ IMPLEMENTATION_SPECIFIC: Final = "ImplementationSpecific"
 WILDCARDS: Final = "Wildcards"
 """The type that `meshlb import` gives a path of a cloud's load balancer, such as `/api/*`."""
 
+URL_SCHEMES: Final = ("http://", "https://")
+"""The beginnings of a `rewrite-target` that redirects."""
+
 PATH_CHARACTERS_MAX: Final = 1_024
 """The longest path that a route accepts. An Ingress with a longer one is rejected."""
 
@@ -137,7 +140,7 @@ def rewrite_options(target: str, match: Options) -> Options:
     )
 
     # A brace in the annotation itself would be mistaken for one of meshlb's placeholders.
-    if "{" not in target and target.startswith(("http://", "https://")):
+    if "{" not in target and target.startswith(URL_SCHEMES):
         if "{10}" in template:  # The shifted `$9`; a redirect's placeholders end at `{9}`.
             advice = "expected only $1 to $8 in a URL with $request_uri; use fewer groups"
             raise RejectedError("rewrite-target", advice, target)

@@ -187,7 +187,7 @@ def _location_without_paths(host: HostState) -> Location | None:
         return None
     path = IngressPath("/", PREFIX, {})
     for ingress in host.ingresses:
-        if (url := ingress.annotations.text("rewrite-target")).startswith(("http://", "https://")):
+        if (url := ingress.annotations.text("rewrite-target")).startswith(locations.URL_SCHEMES):
             with suppress(RejectedError):
                 return Location(ingress, path, {}, locations.rewrite_options(url, {}))
         snippet_routes = ingress.snippets.get(snippets.LOCATION_SNIPPET, ())

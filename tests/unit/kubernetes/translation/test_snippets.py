@@ -365,3 +365,25 @@ def test_a_snippet_may_refuse_a_path_below_one_whose_access_rule_is_widened() ->
     api = ingress("api", "/api:ImplementationSpecific", snippet)
     made = translated(ingress("web", "/"), api, allows_snippets=True)
     assert answers(made, "/api/metrics", "/api/a", "/api-docs") == ["403", "api", "web"]
+
+
+ONLY_OFFICE = "allow 10.0.0.0/8; deny all;"
+
+
+@pytest.mark.parametrize(
+    ("snippet", "says", "warning"),
+    [
+        (f"satisfy any; {ONLY_OFFICE}", LOGIN, "must pass the rules of both"),
+        (ONLY_OFFICE, {**LOGIN, "satisfy": "any"}, "must pass the rules of both"),
+        ("satisfy any;", LOGIN | OFFICE, "must pass the rules of both"),
+        ("return 302 https://c.test/;", {"permanent-redirect": "https://b.test"}, "no effect"),
+        (ONLY_OFFICE, LOGIN, ""),
+        ("add_header X-A b;", {**LOGIN, **OFFICE, "satisfy": "any"}, ""),
+    ],
+)
+def test_a_snippet_that_is_not_combined_with_an_annotation_gets_a_warning(
+    snippet: str, says: dict[str, str], warning: str
+) -> None:
+    app = ingress("app", "/", {"configuration-snippet": snippet, **says})
+    notes = told(translated(app, allows_snippets=True))
+    assert warning in notes["app"] if warning else not notes
