@@ -36,3 +36,10 @@ def test_a_redirect_with_the_ninth_group_and_the_whole_path_gets_its_own_advice(
     assert "{9}" in rewrite_options("https://b.test/$8/x$request_uri", match)["redirect"]
     with pytest.raises(RejectedError, match=r"expected only \$1 to \$8"):
         rewrite_options("https://b.test/$9/x$request_uri", match)
+
+
+@pytest.mark.parametrize("status", ["403", '"403"', "'403'"])
+def test_a_rejected_server_snippet_that_refuses_closes_its_host(status: str) -> None:
+    snippet = {"server-snippet": f"if ($http_x_key != a) {{ return {status}; }}"}
+    made = translated(ingress("guard", "/guard", snippet), ingress("app", "/"))
+    assert answers(made, "/") == ["503"]
