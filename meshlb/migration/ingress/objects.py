@@ -212,6 +212,14 @@ def _service_of(backend: YamlNode) -> tuple[str, str]:
     return (name or backend["serviceName"]).text, number.text
 
 
+def _port_of(service: YamlNode, port: str) -> YamlNode | None:
+    """Return the TCP port of a Service with this name or number, or else with this `targetPort`."""
+    ports = service.at("spec", "ports").elements()
+    tcp_ports = [each for each in ports if each["protocol"].text in ("", "TCP")]
+    keys = "name", "port", "targetPort"
+    return next((each for key in keys for each in tcp_ports if each[key].text == port), None)
+
+
 class _Reader:
     """Reads all Ingress objects of one import into a draft.
 
@@ -469,14 +477,13 @@ class _Reader:
         is_external = manifest.at("spec", "type").text == "ExternalName"
         port_number = parse_number(port)
         port_name = port
-        for service_port in manifest.at("spec", "ports").elements():
-            if port in (service_port["name"].text, service_port["port"].text):
-                # A headless or external Service has no cluster IP that forwards to `targetPort`.
-                target = service_port["targetPort"].text if is_headless or is_external else ""
-                port_number = parse_number(target or service_port["port"].text)
-                if is_external:  # It has no pods that could give a named `targetPort` its number.
-                    port_number = port_number or parse_number(service_port["port"].text)
-                port_name = service_port["name"].text
+        if service_port := _port_of(manifest, port):
+            # A headless or external Service has no cluster IP that forwards to `targetPort`.
+            target = service_port["targetPort"].text if is_headless or is_external else ""
+            port_number = parse_number(target or service_port["port"].text)
+            if is_external:  # It has no pods that could give a named `targetPort` its number.
+                port_number = port_number or parse_number(service_port["port"].text)
+            port_name = service_port["name"].text
         if not (port_number or port_name):
             advice = "expected a name for its port, or a number as its `targetPort`"
             raise RejectedError(f"service {service}", advice)

@@ -270,3 +270,17 @@ def test_tls_is_not_passed_through_to_a_canary() -> None:
     canary, _ = INGRESS.format(annotations=f"{says}, {PREFIXES[0]}canary: true").split("---")
     found = imported(f"{canary.replace('name: app', 'name: new')}---{primary}")
     assert '{ names = ["app.example"], pool = "app" }' in found.text
+
+
+@pytest.mark.parametrize(
+    ("spec", "port"),
+    [
+        ("ports: [{port: 8000, targetPort: 80}]", 8000),
+        ("ports: [{port: 8000, targetPort: 80}, {port: 80, targetPort: 90}]", 80),
+        ("clusterIP: None, ports: [{port: 80}, {port: 80, targetPort: 90, protocol: UDP}]", 80),
+    ],
+)
+def test_the_port_of_a_service_is_chosen_as_by_ingress_nginx(spec: str, port: int) -> None:
+    service = f"---\n{{kind: Service, metadata: {{name: app}}, spec: {{{spec}}}}}"
+    found = imported(INGRESS.format(annotations="") + service)
+    assert tomllib.loads(found.text)["pool"]["app"]["discover"].endswith(f":{port}")
