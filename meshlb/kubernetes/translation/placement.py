@@ -142,8 +142,8 @@ def _locations_of(
                 and ingress.restricts_access
                 and path.text[-1] != "/"
             ):
-                # ingress-nginx also emits `/api/` for the prefix `/api`. That longer path keeps
-                # `/(.*)` from hiding the access rule of `/api`.
+                # In ingress-nginx, the longer `/(.*)` hides the prefix `/api` and its access rule.
+                # Here `/api/` is added before the paths are sorted, so that the rule applies.
                 slash_path = path._replace(text=f"{path.text}/")
                 slash_match = {"path_regex": f"{match['path_regex']}/"}
                 yield Location(ingress, slash_path, slash_match, target)
