@@ -696,22 +696,37 @@ class Discoverer:
         """Give `pool` the backends of a DNS answer, and let the missing ones begin to leave."""
         now = trio.current_time()
         previous = {settings.name: settings for settings in pool.discovered}
-        for name in previous.keys() - found.keys():
-            discovery.leaving[name] = min(discovery.leaving.get(name, math.inf), now + LEAVING_S)
-        for name in found.keys() & discovery.leaving.keys():
-            del discovery.leaving[name]
         if discovery.source.port is None:
             discovery.by_port_name = {_name_with_port(it.address): it for it in found.values()}
-        for name, settings in discovery.by_port_name.items():
-            # A further port takes over its target's short name when the first port disappears. Its
-            # own sessions stay at its old name for as long as the answers list it.
-            is_further_port = (
-                name in found and settings.address.host.partition(".")[2] == discovery.domain
-            )
-            if name in discovery.leaving or (is_further_port and self._withholds_further_ports):
-                discovery.leaving[name] = math.inf
+            found = found | self._further_ports(pool, discovery, previous.keys() | found.keys())
+        for name in previous.keys() - found.keys():
+            discovery.leaving.setdefault(name, now + LEAVING_S)
+        for name in found.keys() & discovery.leaving.keys():
+            del discovery.leaving[name]
         leaving = {name: previous[name] for name in discovery.leaving if name in previous}
         self._set_backends(pool, discovery, {**leaving, **found})
+
+    def _further_ports(
+        self, pool: Pool, discovery: PoolDiscovery, names: Iterable[BackendName]
+    ) -> dict[BackendName, BackendSettings]:
+        """Return the settings for those of `names` that stand for listed further ports of a target.
+
+        A further port takes over its target's short name when the first port disappears. Its old
+        name remains a backend for its own sessions. That is a backup, so that the port gets no
+        double share, but still serves if an operator has taken the short name out of service.
+        """
+        ports = {}
+        for name in names:
+            listed = discovery.by_port_name.get(name)
+            if listed is None or listed.address.host.partition(".")[2] != discovery.domain:
+                continue
+            # `close_backups` would move the sessions of a backup.
+            is_backup = listed.name != name and not pool.settings.close_backups
+            weight = 0 if self._withholds_further_ports else listed.weight
+            ports[name] = listed.model_copy(
+                update={"name": name, "weight": weight, "backup": listed.backup + is_backup}
+            )
+        return ports
 
     def _remove_missing(self, name: PoolName, discovery: PoolDiscovery, now: float) -> None:
         """Remove the backends that have been missing for long enough."""

@@ -585,10 +585,40 @@ async def test_each_port_of_a_target_is_a_backend_and_keeps_its_sessions(
     await trio.sleep(10 * service_discovery.LEAVING_S)
     assert scene.backend("app-0").address.port == 81
     assert second.accepts_pinned
-    assert not second.accepts_new
+    scene.probe()
+    assert scene.first == ["app-0"]
     scene.services.pop()
     await trio.sleep(3 * service_discovery.LEAVING_S)
     assert second.is_retired
+
+
+@pytest.mark.parametrize("has_older_member", [False, True])
+async def test_a_port_keeps_its_old_name_through_a_restart_and_a_new_address(
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery, has_older_member: bool
+) -> None:
+    scene.services = [pod(0), pod(0, port=81)]
+    scene.discoverer.withhold_further_ports(has_older_member=has_older_member)
+    await scene.begin(nursery)
+    scene.services = [pod(0, port=81)]
+    await trio.sleep(scene.ttl_s)
+    scene.probe(healthy=False)
+    scene.probe()
+    assert scene.held == ["app-0", "app-0.app.test-81"]
+
+    scene.services = [pod(0, port=81, ip="10.9.9.9")]
+    await trio.sleep(scene.ttl_s)
+    assert scene.backend("app-0.app.test-81").address == scene.backend("app-0").address
+
+
+async def test_a_port_gets_new_sessions_after_it_takes_over_a_name_that_is_in_maintenance(
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
+    scene.services = [pod(0), pod(0, port=81)]
+    await scene.begin(nursery)
+    scene.services = [pod(0, port=81)]
+    await trio.sleep(scene.ttl_s)
+    scene.backend("app-0").set_admin_state(BackendState.MAINTENANCE)
+    assert scene.first == ["app-0.app.test-81"]
 
 
 async def test_a_name_without_a_service_gives_only_the_first_port_of_a_target(
@@ -627,4 +657,4 @@ async def test_a_node_that_starts_later_finds_a_port_by_its_old_name(
     found = await met(scene, "app-0.app.test-81", made_at=long_ago)
     await trio.sleep(10 * service_discovery.LEAVING_S)
     assert found is scene.backend("app-0.app.test-81")
-    assert scene.open == ["app-0", "app-1"]
+    assert scene.first == ["app-0", "app-1"]
