@@ -220,6 +220,13 @@ def test_a_pool_that_has_no_backends_for_now_opens_for_all_of_them(
     assert [known.latest(APP, name).state for name in closed_with] in ([], [BackendState.UP])
 
 
+def test_a_pool_that_was_closed_twice_opens_for_a_backend_that_left_in_between() -> None:
+    known = closed_pool(S1, S2)
+    known.make(APP, [S2], BackendState.MAINTENANCE, wall_ms=2_000, is_whole_pool=True)
+    known.make(APP, [S2], BackendState.UP, wall_ms=3_000, is_whole_pool=True)
+    assert known.latest(APP, S1).state is BackendState.UP
+
+
 def test_a_pool_that_an_older_release_has_opened_is_open_after_the_upgrade() -> None:
     disk = Kept()
     disk.save(closed_pool(S1).all())
