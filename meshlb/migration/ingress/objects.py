@@ -744,9 +744,12 @@ class _Reader:
                 and routes_by_host.keys() & _wider_hosts(route_host)
                 and not any(map(_is_catch_all, routes_by_host[route_host]))
             ):
-                rows.append(
-                    Row(rows[-1].place, {"host": route_host, "refuse": NOT_FOUND}, rows[-1].title)
-                )
+                not_found: Options = {"host": route_host, "refuse": NOT_FOUND}
+                if "redirect" in rows[-1].options:
+                    # Some requests skip a redirect. Without this empty condition, the 404 might be
+                    # left out as a duplicate of it.
+                    not_found["unless"] = []
+                rows.append(Row(rows[-1].place, not_found, rows[-1].title))
         return rows
 
     def _add_https(

@@ -173,7 +173,7 @@ def test_other_paths_of_a_host_with_client_certificates_go_to_no_broader_host(
     first = first.replace("path: /", "path: /api")
     second = second.replace("host: app.example", "host: '*.example'")
     found = imported(f"{first}---{second}", tmp_path)
-    assert found.text.count("refuse = 404") == 1
+    assert found.text.count("refuse = 404") == 2  # One for each listener.
 
 
 @pytest.mark.parametrize(
@@ -284,3 +284,15 @@ def test_the_port_of_a_service_is_chosen_as_by_ingress_nginx(spec: str, port: in
     service = f"---\n{{kind: Service, metadata: {{name: app}}, spec: {{{spec}}}}}"
     found = imported(INGRESS.format(annotations="") + service)
     assert tomllib.loads(found.text)["pool"]["app"]["discover"].endswith(f":{port}")
+
+
+def test_a_request_that_skips_the_redirect_of_its_host_does_not_reach_the_wildcard() -> None:
+    redirect = "nginx.ingress.kubernetes.io/permanent-redirect: http://app.example/new"
+    own = INGRESS.format(annotations=redirect).partition("---")[0]
+    wildcard = INGRESS.format(annotations="").partition("---")[2]
+    found = imported(
+        f"{own}---{wildcard.replace('app.example', repr('*.example'))}".replace("/oauth2", "/")
+    )
+    assert not found.notes
+    answers = [http_answer(served(found), "app.example", path) for path in ("/", "/new")]
+    assert answers == ["http://app.example/new", "404"]
