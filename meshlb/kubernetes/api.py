@@ -90,6 +90,8 @@ class Api:
         self._token_file = settings.token_file or SERVICE_ACCOUNT / "token"
         self._ca_file = settings.ca_file or (None if settings.api else SERVICE_ACCOUNT / "ca.crt")
         self._client: httpx.AsyncClient | None = None
+        self._ca_digests = frozenset[bytes]()
+        """The fingerprints of the CAs that `_ca_file` had when `_client` was created."""
         self._credentials_lock = trio.Lock()
 
     async def aclose(self) -> None:
@@ -215,11 +217,34 @@ class Api:
                     raise _error_from_status(status, response.status_code, retry_after)
                 yield response
         except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
-            reason = str(error) or type(error).__name__
+            reason = str(error)
+            if isinstance(error, httpx.ConnectError):
+                reason = _first_message(error)
+                await self._close_if_cas_changed()
+            reason = reason or type(error).__name__
             raise ApiError(f"cannot reach the API server at {self.url}: {reason}") from error
         except _PARSE_ERRORS as error:
             reason = f"expected a Kubernetes API at {self.url}, but cannot read its answer"
             raise ApiError(f"{reason}: {error!r}") from error
+
+    async def _close_if_cas_changed(self) -> None:
+        """Have the next request use the CA file's new content, if it has any that is usable.
+
+        This also ends all watches, so it is only for a client that has failed to connect.
+        """
+        async with self._credentials_lock:
+            digests = await in_own_thread(self._read_ca_digests)
+            if digests and digests != self._ca_digests:
+                await self.aclose()
+
+    def _read_ca_digests(self) -> frozenset[bytes]:
+        """Return the fingerprints of the CAs in the CA file; empty without a usable file."""
+        from meshlb.config.certificates.loading import Authorities
+
+        try:
+            return Authorities(self._ca_file).digests if self._ca_file else frozenset()
+        except ValueError:
+            return frozenset()
 
     def _read_token(self) -> str:
         try:
@@ -237,6 +262,7 @@ class Api:
                 )
             from meshlb.config.certificates.loading import trusting
 
+            self._ca_digests = self._read_ca_digests()
             try:
                 # Make a TLS context that verifies the server with the CAs in this file.
                 ssl_context = trusting(self._ca_file)
@@ -281,6 +307,13 @@ async def _read_objects(
                 scope.cancel()
     if failure is not None:
         raise failure
+
+
+def _first_message(error: BaseException | None) -> str:
+    """Return the message of `error`, or else of its cause: httpx has none for a failure of TLS."""
+    while error is not None and not str(error):
+        error = error.__cause__ or error.__context__
+    return str(error or "")
 
 
 def _in_cluster_url() -> str:

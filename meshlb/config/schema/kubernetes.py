@@ -167,4 +167,5 @@ class KubernetesSettings(Table):
     ca_file: Annotated[Path, FILE_PATH] | None = if_unset(
         "the pod's, or with `api` the system's CAs"
     )
-    """The CA certificates that the API server is verified against."""
+    """The CA certificates that the API server is verified against. The node reads the file again
+    when a connection to the server fails."""

@@ -59,13 +59,17 @@ class Request:
 
 class Server:
     def __init__(self, folder: Path) -> None:
-        authority = Authority(folder)
+        self.authority = Authority(folder)
+        self.present(self.authority)
+        self.folder, self.ca, self.token = folder, self.authority.ca, folder / "token"
+        self.token.write_text("first")
+        self._asked, self._requests = trio.open_memory_channel[Request](10)
+
+    def present(self, authority: Authority) -> None:
+        """Give new connections a certificate from `authority`."""
         files = authority.sign("localhost")
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._tls.load_cert_chain(files.cert, files.key)
-        self.folder, self.ca, self.token = folder, authority.ca, folder / "token"
-        self.token.write_text("first")
-        self._asked, self._requests = trio.open_memory_channel[Request](10)
 
     async def serve(self, raw: trio.SocketStream) -> None:
         with suppress(trio.BrokenResourceError):
@@ -264,3 +268,27 @@ async def test_a_retained_object_outlasts_its_deletion_and_a_restart(tmp_path: P
             await (await server.next()).send(*events)
             await eventually(lambda event=event: bool(mirror.deleted) == (event == "DELETED"))
     assert held(mirror) == held(server.mirror()) == {"a": "1"}
+
+
+async def test_a_new_ca_is_trusted_once_it_is_in_the_file(tmp_path: Path) -> None:
+    async with watching(tmp_path) as (server, mirror):
+        await (await server.next()).send(page("a"))
+        watch = await server.next()
+        renewed = Authority(tmp_path, "renewed")
+        server.present(renewed)
+        await watch.send()
+        await eventually(lambda: "certificate verify failed" in mirror.fault)
+        server.ca.write_bytes(renewed.ca.read_bytes())
+        assert "/secrets" in (await server.next()).head
+
+
+async def test_the_known_cas_stay_trusted_while_their_file_is_unusable(tmp_path: Path) -> None:
+    async with watching(tmp_path) as (server, mirror):
+        await (await server.next()).send(page("a"))
+        watch = await server.next()
+        server.ca.unlink()
+        server.present(Authority(tmp_path, "stranger"))
+        await watch.send()
+        await eventually(lambda: bool(mirror.fault))
+        server.present(server.authority)
+        assert "/secrets" in (await server.next()).head
