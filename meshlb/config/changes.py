@@ -321,8 +321,9 @@ def _format_value(name: str, value: Any) -> str:
         case tuple():
             return f"[{', '.join(_format_value(name, item) for item in value)}]"
         case Table():
-            # The first option identifies the table: a source, a certificate, server names.
-            first_name, field = next(iter(type(value).model_fields.items()))
+            # The first option that is set identifies the table: a source, a host, a path.
+            fields = type(value).model_fields.items()
+            first_name, field = min(fields, key=lambda item: item[0] not in value.model_fields_set)
             return (
                 "…"
                 if _may_be_secret(paths.option(field))

@@ -200,3 +200,10 @@ def test_the_zone_of_a_node_is_its_own_and_takes_an_upgrade() -> None:
     (found,) = differences(settings(), settings(('name = "lb-1"', 'name = "lb-1"\nzone = "east"')))
     assert str(found) == "node.zone: nothing → east"
     assert (found.needs_restart, found.changes_identity, found.is_per_node) == (True, False, True)
+
+
+def test_a_route_without_a_host_is_shown_by_the_first_option_that_it_has() -> None:
+    routes = 'routes = [{ path = "/a", refuse = 403 }, { host = "b.example", pool = "app" }]'
+    before = settings(('pool = "app"', 'routes = [{ path = "/", pool = "app" }]'))
+    (found,) = differences(before, settings(('pool = "app"', routes)))
+    assert str(found) == "listener.web.routes: [/] → [/a, b.example]"
