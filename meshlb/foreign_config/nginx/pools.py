@@ -353,7 +353,9 @@ def tls_to_backends(
         )
 
     # nginx uses this name to verify the certificate, and for SNI.
-    name = scope.use_value(f"{module}ssl_name") or upstream
+    name = scope.use_value(f"{module}ssl_name")
+    if name in ("", "$proxy_host"):  # That variable is the default.
+        name = upstream
     uses_name = verifies or scope.use_value(f"{module}ssl_server_name") == "on"
     if name in ("$host", "$http_host", "$ssl_server_name") and module == "proxy_":
         tls["use_request_host"] = True
@@ -361,7 +363,7 @@ def tls_to_backends(
         "pool.*.tls.server_name", host := re.sub(r":\d+\Z", "", name)
     ):
         tls["server_name"] = host
-    elif uses_name and name != "$proxy_host":
+    elif uses_name and name:
         for directive in scope.peek(f"{module}ssl_name"):
             notes.add_for_line(
                 directive, "expected a fixed name: set `server_name` in `tls` of the pool"
@@ -394,17 +396,24 @@ def client_verification_options(scope: Scope, directory: Path) -> Options:
 def tls_version_options(scope: Scope, notes: Notes) -> Options:
     """Return the `min_version` option for a server, if it allows only TLS 1.3.
 
-    Also note `optional_no_ca` and the versions before 1.2, which meshlb does not have.
+    Also note what meshlb does not have: `optional_no_ca`, a second file with the CAs of clients,
+    and the versions before 1.2.
     """
     for directive in scope.use_all("ssl_verify_client"):
-        if directive.value == "optional_no_ca":
+        if directive.value.lower() == "optional_no_ca":
             advice = "meshlb asks only for certificates that it verifies: see `client_ca` in `tls`"
             notes.add(directive.place, directive.name, advice)
+    if scope.use_value("ssl_verify_client") in ("on", "optional"):
+        client_ca = scope.use_value("ssl_client_certificate")
+        for directive in scope.peek("ssl_trusted_certificate"):
+            if client_ca and directive.value != client_ca:
+                advice = f"if clients have certificates from these CAs, add them to {client_ca}"
+                notes.add_for_line(directive, advice)
     protocol_directives = scope.use_all("ssl_protocols")
-    versions = {word for directive in protocol_directives for word in directive.words}
-    if versions & {"SSLv3", "TLSv1", "TLSv1.1"}:
+    versions = {word.lower() for directive in protocol_directives for word in directive.words}
+    if versions & {"sslv3", "tlsv1", "tlsv1.1"}:
         notes.add(protocol_directives[0].place, "ssl_protocols", "clients need at least TLS 1.2")
-    only_tls13 = versions & {"TLSv1.2", "TLSv1.3"} == {"TLSv1.3"}
+    only_tls13 = versions & {"tlsv1.2", "tlsv1.3"} == {"tlsv1.3"}
     return {"min_version": "1.3"} if only_tls13 else {}
 
 

@@ -7,7 +7,11 @@ from typing import Any
 import pytest
 
 from meshlb.config.schema.tls import VERIFY_DEPTH_MAX
-from meshlb.foreign_config.nginx.pools import client_verification_options, tls_to_backends
+from meshlb.foreign_config.nginx.pools import (
+    client_verification_options,
+    tls_to_backends,
+    tls_version_options,
+)
 from meshlb.foreign_config.nginx.syntax import Directive, Files, Scope
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine
@@ -143,3 +147,30 @@ def test_a_huge_verify_depth_becomes_the_largest_that_a_listener_takes() -> None
     start, text = SourceLine("nginx.conf", 1), "ssl_verify_client on; ssl_verify_depth 9999;"
     scope = Scope((Directive(start, "server", (), Files(Notes(), Path()).read(text, start)),))
     assert client_verification_options(scope, Path())["client_verify_depth"] == VERIFY_DEPTH_MAX
+
+
+def server_scope(text: str) -> Scope:
+    start = SourceLine("nginx.conf", 1)
+    return Scope((Directive(start, "server", (), Files(Notes(), Path()).read(text, start)),))
+
+
+def test_tls_versions_are_read_whatever_their_case() -> None:
+    assert tls_version_options(server_scope("ssl_protocols tlsv1.3;"), Notes()) == {
+        "min_version": "1.3"
+    }
+
+
+def test_the_proxy_host_is_the_name_of_the_upstream() -> None:
+    scope = server_scope("proxy_ssl_verify on; proxy_ssl_name $proxy_host;")
+    assert tls_to_backends(scope, "proxy_", "app", Path(), Notes())["server_name"] == "app"
+
+
+@pytest.mark.parametrize(
+    ("mode", "trusted", "is_noted"), [("on", "b", True), ("on", "a", False), ("off", "b", False)]
+)
+def test_a_second_file_with_the_cas_of_clients_is_noted(
+    mode: str, trusted: str, is_noted: bool
+) -> None:
+    text = f"ssl_verify_client {mode}; ssl_client_certificate a; ssl_trusted_certificate {trusted};"
+    tls_version_options(server_scope(text), notes := Notes())
+    assert any("add them to a" in note for note in notes.lines()) is is_noted
