@@ -44,11 +44,12 @@ GZIP_LIBRARY: Final = "isal.isal_zlib" if importlib.util.find_spec("isal") else 
 """The module for gzip. ISA-L, from the package `isal`, takes a third of zlib's time."""
 
 _is_compressible = re.compile(
-    rb"(?i)(?:text/(?!event-stream)|application/(?:[\w.+-]*(?:json|xml|javascript|ecmascript|wasm)\b"
+    rb"(?i)(?:text/(?!event-stream)"
+    rb"|application/(?!grpc\+)(?:[\w.+-]*(?:json|xml|javascript|ecmascript|wasm)\b"
     rb"|x-ndjson|manifest|rtf|vnd\.ms-fontobject)|image/(?:svg\+xml|bmp|x-icon|vnd\.microsoft)"
     rb"|font/(?:ttf|otf|sfnt))"
 ).match
-"""Matches media types that compress well."""
+"""Matches media types that compress well. gRPC compresses single messages, not its body."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -60,6 +60,7 @@ async def test_text_is_compressed_for_clients_that_accept_it(tmp_path):
         (b"/", (ASKED,), (b"Content-Type: text/html", b"Cache-Control: no-transform"), PAGE),
         (b"/", (ASKED,), (), PAGE),
         (b"/", (ASKED,), (b"Content-Type: text/event-stream",), PAGE),
+        (b"/", (ASKED,), (b"Content-Type: application/grpc+json",), PAGE),
         (b"/", (ASKED,), (b"Content-Type: text/html",), b"short"),
         (b"/", (b"Accept-Encoding: gzip;q=0, *;q=0",), (b"Content-Type: text/html",), PAGE),
     ],
