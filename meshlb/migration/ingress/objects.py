@@ -201,6 +201,11 @@ def _annotation(ingress: YamlNode, name: str) -> YamlNode:
     return annotations[PREFIXES[0] + name] or annotations[PREFIXES[1] + name]
 
 
+def _is_canary(ingress: YamlNode) -> bool:
+    nodes = ingress.at("metadata", "annotations")
+    return Annotations({key: node.text for key, node in nodes.items()}, {}).flag("canary")
+
+
 def _service_of(backend: YamlNode) -> tuple[str, str]:
     """Return the name and the port of the Service that an Ingress backend refers to.
 
@@ -579,21 +584,18 @@ class _Reader:
         """Turn the findings and the rejected Ingresses of one host into notes for the operator."""
         for name, findings in host_draft.findings.items():
             for finding in findings:
-                self._add_note(name, finding)
+                if finding != host_draft.rejected.get(name):
+                    self._add_note(name, finding)
             force_redirect = _annotation(self.ingresses[name], "force-ssl-redirect")
             if force_redirect.text.lower() == "true" and not host_draft.has_tls:
                 advice = "set `trusted_proxies` to the TLS-terminating proxy, or redirects loop"
                 self.notes.add(force_redirect.place, f"force-ssl-redirect of {host}", advice)
 
         for name, finding in host_draft.rejected.items():
-            advice_with_effect = (
-                f"{finding.advice}; so everybody gets 503" if name in host_draft.findings else ""
-            )
-            self._add_note(
-                name,
-                finding._replace(advice=advice_with_effect or finding.advice),
-                is_rejected=True,
-            )
+            advice = finding.advice
+            if not _is_canary(self.ingresses[name]):  # A canary has no routes of its own.
+                advice += "; so everybody gets 503"
+            self._add_note(name, finding._replace(advice=advice), is_rejected=True)
 
     def _add_note(self, name: Name, finding: Finding, *, is_rejected: bool = False) -> None:
         """Add a note for a finding of the Ingress `name`; fail closed if it is an access rule."""
@@ -637,7 +639,7 @@ class _Reader:
                 )
 
             rows = self._admitting_routes.get(str(name), [])
-            is_canary = _annotation(self.ingresses[name], "canary").text.lower() == "true"
+            is_canary = _is_canary(self.ingresses[name])
             # A server snippet applies to the whole host. A canary has no routes of its own, and
             # ingress-nginx ignores the access rules in its annotations.
             covers_whole_hosts = (

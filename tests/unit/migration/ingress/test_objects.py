@@ -296,3 +296,12 @@ def test_a_request_that_skips_the_redirect_of_its_host_does_not_reach_the_wildca
     assert not found.notes
     answers = [http_answer(served(found), "app.example", path) for path in ("/", "/new")]
     assert answers == ["http://app.example/new", "404"]
+
+
+def test_a_canary_that_is_left_out_gets_one_note_which_threatens_no_503() -> None:
+    canary, _ = INGRESS.format(annotations=f"{PREFIXES[0]}canary: true").split("---")
+    canary = canary.replace("name: app", "name: new").replace("path: /", "path: /new")
+    found = imported(f"{INGRESS.format(annotations='')}---{canary}")
+    (note,) = found.notes.lines()
+    assert note.endswith("the canary is left out")
+    assert http_answer(served(found), "app.example", "/new") == "app"
