@@ -431,6 +431,10 @@ class _Reader:
             part = HostIngress(name, {}, {"rules": rules}, {}, {})
             roots = (service_port_of(path) for path in paths_in(part.spec) if path.text == "/")
             if host and (service_port := next(roots, None)):
+                if older := self._other_root_owner(host, name, service_port):
+                    advice = f"{older} is older, and has the path / of {host}; annotate that object"
+                    self._add_note(name, Finding("ssl-passthrough", advice), is_rejected=True)
+                    continue
                 hosts.add(host)
                 self.passthrough_ingresses.add(name)
                 try:
@@ -442,6 +446,20 @@ class _Reader:
                 advice = "needs a host, and a Service at the path / of this object; ignored"
                 self._add_note(name, Finding("ssl-passthrough", advice))
         return hosts
+
+    def _other_root_owner(
+        self, host: str, name: Name, service_port: tuple[str, str]
+    ) -> Name | None:
+        """Return the older Ingress that routes `/` of `host` to another Service, if any does."""
+        if host in self.passthrough_pools:  # The older Ingress keeps the host anyway.
+            return None
+        for part in self.hosts.get(host, ()):
+            root = next((path for path in paths_in(part.spec) if path.text == "/"), None)
+            if root and not _is_canary(self.ingresses[part.name]):
+                is_same_namespace = part.name.namespace == name.namespace
+                is_same_service = is_same_namespace and service_port_of(root) == service_port
+                return None if is_same_service else part.name
+        return None
 
     # The `TranslationContext` protocol -------------------------------------------------------
 

@@ -305,3 +305,14 @@ def test_a_canary_that_is_left_out_gets_one_note_which_threatens_no_503() -> Non
     (note,) = found.notes.lines()
     assert note.endswith("the canary is left out")
     assert http_answer(served(found), "app.example", "/new") == "app"
+
+
+@pytest.mark.parametrize(("service", "is_passed"), [("new", False), ("app", True)])
+def test_tls_is_not_passed_through_to_a_root_path_that_an_older_object_has(
+    service: str, is_passed: bool
+) -> None:
+    newer, _ = INGRESS.format(annotations=f"{PREFIXES[0]}ssl-passthrough: true").split("---")
+    newer = newer.replace("name: app\n", "name: new\n").replace("name: app,", f"name: {service},")
+    found = imported(f"{INGRESS.format(annotations='')}---{newer}")
+    assert ("sni = " in found.text) == is_passed
+    assert ("default/app is older" in "".join(found.notes.lines())) != is_passed
