@@ -87,6 +87,12 @@ ROUTES_MAX: Final = 100_000
 _LISTENER_ANNOTATIONS: Final = ("ssl-passthrough",)
 """The beginnings of the annotations that become options of a listener."""
 
+_restricts_nobody = re.compile(
+    r"no-auth-locations|enable-auth-access-log|nginx-status-ipv[46]-whitelist|"
+    r"global-rate-limit-ignored-cidrs"
+).fullmatch
+"""Matches the keys of the ConfigMap that only sound like an access rule for applications."""
+
 _is_local_address = re.compile(r"localhost:|127\.|\[::1\]|unix:|/").match
 """Matches loopback addresses and Unix sockets."""
 
@@ -121,24 +127,40 @@ def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:
     notes = draft.notes
     if kind == "configmap" and "nginx" in name:
         for key, value in manifest["data"].items():
-            exposure_advice = other_controllers.exposure_advice(key, value.text)
-            if not exposure_advice and ControllerConfig.from_data({key: value.text}).fault:
-                exposure_advice = other_controllers.LOGIN_ADVICE  # A node rejects it too.
-            # A setting that restricts access fails closed, on all listeners. A snippet counts as
-            # one only if it has a directive that may refuse clients.
-            if exposure_advice and (
-                may_refuse_clients(value.text) or not key.endswith(("snippet", "snippets"))
-            ):
-                draft.lost.append(
-                    LostRule(value.place, key, exposure_advice, lambda: draft.listeners)
-                )
-            else:
-                notes.add(value.place, key, "the import does not read the controller's ConfigMap")
+            _note_config_map_key(key, value, draft)
     elif re.search("gateway|middleware|httpproxy|route|virtualserv", kind):
         advice = "is not an Ingress; left out"
         if kind.endswith(("route", "routetcp", "routeudp", "proxy", "server", "service")):
             advice = ROUTE_LOST + advice
         notes.add(manifest.place, f"{manifest['kind'].text} {name}", advice)
+
+
+def _note_config_map_key(key: str, value: YamlNode, draft: Draft) -> None:
+    """Add a note for a key of the ConfigMap, and close all listeners if it restricts access."""
+    advice = "" if _restricts_nobody(key) else other_controllers.exposure_advice(key, value.text)
+    if not advice and ControllerConfig.from_data({key: value.text}).fault:
+        advice = other_controllers.LOGIN_ADVICE  # A node rejects it too.
+    # A snippet restricts access only if it has a directive that may refuse clients.
+    is_closed = bool(advice) and (
+        bool(may_refuse_clients(value.text)) or not key.endswith(("snippet", "snippets"))
+    )
+    if is_closed and key == "proxy-real-ip-cidr":
+        advice = "set `trusted_proxies` of the listeners, or all clients have the proxy's address"
+        # An address list might let that proxy in, and so everybody.
+        rows = (row for listener in draft.listeners for row in listener.all_routes)
+        if not any(_tests_address(row.options) for row in rows):
+            draft.notes.add(value.place, key, advice)
+            return
+    if is_closed:
+        draft.lost.append(LostRule(value.place, key, advice, lambda: draft.listeners))
+    else:
+        draft.notes.add(value.place, key, "the import does not read the controller's ConfigMap")
+
+
+def _tests_address(options: Options) -> bool:
+    """Return whether a route, or one of its further conditions, depends on the client's address."""
+    further = (*options.get("also", ()), *options.get("unless", ()))
+    return bool(options.keys() & {"from", "not_from"}) or any(map(_tests_address, further))
 
 
 def _advice_prefix(finding: Finding, value: YamlNode) -> str:

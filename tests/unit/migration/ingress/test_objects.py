@@ -316,3 +316,23 @@ def test_tls_is_not_passed_through_to_a_root_path_that_an_older_object_has(
     found = imported(f"{INGRESS.format(annotations='')}---{newer}")
     assert ("sni = " in found.text) == is_passed
     assert ("default/app is older" in "".join(found.notes.lines())) != is_passed
+
+
+@pytest.mark.parametrize(
+    ("entry", "annotations", "answer", "advice"),
+    [
+        ("proxy-real-ip-cidr: 10.0.0.0/8", "", "app", "`trusted_proxies`"),
+        ("proxy-real-ip-cidr: 10.0.0.0/8", OFFICE, "403", "`trusted_proxies`"),
+        ("no-auth-locations: /health", "", "app", "does not read"),
+        ("enable-auth-access-log: 'true'", "", "app", "does not read"),
+        ("nginx-status-ipv4-whitelist: 10.0.0.0/8", "", "app", "does not read"),
+    ],
+)
+def test_a_key_of_the_config_map_that_refuses_nobody_closes_only_address_lists(
+    entry: str, annotations: str, answer: str, advice: str
+) -> None:
+    config_map = f"---\nkind: ConfigMap\nmetadata: {{name: nginx}}\ndata: {{{entry}}}"
+    found = imported(INGRESS.format(annotations=annotations) + config_map)
+    assert http_answer(served(found), "app.example", "/", b"10.0.0.1") == answer
+    (note,) = found.notes.lines()
+    assert advice in note
