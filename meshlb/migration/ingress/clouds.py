@@ -8,7 +8,8 @@ from meshlb.foreign_config.draft import Options, fixed_answer, is_valid_option, 
 from meshlb.foreign_config.notes import ROUTE_LOST, Notes
 from meshlb.migration.ingress.yaml_nodes import YamlNode
 
-ALB_ACTION_PREFIX: Final = "alb.ingress.kubernetes.io/actions."
+_ALB_PREFIX: Final = "alb.ingress.kubernetes.io/"
+ALB_ACTION_PREFIX: Final = _ALB_PREFIX + "actions."
 """The prefix of the annotations that define the actions of an AWS ALB, in JSON."""
 
 _CLOUD_PATTERNS: Final = {
@@ -41,6 +42,20 @@ def defaults_to_exact(path: YamlNode, cloud: str) -> bool:
     has_explicit_type = path["pathType"].text in ("Exact", "Prefix")
     # For Azure `/` always is the whole site.
     return bool(cloud and text) and not has_explicit_type and (text, cloud) != ("/", "Azure")
+
+
+def load_balancer_of(class_name: str, annotations: YamlNode) -> str:
+    """Return the cloud as `cloud_of` does, but also if annotations for nginx were left behind."""
+    return cloud_of(class_name, YamlNode(annotations.place)) or cloud_of(class_name, annotations)
+
+
+def wider_alb_pattern(path: YamlNode, annotations: YamlNode) -> str:
+    """Return a pattern that covers an ALB's path with `?` or a regex; empty for other paths."""
+    text = path["path"].text
+    is_regex = annotations[_ALB_PREFIX + "use-regex-path-match"].text.lower() == "true"
+    if is_regex and path["pathType"].text not in ("Exact", "Prefix"):
+        return "/*"
+    return re.sub(r"[?*]+", "*", text) if "?" in text else ""
 
 
 def alb_action_options(annotations: YamlNode, name: str, notes: Notes) -> Options | None:

@@ -357,6 +357,7 @@ class _Reader:
             rules_by_host[""] = []
         for index, rule in enumerate(spec["rules"].elements()):
             paths = [self._read_path(name, path) for path in rule.at("http", "paths").elements()]
+            self._note_alb_patterns(ingress, rule)
             if cloud == "AWS":
                 self.alb_paths += alb_order.alb_paths(name, ingress, index, rule, paths)
             host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])
@@ -416,6 +417,30 @@ class _Reader:
         return (
             None if backend is None else {"path": text, "pathType": path_type, "backend": backend}
         )
+
+    def _note_alb_patterns(self, ingress: YamlNode, rule: YamlNode) -> None:
+        """Note the paths of an ALB that routes take literally; close those that refused clients."""
+        annotations = ingress.at("metadata", "annotations")
+        if clouds.load_balancer_of(_class_of(ingress).text, annotations) != "AWS":
+            return
+        advice = "is a pattern for the ALB, but not for a route: write it as `path_regex`"
+        for path in rule.at("http", "paths").elements():
+            if not (pattern := clouds.wider_alb_pattern(path, annotations)):
+                continue
+            subject = f"path {path['path'].text}"
+            findings = (other_controllers.finding_of(key, n.text) for key, n in annotations.items())
+            is_action = _service_of(path["backend"])[1] == "use-annotation"
+            if is_action or any(finding and finding.is_access_rule for finding in findings):
+                host = rule["host"].text.lower()
+                # The ALB's `*.example.com` has any number of labels, as `**.example.com` has.
+                conditions = {"host": host.replace("*", "**")} if host else {}
+                affected = partial(self._requests_at_all_listeners, conditions | {"path": pattern})
+                self.draft.lost.append(LostRule(path.place, subject, advice, affected))
+            else:
+                self.notes.add(path.place, subject, ROUTE_LOST + advice)
+
+    def _requests_at_all_listeners(self, conditions: Options) -> list[Requests]:
+        return [Requests(listener, conditions) for listener in self.draft.listeners]
 
     def _read_backend(self, name: Name, backend: YamlNode) -> Options | None:
         """Return the Service or the route options of a backend; None if it cannot be converted."""

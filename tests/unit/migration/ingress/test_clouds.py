@@ -195,3 +195,18 @@ def test_a_fixed_response_keeps_its_precedence_within_its_group(
     shop = alb_ingress("shop", "a.test/=app", name="all")
     guard = alb_ingress("guard", "/admin=deny", name=group, order=order)
     assert admin_answers(shop, guard)[0] == [answer, "app"]
+
+
+@pytest.mark.parametrize("host", ["a.test", "*.test", ""])
+@pytest.mark.parametrize(
+    ("service", "answer", "label"), [("deny", "403", "CLOSED NOW"), ("old", "app", "ROUTE LOST")]
+)
+def test_a_question_mark_in_a_path_is_not_silently_literal(
+    host: str, service: str, answer: str, label: str
+) -> None:
+    shop = alb_ingress("shop", f"{host}/v?/admin={service} a.test/=app")
+    del shop["spec"]["rules"][0]["http"]["paths"][0]["pathType"]
+    found = imported(json.dumps(shop, indent=1))
+    answers = [http_answer(served(found), "a.test", path) for path in ("/v1/admin", "/v1")]
+    assert answers == [answer, "app"]
+    assert f"{label}: path /v?/admin: is a pattern" in " ".join(found.notes.lines())
