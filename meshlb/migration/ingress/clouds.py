@@ -1,11 +1,14 @@
-"""Interprets the paths and actions of Ingress objects for AWS, Azure and Google load balancers."""
+"""Interprets Ingress objects for the load balancers of clouds: paths, actions and reach."""
 
 import json
 import re
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from meshlb.foreign_config.draft import Options, fixed_answer, is_valid_option, refusal_option
 from meshlb.foreign_config.notes import ROUTE_LOST, Notes
+from meshlb.kubernetes.translation import other_controllers
+from meshlb.kubernetes.translation.objects import Finding
 from meshlb.migration.ingress.yaml_nodes import YamlNode
 
 _ALB_PREFIX: Final = "alb.ingress.kubernetes.io/"
@@ -21,6 +24,36 @@ _CLOUD_PATTERNS: Final = {
     ),
 }
 """For each cloud, a pattern for the Ingress classes and annotations of its load balancer."""
+
+_CLOUD_ANNOTATIONS: Final = re.compile(
+    r"kubernetes\.io/(?:ingress\.|elb\.)|(?:[^/]*\.)?(?:"
+    r"(?:alb|appgw|octavia)\.ingress\.kubernetes\.io|ingress\.gcp\.kubernetes\.io|gke\.io|"
+    r"cloud\.google\.com|k8s\.aws|azure\.(?:io|com)|oraclecloud\.com|alb\.yc\.io|bluemix\.net|"
+    r"cloud\.tencent\.com|alibabacloud\.com)/"
+)
+"""Matches the annotations for the load balancer of any cloud."""
+
+_HARMLESS_ANNOTATIONS: Final = re.compile(
+    r"kubernetes\.io/ingress\.(?:class=.*|allow-http=true)|"
+    r"appgw\.ingress\.kubernetes\.io/(?:use-private-ip|ssl-redirect|cookie-based-affinity)=false|"
+    r"octavia\.ingress\.kubernetes\.io/internal=false|"
+    r"alb\.ingress\.kubernetes\.io/(?:scheme=internet-facing|auth-type=none|"
+    r"inbound-cidrs=.*0\.0\.0\.0/0.*|wafv2-acl-arn=none|use-regex-path-match=false)"
+)
+"""Matches `name=value` of the only annotations of clouds that are dropped without a note."""
+
+_INTERNAL_ANNOTATIONS: Final = re.compile(
+    r"[^=]*(?:[./-]internal=true|(?:scheme|load-balancer-type)=internal|address-type=intranet|"
+    r"/ingress\.subnetid=.+|internal-subnetid=.+|/alb-id=private.*|"
+    r'/elb\.autocreate=.*"inner".*)',
+    re.DOTALL,
+)
+"""Matches `name=value`, in lower case, of an annotation that makes a load balancer internal."""
+
+_INTERNAL_BY_DEFAULT: Final = (
+    "{} is internal without `{}`: make the Service of the nodes internal too; if it was public, "
+    "add that annotation and import again"
+)
 
 
 def cloud_of(class_name: str, annotations: YamlNode) -> str:
@@ -47,6 +80,73 @@ def defaults_to_exact(path: YamlNode, cloud: str) -> bool:
 def load_balancer_of(class_name: str, annotations: YamlNode) -> str:
     """Return the cloud as `cloud_of` does, but also if annotations for nginx were left behind."""
     return cloud_of(class_name, YamlNode(annotations.place)) or cloud_of(class_name, annotations)
+
+
+def is_internal(key: str, value: str) -> bool:
+    """Return whether an annotation of an Ingress or Service makes its load balancer internal."""
+    return bool(_INTERNAL_ANNOTATIONS.fullmatch(f"{key}={value.strip()}".lower()))
+
+
+def further_finding(key: str, value: str) -> Finding | None:
+    """Return the finding for an annotation of a cloud, if the translation reports too little."""
+    known = other_controllers.finding_of(key, value)
+    if not _CLOUD_ANNOTATIONS.match(key) or (known and known.is_access_rule):
+        return None
+    if is_internal(key, value):
+        return Finding(key, other_controllers.INTERNAL_ADVICE, value, is_access_rule=True)
+    if known or _HARMLESS_ANNOTATIONS.fullmatch(f"{key}={value.strip().lower()}"):
+        return None
+    return Finding(
+        key, "is for the cloud's load balancer; check whether it kept clients out", value
+    )
+
+
+class DefaultSchemes:
+    """Finds the load balancers that are internal although their Ingress does not say so."""
+
+    def __init__(self, objects_by_kind: Mapping[str, Sequence[YamlNode]]) -> None:
+        """Read the classes of ALBs, and the `scheme` of each group of Ingresses that share one."""
+        parameters = {
+            each.at("metadata", "name").text: each["spec"]
+            for each in objects_by_kind.get("ingressclassparams", ())
+        }
+        self._alb_classes = {
+            each.at("metadata", "name").text: parameters.get(
+                each.at("spec", "parameters", "name").text, YamlNode(each.place)
+            )
+            for each in objects_by_kind.get("ingressclass", ())
+            if each.at("spec", "controller").text.endswith((".aws/alb", "amazonaws.com/alb"))
+        }
+        """The `spec` of the IngressClassParams for each class of ALBs; it may be missing."""
+        annotations = (each.at("metadata", "annotations") for each in objects_by_kind["ingress"])
+        self._group_schemes = {
+            each[_ALB_PREFIX + "group.name"].text: each[_ALB_PREFIX + "scheme"].text
+            for each in annotations
+            if each[_ALB_PREFIX + "group.name"].text and each[_ALB_PREFIX + "scheme"].text
+        }
+
+    def reasons(self, class_name: str, annotations: YamlNode) -> Iterator[str]:
+        """Yield advice for each restriction that an Ingress has by default, or by its class."""
+        if class_name == "openstack" and not annotations["octavia.ingress.kubernetes.io/internal"]:
+            yield _INTERNAL_BY_DEFAULT.format("Octavia", "internal: false")
+        if (
+            class_name not in self._alb_classes
+            and load_balancer_of(class_name, annotations) != "AWS"
+        ):
+            return
+        parameters = self._alb_classes.get(class_name, YamlNode(annotations.place))
+        networks = ",".join(each.text for each in parameters["inboundCIDRs"].elements())
+        if advice := other_controllers.exposure_advice("inbound-cidrs", networks):
+            yield advice
+        # The scheme of the class wins over annotations. The translation reports the object's own.
+        scheme = parameters["scheme"].text
+        if not scheme and annotations[_ALB_PREFIX + "scheme"].text:
+            return
+        scheme = scheme or self._group_schemes.get(annotations[_ALB_PREFIX + "group.name"].text, "")
+        if not scheme:
+            yield _INTERNAL_BY_DEFAULT.format("an ALB", "scheme: internet-facing")
+        elif scheme != "internet-facing":
+            yield other_controllers.INTERNAL_ADVICE
 
 
 def wider_alb_pattern(path: YamlNode, annotations: YamlNode) -> str:

@@ -113,7 +113,8 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
         )
 
     services = {_name_of(manifest): manifest for manifest in objects_by_kind.get("service", ())}
-    _Reader(draft, services, secrets).read(objects_by_kind["ingress"])
+    schemes = clouds.DefaultSchemes(objects_by_kind)
+    _Reader(draft, services, secrets, schemes).read(objects_by_kind["ingress"])
     _note_mixed_classes(objects_by_kind["ingress"], draft.notes)
     draft.defaults |= defaults.INGRESS_NGINX_DEFAULTS
     for kind, objects in objects_by_kind.items():
@@ -128,6 +129,14 @@ def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:
     if kind == "configmap" and "nginx" in name:
         for key, value in manifest["data"].items():
             _note_config_map_key(key, value, draft)
+    elif kind == "service" and re.search("ingress|nginx|traefik|haproxy", name):
+        # This is probably the Service through which clients reached the old controller.
+        for key, value in manifest.at("metadata", "annotations").items():
+            if clouds.is_internal(key, value.text):
+                notes.add(value.place, key, other_controllers.INTERNAL_ADVICE, exposes=True)
+        if any((networks := manifest.at("spec", "loadBalancerSourceRanges")).elements()):
+            advice = "give the Service of the nodes the same list"
+            notes.add(networks.place, "loadBalancerSourceRanges", advice, exposes=True)
     elif re.search("gateway|middleware|httpproxy|route|virtualserv", kind):
         advice = "is not an Ingress; left out"
         if kind.endswith(("route", "routetcp", "routeudp", "proxy", "server", "service")):
@@ -257,7 +266,14 @@ class _Reader:
     is_in_cluster = True
     is_import = allows_snippets = True
 
-    def __init__(self, draft: Draft, services: dict[Name, YamlNode], secrets: PurePath) -> None:
+    def __init__(
+        self,
+        draft: Draft,
+        services: dict[Name, YamlNode],
+        secrets: PurePath,
+        schemes: clouds.DefaultSchemes,
+    ) -> None:
+        self.schemes = schemes
         self.draft = draft
         self.notes = draft.notes
         self.services = services
@@ -342,6 +358,10 @@ class _Reader:
                 f"the class {ingress_class.text}",
                 other_controllers.INTERNAL_ADVICE,
             )
+        else:
+            nodes = ingress.at("metadata", "annotations")
+            for advice in self.schemes.reasons(ingress_class.text, nodes):
+                self._fail_closed(name, ingress.place, f"the load balancer of {name}", advice)
 
         annotations = self._read_annotations(name, ingress)
         default_backend = spec["defaultBackend"] or spec["backend"]
@@ -392,6 +412,8 @@ class _Reader:
                 self.notes.add(value.place, key, advice)
             elif not subject.startswith((*_LISTENER_ANNOTATIONS, clouds.ALB_ACTION_PREFIX)):
                 annotations[key] = value.text
+                if finding := clouds.further_finding(key, value.text):
+                    self._add_note(name, finding)
         return annotations
 
     def _read_path(self, name: Name, path: YamlNode) -> Options | None:

@@ -43,6 +43,7 @@ virtual_server 10.0.0.101 3306 {
 NGINX_ANNOTATION = "nginx.ingress.kubernetes.io/"
 """The prefix of the annotations of ingress-nginx."""
 
+PUBLIC_ALB = "alb.ingress.kubernetes.io/scheme: internet-facing"
 INGRESS = """
 kind: Ingress
 metadata:
@@ -82,6 +83,8 @@ def nginx(line: str, name: str = "a", port: int = 80) -> str:
 
 def ingress(key: str, value: str, *, on_service: bool = False, **spec: str) -> str:
     plain, with_annotation = {"name": "a"}, {"name": "a", "annotations": {key: value}}
+    if key.startswith("alb."):
+        with_annotation["annotations"] = {key: value, **dict([PUBLIC_ALB.split(": ")])}
     backend = {"service": {"name": "a", "port": {"number": 80}}}
     service = {"clusterIP": "None", "ports": [{"port": 80}], **spec}
     return (
@@ -94,5 +97,8 @@ def ingress(key: str, value: str, *, on_service: bool = False, **spec: str) -> s
 
 
 def annotated(key: str, value: str, service: str = "shop", port: str = "number: 80") -> Conversion:
-    """Import an Ingress object that has one annotation."""
-    return imported(INGRESS % (key, value, service, port))
+    """Import an Ingress object that has one annotation; an ALB is public unless that says no."""
+    text = INGRESS % (key, value, service, port)
+    if key.startswith("alb."):
+        text = text.replace("annotations:", f"annotations:\n    {PUBLIC_ALB}")
+    return imported(text)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from meshlb.foreign_config.source import UnreadableError
-from tests.unit.foreign_config.samples import INGRESS, annotated
+from tests.unit.foreign_config.samples import INGRESS, PUBLIC_ALB, annotated
 from tests.unit.migration.importing import http_answer, imported, listener_of, served
 
 
@@ -37,7 +37,7 @@ def test_a_redirection_to_https_takes_no_requests_away() -> None:
     action = '{"Type":"redirect","RedirectConfig":{"Protocol":"HTTPS","StatusCode":"HTTP_301"}}'
     text = INGRESS % ("alb.ingress.kubernetes.io/actions.a", action, "a", "name: use-annotation")
     text += "      - {path: /*, backend: {service: {name: shop, port: {number: 80}}}}\n"
-    found = imported(text)
+    found = imported(text.replace("annotations:", f"annotations:\n    {PUBLIC_ALB}"))
     assert listener_of(found)["routes"] == [{"host": "shop.example", "pool": "shop"}]
     (note,) = found.notes.lines()
     assert "actions.a: cannot be converted" in note
@@ -52,7 +52,7 @@ spec:
       paths:
       - {path: "%s", pathType: %s, backend: {service: {name: shop, port: {number: 80}}}}
 """
-ALB = "kubernetes.io/ingress.class: alb"
+ALB = f"kubernetes.io/ingress.class: alb, {PUBLIC_ALB}"
 GOOGLE = "networking.gke.io/managed-certificates: shop"
 AZURE = "kubernetes.io/ingress.class: azure/application-gateway"
 
@@ -144,6 +144,7 @@ def test_a_default_action_that_cannot_be_converted_gets_a_note() -> None:
 def alb_ingress(title: str, rules: str, **annotations: str) -> dict[str, Any]:
     """An Ingress with a rule for each word such as `a.test/admin=deny`; `deny` answers 403."""
     annotations = {f"group.{key}": value for key, value in annotations.items()}
+    annotations["scheme"] = "internet-facing"
     annotations["actions.deny"] = (
         '{"type":"fixed-response","fixedResponseConfig":{"statusCode":"403"}}'
     )
@@ -210,3 +211,68 @@ def test_a_question_mark_in_a_path_is_not_silently_literal(
     answers = [http_answer(served(found), "a.test", path) for path in ("/v1/admin", "/v1")]
     assert answers == [answer, "app"]
     assert f"{label}: path /v?/admin: is a pattern" in " ".join(found.notes.lines())
+
+
+GROUP = "alb.ingress.kubernetes.io/group.name: all"
+OWN_CLASS = """---
+kind: IngressClass
+metadata: {name: own}
+spec: {controller: ingress.k8s.aws/alb, parameters: {name: own}}
+---
+{kind: IngressClassParams, metadata: {name: own}, spec: {%s}}
+"""
+GROUP_MEMBER = "---\n{kind: Ingress, metadata: {name: other, annotations: {%s}}}"
+
+
+@pytest.mark.parametrize(
+    ("annotations", "others", "answer"),
+    [
+        ("kubernetes.io/ingress.class: alb", "", "403"),
+        ("kubernetes.io/ingress.class: alb, nginx.org/mergeable-ingress-type: a", "", "403"),
+        (ALB, "", "shop"),
+        (f"kubernetes.io/ingress.class: nginx, {GROUP}", "", "shop"),
+        (GROUP, GROUP_MEMBER % f"{GROUP}, {PUBLIC_ALB}", "shop"),
+        (GROUP, GROUP_MEMBER % f"{GROUP}, alb.ingress.kubernetes.io/scheme: internal", "403"),
+        (GROUP, GROUP_MEMBER % PUBLIC_ALB, "403"),
+        ("kubernetes.io/ingress.class: own", OWN_CLASS % "", "403"),
+        ("kubernetes.io/ingress.class: own", OWN_CLASS % "scheme: internet-facing", "shop"),
+        (f"kubernetes.io/ingress.class: own, {PUBLIC_ALB}", OWN_CLASS % "scheme: internal", "403"),
+        (
+            f"kubernetes.io/ingress.class: own, {PUBLIC_ALB}",
+            OWN_CLASS % "inboundCIDRs: [10.0.0.0/8]",
+            "403",
+        ),
+        ("kubernetes.io/ingress.class: openstack", "", "403"),
+        (f"{PUBLIC_ALB}, alb.ingress.kubernetes.io/address-type: intranet", "", "403"),
+        ("kubernetes.io/ingress.subnetId: subnet-1", "", "403"),
+        ("""kubernetes.io/elb.autocreate: '{"type": "inner"}'""", "", "403"),
+        ("""kubernetes.io/elb.autocreate: '{"type": "public"}'""", "", "shop"),
+        ("ingress.bluemix.net/ALB-ID: private-cr1-alb1", "", "403"),
+        ("networking.gke.io/load-balancer-type: Internal", "", "403"),
+    ],
+)
+def test_an_internal_load_balancer_is_closed(annotations: str, others: str, answer: str) -> None:
+    found = imported(TYPED % (annotations, "/api", "Prefix") + others)
+    assert http_answer(served(found), "x", "/api") == answer
+
+
+@pytest.mark.parametrize(
+    "key", ["kubernetes.io/elb.id", "appgw.ingress.kubernetes.io/new", "alb.networking.azure.io/a"]
+)
+def test_an_unknown_annotation_of_a_cloud_gets_a_note_whatever_its_value(key: str) -> None:
+    (note,) = annotated(key, "0").notes.lines()
+    assert key in note
+
+
+@pytest.mark.parametrize(
+    ("annotation", "spec"),
+    [
+        ("service.beta.kubernetes.io/azure-load-balancer-internal: 'true'", ""),
+        ("service.beta.kubernetes.io/aws-load-balancer-scheme: internal", ""),
+        ("", "loadBalancerSourceRanges: [10.0.0.0/8]"),
+    ],
+)
+def test_a_restricted_service_of_the_old_controller_gets_a_note(annotation: str, spec: str) -> None:
+    service = "---\n{kind: Service, metadata: {name: ingress-nginx, annotations: {%s}}, spec: {%s}}"
+    (note,) = imported(TYPED % ("", "/", "Prefix") + service % (annotation, spec)).notes.lines()
+    assert "OPEN NOW" in note
