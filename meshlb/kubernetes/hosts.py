@@ -523,7 +523,7 @@ def split_by_host(
     if not rules and "defaultBackend" in spec:
         rules[""] = []
 
-    annotations, fault = _relevant_annotations(obj, len(rules))
+    annotations, fault = relevant_annotations(obj, len(rules))
     auth_secrets = auth_secret_names(annotations)
     tls_for = _TlsEntries(namespace, spec.get("tls", ()), objects).for_host
     for host, host_rules in rules.items():
@@ -593,7 +593,7 @@ class _TlsEntries:
         return entries_by_name
 
 
-def _relevant_annotations(obj: Object, host_count: int) -> tuple[Mapping[str, str], str]:
+def relevant_annotations(obj: Object, host_count: int) -> tuple[Mapping[str, str], str]:
     """Return (the annotations that can matter, an error if they exceed a limit or else "").
 
     Beyond a limit, only the annotations that meshlb knows are returned.

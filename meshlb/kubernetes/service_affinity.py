@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from meshlb.kubernetes.api import Object
-from meshlb.kubernetes.hosts import ANNOTATIONS_MAX
+from meshlb.kubernetes.hosts import relevant_annotations
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation.annotations import PREFIXES, SHARED_KEY, Annotations
 from meshlb.kubernetes.translation.drafts import port_spellings, services_in
@@ -105,8 +105,8 @@ class ServiceAffinities:
 
 def _affinity_of(obj: Object) -> Options:
     """Return the sticky pool options that an Ingress shares with others; empty if it has none."""
-    raw = obj["annotations"]
-    if len(raw) > ANNOTATIONS_MAX or raw.keys().isdisjoint(_SHARING_ANNOTATIONS):
+    raw, fault = relevant_annotations(obj, host_count=1)
+    if fault or raw.keys().isdisjoint(_SHARING_ANNOTATIONS):
         return {}
     annotations = Annotations(raw, {})
     try:

@@ -56,3 +56,14 @@ def test_an_older_host_follows_the_shared_key_of_a_newer_one(tmp_path: Path) -> 
     annotations["meshlb.io/shared-key"] = 'by = "query", name = "room"'
     cluster.settings()
     assert pools_at(cluster, "api.test") == {"shop_app_80_room"}
+
+
+@pytest.mark.parametrize(("name", "pool"), [("nginx", "shop_app_80"), ("own", "shop_app_80_user")])
+def test_an_annotation_that_the_class_ignores_is_not_inherited(tmp_path: Path, name, pool) -> None:
+    cluster = Cluster(tmp_path)
+    cluster.ingress("web", "www.shop.test", ingressClassName=name)
+    cluster.ingress("api", "api.test")
+    annotations = cluster.objects.ingresses[named("web")]["annotations"]
+    annotations["ingress.kubernetes.io/upstream-hash-by"] = "$arg_user"
+    cluster.settings()
+    assert pools_at(cluster, "www.shop.test") == pools_at(cluster, "api.test") == {pool}
