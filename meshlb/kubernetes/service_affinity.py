@@ -36,6 +36,14 @@ class _Affinity(NamedTuple):
     created: _Creation
     options: Options
 
+    @property
+    def reach(self) -> tuple[bool, str | None]:
+        """A value that is equal for affinities of which the oldest applies wherever any does."""
+        rule = self.options["sticky"][0]
+        if rule["by"] != "cookie":
+            return "shared" in rule, None
+        return False, rule.get("domain", "").lower()
+
     def applies_to(self, host: str, created: _Creation) -> bool:
         """Return whether an Ingress for `host`, created at `created`, inherits these options."""
         rule = self.options["sticky"][0]
@@ -46,15 +54,15 @@ class _Affinity(NamedTuple):
 
 
 class ServiceAffinities:
-    """For each port of a Service, the sticky settings of the oldest Ingress that shares any."""
+    """For each port of a Service, the sticky settings that its Ingresses share."""
 
     def __init__(self) -> None:
         """Begin without objects."""
         self._ports_by_ingress: dict[Name, set[_ServicePort]] = {}
         self._candidates: dict[_ServicePort, dict[Name, _Affinity]] = {}
         """For each port, the Ingresses that share their affinity, and the settings of each."""
-        self._oldest: dict[_ServicePort, _Affinity] = {}
-        """For each port, the oldest of its candidates at the last `update`."""
+        self._oldest: dict[_ServicePort, list[_Affinity]] = {}
+        """For each port, the oldest candidate of each `reach` at the last `update`."""
         self._dirty_ports: set[_ServicePort] = set()
         """The ports whose candidates have changed since the last `update`."""
 
@@ -82,7 +90,8 @@ class ServiceAffinities:
         previous = {port: self._oldest.pop(port, None) for port in dirty_ports}
         for port in dirty_ports:
             if self._candidates[port]:
-                self._oldest[port] = min(self._candidates[port].values())
+                newest_first = sorted(self._candidates[port].values(), reverse=True)
+                self._oldest[port] = sorted({each.reach: each for each in newest_first}.values())
             else:
                 del self._candidates[port]
         # `port[0]` is the name of the port's Service.
@@ -96,7 +105,7 @@ class ServiceAffinities:
             # Another Ingress may name the same port by its number, its name or its `targetPort`.
             spellings = port_spellings(ingress.services.get(name, {}), port)
             for affinity in sorted(
-                filter(None, (self._oldest.get((service, spelling)) for spelling in spellings))
+                each for spelling in spellings for each in self._oldest.get((service, spelling), ())
             ):
                 if affinity.applies_to(host, (created, ingress.name)):
                     inherited.setdefault((name, port), affinity.options)

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.kubernetes.translation.annotations import PREFIXES
 from tests.unit.kubernetes.cluster import NAMED_COOKIE, Cluster, named
 
 DOMAIN = {**NAMED_COOKIE, "session-cookie-domain": "shop.test"}
@@ -67,3 +68,23 @@ def test_an_annotation_that_the_class_ignores_is_not_inherited(tmp_path: Path, n
     annotations["ingress.kubernetes.io/upstream-hash-by"] = "$arg_user"
     cluster.settings()
     assert pools_at(cluster, "www.shop.test") == pools_at(cluster, "api.test") == {pool}
+
+
+@pytest.mark.parametrize(
+    ("annotations", "pool"),
+    [
+        ({"meshlb.io/shared-key": 'by = "query", name = "room"'}, "shop_app_80_room"),
+        ({PREFIXES[0] + key: value for key, value in BY_USER.items()}, "shop_app_80_user"),
+        ({PREFIXES[0] + key: value for key, value in DOMAIN.items()}, "shop_app_80_route_follows"),
+    ],
+)
+def test_an_older_cookie_for_another_domain_hides_no_key(tmp_path: Path, annotations, pool) -> None:
+    cluster = Cluster(tmp_path)
+    cluster.ingress(
+        "old", "www.old.test", {"affinity": "cookie", "session-cookie-domain": "old.test"}
+    )
+    cluster.ingress("web", "www.shop.test")
+    cluster.objects.ingresses[named("web")]["annotations"].update(annotations)
+    cluster.ingress("api", "api.shop.test")
+    cluster.settings()
+    assert pools_at(cluster, "api.shop.test") == {pool}
