@@ -78,7 +78,9 @@ def defaults_to_exact(path: YamlNode, cloud: str) -> bool:
 
 
 def load_balancer_of(class_name: str, annotations: YamlNode) -> str:
-    """Return the cloud as `cloud_of` does, but also if annotations for nginx were left behind."""
+    """Return the cloud as `cloud_of` does, but ignore the annotations of a former controller."""
+    if re.search("traefik|haproxy|kong|contour|istio|cilium|apisix", class_name):
+        return ""
     return cloud_of(class_name, YamlNode(annotations.place)) or cloud_of(class_name, annotations)
 
 

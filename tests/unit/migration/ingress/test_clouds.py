@@ -233,6 +233,7 @@ GROUP_MEMBER = "---\n{kind: Ingress, metadata: {name: other, annotations: {%s}}}
         (f"kubernetes.io/ingress.class: nginx, {GROUP}", "", "shop"),
         (GROUP, GROUP_MEMBER % f"{GROUP}, {PUBLIC_ALB}", "shop"),
         (GROUP, GROUP_MEMBER % f"{GROUP}, alb.ingress.kubernetes.io/scheme: internal", "403"),
+        (f"kubernetes.io/ingress.class: traefik, {GROUP}", "", "shop"),
         (GROUP, GROUP_MEMBER % PUBLIC_ALB, "403"),
         ("kubernetes.io/ingress.class: own", OWN_CLASS % "", "403"),
         ("kubernetes.io/ingress.class: own", OWN_CLASS % "scheme: internet-facing", "shop"),
