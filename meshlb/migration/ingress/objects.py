@@ -93,6 +93,9 @@ _restricts_nobody = re.compile(
 ).fullmatch
 """Matches the keys of the ConfigMap that only sound like an access rule for applications."""
 
+_REAL_IP_FLAGS: Final = ("use-forwarded-headers", "enable-real-ip")
+"""The keys of the ConfigMap with which the client's address comes from a proxy's header."""
+
 _is_local_address = re.compile(r"localhost:|127\.|\[::1\]|unix:|/").match
 """Matches loopback addresses and Unix sockets."""
 
@@ -153,7 +156,9 @@ def _note_config_map_key(key: str, value: YamlNode, draft: Draft) -> None:
     is_closed = bool(advice) and (
         bool(may_refuse_clients(value.text)) or not key.endswith(("snippet", "snippets"))
     )
-    if is_closed and key == "proxy-real-ip-cidr":
+    is_on = value.text.lower() == "true"
+    if (is_closed and key == "proxy-real-ip-cidr") or (is_on and key in _REAL_IP_FLAGS):
+        is_closed = True
         advice = "set `trusted_proxies` of the listeners, or all clients have the proxy's address"
         # An address list might let that proxy in, and so everybody.
         rows = (row for listener in draft.listeners for row in listener.all_routes)

@@ -323,6 +323,9 @@ def test_tls_is_not_passed_through_to_a_root_path_that_an_older_object_has(
     [
         ("proxy-real-ip-cidr: 10.0.0.0/8", "", "app", "`trusted_proxies`"),
         ("proxy-real-ip-cidr: 10.0.0.0/8", OFFICE, "403", "`trusted_proxies`"),
+        ("use-forwarded-headers: 'true'", OFFICE, "403", "`trusted_proxies`"),
+        ("use-forwarded-headers: 'false'", OFFICE, "app", "does not read"),
+        ("enable-real-ip: 'true'", "", "app", "`trusted_proxies`"),
         ("no-auth-locations: /health", "", "app", "does not read"),
         ("enable-auth-access-log: 'true'", "", "app", "does not read"),
         ("nginx-status-ipv4-whitelist: 10.0.0.0/8", "", "app", "does not read"),
