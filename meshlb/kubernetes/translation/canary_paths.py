@@ -47,7 +47,7 @@ def add_canaries(host: HostState) -> None:
             paths = [IngressPath("/", PREFIX, default_backend)]
 
         for path in paths:
-            primary = _primary_at(path, location_by_path)
+            primary = location_by_path.get((path.text, path.kind == EXACT))
             fault = _why_not_attachable(host, canary, path, primary, canary_by_service)
             # Argo Rollouts and Flagger also copy the primary's paths to other Services into the
             # canary. Such a path has the same Service in both, so there is nothing to split.
@@ -65,17 +65,6 @@ def add_canaries(host: HostState) -> None:
         if path_findings and len(path_findings) == len(paths):
             host.draft.rejected[canary.name] = path_findings[0]
         host.draft.findings[canary.name] = canary.annotations.findings
-
-
-def _primary_at(
-    path: IngressPath, location_by_path: Mapping[tuple[str, bool], Location]
-) -> Location | None:
-    """Return the location whose Ingress has the same path as a canary, if there is one."""
-    if (primary := location_by_path.get((path.text, path.kind == EXACT))) or path.kind == EXACT:
-        return primary
-    # At a host with regular expressions, an exact `/api` turns the prefix `/api` into `/api/`.
-    primary = location_by_path.get((f"{path.text}/", False))
-    return primary if primary and primary.path not in primary.owner.paths else None
 
 
 def _why_not_attachable(

@@ -33,7 +33,7 @@ from meshlb.kubernetes.translation.objects import (
     schema_error,
 )
 from meshlb.kubernetes.translation.passthrough import add_passthrough
-from meshlb.kubernetes.translation.placement import add_locations
+from meshlb.kubernetes.translation.placement import add_locations, has_regex_paths
 from meshlb.kubernetes.translation.policy import blocked_networks, policy_of
 from meshlb.kubernetes.translation.routes import add_routes
 from meshlb.kubernetes.translation.shared_affinity import share_affinity
@@ -88,9 +88,7 @@ def translate_host(
     _read_aliases(host)
     _enforce_size_limits(host)
     # In ingress-nginx, one Ingress can turn all paths of its host into regular expressions.
-    host.has_regex_paths = any(
-        ingress.wants_regex(path.text) for ingress in host.ingresses for path in ingress.paths
-    )
+    host.has_regex_paths = has_regex_paths(host)
 
     # Ingresses with the same pods share their sticky sessions; then each path gets its pool.
     share_affinity(host)

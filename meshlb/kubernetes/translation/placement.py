@@ -41,16 +41,56 @@ _ENTRIES_PER_GUARD: Final = 100
 """The cost of a guard's routes themselves, in list entries."""
 
 _NOT_A_SERVICE: Final = "expected a Service; its paths get 503"
+_SHORTER_PATH_APPLIES: Final = (
+    "needs `use-regex`, or a shorter path of another object applies; left out"
+)
+
+
+def has_regex_paths(host: HostState) -> bool:
+    """Return whether a location asks for regular expressions, which then apply to the whole host.
+
+    As in ingress-nginx, a path that an older Ingress has does not count, but the oldest Ingress's
+    implicit `/` does. So does the `/api/` of a prefix `/api`, even with `rewrite-target: /api`.
+    """
+    first_is_exact = {"/": False}
+    taken: set[str] = set()
+    counted: list[tuple[IngressState, str, bool]] = []
+    for ingress in host.ingresses:
+        for text, kind, _ in ingress.paths:
+            is_exact = kind == EXACT
+            # ingress-nginx looks for a duplicate only in the first location with this text.
+            if first_is_exact.setdefault(text, is_exact) == is_exact:
+                if text in taken:
+                    continue
+                taken.add(text)
+            counted.append((ingress, text, is_exact))
+    if host.name and "/" not in taken:
+        counted.append((host.ingresses[0], "/", False))
+    return any(
+        owner.wants_regex(text) or (not is_exact and owner.wants_regex(f"{text.rstrip('/')}/"))
+        for owner, text, is_exact in counted
+    )
 
 
 def add_locations(host: HostState) -> None:
     """Fill in `host.locations` from all Ingresses, in the order in which they are tried."""
     location_by_match: dict[tuple[object, ...], Location] = {}
+    location_by_path: dict[tuple[str, bool], Location] = {}
     # The exact paths of the current Ingress and of the newer ones.
     exact_paths = Counter(text for ingress in host.ingresses for text in _exact_paths_of(ingress))
+    all_exact_paths = exact_paths.copy()
     for ingress in host.ingresses:
-        for location in _locations_of(host, ingress, exact_paths):
-            first = location_by_match.setdefault(tuple(location.match.items()), location)
+        # A prefix with an access rule must also survive next to an older exact path.
+        twins = all_exact_paths if ingress.restricts_access else exact_paths
+        for location in _locations_of(host, ingress, twins):
+            first = location
+            key: tuple[object, ...] = tuple(location.match.items())
+            if "path_regex" in location.match:  # The text decides when a regex is tried.
+                path = location.path
+                key += (path.text,)
+                first = location_by_path.setdefault((path.text, path.kind == EXACT), location)
+            if first is location:
+                first = location_by_match.setdefault(key, location)
             is_harmless_duplicate = first.owner is ingress and first.target == location.target
             if first is not location and not is_harmless_duplicate:
                 advice = f"{first.owner.name} already has this path; left out"
@@ -66,9 +106,13 @@ def add_locations(host: HostState) -> None:
         location_by_match.values(), key=partial(_location_sort_key, host), reverse=True
     )
     _restore_cloud_order(host)
-    if not host.has_regex_paths:
+    if host.has_regex_paths:
+        _add_slash_locations(host)
+    else:
         _check_wildcard_paths(host)
         _widen_access_rules(host)
+        if host.context.is_import:
+            _drop_hidden_wildcards(host)
 
 
 def _restore_cloud_order(host: HostState) -> None:
@@ -117,10 +161,10 @@ def _locations_of(
             # as `/api/*`.
             if host.has_regex_paths and path.kind != locations.WILDCARDS:
                 wants_regex = ingress.wants_regex(path.text)
-                if not wants_regex and path.kind != EXACT and exact_paths[path.text]:
-                    # The prefix would get the same regex as the exact path with the same text.
-                    path = path._replace(text=f"{path.text.rstrip('/')}/")
-                match = locations.regex_match(path, wants_regex=wants_regex)
+                # A prefix would get the same regex as the exact path with the same text.
+                needs_slash = not wants_regex and path.kind != EXACT and exact_paths[path.text]
+                matched = _with_slash(path) if needs_slash else path
+                match = locations.regex_match(matched, wants_regex=wants_regex)
             else:
                 match = locations.plain_match(path)
         except RejectedError as error:
@@ -135,18 +179,66 @@ def _locations_of(
             target = target_of(host, ingress, path, match, pool_names)
             yield Location(ingress, path, match, target)
 
-            is_prefix = path.kind != EXACT and not ingress.wants_regex(path.text)
-            if (
-                "path_regex" in match
-                and is_prefix
-                and ingress.restricts_access
-                and path.text[-1] != "/"
-            ):
-                # In ingress-nginx, the longer `/(.*)` hides the prefix `/api` and its access rule.
-                # Here `/api/` is added before the paths are sorted, so that the rule applies.
-                slash_path = path._replace(text=f"{path.text}/")
-                slash_match = {"path_regex": f"{match['path_regex']}/"}
-                yield Location(ingress, slash_path, slash_match, target)
+
+def _with_slash(path: IngressPath) -> IngressPath:
+    return path._replace(text=f"{path.text.rstrip('/')}/")
+
+
+def _add_slash_locations(host: HostState) -> None:
+    """Try a restricted prefix `/api` as `/api/` too, at a host with regular expressions.
+
+    In ingress-nginx, the longer `/(.*)` hides `/api` and its access rule. Here the refusals of both
+    paths apply, and `/api/` serves the request unless that would skip a login. A prefix whose
+    Ingress also has it as an exact path is treated in the same way.
+    """
+    sort_key = partial(_location_sort_key, host)
+    texts = {location.path.text for location in host.locations}
+    exact_paths = {
+        (each.owner, each.path.text) for each in host.locations if each.path.kind == EXACT
+    }
+    for location in list(host.locations):
+        owner = location.owner
+        path = location.path
+        if "path_regex" not in location.match or path.kind == EXACT or owner.wants_regex(path.text):
+            continue
+        slash_path = _with_slash(path)
+        is_wanted = owner.restricts_access or (owner, path.text) in exact_paths
+        if not is_wanted or slash_path.text in texts:
+            continue
+
+        match = {"path_regex": f"{location.match['path_regex'].removesuffix('/')}/"}
+        slash = Location(owner, slash_path, match, location.target)
+        start = end = host.locations.index(location)
+        while start and sort_key(host.locations[start - 1]) < sort_key(slash):
+            start -= 1
+        overlapped = [
+            (index, other)
+            for index, other in enumerate(host.locations[start:end], start)
+            if _may_overlap(slash_path, other.path)
+        ]
+        if not overlapped:
+            continue
+
+        logins = (index + 1 for index, other in overlapped if _has_other_login(host, slash, other))
+        position = max(logins, default=start)
+        host.locations.insert(position, slash)
+        exceptions: list[Options] = []
+        for index, other in overlapped:
+            if index >= position:
+                has_room = _add_guard(host, slash, other, exceptions)
+                exceptions = [*exceptions, other.match]
+            else:  # One namespace must not block the paths of another.
+                is_foreign = other.owner.name.namespace != owner.name.namespace
+                has_room = is_foreign or _add_guard(host, other, slash, [])
+            if not has_room:
+                del host.locations[position]  # The order of ingress-nginx needs no guards.
+                break
+
+
+def _may_overlap(path: IngressPath, other: IngressPath) -> bool:
+    """Return whether two regular expressions may match the same request."""
+    first, second = (locations.literal_prefix(each.text).lower() for each in (path, other))
+    return first.startswith(second) or second.startswith(first)
 
 
 def _default_location(host: HostState) -> Location | None:
@@ -269,7 +361,7 @@ def _check_wildcard_paths(host: HostState) -> None:
                 ingress.rejection or ingress.restricts_access for ingress in shorter_path_owners
             )
         ):
-            advice = "needs `use-regex`, or a shorter path of another object applies; left out"
+            advice = _SHORTER_PATH_APPLIES
             host.locations.remove(location)
         else:
             if not owner.rejection:
@@ -318,15 +410,39 @@ def _keep_overlapped_rules(host: HostState, wildcard: Location) -> None:
             for longer in earlier
             if "*" not in (below := _path_with_slash(longer.match)) and below.startswith(path)
         ]
-        lists = exceptions, guard.owner.policy.allowed, guard.owner.policy.denied
-        entry_count = host.guard_entry_count + _ENTRIES_PER_GUARD + sum(map(len, lists))
-        if entry_count > GUARD_ENTRIES_MAX:
+        if not _add_guard(host, serving, guard, exceptions):
             advice = "overlaps too many paths with other access rules; remove the `*`"
             owner.rejection = Finding(f"path {wildcard.path.text}", advice)
             host.locations[index:] = later  # Its 503 comes first.
             return
-        host.guard_entry_count = entry_count
-        serving.guards.append((guard, exceptions))
+
+
+def _drop_hidden_wildcards(host: HostState) -> None:
+    """Drop each wildcard behind a login that gets all its requests; a file has no unused routes."""
+    prefixes: list[str] = []
+    for location in list(host.locations):
+        if "*" not in location.match.get("path", ""):
+            if not location.match.get("exact"):
+                prefixes.append(_path_with_slash(location.match))
+        elif _literal_start(location).startswith(tuple(prefixes)):
+            host.locations.remove(location)
+            finding = Finding(f"path {location.path.text}", _SHORTER_PATH_APPLIES)
+            location.owner.annotations.add_finding(finding)
+
+
+def _add_guard(
+    host: HostState, serving: Location, guard: Location, exceptions: list[Options]
+) -> bool:
+    """Apply the refusals of `guard` at `serving`; return False if the host has too many guards."""
+    if not _refuses_other_clients(guard.owner, serving.owner):
+        return True
+    lists = exceptions, guard.owner.policy.allowed, guard.owner.policy.denied
+    entry_count = host.guard_entry_count + _ENTRIES_PER_GUARD + sum(map(len, lists))
+    if entry_count > GUARD_ENTRIES_MAX:
+        return False
+    host.guard_entry_count = entry_count
+    serving.guards.append((guard, exceptions))
+    return True
 
 
 def _takes_requests_of(wildcard: Location, other: Location) -> bool:
@@ -365,19 +481,24 @@ def _skips_login(host: HostState, wildcard: Location, other: Location) -> bool:
 
     A route has only one login. Like any longer path, `/admin/*` may replace that of `/` by its own.
     """
-    if other.owner.rejection or other.owner is wildcard.owner:
-        return False
-    if other.owner.annotations.unenforceable_rule:  # An import refuses only that object's routes.
-        return True
-    own_login = _login_at(host, wildcard)
-    if _login_at(host, other) in (None, own_login):
+    if not _has_other_login(host, wildcard, other):
         return False
     is_global_login = wildcard.owner.login_service and not wildcard.owner.annotations.has(
         "auth-url"
     )
-    if own_login is None or is_global_login:
+    if other.owner.annotations.unenforceable_rule or is_global_login:
         return True
-    return not _literal_start(wildcard).startswith(_literal_start(other))
+    contains_pattern = _literal_start(wildcard).startswith(_literal_start(other))
+    return _login_at(host, wildcard) is None or not contains_pattern
+
+
+def _has_other_login(host: HostState, location: Location, other: Location) -> bool:
+    """Return whether `other` has a login that `location` lacks, and that no guard can apply."""
+    if other.owner.rejection or other.owner is location.owner:
+        return False
+    if other.owner.annotations.unenforceable_rule:  # An import refuses only that object's routes.
+        return True
+    return _login_at(host, other) not in (None, _login_at(host, location))
 
 
 def _login_at(host: HostState, location: Location) -> object:

@@ -181,3 +181,39 @@ def test_a_host_without_paths_refuses_or_redirects_before_its_wildcard_is_tried(
     cluster.ingress("any", "*.a.test/=any")
     cluster.ingress("bare", "", says, rules=[{"host": "x.a.test"}])
     assert http_answer(cluster.settings().listeners[0], "x.a.test", "/a") == expected
+
+
+def test_a_restricted_prefix_does_not_bypass_the_rules_of_the_regex_that_hides_it() -> None:
+    made = translated(ingress("api", "/api", BLOCKING), ingress("all", "/(.*)", PATTERN | OFFICE))
+    assert answers(made, "/api/a") == answers(made, "/api/a", client=b"10.6.0.1") == ["403"]
+    assert answers(made, "/api/a", client=b"10.0.0.1") == ["api"]
+
+    made = translated(ingress("api", "/api", OFFICE), ingress("all", "/(.*)", PATTERN | LOGIN))
+    assert answers(made, "/api/a", "/a") == ["403", "all"]
+    assert answers(made, "/api/a", client=b"10.0.0.1") == ["all"]
+
+
+@pytest.mark.parametrize("path", ["/api", "/api/"])
+def test_a_restricted_prefix_does_not_take_the_place_of_another_object(path: str) -> None:
+    objects = [ingress("admin", path, PATTERN | OFFICE), ingress("api", "/api", BLOCKING)]
+    made = translated(*(objects if path == "/api" else reversed(objects)))
+    assert answers(made, "/api/a") == ["403"]
+    assert answers(made, "/api/a", client=b"10.0.0.1") == ["admin"]
+
+
+def test_a_prefix_next_to_an_exact_path_does_not_overtake_a_longer_regex() -> None:
+    others = ingress("api", "/api"), ingress("index", "/api:Exact")
+    made = translated(*others, ingress("all", "/(.*)", PATTERN | OFFICE))
+    assert answers(made, "/api/a") == ["403"]
+
+
+def test_only_the_paths_that_a_host_uses_decide_about_regexes() -> None:
+    api = ingress("api", "/api", OFFICE | {"rewrite-target": "/api"})
+    assert answers(translated(ingress("web", "/"), api), "/API/a", "/a") == ["403", "web"]
+
+    objects = (
+        ingress("web", "/", OFFICE),
+        ingress("page", "/a:Exact"),
+        ingress("late", "/", PATTERN),
+    )
+    assert answers(translated(*objects), "/admin", "/a") == ["403", "page"]
