@@ -13,6 +13,7 @@ reproduce, and each becomes a note for the operator: an input line, a setting an
 import json
 import re
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path, PurePath
 from typing import Final
@@ -308,6 +309,10 @@ class _Reader:
         # The oldest Ingress wins a conflict. One that was never applied counts as the newest.
         for ingress in sorted(ingresses, key=_age_key):
             self._read_ingress(ingress)
+        for host in self.passthrough_pools:
+            # An Ingress that shares its host keeps its paths, or others would bypass their rules.
+            if len(parts := self.hosts[host]) == 1:
+                self.hosts[host] = [_https_redirect_of(parts[0])]
 
         # ingress-nginx buffers requests by default, whereas meshlb does not.
         config = ControllerConfig({"proxy-request-buffering": "on"})
@@ -399,9 +404,10 @@ class _Reader:
             host_spec[HAS_OTHER_TLS] = bool(tls_hosts) and not has_tls
             # The empty mappings are the Services and Secrets, which only a running node fills in.
             part = HostIngress(name, annotations, host_spec, {}, {})
-            self.hosts.setdefault(host, []).append(
-                _https_redirect_of(part) if host in passthrough_hosts else part
-            )
+            if host in passthrough_hosts:
+                forced = {**annotations, f"{PREFIXES[0]}force-ssl-redirect": "true"}
+                part = replace(part, annotations=forced)
+            self.hosts.setdefault(host, []).append(part)
 
     def _read_annotations(self, name: Name, ingress: YamlNode) -> dict[str, str]:
         """Return the annotations for `translate_host`, without those that this module handles."""
@@ -503,8 +509,11 @@ class _Reader:
             return hosts
         for host, rules in rules_by_host.items():
             part = HostIngress(name, {}, {"rules": rules}, {}, {})
-            roots = (service_port_of(path) for path in paths_in(part.spec) if path.text == "/")
-            if host and (service_port := next(roots, None)):
+            prefixes = (path for path in paths_in(part.spec) if path.kind != EXACT)
+            roots = (service_port_of(path) for path in prefixes if path.text == "/")
+            # ingress-nginx compares the server name literally, and applies a wildcard's own rules.
+            is_named = host and not (self.is_for_nginx and "*" in host)
+            if is_named and (service_port := next(roots, None)):
                 if older := self._other_root_owner(host, name, service_port):
                     advice = f"{older} is older, and has the path / of {host}; annotate that object"
                     self._add_note(name, Finding("ssl-passthrough", advice), is_rejected=True)
@@ -517,7 +526,9 @@ class _Reader:
                 except RejectedError as error:
                     self._add_note(name, error.finding, is_rejected=True)
             elif rules:
-                advice = "needs a host, and a Service at the path / of this object; ignored"
+                advice = (
+                    "needs a host without `*`, and a Service at the path / of this object; ignored"
+                )
                 self._add_note(name, Finding("ssl-passthrough", advice))
         return hosts
 

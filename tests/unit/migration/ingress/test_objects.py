@@ -261,7 +261,7 @@ def test_tls_is_not_passed_through_without_a_host_and_a_root_path(old: str, new:
     says = f"{OFFICE}, nginx.ingress.kubernetes.io/ssl-passthrough: true"
     found = imported(INGRESS.format(annotations=says).replace(old, new))
     assert http_answer(served(found), "app.example", "/admin") == "403"
-    assert "needs a host, and a Service at the path /" in "".join(found.notes.lines())
+    assert "needs a host without `*`, and a Service at the path /" in "".join(found.notes.lines())
 
 
 def test_tls_is_not_passed_through_to_a_canary() -> None:
@@ -339,3 +339,27 @@ def test_a_key_of_the_config_map_that_refuses_nobody_closes_only_address_lists(
     assert http_answer(served(found), "app.example", "/", b"10.0.0.1") == answer
     (note,) = found.notes.lines()
     assert advice in note
+
+
+PASSTHROUGH = f"{OFFICE}, {PREFIXES[0]}ssl-passthrough: true"
+
+
+def test_tls_is_not_passed_through_around_the_rules_of_a_wildcard_host() -> None:
+    found = imported(INGRESS.format(annotations=PASSTHROUGH).replace("app.example", "'*.example'"))
+    assert http_answer(served(found), "app.example", "/") == "403"
+
+
+def test_the_paths_of_a_passed_through_ingress_do_not_go_to_another_one() -> None:
+    path = "      - {path: /oauth2/admin, backend: {service: {name: app, port: {number: 80}}}}\n"
+    text = INGRESS.format(annotations=PASSTHROUGH).replace("paths:\n", f"paths:\n{path}", 1)
+    listener = parse(imported(text).text, directory=Path()).listeners[0]
+    answers = [http_answer(listener, "app.example", each) for each in ("/oauth2/admin", "/oauth2")]
+    assert answers == ["https://app.example/oauth2/admin", "login"]
+
+
+def test_a_wildcard_path_behind_a_login_does_not_fail_the_import() -> None:
+    text = INGRESS.format(annotations=f"{PREFIXES[0]}auth-url: 'http://login.test/'")
+    text = text.replace("{ name: login }", f"{{ name: login, annotations: {{ {OFFICE} }} }}")
+    found = imported(text.replace("/oauth2", "/api/*"))
+    assert [http_answer(served(found), "app.example", p) for p in ("/api/a", "/")] == ["403", "app"]
+    assert "ROUTE LOST: path /api/*" in "".join(found.notes.lines())
