@@ -43,11 +43,15 @@ class AlbPath(NamedTuple):
 
 
 def alb_paths(
-    name: Name, ingress: YamlNode, rule_index: int, rule: YamlNode, paths: Sequence[Options | None]
+    group: str,
+    name: Name,
+    ingress: YamlNode,
+    rule_index: int,
+    rule: YamlNode,
+    paths: Sequence[Options | None],
 ) -> Iterator[AlbPath]:
     """Yield the paths of a rule; `paths` has each in converted form, or None if it is left out."""
     annotations = ingress.at("metadata", "annotations")
-    group = annotations["alb.ingress.kubernetes.io/group.name"].text or str(name)
     order = 0
     with suppress(ValueError):
         order = int(annotations["alb.ingress.kubernetes.io/group.order"].text)

@@ -50,6 +50,17 @@ _INTERNAL_ANNOTATIONS: Final = re.compile(
 )
 """Matches `name=value`, in lower case, of an annotation that makes a load balancer internal."""
 
+_RULE_ANNOTATIONS: Final = ("auth-", "jwt-", "actions.", "conditions.", "transforms.")
+"""The beginnings of the annotations for single rules of an ALB; others restrict the whole ALB."""
+
+_CLASS_RESTRICTIONS: Final = {
+    "inboundcidrs": "inbound-cidrs",
+    "prefixlistsids": "security-group-prefix-lists",
+    "wafv2aclarn": "wafv2-acl-arn",
+    "wafv2aclname": "wafv2-acl-name",
+}
+"""The access rules in IngressClassParams, in lower case, with the annotations that they equal."""
+
 _INTERNAL_BY_DEFAULT: Final = (
     "{} is internal without `{}`: make the Service of the nodes internal too; if it was public, "
     "add that annotation and import again"
@@ -103,11 +114,17 @@ def further_finding(key: str, value: str) -> Finding | None:
     )
 
 
-class DefaultSchemes:
-    """Finds the load balancers that are internal although their Ingress does not say so."""
+def class_of(ingress: YamlNode) -> YamlNode:
+    """Return the name of an Ingress's class."""
+    by_annotation = ingress.at("metadata", "annotations", "kubernetes.io/ingress.class")
+    return ingress.at("spec", "ingressClassName") or by_annotation
+
+
+class LoadBalancers:
+    """Knows which Ingresses share an ALB, and the restrictions that they inherit from it."""
 
     def __init__(self, objects_by_kind: Mapping[str, Sequence[YamlNode]]) -> None:
-        """Read the classes of ALBs, and the `scheme` of each group of Ingresses that share one."""
+        """Read the classes of ALBs, and the settings of each group of Ingresses that share one."""
         parameters = {
             each.at("metadata", "name").text: each["spec"]
             for each in objects_by_kind.get("ingressclassparams", ())
@@ -120,35 +137,69 @@ class DefaultSchemes:
             if each.at("spec", "controller").text.endswith((".aws/alb", "amazonaws.com/alb"))
         }
         """The `spec` of the IngressClassParams for each class of ALBs; it may be missing."""
-        annotations = (each.at("metadata", "annotations") for each in objects_by_kind["ingress"])
-        self._group_schemes = {
-            each[_ALB_PREFIX + "group.name"].text: each[_ALB_PREFIX + "scheme"].text
-            for each in annotations
-            if each[_ALB_PREFIX + "group.name"].text and each[_ALB_PREFIX + "scheme"].text
+        self._group_settings: dict[str, dict[str, str]] = {}
+        for ingress in objects_by_kind["ingress"]:
+            if group := self.group_of(ingress):
+                self._group_settings.setdefault(group, {}).update(self._alb_settings(ingress))
+
+    def cloud_of(self, ingress: YamlNode) -> str:
+        """Return the cloud whose load balancer reads an Ingress, also if only its class says so."""
+        class_name = class_of(ingress).text
+        if class_name in self._alb_classes:
+            return "AWS"
+        return cloud_of(class_name, ingress.at("metadata", "annotations"))
+
+    def is_alb(self, ingress: YamlNode) -> bool:
+        """Return whether an ALB reads an Ingress, whatever a former controller has left on it."""
+        class_name = class_of(ingress).text
+        annotations = ingress.at("metadata", "annotations")
+        return class_name in self._alb_classes or load_balancer_of(class_name, annotations) == "AWS"
+
+    def group_of(self, ingress: YamlNode) -> str:
+        """Return the group with which an Ingress shares an ALB; empty if it has none."""
+        annotation = ingress.at("metadata", "annotations", _ALB_PREFIX + "group.name")
+        group = self._parameters(ingress).at("group", "name") or annotation
+        return group.text if self.is_alb(ingress) else ""
+
+    def _parameters(self, ingress: YamlNode) -> YamlNode:
+        return self._alb_classes.get(class_of(ingress).text, YamlNode(ingress.place))
+
+    def _alb_settings(self, ingress: YamlNode) -> dict[str, str]:
+        """Return the scheme and the access rules that an Ingress or its class sets for its ALB."""
+        settings = {
+            key.removeprefix(_ALB_PREFIX): value.text
+            for key, value in ingress.at("metadata", "annotations").items()
+            if key.startswith(_ALB_PREFIX)
+        }
+        # The parameters of the class win over annotations.
+        for key, value in self._parameters(ingress).items():
+            text = value.text or ",".join(each.text for each in value.elements())
+            if text and (key == "scheme" or key.lower() in _CLASS_RESTRICTIONS):
+                settings[_CLASS_RESTRICTIONS.get(key.lower(), key)] = text
+        return {
+            name: text
+            for name, text in settings.items()
+            if (name == "scheme" and text) or other_controllers.exposure_advice(name, text)
+            if not name.startswith(_RULE_ANNOTATIONS)
         }
 
-    def reasons(self, class_name: str, annotations: YamlNode) -> Iterator[str]:
-        """Yield advice for each restriction that an Ingress has by default, or by its class."""
-        if class_name == "openstack" and not annotations["octavia.ingress.kubernetes.io/internal"]:
+    def reasons(self, ingress: YamlNode) -> Iterator[str]:
+        """Yield advice for each restriction that an Ingress has by default, class or group."""
+        annotations = ingress.at("metadata", "annotations")
+        is_octavia = class_of(ingress).text == "openstack"
+        if is_octavia and not annotations["octavia.ingress.kubernetes.io/internal"]:
             yield _INTERNAL_BY_DEFAULT.format("Octavia", "internal: false")
-        if (
-            class_name not in self._alb_classes
-            and load_balancer_of(class_name, annotations) != "AWS"
-        ):
+        if not self.is_alb(ingress):
             return
-        parameters = self._alb_classes.get(class_name, YamlNode(annotations.place))
-        networks = ",".join(each.text for each in parameters["inboundCIDRs"].elements())
-        if advice := other_controllers.exposure_advice("inbound-cidrs", networks):
-            yield advice
-        # The scheme of the class wins over annotations. The translation reports the object's own.
-        scheme = parameters["scheme"].text
-        if not scheme and annotations[_ALB_PREFIX + "scheme"].text:
-            return
-        scheme = scheme or self._group_schemes.get(annotations[_ALB_PREFIX + "group.name"].text, "")
-        if not scheme:
+        settings = self._group_settings.get(self.group_of(ingress), {})
+        settings = settings | self._alb_settings(ingress)
+        if "scheme" not in settings:
             yield _INTERNAL_BY_DEFAULT.format("an ALB", "scheme: internet-facing")
-        elif scheme != "internet-facing":
-            yield other_controllers.INTERNAL_ADVICE
+        for name, text in settings.items():
+            # The translation reports the object's own annotations.
+            is_own = annotations[_ALB_PREFIX + name].text == text
+            if not is_own and (advice := other_controllers.exposure_advice(name, text)):
+                yield f"has `{name}` from its class or group: {advice}"
 
 
 def wider_alb_pattern(path: YamlNode, annotations: YamlNode) -> str:

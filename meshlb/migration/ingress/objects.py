@@ -117,8 +117,8 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
         )
 
     services = {_name_of(manifest): manifest for manifest in objects_by_kind.get("service", ())}
-    schemes = clouds.DefaultSchemes(objects_by_kind)
-    _Reader(draft, services, secrets, schemes).read(objects_by_kind["ingress"])
+    load_balancers = clouds.LoadBalancers(objects_by_kind)
+    _Reader(draft, services, secrets, load_balancers).read(objects_by_kind["ingress"])
     _note_mixed_classes(objects_by_kind["ingress"], draft.notes)
     draft.defaults |= defaults.INGRESS_NGINX_DEFAULTS
     for kind, objects in objects_by_kind.items():
@@ -192,7 +192,7 @@ def _advice_prefix(finding: Finding, value: YamlNode) -> str:
 def _note_mixed_classes(ingresses: Sequence[YamlNode], notes: Notes) -> None:
     """Add a note if the Ingresses have several classes, since these now share listeners."""
     classes: dict[str, SourceLine] = {}
-    for class_name in filter(None, map(_class_of, ingresses)):
+    for class_name in filter(None, map(clouds.class_of, ingresses)):
         classes.setdefault(class_name.text, class_name.place)
     if len(classes) > 1:
         first_line, *_ = classes.values()
@@ -222,14 +222,9 @@ def _age_key(manifest: YamlNode) -> tuple[bool, str]:
     return not created, created
 
 
-def _class_of(ingress: YamlNode) -> YamlNode:
-    by_annotation = ingress.at("metadata", "annotations", "kubernetes.io/ingress.class")
-    return ingress.at("spec", "ingressClassName") or by_annotation
-
-
 def _names_nginx(ingress: YamlNode) -> bool:
     annotations = ingress.at("metadata", "annotations").items()
-    return "nginx" in _class_of(ingress).text or any("nginx" in key for key, _ in annotations)
+    return "nginx" in clouds.class_of(ingress).text or any("nginx" in key for key, _ in annotations)
 
 
 def _annotation(ingress: YamlNode, name: str) -> YamlNode:
@@ -277,9 +272,9 @@ class _Reader:
         draft: Draft,
         services: dict[Name, YamlNode],
         secrets: PurePath,
-        schemes: clouds.DefaultSchemes,
+        load_balancers: clouds.LoadBalancers,
     ) -> None:
-        self.schemes = schemes
+        self.load_balancers = load_balancers
         self.draft = draft
         self.notes = draft.notes
         self.services = services
@@ -360,7 +355,7 @@ class _Reader:
             name = Name(name.namespace, f"{name.name}+")
         self.ingresses[name] = ingress
         # Such a class was probably reachable only from a private network.
-        ingress_class = _class_of(ingress)
+        ingress_class = clouds.class_of(ingress)
         if re.search(r"internal|private", ingress_class.text):
             self._fail_closed(
                 name,
@@ -369,8 +364,7 @@ class _Reader:
                 other_controllers.INTERNAL_ADVICE,
             )
         else:
-            nodes = ingress.at("metadata", "annotations")
-            for advice in self.schemes.reasons(ingress_class.text, nodes):
+            for advice in self.load_balancers.reasons(ingress):
                 self._fail_closed(name, ingress.place, f"the load balancer of {name}", advice)
 
         annotations = self._read_annotations(name, ingress)
@@ -380,7 +374,7 @@ class _Reader:
             common_spec["defaultBackend"] = backend
         self.subject_nodes[name, "defaultBackend"] = default_backend
         # In ingress-nginx, the default backend of an Ingress with rules serves only their hosts.
-        cloud = clouds.cloud_of(ingress_class.text, ingress.at("metadata", "annotations"))
+        cloud = self.load_balancers.cloud_of(ingress)
         is_for_own_hosts = self.is_for_nginx and not cloud and any(spec["rules"].elements())
         rules_by_host: dict[str, list[Options]] = {}
         if common_spec and not is_for_own_hosts:
@@ -388,8 +382,9 @@ class _Reader:
         for index, rule in enumerate(spec["rules"].elements()):
             paths = [self._read_path(name, path) for path in rule.at("http", "paths").elements()]
             self._note_alb_patterns(ingress, rule)
-            if cloud == "AWS":
-                self.alb_paths += alb_order.alb_paths(name, ingress, index, rule, paths)
+            if self.load_balancers.is_alb(ingress):
+                group = self.load_balancers.group_of(ingress) or str(name)
+                self.alb_paths += alb_order.alb_paths(group, name, ingress, index, rule, paths)
             host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])
             host_rules.append({"http": {"paths": list(filter(None, paths))}})
 
@@ -440,7 +435,7 @@ class _Reader:
         text = path["path"].text or "/"
         self.subject_nodes[name, f"path {text}"] = path["path"]
         # The load balancers of the clouds have their own rules for matching paths.
-        cloud = clouds.cloud_of(_class_of(ingress).text, ingress.at("metadata", "annotations"))
+        cloud = self.load_balancers.cloud_of(ingress)
         path_type = path["pathType"].text or IMPLEMENTATION_SPECIFIC
         if cloud and "*" in text and path_type != EXACT:
             path_type = WILDCARDS
@@ -454,7 +449,7 @@ class _Reader:
     def _note_alb_patterns(self, ingress: YamlNode, rule: YamlNode) -> None:
         """Note the paths of an ALB that routes take literally; close those that refused clients."""
         annotations = ingress.at("metadata", "annotations")
-        if clouds.load_balancer_of(_class_of(ingress).text, annotations) != "AWS":
+        if not self.load_balancers.is_alb(ingress):
             return
         advice = "is a pattern for the ALB, but not for a route: write it as `path_regex`"
         for path in rule.at("http", "paths").elements():

@@ -213,7 +213,8 @@ def test_a_question_mark_in_a_path_is_not_silently_literal(
     assert f"{label}: path /v?/admin: is a pattern" in " ".join(found.notes.lines())
 
 
-GROUP = "alb.ingress.kubernetes.io/group.name: all"
+ALB_PREFIX = "alb.ingress.kubernetes.io/"
+GROUP = f"{ALB_PREFIX}group.name: all"
 OWN_CLASS = """---
 kind: IngressClass
 metadata: {name: own}
@@ -241,6 +242,31 @@ GROUP_MEMBER = "---\n{kind: Ingress, metadata: {name: other, annotations: {%s}}}
         (
             f"kubernetes.io/ingress.class: own, {PUBLIC_ALB}",
             OWN_CLASS % "inboundCIDRs: [10.0.0.0/8]",
+            "403",
+        ),
+        *(
+            (f"{GROUP}, {PUBLIC_ALB}", GROUP_MEMBER % f"{group}, {ALB_PREFIX}{setting}", answer)
+            for group, setting, answer in (
+                (GROUP, "inbound-cidrs: 10.0.0.0/8", "403"),
+                (GROUP, "security-groups: sg-1", "403"),
+                (GROUP, "wafv2-acl-arn: arn", "403"),
+                (GROUP, "inbound-cidrs: 0.0.0.0/0", "shop"),
+                (GROUP, "auth-type: oidc", "shop"),
+                (f"{GROUP}2", "inbound-cidrs: 10.0.0.0/8", "shop"),
+            )
+        ),
+        *(
+            (f"kubernetes.io/ingress.class: own, {PUBLIC_ALB}", OWN_CLASS % parameters, answer)
+            for parameters, answer in (
+                ("wafv2AclArn: arn", "403"),
+                ("prefixListsIDs: [pl-1]", "403"),
+                ("wafv2AclArn: '', sslPolicy: strict", "shop"),
+            )
+        ),
+        (
+            "kubernetes.io/ingress.class: own",
+            OWN_CLASS % "scheme: internet-facing, group: {name: all}"
+            + GROUP_MEMBER % f"{GROUP}, {ALB_PREFIX}security-groups: sg-1",
             "403",
         ),
         ("kubernetes.io/ingress.class: openstack", "", "403"),
