@@ -1,17 +1,19 @@
-"""Closes the requests that an AWS ALB refused because of the order of its rules.
+"""Closes or notes the requests that an AWS ALB treated differently, by the order of its rules.
 
 An ALB tries the rules of its Ingresses in the order in which they are listed, whereas the imported
-routes put exact hosts and long paths first. So a fixed response for `/admin` in a first rule
-without a host would no longer hide `/admin` of the hosts in later rules.
+routes put exact hosts and long paths first. So a fixed response or a login for `/admin` in a first
+rule without a host would no longer hide `/admin` of the hosts in later rules. An ALB also goes on
+to rules without a host, and to its default backend, where the routes of a host end in 404.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
 from meshlb.config.schema.route import CONDITIONS
 from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule, Options, Requests, Row
+from meshlb.foreign_config.notes import ROUTE_LOST
 from meshlb.foreign_config.source import SourceLine
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation.locations import EXACT, PREFIX, IngressPath, matches, plain_match
@@ -19,57 +21,88 @@ from meshlb.kubernetes.translation.objects import RejectedError
 from meshlb.kubernetes.translation.snippets import with_condition
 from meshlb.migration.ingress.yaml_nodes import YamlNode
 
-_ADVICE: Final = (
-    "the ALB tried this fixed response before later rules: add its path to the hosts of those rules"
+_ORDER_ADVICE: Final = (
+    "the ALB tried this rule before later rules: add its path to the hosts of those rules"
 )
+_OTHER_HOSTS_ADVICE: Final = (
+    "the ALB also applied it to {}, which now gets 404: add it to that host"
+)
+_LAST: Final = (1_001, "", 0, 0, 0, 0)
+"""The rank of a default backend; `group.order` is at most 1,000."""
 
 
 class AlbPath(NamedTuple):
     """A path of an Ingress for an ALB.
 
     Attributes:
-        group: the name of the ALB, which several Ingresses may share.
         rank: its sort key among the paths of that ALB; the lowest is tried first.
         match: the route options that match the path.
+        backend: its Service, or the route options of its action.
     """
 
-    group: str
     rank: tuple[int, str, int, int, int, int]
     owner: Name
     host: str
     match: Options
-    is_fixed_response: bool
+    backend: Options
     place: SourceLine
+
+    @property
+    def subject(self) -> str:
+        """The name of the path in a note."""
+        return "defaultBackend" if self.rank == _LAST else f"path {self.match.get('path', '/')}"
+
+    @property
+    def action(self) -> Options:
+        """The route options of its fixed response or redirect; empty if it leads to a Service."""
+        return dict(self.backend.get("options", {}))
 
 
 def alb_paths(
-    group: str,
     name: Name,
     ingress: YamlNode,
-    rule_index: int,
-    rule: YamlNode,
-    paths: Sequence[Options | None],
+    rules: Sequence[Sequence[Options | None]],
+    default: Options | None,
 ) -> Iterator[AlbPath]:
-    """Yield the paths of a rule; `paths` has each in converted form, or None if it is left out."""
-    annotations = ingress.at("metadata", "annotations")
+    """Yield the paths of an Ingress, and then its `default` backend at each host without `/`.
+
+    `rules` has the paths of each rule in converted form, or None for one that is left out.
+    """
     order = 0
     with suppress(ValueError):
+        annotations = ingress.at("metadata", "annotations")
         order = int(annotations["alb.ingress.kubernetes.io/group.order"].text)
-    nodes = rule.at("http", "paths").elements()
-    for index, (node, path) in enumerate(zip(nodes, paths, strict=True)):
-        if path is None:
-            continue
-        # Within a rule, exact paths come first, then prefixes by length, then the others.
-        by_type = {EXACT: (0, 0), PREFIX: (1, -len(path["path"]))}
-        rank = order, str(name), rule_index, *by_type.get(node["pathType"].text, (2, 0)), index
-        is_fixed = bool(path["backend"].get("options", {}).keys() & {"refuse", "answer"})
-        with suppress(RejectedError):  # The translation reports it.
-            match = plain_match(IngressPath(path["path"], path["pathType"], {}))
-            yield AlbPath(group, rank, name, rule["host"].text.lower(), match, is_fixed, node.place)
+    has_root = {"": False}
+    for rule_index, rule in enumerate(ingress.at("spec", "rules").elements()):
+        host = rule["host"].text.lower()
+        has_root.setdefault(host, False)
+        nodes = rule.at("http", "paths").elements()
+        for index, (node, path) in enumerate(zip(nodes, rules[rule_index], strict=True)):
+            if path is None:
+                continue
+            # Within a rule, exact paths come first, then prefixes by length, then the others.
+            by_type = {EXACT: (0, 0), PREFIX: (1, -len(path["path"]))}
+            rank = order, str(name), rule_index, *by_type.get(node["pathType"].text, (2, 0)), index
+            with suppress(RejectedError):  # The translation reports it.
+                match = plain_match(IngressPath(path["path"], path["pathType"], {}))
+                has_root[host] |= not match
+                yield AlbPath(rank, name, host, match, path["backend"], node.place)
+    if default:
+        place = (ingress.at("spec", "defaultBackend") or ingress).place
+        for host in has_root:
+            if not has_root[host]:
+                yield AlbPath(_LAST, name, host, {}, default, place)
 
 
-def close_overtaking_routes(draft: Draft, paths: Sequence[AlbPath]) -> None:
-    """Record a lost rule for each fixed response whose requests now reach the pods of a route."""
+def check_order(
+    draft: Draft, albs: Collection[Sequence[AlbPath]], closed: Mapping[Name, set[str]]
+) -> None:
+    """Report each path whose requests now go elsewhere; close them if that path kept clients out.
+
+    Args:
+        albs: the paths of each ALB.
+        closed: for each Ingress, the advice for its access rules that cannot be converted.
+    """
     rows = {
         (listener.name, *_key(row.title, row.options)): (index, row)
         for listener in draft.listeners
@@ -79,18 +112,52 @@ def close_overtaking_routes(draft: Draft, paths: Sequence[AlbPath]) -> None:
     def row_of(listener: ListenerDraft, path: AlbPath) -> tuple[int, Row] | None:
         return rows.get((listener.name, *_key(str(path.owner), {"host": path.host, **path.match})))
 
-    for fixed in (path for path in paths if path.is_fixed_response):
-        overtaking: list[tuple[ListenerDraft, Row]] = []
-        for later in (path for path in paths if _hides(fixed, path)):
-            for listener in draft.listeners:
-                own = row_of(listener, fixed) if fixed.host == later.host else None
-                other = row_of(listener, later)
-                if other and "pool" in other[1].options and (own is None or other[0] < own[0]):
-                    overtaking.append((listener, other[1]))
-        if overtaking:
-            subject = f"path {fixed.match.get('path', '/')}"
-            affected = partial(_common_requests, fixed.match, overtaking)
-            draft.lost.append(LostRule(fixed.place, subject, _ADVICE, affected))
+    def overtaking_routes(first: AlbPath, later: AlbPath) -> Iterator[tuple[ListenerDraft, Row]]:
+        for listener in draft.listeners:
+            own = row_of(listener, first) if first.host == later.host else None
+            other = row_of(listener, later)
+            if other and "pool" in other[1].options and (own is None or other[0] < own[0]):
+                yield listener, other[1]
+
+    for paths in albs:
+        _note_other_hosts(draft, paths)
+        for first in paths:
+            access_rules = closed.get(first.owner, set())
+            exposing: list[tuple[ListenerDraft, Row]] = []
+            for later in filter(partial(_hides, first), paths):
+                routes = [*overtaking_routes(first, later)]
+                if first.action or access_rules.difference(closed.get(later.owner, ())):
+                    exposing += routes
+                elif routes and not _has_same_service(first, later):
+                    draft.notes.add(first.place, first.subject, ROUTE_LOST + _ORDER_ADVICE)
+            if exposing:
+                affected = partial(_common_requests, first, exposing)
+                draft.lost.append(LostRule(first.place, first.subject, _ORDER_ADVICE, affected))
+
+
+def _note_other_hosts(draft: Draft, paths: Sequence[AlbPath]) -> None:
+    """Note the paths that also served a host with its own rules, whose routes end in 404."""
+    matches_by_host: dict[str, list[Options]] = {}
+    for path in paths:
+        matches_by_host.setdefault(path.host, []).append(path.match)
+    for path in paths:
+        hosts = [
+            host
+            for host, own in matches_by_host.items()
+            if _covers(path.host, host) and {} not in own and path.match not in own
+        ]
+        if hosts and path.action.keys().isdisjoint(("refuse", "answer")):
+            advice = ROUTE_LOST + _OTHER_HOSTS_ADVICE.format(hosts[0])
+            draft.notes.add(path.place, path.subject, advice)
+
+
+def _has_same_service(first: AlbPath, second: AlbPath) -> bool:
+    return (first.owner.namespace, first.backend) == (second.owner.namespace, second.backend)
+
+
+def _covers(pattern: str, host: str) -> bool:
+    """Return whether an ALB's rule for the host `pattern` applies to all requests for `host`."""
+    return pattern in ("", host) or (pattern.startswith("*") and host.endswith(pattern[1:]))
 
 
 def _key(title: str, options: Options) -> tuple[object, ...]:
@@ -99,10 +166,11 @@ def _key(title: str, options: Options) -> tuple[object, ...]:
 
 def _hides(first: AlbPath, second: AlbPath) -> bool:
     """Return whether the ALB gave some requests for `second` to `first`."""
-    is_for_host = first.host in ("", second.host) or (
-        first.host.startswith("*") and second.host.endswith(first.host[1:])
-    )
-    if first.group != second.group or first.rank >= second.rank or not is_for_host:
+    # The `*` of a route stands for one label, so longer names go on to the routes without a host.
+    is_for_host = _covers(first.host, second.host) or ("*" in first.host and not second.host)
+    # The ALB omits a redirect to HTTPS at its listener for HTTPS.
+    is_to_https = first.action.get("redirect") == f"https://{second.host}"
+    if first.rank >= second.rank or not is_for_host or is_to_https:
         return False
     for exact, other in ((first.match, second.match), (second.match, first.match)):
         if exact.get("exact"):
@@ -114,11 +182,13 @@ def _hides(first: AlbPath, second: AlbPath) -> bool:
 
 
 def _common_requests(
-    match: Options, routes: Sequence[tuple[ListenerDraft, Row]]
+    path: AlbPath, routes: Sequence[tuple[ListenerDraft, Row]]
 ) -> Iterator[Requests]:
-    """Yield the requests of `routes` that also meet `match`."""
+    """Yield the requests of `routes` that also match `path`."""
     for listener, row in routes:
         conditions = {key: row.options[key] for key in CONDITIONS if key in row.options}
-        yield Requests(
-            listener, with_condition(conditions, match) if match else conditions, row.position
-        )
+        if path.host:
+            conditions.setdefault("host", path.host.replace("*", "**"))
+        if path.match:
+            conditions = with_condition(conditions, path.match)
+        yield Requests(listener, conditions, row.position)

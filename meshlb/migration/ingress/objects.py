@@ -293,7 +293,10 @@ class _Reader:
         self.passthrough_pools: dict[str, str] = {}
         """The pool of each host with `ssl-passthrough`, whose backends terminate TLS."""
         self.passthrough_ingresses: set[Name] = set()
-        self.alb_paths: list[alb_order.AlbPath] = []
+        self.alb_paths: dict[str, list[alb_order.AlbPath]] = {}
+        """The paths of each ALB, by the name of its group or of its only Ingress."""
+        self.closed_ingresses: dict[Name, set[str]] = {}
+        """For each Ingress, the advice for its access rules that cannot be converted."""
         self.path_count = 0
         self.is_for_nginx = False
         """Whether the class or an annotation of any Ingress says that nginx has served them."""
@@ -334,7 +337,7 @@ class _Reader:
             self._add_https(source_line, tls_routes, ingress_nginx_headers(config, has_tls=True))
             self._add_client_checks([drafts[host] for host in tls_routes])
 
-        alb_order.close_overtaking_routes(self.draft, self.alb_paths)
+        alb_order.check_order(self.draft, self.alb_paths.values(), self.closed_ingresses)
 
         # A listener traces only the routes that ask for it.
         for listener in self.draft.listeners:
@@ -379,14 +382,18 @@ class _Reader:
         rules_by_host: dict[str, list[Options]] = {}
         if common_spec and not is_for_own_hosts:
             rules_by_host[""] = []
-        for index, rule in enumerate(spec["rules"].elements()):
+        paths_by_rule = []
+        for rule in spec["rules"].elements():
             paths = [self._read_path(name, path) for path in rule.at("http", "paths").elements()]
             self._note_alb_patterns(ingress, rule)
-            if self.load_balancers.is_alb(ingress):
-                group = self.load_balancers.group_of(ingress) or str(name)
-                self.alb_paths += alb_order.alb_paths(group, name, ingress, index, rule, paths)
+            paths_by_rule.append(paths)
             host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])
             host_rules.append({"http": {"paths": list(filter(None, paths))}})
+        if self.load_balancers.is_alb(ingress):
+            group = self.load_balancers.group_of(ingress) or str(name)
+            self.alb_paths.setdefault(group, []).extend(
+                alb_order.alb_paths(name, ingress, paths_by_rule, common_spec.get("defaultBackend"))
+            )
 
         passthrough_hosts = self._read_passthrough(name, rules_by_host)
         # An Ingress whose hosts are all passed through needs none of its certificates.
@@ -771,6 +778,7 @@ class _Reader:
                     )
                     yield Requests(listener, conditions, row.position)
 
+        self.closed_ingresses.setdefault(name, set()).add(advice)
         # By default, the import later adds routes that refuse the requests of each `lost` rule.
         self.draft.lost.append(LostRule(source_line, setting, advice, affected_requests))
 

@@ -198,6 +198,62 @@ def test_a_fixed_response_keeps_its_precedence_within_its_group(
     assert admin_answers(shop, guard)[0] == [answer, "app"]
 
 
+def with_annotation(ingress: dict[str, Any], name: str, value: str) -> dict[str, Any]:
+    ingress["metadata"]["annotations"][f"alb.ingress.kubernetes.io/{name}"] = value
+    return ingress
+
+
+@pytest.mark.parametrize(("order", "answer"), [("-1", "403"), ("1", "app")])
+def test_a_login_keeps_its_precedence_over_later_rules(order: str, answer: str) -> None:
+    guard = alb_ingress("guard", "/admin=app", name="all", order=order)
+    shop = alb_ingress("shop", "a.test/=app", name="all")
+    assert admin_answers(shop, with_annotation(guard, "auth-type", "oidc"))[0] == [answer, "app"]
+
+
+@pytest.mark.parametrize(("host", "answer"), [("b.test", "403"), ("a.test", "app")])
+def test_a_redirect_keeps_its_precedence_unless_it_only_leads_to_https(host, answer) -> None:
+    action = json.dumps({"type": "redirect", "redirectConfig": {"host": host, "port": "443"}})
+    shop = with_annotation(alb_ingress("shop", "/admin=deny a.test/=app"), "actions.deny", action)
+    assert admin_answers(shop)[0] == [answer, "app"]
+
+
+@pytest.mark.parametrize(
+    ("rules", "answer"), [("/admin=deny a.test/api=api", "403"), ("a.test/=app /admin=deny", "app")]
+)
+def test_a_fixed_response_keeps_its_precedence_over_the_default_backend(rules, answer) -> None:
+    shop = alb_ingress("shop", rules)
+    shop["spec"]["defaultBackend"] = {"service": {"name": "app", "port": {"number": 80}}}
+    assert admin_answers(shop)[0] == [answer, "app"]
+
+
+@pytest.mark.parametrize(("service", "is_noted"), [("deny", True), ("app", False)])
+def test_the_order_of_an_internal_alb_is_noted_too(service: str, is_noted: bool) -> None:
+    shop = alb_ingress("shop", f"/admin={service} a.test/=app")
+    found = imported(json.dumps(with_annotation(shop, "scheme", "internal"), indent=1))
+    assert ("the ALB tried" in " ".join(found.notes.lines())) == is_noted
+
+
+def test_a_fixed_response_for_a_wildcard_covers_several_labels() -> None:
+    listener = served(imported(json.dumps(alb_ingress("shop", "*.test/admin=deny /=app"))))
+    hosts = "a.b.test", "a.example"
+    assert [http_answer(listener, host, "/admin") for host in hosts] == ["403", "app"]
+
+
+@pytest.mark.parametrize(
+    ("rules", "note"),
+    [
+        ("/admin=gate a.test/=app", "path /admin: the ALB tried this rule before"),
+        ("a.test/api=api /=app", "path /: the ALB also applied it to a.test"),
+        ("/admin=app a.test/=app", ""),
+        ("a.test/api=api a.test/=app /=other", ""),
+        ("a.test/api=api /=deny", ""),
+    ],
+)
+def test_a_rule_that_loses_requests_of_another_host_gets_a_note(rules: str, note: str) -> None:
+    notes = " ".join(imported(json.dumps(alb_ingress("shop", rules), indent=1)).notes.lines())
+    assert f"ROUTE LOST: {note}" in notes if note else not notes
+
+
 @pytest.mark.parametrize("host", ["a.test", "*.test", ""])
 @pytest.mark.parametrize(
     ("service", "answer", "label"), [("deny", "403", "CLOSED NOW"), ("old", "app", "ROUTE LOST")]
