@@ -515,7 +515,8 @@ class _Reader:
             roots = (service_port_of(path) for path in prefixes if path.text == "/")
             # ingress-nginx compares the server name literally, and applies a wildcard's own rules.
             is_named = host and not (self.is_for_nginx and "*" in host)
-            if is_named and (service_port := next(roots, None)):
+            service_port = next(roots, None)
+            if is_named and service_port:
                 if older := self._other_root_owner(host, name, service_port):
                     advice = f"{older} is older, and has the path / of {host}; annotate that object"
                     self._add_note(name, Finding("ssl-passthrough", advice), is_rejected=True)
@@ -531,7 +532,10 @@ class _Reader:
                 advice = (
                     "needs a host without `*`, and a Service at the path / of this object; ignored"
                 )
-                self._add_note(name, Finding("ssl-passthrough", advice))
+                if service_port:  # ingress-nginx terminates TLS, and encrypts again for these pods.
+                    advice += ". Its pods expect TLS: add `backend-protocol: HTTPS` and `tls`"
+                finding = Finding("ssl-passthrough", advice)
+                self._add_note(name, finding, is_rejected=service_port is not None)
         return hosts
 
     def _other_root_owner(

@@ -264,6 +264,14 @@ def test_tls_is_not_passed_through_without_a_host_and_a_root_path(old: str, new:
     assert "needs a host without `*`, and a Service at the path /" in "".join(found.notes.lines())
 
 
+@pytest.mark.parametrize(("path", "is_lost"), [("/", True), ("/admin", False)])
+def test_pods_that_expect_tls_at_a_wildcard_are_a_lost_route(path: str, is_lost: bool) -> None:
+    text = INGRESS.format(annotations="nginx.ingress.kubernetes.io/ssl-passthrough: true")
+    text = text.replace("host: app.example", "host: '*.example'")
+    notes = "".join(imported(text.replace("path: /\n", f"path: {path}\n")).notes.lines())
+    assert ("ROUTE LOST: ssl-passthrough" in notes) == is_lost
+
+
 def test_tls_is_not_passed_through_to_a_canary() -> None:
     says = "nginx.ingress.kubernetes.io/ssl-passthrough: 'True'"
     primary, _ = INGRESS.format(annotations=says).split("---")
