@@ -6,8 +6,9 @@ Each user connects to one of three nodes, asks for a page of its own with keys i
 a cookie, and stores a Redis session at lb-1. All of that expires after `TTL_S`. Meanwhile an
 operator changes weights, moves sessions by maintenance, reloads, and reads status and metrics.
 
-The first half of the run fills the bounded tables, such as that of lb-1's latest Redis keys. The
-slope is fitted to the second half. Use a quiet machine: if the rate of users varies, so does the
+The slope is fitted to the second half of the run, so the first half must fill the bounded tables.
+That takes 280,000 users, because each node expires only a third of the Redis keys, and Python
+enlarges their table after it is full. Use a quiet machine: if the rate of users varies, so does the
 number of live sessions, which distorts the slope.
 """
 
@@ -38,7 +39,7 @@ STEP_S = 10
 STEPS_PER_LINE = 6
 
 
-def bench(root: Path, minutes: int = 50, users_per_s: int = 60, workers: int = 0) -> None:
+def bench(root: Path, minutes: int = 160, users_per_s: int = 60, workers: int = 0) -> None:
     backends = origins(root, core=None)
     plan = {"sticky": STICKY, "workers": workers, "profile": "wan", "redis_port": free_port()}
     mesh = mesh_of_three(root, backends=backends, **plan)
