@@ -9,6 +9,7 @@ to rules without a host, and to its default backend, where the routes of a host 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from typing import Final, NamedTuple
 
 from meshlb.config.schema.route import CONDITIONS
@@ -16,9 +17,17 @@ from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule, Options,
 from meshlb.foreign_config.notes import ROUTE_LOST
 from meshlb.foreign_config.source import SourceLine
 from meshlb.kubernetes.kinds import Name
-from meshlb.kubernetes.translation.locations import EXACT, PREFIX, IngressPath, matches, plain_match
+from meshlb.kubernetes.translation.locations import (
+    EXACT,
+    PREFIX,
+    WILDCARDS,
+    IngressPath,
+    matches,
+    plain_match,
+)
 from meshlb.kubernetes.translation.objects import RejectedError
 from meshlb.kubernetes.translation.snippets import with_condition
+from meshlb.migration.ingress import clouds
 from meshlb.migration.ingress.yaml_nodes import YamlNode
 
 _ORDER_ADVICE: Final = (
@@ -38,6 +47,7 @@ class AlbPath(NamedTuple):
         rank: its sort key among the paths of that ALB; the lowest is tried first.
         match: the route options that match the path.
         backend: its Service, or the route options of its action.
+        has_route: false if it forwards by an action, or if an annotation adds its host or path.
     """
 
     rank: tuple[int, str, int, int, int, int]
@@ -46,6 +56,7 @@ class AlbPath(NamedTuple):
     match: Options
     backend: Options
     place: SourceLine
+    has_route: bool = True
 
     @property
     def subject(self) -> str:
@@ -61,16 +72,16 @@ class AlbPath(NamedTuple):
 def alb_paths(
     name: Name,
     ingress: YamlNode,
-    rules: Sequence[Sequence[Options | None]],
+    rules: Sequence[Sequence[Options]],
     default: Options | None,
 ) -> Iterator[AlbPath]:
     """Yield the paths of an Ingress, and then its `default` backend at each host without `/`.
 
-    `rules` has the paths of each rule in converted form, or None for one that is left out.
+    `rules` has the paths of each rule in converted form; one that is left out has no `backend`.
     """
     order = 0
+    annotations = ingress.at("metadata", "annotations")
     with suppress(ValueError):
-        annotations = ingress.at("metadata", "annotations")
         order = int(annotations["alb.ingress.kubernetes.io/group.order"].text)
     has_root = {"": False}
     for rule_index, rule in enumerate(ingress.at("spec", "rules").elements()):
@@ -78,15 +89,22 @@ def alb_paths(
         has_root.setdefault(host, False)
         nodes = rule.at("http", "paths").elements()
         for index, (node, path) in enumerate(zip(nodes, rules[rule_index], strict=True)):
-            if path is None:
+            service = clouds.service_of(node["backend"])[0]
+            backend = path["backend"]
+            if not (backend or clouds.is_forward_action(annotations, service)):
                 continue
             # Within a rule, exact paths come first, then prefixes by length, then the others.
             by_type = {EXACT: (0, 0), PREFIX: (1, -len(path["path"]))}
             rank = order, str(name), rule_index, *by_type.get(node["pathType"].text, (2, 0)), index
-            with suppress(RejectedError):  # The translation reports it.
-                match = plain_match(IngressPath(path["path"], path["pathType"], {}))
-                has_root[host] |= not match
-                yield AlbPath(rank, name, host, match, path["backend"], node.place)
+            own = IngressPath(path["path"], path["pathType"], {})
+            more_hosts, patterns = clouds.alb_alternatives(annotations, service)
+            more_paths = (IngressPath(p, WILDCARDS if "*" in p else EXACT, {}) for p in patterns)
+            for each_host, each_path in product((host, *more_hosts), (own, *more_paths)):
+                with suppress(RejectedError):  # The translation reports it.
+                    match = plain_match(each_path)
+                    has_route = bool(backend) and (each_host, each_path) == (host, own)
+                    has_root[host] |= has_route and not match
+                    yield AlbPath(rank, name, each_host, match, backend, node.place, has_route)
     if default:
         place = (ingress.at("spec", "defaultBackend") or ingress).place
         for host in has_root:
@@ -114,13 +132,13 @@ def check_order(
 
     def overtaking_routes(first: AlbPath, later: AlbPath) -> Iterator[tuple[ListenerDraft, Row]]:
         for listener in draft.listeners:
-            own = row_of(listener, first) if first.host == later.host else None
+            own = row_of(listener, first) if first.has_route and first.host == later.host else None
             other = row_of(listener, later)
             if other and "pool" in other[1].options and (own is None or other[0] < own[0]):
                 yield listener, other[1]
 
     for paths in albs:
-        _note_other_hosts(draft, paths)
+        _note_other_hosts(draft, [path for path in paths if path.has_route])
         for first in paths:
             access_rules = closed.get(first.owner, set())
             exposing: list[tuple[ListenerDraft, Row]] = []
@@ -128,7 +146,7 @@ def check_order(
                 routes = [*overtaking_routes(first, later)]
                 if first.action or access_rules.difference(closed.get(later.owner, ())):
                     exposing += routes
-                elif routes and not _has_same_service(first, later):
+                elif routes and first.has_route and not _has_same_service(first, later):
                     draft.notes.add(first.place, first.subject, ROUTE_LOST + _ORDER_ADVICE)
             if exposing:
                 affected = partial(_common_requests, first, exposing)

@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from meshlb.foreign_config.draft import Options, fixed_answer, is_valid_option, refusal_option
@@ -14,6 +15,9 @@ from meshlb.migration.ingress.yaml_nodes import YamlNode
 _ALB_PREFIX: Final = "alb.ingress.kubernetes.io/"
 ALB_ACTION_PREFIX: Final = _ALB_PREFIX + "actions."
 """The prefix of the annotations that define the actions of an AWS ALB, in JSON."""
+
+_JSON_ERRORS: Final = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
+"""The exceptions from reading an annotation that is not JSON of the expected form."""
 
 _CLOUD_PATTERNS: Final = {
     "AWS": re.compile(r"alb\b|alb\.ingress\.kubernetes\.io/"),
@@ -120,6 +124,17 @@ def class_of(ingress: YamlNode) -> YamlNode:
     return ingress.at("spec", "ingressClassName") or by_annotation
 
 
+def service_of(backend: YamlNode) -> tuple[str, str]:
+    """Return the name and the port of the Service that an Ingress backend refers to.
+
+    `serviceName` and `servicePort` are the notation of the API's beta versions.
+    """
+    name = backend.at("service", "name")
+    port = backend.at("service", "port")
+    number = port["number"] or port["name"] or backend["servicePort"]
+    return (name or backend["serviceName"]).text, number.text
+
+
 class LoadBalancers:
     """Knows which Ingresses share an ALB, and the restrictions that they inherit from it."""
 
@@ -211,6 +226,37 @@ def wider_alb_pattern(path: YamlNode, annotations: YamlNode) -> str:
     return re.sub(r"[?*]+", "*", text) if "?" in text else ""
 
 
+def alb_alternatives(annotations: YamlNode, name: str) -> tuple[list[str], list[str]]:
+    """Return the hosts and the path patterns that `conditions.NAME` adds to those of a rule.
+
+    A value that a route cannot express is widened; the empty host stands for all.
+    """
+    hosts: list[str] = []
+    paths: list[str] = []
+    with suppress(*_JSON_ERRORS):  # The controller rejects such an Ingress.
+        conditions = json.loads(annotations[f"{_ALB_PREFIX}conditions.{name}"].text)
+        for condition in map(_with_lower_case_keys, conditions):
+            for host in _condition_values(condition.get("hostheaderconfig")):
+                hosts.append("" if re.search("[*?]", host.removeprefix("*.")) else host.lower())
+            for path in _condition_values(condition.get("pathpatternconfig")):
+                paths.append(re.sub(r"[?*]+", "*", "/" + path.removeprefix("/")))
+    return hosts, paths
+
+
+def _condition_values(config: Any) -> list[str]:
+    """Return the values of an ALB's condition; `*` stands for its regular expressions."""
+    config = config or {}
+    return ["*"] if config.get("regexvalues") else list(config.get("values") or ())
+
+
+def is_forward_action(annotations: YamlNode, name: str) -> bool:
+    """Return whether the ALB action of this name passes requests on to targets."""
+    with suppress(*_JSON_ERRORS):
+        action = _with_lower_case_keys(json.loads(annotations[ALB_ACTION_PREFIX + name].text))
+        return bool(action["type"] == "forward")
+    return False
+
+
 def alb_action_options(annotations: YamlNode, name: str, notes: Notes) -> Options | None:
     """Return the route options for an AWS ALB action, which a rule names in place of a Service.
 
@@ -226,7 +272,7 @@ def alb_action_options(annotations: YamlNode, name: str, notes: Notes) -> Option
             if options is not None:
                 advice = "its `query` cannot be converted; clients keep their own query"
                 notes.add(action.place, f"actions.{name}", advice)
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except _JSON_ERRORS:
         options = None
     if options is None:
         advice = "cannot be converted: write a route with `redirect` or `refuse` in its place"

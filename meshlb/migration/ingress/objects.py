@@ -238,17 +238,6 @@ def _is_canary(ingress: YamlNode) -> bool:
     return Annotations({key: node.text for key, node in nodes.items()}, {}).flag("canary")
 
 
-def _service_of(backend: YamlNode) -> tuple[str, str]:
-    """Return the name and the port of the Service that an Ingress backend refers to.
-
-    `serviceName` and `servicePort` are the notation of the API's beta versions.
-    """
-    name = backend.at("service", "name")
-    port = backend.at("service", "port")
-    number = port["number"] or port["name"] or backend["servicePort"]
-    return (name or backend["serviceName"]).text, number.text
-
-
 def _port_of(service: YamlNode, port: str) -> YamlNode | None:
     """Return the TCP port of a Service with this name or number, or else with this `targetPort`."""
     ports = service.at("spec", "ports").elements()
@@ -388,7 +377,7 @@ class _Reader:
             self._note_alb_patterns(ingress, rule)
             paths_by_rule.append(paths)
             host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])
-            host_rules.append({"http": {"paths": list(filter(None, paths))}})
+            host_rules.append({"http": {"paths": [path for path in paths if path["backend"]]}})
         if self.load_balancers.is_alb(ingress):
             group = self.load_balancers.group_of(ingress) or str(name)
             self.alb_paths.setdefault(group, []).extend(
@@ -429,8 +418,8 @@ class _Reader:
                     self._add_note(name, finding)
         return annotations
 
-    def _read_path(self, name: Name, path: YamlNode) -> Options | None:
-        """Return a path of an Ingress as the API server would send it; None if it is left out."""
+    def _read_path(self, name: Name, path: YamlNode) -> Options:
+        """Return a path as the API server would send it; if it is left out, `backend` is empty."""
         self.path_count += 1
         if self.path_count > ROUTES_MAX:
             raise UnreadableError(
@@ -448,10 +437,8 @@ class _Reader:
             path_type = WILDCARDS
         elif clouds.defaults_to_exact(path, cloud):
             path_type = EXACT
-        backend = self._read_backend(name, path["backend"])
-        return (
-            None if backend is None else {"path": text, "pathType": path_type, "backend": backend}
-        )
+        backend = self._read_backend(name, path["backend"]) or {}
+        return {"path": text, "pathType": path_type, "backend": backend}
 
     def _note_alb_patterns(self, ingress: YamlNode, rule: YamlNode) -> None:
         """Note the paths of an ALB that routes take literally; close those that refused clients."""
@@ -464,7 +451,7 @@ class _Reader:
                 continue
             subject = f"path {path['path'].text}"
             findings = (other_controllers.finding_of(key, n.text) for key, n in annotations.items())
-            is_action = _service_of(path["backend"])[1] == "use-annotation"
+            is_action = clouds.service_of(path["backend"])[1] == "use-annotation"
             if is_action or any(finding and finding.is_access_rule for finding in findings):
                 host = rule["host"].text.lower()
                 # The ALB's `*.example.com` has any number of labels, as `**.example.com` has.
@@ -479,7 +466,7 @@ class _Reader:
 
     def _read_backend(self, name: Name, backend: YamlNode) -> Options | None:
         """Return the Service or the route options of a backend; None if it cannot be converted."""
-        service, port = _service_of(backend)
+        service, port = clouds.service_of(backend)
         self.subject_nodes.setdefault((name, f"service {service}"), backend)
         if port != "use-annotation":
             return {"service": {"name": service, "port": {"name": port}}}

@@ -210,6 +210,42 @@ def test_a_login_keeps_its_precedence_over_later_rules(order: str, answer: str) 
     assert admin_answers(shop, with_annotation(guard, "auth-type", "oidc"))[0] == [answer, "app"]
 
 
+@pytest.mark.parametrize(
+    ("action", "login", "answer"),
+    [
+        ({"type": "forward", "targetGroupARN": "arn"}, "oidc", "403"),
+        ({"type": "forward", "targetGroupARN": "arn"}, "none", "app"),
+        ({"type": "redirect", "redirectConfig": {"protocol": "HTTPS"}}, "oidc", "app"),
+    ],
+)
+def test_the_login_of_a_forward_action_is_not_bypassed(action, login: str, answer: str) -> None:
+    guard = with_annotation(
+        alb_ingress("guard", "a.test/admin=deny", name="all"), "auth-type", login
+    )
+    with_annotation(guard, "actions.deny", json.dumps(action))
+    shop = alb_ingress("shop", "a.test/=app", name="all")
+    assert admin_answers(shop, guard) == ([answer, "app"], answer == "403")
+
+
+@pytest.mark.parametrize(
+    ("rule", "condition", "answers"),
+    [
+        ("a.test/old", {"pathPatternConfig": {"values": ["/adm?n/*"]}}, ["403", "app"]),
+        ("a.test/old", {"PathPatternConfig": {"Values": ["*x"]}}, ["403", "app"]),
+        ("a.test/old", {"pathPatternConfig": {"regexValues": ["^/a"]}}, ["403", "403"]),
+        ("b.test/admin", {"hostHeaderConfig": {"values": ["A.test"]}}, ["403", "app"]),
+        ("b.test/admin", {"hostHeaderConfig": {"values": ["a.*"]}}, ["403", "app"]),
+        ("b.test/admin", {"hostHeaderConfig": {"values": ["*.b.test"]}}, ["app", "app"]),
+        ("b.test/admin", {"sourceIpConfig": {"values": ["10.0.0.0/8"]}}, ["app", "app"]),
+    ],
+)
+def test_a_fixed_response_covers_what_its_conditions_add(rule: str, condition, answers) -> None:
+    guard = alb_ingress("guard", f"{rule}=deny", name="all")
+    with_annotation(guard, "conditions.deny", json.dumps([condition]))
+    shop = alb_ingress("shop", "a.test/=app", name="all")
+    assert admin_answers(shop, guard) == (answers, "403" in answers)
+
+
 @pytest.mark.parametrize(("host", "answer"), [("b.test", "403"), ("a.test", "app")])
 def test_a_redirect_keeps_its_precedence_unless_it_only_leads_to_https(host, answer) -> None:
     action = json.dumps({"type": "redirect", "redirectConfig": {"host": host, "port": "443"}})
