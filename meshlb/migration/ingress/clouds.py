@@ -71,9 +71,8 @@ _INTERNAL_BY_DEFAULT: Final = (
 )
 
 
-def cloud_of(class_name: str, annotations: YamlNode) -> str:
-    """Return the cloud whose load balancer reads an Ingress; empty for other controllers."""
-    names = [class_name, *(key for key, _ in annotations.items())]
+def _cloud_named_by(names: Sequence[str]) -> str:
+    """Return the cloud to which a class or annotations belong; empty for other controllers."""
     if any("nginx" in name for name in names):
         return ""
     return next(
@@ -90,13 +89,6 @@ def defaults_to_exact(path: YamlNode, cloud: str) -> bool:
     has_explicit_type = path["pathType"].text in ("Exact", "Prefix")
     # For Azure `/` always is the whole site.
     return bool(cloud and text) and not has_explicit_type and (text, cloud) != ("/", "Azure")
-
-
-def load_balancer_of(class_name: str, annotations: YamlNode) -> str:
-    """Return the cloud as `cloud_of` does, but ignore the annotations of a former controller."""
-    if re.search("traefik|haproxy|kong|contour|istio|cilium|apisix", class_name):
-        return ""
-    return cloud_of(class_name, YamlNode(annotations.place)) or cloud_of(class_name, annotations)
 
 
 def is_internal(key: str, value: str) -> bool:
@@ -157,18 +149,27 @@ class LoadBalancers:
             if group := self.group_of(ingress):
                 self._group_settings.setdefault(group, {}).update(self._alb_settings(ingress))
 
-    def cloud_of(self, ingress: YamlNode) -> str:
-        """Return the cloud whose load balancer reads an Ingress, also if only its class says so."""
+    def cloud_of_class(self, ingress: YamlNode) -> str:
+        """Return the cloud that the class of an Ingress names; empty for any other class."""
         class_name = class_of(ingress).text
-        if class_name in self._alb_classes:
-            return "AWS"
-        return cloud_of(class_name, ingress.at("metadata", "annotations"))
+        return "AWS" if class_name in self._alb_classes else _cloud_named_by([class_name])
+
+    def cloud_of(self, ingress: YamlNode) -> str:
+        """Return the cloud whose load balancer reads an Ingress; empty for other controllers.
+
+        A known class decides, because a former controller may have left annotations behind.
+        """
+        class_name = class_of(ingress).text
+        if cloud := self.cloud_of_class(ingress):
+            return cloud
+        if re.search("traefik|haproxy|kong|contour|istio|cilium|apisix", class_name):
+            return ""
+        annotations = ingress.at("metadata", "annotations")
+        return _cloud_named_by([class_name, *(key for key, _ in annotations.items())])
 
     def is_alb(self, ingress: YamlNode) -> bool:
-        """Return whether an ALB reads an Ingress, whatever a former controller has left on it."""
-        class_name = class_of(ingress).text
-        annotations = ingress.at("metadata", "annotations")
-        return class_name in self._alb_classes or load_balancer_of(class_name, annotations) == "AWS"
+        """Return whether an AWS ALB reads an Ingress."""
+        return self.cloud_of(ingress) == "AWS"
 
     def group_of(self, ingress: YamlNode) -> str:
         """Return the group with which an Ingress shares an ALB; empty if it has none."""

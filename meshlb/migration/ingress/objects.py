@@ -39,7 +39,7 @@ from meshlb.foreign_config.session_keys import SHARED_KEY_ADVICE, URL_HASH_ADVIC
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import other_controllers
-from meshlb.kubernetes.translation.annotations import PREFIXES, Annotations
+from meshlb.kubernetes.translation.annotations import PREFIXES, TABLE, Annotations
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.drafts import HostDraft, RouteDraft, service_port_of
 from meshlb.kubernetes.translation.host import translate_host
@@ -403,6 +403,7 @@ class _Reader:
     def _read_annotations(self, name: Name, ingress: YamlNode) -> dict[str, str]:
         """Return the annotations for `translate_host`, without those that this module handles."""
         annotations = {}
+        cloud = self.load_balancers.cloud_of_class(ingress)
         for key, value in ingress.at("metadata", "annotations").items():
             subject = key.partition("/")[2] if key.startswith(PREFIXES) else key
             self.subject_nodes[name, subject] = value
@@ -412,6 +413,10 @@ class _Reader:
                     "after each renewal"
                 )
                 self.notes.add(value.place, key, advice)
+            elif cloud and subject != key and subject in TABLE:
+                self.notes.add(
+                    value.place, key, f"the load balancer of {cloud} ignored it; left out"
+                )
             elif not subject.startswith((*_LISTENER_ANNOTATIONS, clouds.ALB_ACTION_PREFIX)):
                 annotations[key] = value.text
                 if finding := clouds.further_finding(key, value.text):
@@ -491,10 +496,12 @@ class _Reader:
         As in ingress-nginx, the Service at `/` of a named host gets all its TLS. Any other Service
         is reached only through routes, with its access rules.
         """
-        nodes = self.ingresses[name].at("metadata", "annotations")
+        ingress = self.ingresses[name]
+        nodes = ingress.at("metadata", "annotations")
         values = Annotations({key: node.text for key, node in nodes.items()}, {})
         hosts: set[str] = set()
-        if not values.flag("ssl-passthrough") or values.flag("canary"):
+        is_ignored = values.flag("canary") or self.load_balancers.cloud_of_class(ingress)
+        if is_ignored or not values.flag("ssl-passthrough"):
             return hosts
         for host, rules in rules_by_host.items():
             part = HostIngress(name, {}, {"rules": rules}, {}, {})

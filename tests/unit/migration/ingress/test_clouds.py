@@ -269,6 +269,18 @@ def test_the_order_of_an_internal_alb_is_noted_too(service: str, is_noted: bool)
     assert ("the ALB tried" in " ".join(found.notes.lines())) == is_noted
 
 
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("use-regex", "true"), ("rewrite-target", "/x"), ("ssl-passthrough", "true")],
+)
+def test_annotations_that_ingress_nginx_left_on_an_alb_do_not_apply(name: str, value: str) -> None:
+    shop = alb_ingress("shop", "/admin/x=deny a.test/admin=app a.test/=app")
+    shop["spec"]["ingressClassName"] = "alb"
+    shop["metadata"]["annotations"][f"nginx.ingress.kubernetes.io/{name}"] = value
+    assert admin_answers(shop)[0] == ["403", "app"]
+    assert f"{name}: the load balancer of AWS" in " ".join(imported(json.dumps(shop)).notes.lines())
+
+
 def test_a_fixed_response_for_a_wildcard_covers_several_labels() -> None:
     listener = served(imported(json.dumps(alb_ingress("shop", "*.test/admin=deny /=app"))))
     hosts = "a.b.test", "a.example"
