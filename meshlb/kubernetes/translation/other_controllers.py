@@ -82,7 +82,9 @@ def exposure_advice(name: str, value: str) -> str:
     is_unrestricted = text == "true" if name == "allow-http" else _is_off(text)
     if re.search("deny|black|block", name.lower()):
         is_unrestricted = text in _OFF_VALUES  # In a deny list, `0.0.0.0/0` is a restriction.
-    if is_unrestricted or _HARMLESS_NAMES.search(name.lower()):
+    # The rest of `conditions.NAME` is the name of a Service, which may have any word in it.
+    is_harmless = _HARMLESS_NAMES.search(name.lower()) and not name.startswith("conditions.")
+    if is_unrestricted or is_harmless:
         return ""
     return next((advice for regex, advice in _ADVICE_BY_NAME if re.search(regex, name.lower())), "")
 

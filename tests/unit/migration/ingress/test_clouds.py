@@ -281,6 +281,14 @@ def test_annotations_that_ingress_nginx_left_on_an_alb_do_not_apply(name: str, v
     assert f"{name}: the load balancer of AWS" in " ".join(imported(json.dumps(shop)).notes.lines())
 
 
+@pytest.mark.parametrize("service", ["app", "cors-proxy", "auth-session"])
+def test_conditions_close_a_service_whatever_its_name(service: str) -> None:
+    condition = '[{"field":"source-ip","sourceIpConfig":{"values":["10.0.0.0/8"]}}]'
+    shop = alb_ingress("shop", f"a.test/={service}")
+    with_annotation(shop, f"conditions.{service}", condition)
+    assert admin_answers(shop) == (["403", "403"], True)
+
+
 def test_a_fixed_response_for_a_wildcard_covers_several_labels() -> None:
     listener = served(imported(json.dumps(alb_ingress("shop", "*.test/admin=deny /=app"))))
     hosts = "a.b.test", "a.example"
