@@ -282,6 +282,8 @@ class _Reader:
         self.passthrough_pools: dict[str, str] = {}
         """The pool of each host with `ssl-passthrough`, whose backends terminate TLS."""
         self.passthrough_ingresses: set[Name] = set()
+        self.passthrough_ports: set[tuple[str, str, str]] = set()
+        """The namespace, the Service and the port of each pool in `passthrough_pools`."""
         self.alb_paths: dict[str, list[alb_order.AlbPath]] = {}
         """The paths of each ALB, by the name of its group or of its only Ingress."""
         self.closed_ingresses: dict[Name, set[str]] = {}
@@ -517,6 +519,7 @@ class _Reader:
                     continue
                 hosts.add(host)
                 self.passthrough_ingresses.add(name)
+                self.passthrough_ports.add((name.namespace, *service_port))
                 try:
                     pool = self.add_service_pool(part, *service_port, {})
                     self.passthrough_pools.setdefault(host, pool)
@@ -614,16 +617,11 @@ class _Reader:
         if not is_valid_option("pool.*.discover", source):
             raise RejectedError(f"service {service}", "expected a valid name and port")
 
-        for key, value in manifest.at("metadata", "annotations").items():
-            if finding := other_controllers.finding_of(key, value.text):
-                advice = _advice_prefix(finding, value) + finding.advice
-                report = (
-                    partial(self._fail_closed, ingress.name)
-                    if finding.is_access_rule
-                    else self.notes.add
-                )
-                report(value.place, finding.quoted, advice)
-
+        self._note_service_annotations(ingress.name, manifest)
+        expects_tls = (*name, port) in self.passthrough_ports
+        if expects_tls and "tls" not in pool and ingress.name not in self.passthrough_ingresses:
+            advice = "its pods expect TLS by `ssl-passthrough`: add `backend-protocol: HTTPS`"
+            self.notes.add(source_line, f"service {service}", ROUTE_LOST + advice)
         if pool.keys() & {"sticky", "hash_by"} and not is_headless:
             advice = (
                 "sticky sessions need the addresses of the pods: use a headless Service here "
@@ -682,6 +680,16 @@ class _Reader:
     def _service_line(self, name: Name, service: str) -> SourceLine:
         """Return the line at which the Ingress `name` first refers to `service`."""
         return self.subject_nodes[name, f"service {service}"].place
+
+    def _note_service_annotations(self, name: Name, service: YamlNode) -> None:
+        """Note a Service's annotations for controllers; an access rule closes Ingress `name`."""
+        for key, value in service.at("metadata", "annotations").items():
+            if finding := other_controllers.finding_of(key, value.text):
+                advice = _advice_prefix(finding, value) + finding.advice
+                report = (
+                    partial(self._fail_closed, name) if finding.is_access_rule else self.notes.add
+                )
+                report(value.place, finding.quoted, advice)
 
     def _add_host_notes(self, host: str, host_draft: HostDraft) -> None:
         """Turn the findings and the rejected Ingresses of one host into notes for the operator."""

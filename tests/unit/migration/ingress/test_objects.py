@@ -272,6 +272,18 @@ def test_pods_that_expect_tls_at_a_wildcard_are_a_lost_route(path: str, is_lost:
     assert ("ROUTE LOST: ssl-passthrough" in notes) == is_lost
 
 
+@pytest.mark.parametrize(("protocol", "is_lost"), [("HTTP", True), ("HTTPS", False)])
+def test_plain_http_to_the_pods_of_another_objects_passthrough_is_a_lost_route(
+    protocol: str, is_lost: bool
+) -> None:
+    first = INGRESS.partition("---")[0]
+    other = first.replace("name: app\n", "name: api\n").replace("path: /\n", "path: /api\n")
+    passing = first.format(annotations=f"{PREFIXES[0]}ssl-passthrough: true")
+    other = other.format(annotations=f"{PREFIXES[0]}backend-protocol: {protocol}")
+    notes = "".join(imported(f"{other}---{passing}").notes.lines())
+    assert ("ROUTE LOST: service app" in notes) == is_lost
+
+
 def test_tls_is_not_passed_through_to_a_canary() -> None:
     says = "nginx.ingress.kubernetes.io/ssl-passthrough: 'True'"
     primary, _ = INGRESS.format(annotations=says).split("---")
