@@ -36,6 +36,8 @@ _ORDER_ADVICE: Final = (
 _OTHER_HOSTS_ADVICE: Final = (
     "the ALB also applied it to {}, which now gets 404: add it to that host"
 )
+_LOST_ACTION: Final = {"options": {"refuse": 403}}
+"""Stands for a redirect or response that cannot be converted; it kept requests from later rules."""
 _LAST: Final = (1_001, "", 0, 0, 0, 0)
 """The rank of a default backend; `group.order` is at most 1,000."""
 
@@ -47,7 +49,7 @@ class AlbPath(NamedTuple):
         rank: its sort key among the paths of that ALB; the lowest is tried first.
         match: the route options that match the path.
         backend: its Service, or the route options of its action.
-        has_route: false if it forwards by an action, or if an annotation adds its host or path.
+        has_route: false if its action is left out, or if an annotation adds its host or path.
     """
 
     rank: tuple[int, str, int, int, int, int]
@@ -92,7 +94,9 @@ def alb_paths(
             service = clouds.service_of(node["backend"])[0]
             backend = path["backend"]
             if not (backend or clouds.is_forward_action(annotations, service)):
-                continue
+                if clouds.only_changes_protocol(annotations, service):
+                    continue
+                backend = _LOST_ACTION
             # Within a rule, exact paths come first, then prefixes by length, then the others.
             by_type = {EXACT: (0, 0), PREFIX: (1, -len(path["path"]))}
             rank = order, str(name), rule_index, *by_type.get(node["pathType"].text, (2, 0)), index
@@ -102,7 +106,7 @@ def alb_paths(
             for each_host, each_path in product((host, *more_hosts), (own, *more_paths)):
                 with suppress(RejectedError):  # The translation reports it.
                     match = plain_match(each_path)
-                    has_route = bool(backend) and (each_host, each_path) == (host, own)
+                    has_route = bool(path["backend"]) and (each_host, each_path) == (host, own)
                     has_root[host] |= has_route and not match
                     yield AlbPath(rank, name, each_host, match, backend, node.place, has_route)
     if default:

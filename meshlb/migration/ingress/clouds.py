@@ -258,6 +258,15 @@ def is_forward_action(annotations: YamlNode, name: str) -> bool:
     return False
 
 
+def only_changes_protocol(annotations: YamlNode, name: str) -> bool:
+    """Return whether the ALB action of this name redirects to the same host, path and query."""
+    with suppress(*_JSON_ERRORS):
+        action = _with_lower_case_keys(json.loads(annotations[ALB_ACTION_PREFIX + name].text))
+        kept = {"host": "#{host}", "path": "/#{path}", "query": "#{query}"}
+        return all(action["redirectconfig"].get(key) in (None, kept[key]) for key in kept)
+    return False
+
+
 def alb_action_options(annotations: YamlNode, name: str, notes: Notes) -> Options | None:
     """Return the route options for an AWS ALB action, which a rule names in place of a Service.
 

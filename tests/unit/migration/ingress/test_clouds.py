@@ -216,9 +216,10 @@ def test_a_login_keeps_its_precedence_over_later_rules(order: str, answer: str) 
         ({"type": "forward", "targetGroupARN": "arn"}, "oidc", "403"),
         ({"type": "forward", "targetGroupARN": "arn"}, "none", "app"),
         ({"type": "redirect", "redirectConfig": {"protocol": "HTTPS"}}, "oidc", "app"),
+        ({"type": "redirect", "redirectConfig": {"path": "/#{port}/login"}}, "none", "403"),
     ],
 )
-def test_the_login_of_a_forward_action_is_not_bypassed(action, login: str, answer: str) -> None:
+def test_an_action_that_is_left_out_is_not_bypassed(action, login: str, answer: str) -> None:
     guard = with_annotation(
         alb_ingress("guard", "a.test/admin=deny", name="all"), "auth-type", login
     )
