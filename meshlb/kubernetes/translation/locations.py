@@ -59,6 +59,11 @@ def paths_in(spec: Mapping[str, Any]) -> Iterator[IngressPath]:
             )
 
 
+def wider_hosts(host: str) -> set[str]:
+    """Return the wildcard and the default host, which also match the requests for `host`."""
+    return {"", f"*.{host.partition('.')[2]}"} - {host}
+
+
 def plain_match(path: IngressPath) -> Options:
     """Return the route options that match a path on a host without regular expressions.
 

@@ -24,6 +24,7 @@ from meshlb.kubernetes.translation.locations import (
     IngressPath,
     matches,
     plain_match,
+    wider_hosts,
 )
 from meshlb.kubernetes.translation.objects import RejectedError
 from meshlb.kubernetes.translation.snippets import with_condition
@@ -130,12 +131,17 @@ def check_order(
         for listener in draft.listeners
         for index, row in enumerate(listener.routes)
     }
+    routed_hosts = {(listener_name, host) for listener_name, _, host, *_ in rows}
 
     def row_of(listener: ListenerDraft, path: AlbPath) -> tuple[int, Row] | None:
         return rows.get((listener.name, *_key(str(path.owner), {"host": path.host, **path.match})))
 
     def overtaking_routes(first: AlbPath, later: AlbPath) -> Iterator[tuple[ListenerDraft, Row]]:
+        # The `*` of a route stands for one label, so longer names go on to the wider hosts.
+        is_narrower = not _covers(first.host, later.host) and "*" not in first.host
         for listener in draft.listeners:
+            if is_narrower and (listener.name, first.host) in routed_hosts:
+                continue  # The routes of a host take all its requests.
             own = row_of(listener, first) if first.has_route and first.host == later.host else None
             other = row_of(listener, later)
             if other and "pool" in other[1].options and (own is None or other[0] < own[0]):
@@ -188,8 +194,7 @@ def _key(title: str, options: Options) -> tuple[object, ...]:
 
 def _hides(first: AlbPath, second: AlbPath) -> bool:
     """Return whether the ALB gave some requests for `second` to `first`."""
-    # The `*` of a route stands for one label, so longer names go on to the routes without a host.
-    is_for_host = _covers(first.host, second.host) or ("*" in first.host and not second.host)
+    is_for_host = _covers(first.host, second.host) or second.host in wider_hosts(first.host)
     # The ALB omits a redirect to HTTPS at its listener for HTTPS.
     is_to_https = first.action.get("redirect") == f"https://{second.host}"
     if first.rank >= second.rank or not is_for_host or is_to_https:
@@ -209,8 +214,8 @@ def _common_requests(
     """Yield the requests of `routes` that also match `path`."""
     for listener, row in routes:
         conditions = {key: row.options[key] for key in CONDITIONS if key in row.options}
-        if path.host:
-            conditions.setdefault("host", path.host.replace("*", "**"))
+        if not _covers(path.host, conditions.get("host", "")):
+            conditions["host"] = path.host.replace("*", "**")
         if path.match:
             conditions = with_condition(conditions, path.match)
         yield Requests(listener, conditions, row.position)

@@ -49,6 +49,7 @@ from meshlb.kubernetes.translation.locations import (
     IMPLEMENTATION_SPECIFIC,
     WILDCARDS,
     paths_in,
+    wider_hosts,
 )
 from meshlb.kubernetes.translation.objects import (
     HAS_OTHER_TLS,
@@ -855,7 +856,7 @@ class _Reader:
                 rows.append(Row(source_line, _draft_options(options), str(ingress_name)))
             if (
                 route_host
-                and routes_by_host.keys() & _wider_hosts(route_host)
+                and routes_by_host.keys() & wider_hosts(route_host)
                 and not any(map(_is_catch_all, routes_by_host[route_host]))
             ):
                 not_found: Options = {"host": route_host, "refuse": NOT_FOUND}
@@ -931,11 +932,6 @@ def _https_redirect_of(part: HostIngress) -> HostIngress:
     )
 
 
-def _wider_hosts(host: str) -> set[str]:
-    """Return the wildcard and the default host, which also match the requests for `host`."""
-    return {"", f"*.{host.partition('.')[2]}"} - {host}
-
-
 def _https_routes(drafts: dict[str, HostDraft]) -> dict[str, list[RouteDraft]]:
     """Return the routes of each host that belongs on the HTTPS listener.
 
@@ -950,7 +946,7 @@ def _https_routes(drafts: dict[str, HostDraft]) -> dict[str, list[RouteDraft]]:
     return {
         host: draft.https_routes
         for host, draft in drafts.items()
-        if draft.has_tls or any(_wider_hosts(name) & tls_names for name in names_by_host[host])
+        if draft.has_tls or any(wider_hosts(name) & tls_names for name in names_by_host[host])
     }
 
 

@@ -326,6 +326,27 @@ def test_a_question_mark_in_a_path_is_not_silently_literal(
     assert f"{label}: path /v?/admin: is a pattern" in " ".join(found.notes.lines())
 
 
+@pytest.mark.parametrize("wider_host", ["", "*.test"])
+@pytest.mark.parametrize(
+    ("rule", "name", "value"),
+    [
+        ("a.test/admin=deny", "actions.deny", {"type": "redirect"}),
+        ("b.example/admin=deny", "conditions.deny", [{"hostHeaderConfig": {"values": ["a.test"]}}]),
+    ],
+)
+def test_a_host_without_routes_does_not_bypass_its_rule(wider_host, rule, name, value) -> None:
+    guard = with_annotation(alb_ingress("guard", rule, name="all"), name, json.dumps(value))
+    shop = alb_ingress("shop", f"{wider_host}/=app", name="all")
+    assert admin_answers(shop, guard) == (["403", "app"], True)
+    listener = served(imported(json.dumps({"kind": "List", "items": [shop, guard]})))
+    assert http_answer(listener, "c.test", "/admin") == "app"
+
+
+def test_a_host_with_routes_is_not_closed_for_a_wider_host() -> None:
+    shop = alb_ingress("shop", "a.test/admin=deny a.test/=app /=other")
+    assert admin_answers(shop) == (["403", "app"], False)
+
+
 ALB_PREFIX = "alb.ingress.kubernetes.io/"
 GROUP = f"{ALB_PREFIX}group.name: all"
 OWN_CLASS = """---
