@@ -50,7 +50,8 @@ class AlbPath(NamedTuple):
         rank: its sort key among the paths of that ALB; the lowest is tried first.
         match: the route options that match the path.
         backend: its Service, or the route options of its action.
-        has_route: false if its action is left out, or if an annotation adds its host or path.
+        has_route: false if its action is left out, if an annotation adds its host or path, or if it
+            stands for a pattern that routes take literally.
     """
 
     rank: tuple[int, str, int, int, int, int]
@@ -103,6 +104,8 @@ def alb_paths(
             rank = order, str(name), rule_index, *by_type.get(node["pathType"].text, (2, 0)), index
             own = IngressPath(path["path"], path["pathType"], {})
             more_hosts, patterns = clouds.alb_alternatives(annotations, service)
+            if wider_pattern := clouds.wider_alb_pattern(node, annotations):
+                patterns.append(wider_pattern)
             more_paths = (IngressPath(p, WILDCARDS if "*" in p else EXACT, {}) for p in patterns)
             for each_host, each_path in product((host, *more_hosts), (own, *more_paths)):
                 with suppress(RejectedError):  # The translation reports it.

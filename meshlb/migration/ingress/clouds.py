@@ -258,6 +258,15 @@ def is_forward_action(annotations: YamlNode, name: str) -> bool:
     return False
 
 
+def forwarded_services(annotations: YamlNode, name: str) -> list[str]:
+    """Return the names of the Services to which the ALB action of this name passes requests."""
+    with suppress(*_JSON_ERRORS):
+        action = _with_lower_case_keys(json.loads(annotations[ALB_ACTION_PREFIX + name].text))
+        targets = map(_with_lower_case_keys, action["forwardconfig"]["targetgroups"])
+        return [str(target.get("servicename")) for target in targets]
+    return []
+
+
 def only_changes_protocol(annotations: YamlNode, name: str) -> bool:
     """Return whether the ALB action of this name redirects to the same host, path and query."""
     with suppress(*_JSON_ERRORS):

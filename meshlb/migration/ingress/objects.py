@@ -449,28 +449,14 @@ class _Reader:
         return {"path": text, "pathType": path_type, "backend": backend}
 
     def _note_alb_patterns(self, ingress: YamlNode, rule: YamlNode) -> None:
-        """Note the paths of an ALB that routes take literally; close those that refused clients."""
+        """Note the paths of an ALB that routes take literally; `alb_order` may close them."""
         annotations = ingress.at("metadata", "annotations")
         if not self.load_balancers.is_alb(ingress):
             return
         advice = "is a pattern for the ALB, but not for a route: write it as `path_regex`"
         for path in rule.at("http", "paths").elements():
-            if not (pattern := clouds.wider_alb_pattern(path, annotations)):
-                continue
-            subject = f"path {path['path'].text}"
-            findings = (other_controllers.finding_of(key, n.text) for key, n in annotations.items())
-            is_action = clouds.service_of(path["backend"])[1] == "use-annotation"
-            if is_action or any(finding and finding.is_access_rule for finding in findings):
-                host = rule["host"].text.lower()
-                # The ALB's `*.example.com` has any number of labels, as `**.example.com` has.
-                conditions = {"host": host.replace("*", "**")} if host else {}
-                affected = partial(self._requests_at_all_listeners, conditions | {"path": pattern})
-                self.draft.lost.append(LostRule(path.place, subject, advice, affected))
-            else:
-                self.notes.add(path.place, subject, ROUTE_LOST + advice)
-
-    def _requests_at_all_listeners(self, conditions: Options) -> list[Requests]:
-        return [Requests(listener, conditions) for listener in self.draft.listeners]
+            if clouds.wider_alb_pattern(path, annotations):
+                self.notes.add(path.place, f"path {path['path'].text}", ROUTE_LOST + advice)
 
     def _read_backend(self, name: Name, backend: YamlNode) -> Options | None:
         """Return the Service or the route options of a backend; None if it cannot be converted."""
@@ -480,6 +466,10 @@ class _Reader:
             return {"service": {"name": service, "port": {"name": port}}}
         # With this port, an AWS ALB takes the Service's name as that of an action in an annotation.
         annotations = self.ingresses[name].at("metadata", "annotations")
+        # The login of a Service applies here too, although a `forward` action gets no pool.
+        for target in clouds.forwarded_services(annotations, service):
+            if manifest := self.services.get(Name(name.namespace, target)):
+                self._note_service_annotations(name, manifest)
         options = clouds.alb_action_options(annotations, service, self.notes)
         return None if options is None else {"options": options}
 

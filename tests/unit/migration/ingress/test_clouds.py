@@ -312,18 +312,16 @@ def test_a_rule_that_loses_requests_of_another_host_gets_a_note(rules: str, note
 
 
 @pytest.mark.parametrize("host", ["a.test", "*.test", ""])
-@pytest.mark.parametrize(
-    ("service", "answer", "label"), [("deny", "403", "CLOSED NOW"), ("old", "app", "ROUTE LOST")]
-)
+@pytest.mark.parametrize(("service", "answer"), [("deny", "403"), ("old", "app")])
 def test_a_question_mark_in_a_path_is_not_silently_literal(
-    host: str, service: str, answer: str, label: str
+    host: str, service: str, answer: str
 ) -> None:
     shop = alb_ingress("shop", f"{host}/v?/admin={service} a.test/=app")
     del shop["spec"]["rules"][0]["http"]["paths"][0]["pathType"]
     found = imported(json.dumps(shop, indent=1))
     answers = [http_answer(served(found), "a.test", path) for path in ("/v1/admin", "/v1")]
     assert answers == [answer, "app"]
-    assert f"{label}: path /v?/admin: is a pattern" in " ".join(found.notes.lines())
+    assert "ROUTE LOST: path /v?/admin: is a pattern" in " ".join(found.notes.lines())
 
 
 @pytest.mark.parametrize("wider_host", ["", "*.test"])
@@ -345,6 +343,25 @@ def test_a_host_without_routes_does_not_bypass_its_rule(wider_host, rule, name, 
 def test_a_host_with_routes_is_not_closed_for_a_wider_host() -> None:
     shop = alb_ingress("shop", "a.test/admin=deny a.test/=app /=other")
     assert admin_answers(shop) == (["403", "app"], False)
+
+
+@pytest.mark.parametrize(("login", "answer"), [("oidc", "403"), ("none", "app")])
+@pytest.mark.parametrize("rule", ["a.test/admin/x=deny", "a.test/adm?n/x=admin"])
+def test_the_login_of_a_service_is_not_bypassed_by_a_path_without_a_route(rule, login, answer):
+    action = {"type": "forward", "forwardConfig": {"targetGroups": [{"serviceName": "admin"}]}}
+    guard = alb_ingress("guard", rule, name="all")
+    with_annotation(guard, "actions.deny", json.dumps(action))
+    del guard["spec"]["rules"][0]["http"]["paths"][0]["pathType"]
+    service = {"kind": "Service", "metadata": {"name": "admin", "annotations": {}}}
+    with_annotation(service, "auth-type", login)
+    shop = alb_ingress("shop", "a.test/=app", name="all")
+    assert admin_answers(shop, guard, service)[0] == [answer, "app"]
+
+
+def test_a_pattern_does_not_close_the_requests_of_an_earlier_rule() -> None:
+    shop = alb_ingress("shop", "a.test/admin=app a.test/?*=deny")
+    del shop["spec"]["rules"][1]["http"]["paths"][0]["pathType"]
+    assert admin_answers(shop) == (["app", "404"], False)
 
 
 ALB_PREFIX = "alb.ingress.kubernetes.io/"
