@@ -16,6 +16,8 @@ _ALB_PREFIX: Final = "alb.ingress.kubernetes.io/"
 ALB_ACTION_PREFIX: Final = _ALB_PREFIX + "actions."
 """The prefix of the annotations that define the actions of an AWS ALB, in JSON."""
 
+_DEFAULT_CLASS_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
+
 _JSON_ERRORS: Final = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
 """The exceptions from reading an annotation that is not JSON of the expected form."""
 
@@ -110,8 +112,8 @@ def further_finding(key: str, value: str) -> Finding | None:
     )
 
 
-def class_of(ingress: YamlNode) -> YamlNode:
-    """Return the name of an Ingress's class."""
+def _named_class(ingress: YamlNode) -> YamlNode:
+    """Return the name of the class that an Ingress names itself."""
     by_annotation = ingress.at("metadata", "annotations", "kubernetes.io/ingress.class")
     return ingress.at("spec", "ingressClassName") or by_annotation
 
@@ -144,14 +146,29 @@ class LoadBalancers:
             if each.at("spec", "controller").text.endswith((".aws/alb", "amazonaws.com/alb"))
         }
         """The `spec` of the IngressClassParams for each class of ALBs; it may be missing."""
+        self._default_classes = [
+            each.at("metadata", "name")
+            for each in objects_by_kind.get("ingressclass", ())
+            if each.at("metadata", "annotations", _DEFAULT_CLASS_ANNOTATION).text == "true"
+        ]
         self._group_settings: dict[str, dict[str, str]] = {}
         for ingress in objects_by_kind["ingress"]:
             if group := self.group_of(ingress):
                 self._group_settings.setdefault(group, {}).update(self._alb_settings(ingress))
 
+    def class_of(self, ingress: YamlNode) -> YamlNode:
+        """Return the name of an Ingress's class, which may be the default class of the cluster."""
+        named = _named_class(ingress)
+        return named or next(iter(self._default_classes), named)
+
     def cloud_of_class(self, ingress: YamlNode) -> str:
-        """Return the cloud that the class of an Ingress names; empty for any other class."""
-        class_name = class_of(ingress).text
+        """Return the cloud of the class that an Ingress names itself; empty for any other class.
+
+        The default class does not count: ingress-nginx may have served such an Ingress too.
+        """
+        return self._cloud_of_class_name(_named_class(ingress).text)
+
+    def _cloud_of_class_name(self, class_name: str) -> str:
         return "AWS" if class_name in self._alb_classes else _cloud_named_by([class_name])
 
     def cloud_of(self, ingress: YamlNode) -> str:
@@ -159,8 +176,8 @@ class LoadBalancers:
 
         A known class decides, because a former controller may have left annotations behind.
         """
-        class_name = class_of(ingress).text
-        if cloud := self.cloud_of_class(ingress):
+        class_name = self.class_of(ingress).text
+        if cloud := self._cloud_of_class_name(class_name):
             return cloud
         if re.search("traefik|haproxy|kong|contour|istio|cilium|apisix", class_name):
             return ""
@@ -178,7 +195,7 @@ class LoadBalancers:
         return group.text if self.is_alb(ingress) else ""
 
     def _parameters(self, ingress: YamlNode) -> YamlNode:
-        return self._alb_classes.get(class_of(ingress).text, YamlNode(ingress.place))
+        return self._alb_classes.get(self.class_of(ingress).text, YamlNode(ingress.place))
 
     def _alb_settings(self, ingress: YamlNode) -> dict[str, str]:
         """Return the scheme and the access rules that an Ingress or its class sets for its ALB."""
@@ -202,7 +219,7 @@ class LoadBalancers:
     def reasons(self, ingress: YamlNode) -> Iterator[str]:
         """Yield advice for each restriction that an Ingress has by default, class or group."""
         annotations = ingress.at("metadata", "annotations")
-        is_octavia = class_of(ingress).text == "openstack"
+        is_octavia = self.class_of(ingress).text == "openstack"
         if is_octavia and not annotations["octavia.ingress.kubernetes.io/internal"]:
             yield _INTERNAL_BY_DEFAULT.format("Octavia", "internal: false")
         if not self.is_alb(ingress):

@@ -120,7 +120,7 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
     services = {_name_of(manifest): manifest for manifest in objects_by_kind.get("service", ())}
     load_balancers = clouds.LoadBalancers(objects_by_kind)
     _Reader(draft, services, secrets, load_balancers).read(objects_by_kind["ingress"])
-    _note_mixed_classes(objects_by_kind["ingress"], draft.notes)
+    _note_mixed_classes([*map(load_balancers.class_of, objects_by_kind["ingress"])], draft.notes)
     draft.defaults |= defaults.INGRESS_NGINX_DEFAULTS
     for kind, objects in objects_by_kind.items():
         for manifest in objects:
@@ -190,10 +190,10 @@ def _advice_prefix(finding: Finding, value: YamlNode) -> str:
     return NOT_STICKY if loses_affinity else ""
 
 
-def _note_mixed_classes(ingresses: Sequence[YamlNode], notes: Notes) -> None:
+def _note_mixed_classes(class_names: Sequence[YamlNode], notes: Notes) -> None:
     """Add a note if the Ingresses have several classes, since these now share listeners."""
     classes: dict[str, SourceLine] = {}
-    for class_name in filter(None, map(clouds.class_of, ingresses)):
+    for class_name in filter(None, class_names):
         classes.setdefault(class_name.text, class_name.place)
     if len(classes) > 1:
         first_line, *_ = classes.values()
@@ -223,9 +223,9 @@ def _age_key(manifest: YamlNode) -> tuple[bool, str]:
     return not created, created
 
 
-def _names_nginx(ingress: YamlNode) -> bool:
+def _names_nginx(ingress: YamlNode, class_name: YamlNode) -> bool:
     annotations = ingress.at("metadata", "annotations").items()
-    return "nginx" in clouds.class_of(ingress).text or any("nginx" in key for key, _ in annotations)
+    return "nginx" in class_name.text or any("nginx" in key for key, _ in annotations)
 
 
 def _annotation(ingress: YamlNode, name: str) -> YamlNode:
@@ -295,7 +295,9 @@ class _Reader:
 
     def read(self, ingresses: Sequence[YamlNode]) -> None:
         """Translate the Ingresses, and add listeners for HTTP, HTTPS and TLS passthrough."""
-        self.is_for_nginx = any(map(_names_nginx, ingresses))
+        self.is_for_nginx = any(
+            _names_nginx(each, self.load_balancers.class_of(each)) for each in ingresses
+        )
         # The oldest Ingress wins a conflict. One that was never applied counts as the newest.
         for ingress in sorted(ingresses, key=_age_key):
             self._read_ingress(ingress)
@@ -350,7 +352,7 @@ class _Reader:
             name = Name(name.namespace, f"{name.name}+")
         self.ingresses[name] = ingress
         # Such a class was probably reachable only from a private network.
-        ingress_class = clouds.class_of(ingress)
+        ingress_class = self.load_balancers.class_of(ingress)
         if re.search(r"internal|private", ingress_class.text):
             self._fail_closed(
                 name,

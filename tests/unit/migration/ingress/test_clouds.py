@@ -454,3 +454,34 @@ def test_a_restricted_service_of_the_old_controller_gets_a_note(annotation: str,
     service = "---\n{kind: Service, metadata: {name: ingress-nginx, annotations: {%s}}, spec: {%s}}"
     (note,) = imported(TYPED % ("", "/", "Prefix") + service % (annotation, spec)).notes.lines()
     assert "OPEN NOW" in note
+
+
+DEFAULT_CLASS = """---
+kind: IngressClass
+metadata: {name: %s, annotations: {ingressclass.kubernetes.io/is-default-class: "true"}}
+spec: {controller: %s, parameters: {name: own}}
+---
+{kind: IngressClassParams, metadata: {name: own}, spec: {scheme: %s}}
+"""
+DEFAULT_ALB = DEFAULT_CLASS % ("own", "eks.amazonaws.com/alb", "%s")
+
+
+@pytest.mark.parametrize(
+    ("annotations", "default_class", "answer"),
+    [
+        ("", DEFAULT_ALB % "internal", "403"),
+        (PUBLIC_ALB, DEFAULT_ALB % "internal", "403"),
+        ("", DEFAULT_ALB % "internet-facing", "shop"),
+        ("kubernetes.io/ingress.class: nginx", DEFAULT_ALB % "internal", "shop"),
+        (
+            "nginx.ingress.kubernetes.io/whitelist-source-range: 10.0.0.0/8",
+            DEFAULT_ALB % "internet-facing",
+            "403",
+        ),
+        ("", DEFAULT_CLASS % ("nginx-internal", "k8s.io/ingress-nginx", ""), "403"),
+        ("", DEFAULT_CLASS % ("nginx", "k8s.io/ingress-nginx", ""), "shop"),
+    ],
+)
+def test_an_ingress_without_a_class_has_the_default_class(annotations, default_class, answer):
+    found = imported(TYPED % (annotations, "/api", "Prefix") + default_class)
+    assert http_answer(served(found), "x", "/api") == answer
