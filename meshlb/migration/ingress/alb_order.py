@@ -147,7 +147,7 @@ def check_order(
                 continue  # The routes of a host take all its requests.
             own = row_of(listener, first) if first.has_route and first.host == later.host else None
             other = row_of(listener, later)
-            if other and "pool" in other[1].options and (own is None or other[0] < own[0]):
+            if other and (own is None or other[0] < own[0]):
                 yield listener, other[1]
 
     for paths in albs:
@@ -158,7 +158,7 @@ def check_order(
             for later in filter(partial(_hides, first), paths):
                 routes = [*overtaking_routes(first, later)]
                 if first.action or access_rules.difference(closed.get(later.owner, ())):
-                    exposing += routes
+                    exposing += [(each, row) for each, row in routes if "pool" in row.options]
                 elif routes and first.has_route and not _has_same_service(first, later):
                     draft.notes.add(first.place, first.subject, ROUTE_LOST + _ORDER_ADVICE)
             if exposing:

@@ -301,6 +301,7 @@ def test_a_fixed_response_for_a_wildcard_covers_several_labels() -> None:
     [
         ("/admin=gate a.test/=app", "path /admin: the ALB tried this rule before"),
         ("a.test/api=api /=app", "path /: the ALB also applied it to a.test"),
+        ("a.test/=app a.test/admin=deny", "path /: the ALB tried this rule before"),
         ("/admin=app a.test/=app", ""),
         ("a.test/api=api a.test/=app /=other", ""),
         ("a.test/api=api /=deny", ""),
