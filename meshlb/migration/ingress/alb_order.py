@@ -34,6 +34,10 @@ from meshlb.migration.ingress.yaml_nodes import YamlNode
 _ORDER_ADVICE: Final = (
     "the ALB tried this rule before later rules: add its path to the hosts of those rules"
 )
+_REVIEW_ADVICE: Final = (
+    "the ALB tried its rules in order, and this one could not be converted exactly; use `meshlb "
+    "explain --url` to check that no other route admits the requests that it refused"
+)
 _OTHER_HOSTS_ADVICE: Final = (
     "the ALB also applied it to {}, which now gets 404: add it to that host"
 )
@@ -152,6 +156,7 @@ def check_order(
 
     for paths in albs:
         _note_other_hosts(draft, [path for path in paths if path.has_route])
+        _advise_review(draft, paths, closed)
         for first in paths:
             access_rules = closed.get(first.owner, set())
             exposing: list[tuple[ListenerDraft, Row]] = []
@@ -164,6 +169,19 @@ def check_order(
             if exposing:
                 affected = partial(_common_requests, first, exposing)
                 draft.lost.append(LostRule(first.place, first.subject, _ORDER_ADVICE, affected))
+
+
+def _advise_review(draft: Draft, paths: Sequence[AlbPath], closed: Collection[Name]) -> None:
+    """Note an ALB's first inexact rule that kept clients out, if other rules may get its requests.
+
+    The overlaps that `check_order` closes are an approximation of how an ALB matches requests.
+    """
+    inexact = (
+        path for path in paths if path.owner in closed or (path.action and not path.has_route)
+    )
+    first = min(inexact, key=lambda path: path.rank, default=None)
+    if first and any(path.owner not in closed and not path.action for path in paths):
+        draft.notes.add(first.place, first.subject, _REVIEW_ADVICE)
 
 
 def _note_other_hosts(draft: Draft, paths: Sequence[AlbPath]) -> None:

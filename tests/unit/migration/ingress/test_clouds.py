@@ -486,3 +486,11 @@ DEFAULT_ALB = DEFAULT_CLASS % ("own", "eks.amazonaws.com/alb", "%s")
 def test_an_ingress_without_a_class_has_the_default_class(annotations, default_class, answer):
     found = imported(TYPED % (annotations, "/api", "Prefix") + default_class)
     assert http_answer(served(found), "x", "/api") == answer
+
+
+@pytest.mark.parametrize("login", ["oidc", "none"])
+def test_an_alb_with_a_lost_login_asks_for_a_review_of_its_open_routes(login: str) -> None:
+    guard = with_annotation(alb_ingress("guard", "b.test/=app", name="all"), "auth-type", login)
+    objects = [guard, alb_ingress("shop", "a.test/=app", name="all")]
+    found = imported(json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}, indent=1))
+    assert ("check that no other route" in " ".join(found.notes.lines())) == (login == "oidc")
