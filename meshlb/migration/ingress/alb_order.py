@@ -43,7 +43,7 @@ _OTHER_HOSTS_ADVICE: Final = (
 )
 _LOST_ACTION: Final = {"options": {"refuse": 403}}
 """Stands for a redirect or response that cannot be converted; it kept requests from later rules."""
-_LAST: Final = (1_001, "", 0, 0, 0, 0)
+_LAST: Final = (1_001, "", 0, 0)
 """The rank of a default backend; `group.order` is at most 1,000."""
 
 
@@ -58,7 +58,7 @@ class AlbPath(NamedTuple):
             stands for a pattern that routes take literally.
     """
 
-    rank: tuple[int, str, int, int, int, int]
+    rank: tuple[int, str, int, int]
     owner: Name
     host: str
     match: Options
@@ -77,6 +77,16 @@ class AlbPath(NamedTuple):
         return dict(self.backend.get("options", {}))
 
 
+def sorted_paths(rule: YamlNode) -> list[YamlNode]:
+    """Return a rule's paths in an ALB's order: exact ones, prefixes by length, then the others."""
+
+    def sort_key(node: YamlNode) -> tuple[int, int]:
+        by_type = {EXACT: (0, 0), PREFIX: (1, -len(node["path"].text))}
+        return by_type.get(node["pathType"].text, (2, 0))
+
+    return sorted(rule.at("http", "paths").elements(), key=sort_key)
+
+
 def alb_paths(
     name: Name,
     ingress: YamlNode,
@@ -85,7 +95,7 @@ def alb_paths(
 ) -> Iterator[AlbPath]:
     """Yield the paths of an Ingress, and then its `default` backend at each host without `/`.
 
-    `rules` has the paths of each rule in converted form; one that is left out has no `backend`.
+    `rules` has the converted `sorted_paths` of each rule; one that is left out has no `backend`.
     """
     order = 0
     annotations = ingress.at("metadata", "annotations")
@@ -95,7 +105,7 @@ def alb_paths(
     for rule_index, rule in enumerate(ingress.at("spec", "rules").elements()):
         host = rule["host"].text.lower()
         has_root.setdefault(host, False)
-        nodes = rule.at("http", "paths").elements()
+        nodes = sorted_paths(rule)
         for index, (node, path) in enumerate(zip(nodes, rules[rule_index], strict=True)):
             service = clouds.service_of(node["backend"])[0]
             backend = path["backend"]
@@ -103,9 +113,7 @@ def alb_paths(
                 if clouds.only_changes_protocol(annotations, service):
                     continue
                 backend = _LOST_ACTION
-            # Within a rule, exact paths come first, then prefixes by length, then the others.
-            by_type = {EXACT: (0, 0), PREFIX: (1, -len(path["path"]))}
-            rank = order, str(name), rule_index, *by_type.get(node["pathType"].text, (2, 0)), index
+            rank = order, str(name), rule_index, index
             own = IngressPath(path["path"], path["pathType"], {})
             more_hosts, patterns = clouds.alb_alternatives(annotations, service)
             if wider_pattern := clouds.wider_alb_pattern(node, annotations):

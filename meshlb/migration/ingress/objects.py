@@ -376,14 +376,17 @@ class _Reader:
         rules_by_host: dict[str, list[Options]] = {}
         if common_spec and not is_for_own_hosts:
             rules_by_host[""] = []
+        is_alb = self.load_balancers.is_alb(ingress)
         paths_by_rule = []
         for rule in spec["rules"].elements():
-            paths = [self._read_path(name, path) for path in rule.at("http", "paths").elements()]
+            # Of two paths that match the same requests, the translation keeps the first.
+            nodes = alb_order.sorted_paths(rule) if is_alb else rule.at("http", "paths").elements()
+            paths = [self._read_path(name, path) for path in nodes]
             self._note_alb_patterns(ingress, rule)
             paths_by_rule.append(paths)
             host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])
             host_rules.append({"http": {"paths": [path for path in paths if path["backend"]]}})
-        if self.load_balancers.is_alb(ingress):
+        if is_alb:
             group = self.load_balancers.group_of(ingress) or str(name)
             self.alb_paths.setdefault(group, []).extend(
                 alb_order.alb_paths(name, ingress, paths_by_rule, common_spec.get("defaultBackend"))

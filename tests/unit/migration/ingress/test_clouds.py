@@ -494,3 +494,12 @@ def test_an_alb_with_a_lost_login_asks_for_a_review_of_its_open_routes(login: st
     objects = [guard, alb_ingress("shop", "a.test/=app", name="all")]
     found = imported(json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}, indent=1))
     assert ("check that no other route" in " ".join(found.notes.lines())) == (login == "oidc")
+
+
+@pytest.mark.parametrize("service", ["deny", "other"])
+def test_an_alb_prefers_a_prefix_to_the_same_pattern_listed_before_it(service: str) -> None:
+    shop = alb_ingress("shop", f"a.test/*=app a.test/={service}")
+    rules = shop["spec"]["rules"]
+    del rules[0]["http"]["paths"][0]["pathType"]
+    rules[0]["http"]["paths"] += rules.pop()["http"]["paths"]
+    assert admin_answers(shop)[0] == ["403" if service == "deny" else service] * 2
