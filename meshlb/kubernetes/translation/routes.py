@@ -287,7 +287,7 @@ def _routes_at(
         return [{**match, **REFUSE_WITH_503}]
     # The target is a redirect if `rewrite-target` is a URL.
     if "redirect" in (redirect := policy.redirect or location.target):
-        return [{**_redirect_route(match, redirect), **policy.cors}]
+        return [{**redirect_route(match, redirect), **policy.cors}]
 
     routes_for = partial(_serving_routes, host, location, wrapping_routes)
     needs_login = not host.skips_login(location, is_below=False)
@@ -411,7 +411,7 @@ def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]
             )
 
 
-def _redirect_route(match: Options, redirect: Options) -> Options:
+def redirect_route(match: Options, redirect: Options) -> Options:
     """Return the route that applies the options `redirect` to the paths of `match`.
 
     A redirect that appends the request's path has its own `path_regex`, which captures that path.

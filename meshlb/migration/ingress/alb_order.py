@@ -27,6 +27,7 @@ from meshlb.kubernetes.translation.locations import (
     wider_hosts,
 )
 from meshlb.kubernetes.translation.objects import RejectedError
+from meshlb.kubernetes.translation.routes import redirect_route
 from meshlb.kubernetes.translation.snippets import with_condition
 from meshlb.migration.ingress import clouds
 from meshlb.migration.ingress.yaml_nodes import YamlNode
@@ -149,7 +150,9 @@ def check_order(
     routed_hosts = {(listener_name, host) for listener_name, _, host, *_ in rows}
 
     def row_of(listener: ListenerDraft, path: AlbPath) -> tuple[int, Row] | None:
-        return rows.get((listener.name, *_key(str(path.owner), {"host": path.host, **path.match})))
+        # A redirect that captures the request's path has a regex in place of its path.
+        options = {"host": path.host, **redirect_route(path.match, path.action)}
+        return rows.get((listener.name, *_key(str(path.owner), options)))
 
     def overtaking_routes(first: AlbPath, later: AlbPath) -> Iterator[tuple[ListenerDraft, Row]]:
         # The `*` of a route stands for one label, so longer names go on to the wider hosts.
@@ -218,7 +221,7 @@ def _covers(pattern: str, host: str) -> bool:
 
 
 def _key(title: str, options: Options) -> tuple[object, ...]:
-    return title, options.get("host", ""), options.get("path"), options.get("exact")
+    return title, options.get("host", ""), *map(options.get, ("path", "path_regex", "exact"))
 
 
 def _hides(first: AlbPath, second: AlbPath) -> bool:

@@ -503,3 +503,17 @@ def test_an_alb_prefers_a_prefix_to_the_same_pattern_listed_before_it(service: s
     del rules[0]["http"]["paths"][0]["pathType"]
     rules[0]["http"]["paths"] += rules.pop()["http"]["paths"]
     assert admin_answers(shop)[0] == ["403" if service == "deny" else service] * 2
+
+
+@pytest.mark.parametrize(
+    ("rules", "note"),
+    [
+        ("a.test/admin=deny a.test/=app", ""),
+        ("a.test/=app a.test/admin=deny", "ROUTE LOST: path /: the ALB tried this rule before"),
+    ],
+)
+def test_a_redirect_that_captures_the_path_is_ordered_like_others(rules: str, note: str) -> None:
+    redirect = {"type": "redirect", "redirectConfig": {"host": "b.test", "path": "/v2/#{path}"}}
+    shop = with_annotation(alb_ingress("shop", rules), "actions.deny", json.dumps(redirect))
+    notes = " ".join(imported(json.dumps(shop, indent=1)).notes.lines())
+    assert note in notes if note else not notes
