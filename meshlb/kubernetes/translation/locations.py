@@ -22,6 +22,9 @@ IMPLEMENTATION_SPECIFIC: Final = "ImplementationSpecific"
 WILDCARDS: Final = "Wildcards"
 """The type that `meshlb import` gives a path of a cloud's load balancer, such as `/api/*`."""
 
+ALL_PATHS_REGEXES: Final = ("/.*", "/(.*)")
+"""The usual regexes for all paths. As a cloud's pattern, `/.*` matches paths such as `/.env`."""
+
 URL_SCHEMES: Final = ("http://", "https://")
 """The beginnings of a `rewrite-target` that redirects."""
 
@@ -74,7 +77,7 @@ def plain_match(path: IngressPath) -> Options:
         match: Options = {"path": text, "exact": True}
     elif not text.rstrip("/") or (text, path.kind) == ("/*", WILDCARDS):
         return {}
-    elif text in ("/.*", "/(.*)"):  # Regular expressions for all paths, but without `use-regex`.
+    elif text in ALL_PATHS_REGEXES and path.kind != WILDCARDS:  # Its author forgot `use-regex`.
         return {"path": "/*"}
     else:
         match = {"path": text if "*" in text else text.rstrip("/")}

@@ -45,6 +45,7 @@ from meshlb.kubernetes.translation.drafts import HostDraft, RouteDraft, service_
 from meshlb.kubernetes.translation.host import translate_host
 from meshlb.kubernetes.translation.listener_headers import ingress_nginx_headers
 from meshlb.kubernetes.translation.locations import (
+    ALL_PATHS_REGEXES,
     EXACT,
     IMPLEMENTATION_SPECIFIC,
     WILDCARDS,
@@ -446,7 +447,10 @@ class _Reader:
         # The load balancers of the clouds have their own rules for matching paths.
         cloud = self.load_balancers.cloud_of(ingress)
         path_type = path["pathType"].text or IMPLEMENTATION_SPECIFIC
-        if cloud and "*" in text and path_type != EXACT:
+        annotations = ingress.at("metadata", "annotations")
+        if text in ALL_PATHS_REGEXES and clouds.wider_alb_pattern(path, annotations):
+            path_type = IMPLEMENTATION_SPECIFIC  # The ALB has read it as a regex too.
+        elif cloud and "*" in text and path_type != EXACT:
             path_type = WILDCARDS
         elif clouds.defaults_to_exact(path, cloud):
             path_type = EXACT

@@ -517,3 +517,19 @@ def test_a_redirect_that_captures_the_path_is_ordered_like_others(rules: str, no
     shop = with_annotation(alb_ingress("shop", rules), "actions.deny", json.dumps(redirect))
     notes = " ".join(imported(json.dumps(shop, indent=1)).notes.lines())
     assert note in notes if note else not notes
+
+
+@pytest.mark.parametrize(
+    ("service", "is_regex", "answers"),
+    [
+        ("deny", "false", ["403", "app"]),
+        ("dots", "false", ["dots", "app"]),
+        ("dots", "true", ["dots", "dots"]),
+    ],
+)
+def test_a_pattern_for_dot_files_does_not_take_all_paths(service, is_regex, answers) -> None:
+    shop = alb_ingress("shop", f"a.test/.*={service} a.test/=app")
+    del shop["spec"]["rules"][0]["http"]["paths"][0]["pathType"]
+    with_annotation(shop, "use-regex-path-match", is_regex)
+    listener = served(imported(json.dumps(shop, indent=1)))
+    assert [http_answer(listener, "a.test", path) for path in ("/.env", "/cart")] == answers
