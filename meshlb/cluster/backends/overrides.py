@@ -310,7 +310,7 @@ class Overrides:
         elif is_whole_pool and closure is not None:
             closure_changes = [_reopening(pool, wall_ms, self._me)]
         if is_whole_pool and closure is not None:
-            # A backend that is out of the pool for now would else return in maintenance.
+            # Include backends that are out of the pool for now, or they return in maintenance.
             names += [
                 earlier.backend
                 for earlier in self._states_of(pool)

@@ -77,7 +77,8 @@ def plain_match(path: IngressPath) -> Options:
         match: Options = {"path": text, "exact": True}
     elif not text.rstrip("/") or (text, path.kind) == ("/*", WILDCARDS):
         return {}
-    elif text in ALL_PATHS_REGEXES and path.kind != WILDCARDS:  # Its author forgot `use-regex`.
+    elif text in ALL_PATHS_REGEXES and path.kind != WILDCARDS:
+        # These mean all paths even without `use-regex`, except as a cloud's pattern.
         return {"path": "/*"}
     else:
         match = {"path": text if "*" in text else text.rstrip("/")}

@@ -449,7 +449,7 @@ class _Reader:
         path_type = path["pathType"].text or IMPLEMENTATION_SPECIFIC
         annotations = ingress.at("metadata", "annotations")
         if text in ALL_PATHS_REGEXES and clouds.wider_alb_pattern(path, annotations):
-            path_type = IMPLEMENTATION_SPECIFIC  # The ALB has read it as a regex too.
+            path_type = IMPLEMENTATION_SPECIFIC  # So it means all paths, as the ALB's regex did.
         elif cloud and "*" in text and path_type != EXACT:
             path_type = WILDCARDS
         elif clouds.defaults_to_exact(path, cloud):
