@@ -6,6 +6,7 @@ rule without a host would no longer hide `/admin` of the hosts in later rules. A
 to rules without a host, and to its default backend, where the routes of a host end in 404.
 """
 
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -13,7 +14,16 @@ from itertools import product
 from typing import Final, NamedTuple
 
 from meshlb.config.schema.route import CONDITIONS
-from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule, Options, Requests, Row
+from meshlb.core.protocols.http.path_patterns import is_pattern
+from meshlb.foreign_config.draft import (
+    NOT_FOUND,
+    Draft,
+    ListenerDraft,
+    LostRule,
+    Options,
+    Requests,
+    Row,
+)
 from meshlb.foreign_config.notes import ROUTE_LOST
 from meshlb.foreign_config.source import SourceLine
 from meshlb.kubernetes.kinds import Name
@@ -111,7 +121,7 @@ def alb_paths(
             service = clouds.service_of(node["backend"])[0]
             backend = path["backend"]
             if not (backend or clouds.is_forward_action(annotations, service)):
-                if clouds.only_changes_protocol(annotations, service):
+                if clouds.only_changes_protocol(annotations, service, host):
                     continue
                 backend = _LOST_ACTION
             rank = order, str(name), rule_index, index
@@ -154,6 +164,11 @@ def check_order(
         options = {"host": path.host, **redirect_route(path.match, path.action)}
         return rows.get((listener.name, *_key(str(path.owner), options)))
 
+    def is_routed(path: AlbPath) -> bool:
+        # Only the oldest Ingress of a host gets a route for its default backend there.
+        found = filter(None, (row_of(listener, path) for listener in draft.listeners))
+        return path.rank != _LAST or any(row.options.get("refuse") != NOT_FOUND for _, row in found)
+
     def overtaking_routes(first: AlbPath, later: AlbPath) -> Iterator[tuple[ListenerDraft, Row]]:
         # The `*` of a route stands for one label, so longer names go on to the wider hosts.
         is_narrower = not _covers(first.host, later.host) and "*" not in first.host
@@ -166,20 +181,39 @@ def check_order(
                 yield listener, other[1]
 
     for paths in albs:
-        _note_other_hosts(draft, [path for path in paths if path.has_route])
+        routed = [path for path in paths if path.has_route and is_routed(path)]
+        for path, listener in product(routed, draft.listeners):
+            if found := row_of(listener, path):
+                found[1].options = _case_sensitive(path.match, found[1].options)
+        hosts = [
+            path.host for path in paths if (draft.listeners[0].name, path.host) in routed_hosts
+        ]
+        _note_other_hosts(draft, routed, hosts)
         _advise_review(draft, paths, closed)
         for first in paths:
             access_rules = closed.get(first.owner, set())
             exposing: list[tuple[ListenerDraft, Row]] = []
             for later in filter(partial(_hides, first), paths):
                 routes = [*overtaking_routes(first, later)]
-                if first.action or access_rules.difference(closed.get(later.owner, ())):
+                is_stricter = access_rules.difference(closed.get(later.owner, ()))
+                if first.action or (is_stricter and not later.action):
                     exposing += [(each, row) for each, row in routes if "pool" in row.options]
                 elif routes and first.has_route and not _has_same_service(first, later):
                     draft.notes.add(first.place, first.subject, ROUTE_LOST + _ORDER_ADVICE)
             if exposing:
                 affected = partial(_common_requests, first, exposing)
                 draft.lost.append(LostRule(first.place, first.subject, _ORDER_ADVICE, affected))
+
+
+def _case_sensitive(match: Options, route: Options) -> Options:
+    """Return `route` so that a pattern such as `/*.js` respects letter case, as in an ALB."""
+    pattern = match.get("path", "")
+    condition = {"path_regex": f"(?s)^{'.*'.join(map(re.escape, pattern.split('*')))}$"}
+    # A regex sees decoded paths, so it would miss a pattern with an escape.
+    is_needed = (
+        is_pattern(pattern) and "%" not in pattern and condition not in route.get("also", ())
+    )
+    return with_condition(route, condition) if is_needed else route
 
 
 def _advise_review(draft: Draft, paths: Sequence[AlbPath], closed: Collection[Name]) -> None:
@@ -195,9 +229,9 @@ def _advise_review(draft: Draft, paths: Sequence[AlbPath], closed: Collection[Na
         draft.notes.add(first.place, first.subject, _REVIEW_ADVICE)
 
 
-def _note_other_hosts(draft: Draft, paths: Sequence[AlbPath]) -> None:
+def _note_other_hosts(draft: Draft, paths: Sequence[AlbPath], routed_hosts: Sequence[str]) -> None:
     """Note the paths that also served a host with its own rules, whose routes end in 404."""
-    matches_by_host: dict[str, list[Options]] = {}
+    matches_by_host: dict[str, list[Options]] = {host: [] for host in routed_hosts if host}
     for path in paths:
         matches_by_host.setdefault(path.host, []).append(path.match)
     for path in paths:

@@ -16,6 +16,9 @@ _ALB_PREFIX: Final = "alb.ingress.kubernetes.io/"
 ALB_ACTION_PREFIX: Final = _ALB_PREFIX + "actions."
 """The prefix of the annotations that define the actions of an AWS ALB, in JSON."""
 
+ALB_PATH_PREFIXES: Final = (_ALB_PREFIX + "conditions.", _ALB_PREFIX + "transforms.")
+"""The prefixes of the annotations that apply only to the paths whose backend they name."""
+
 _DEFAULT_CLASS_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
 
 _JSON_ERRORS: Final = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
@@ -59,13 +62,16 @@ _INTERNAL_ANNOTATIONS: Final = re.compile(
 _RULE_ANNOTATIONS: Final = ("auth-", "jwt-", "actions.", "conditions.", "transforms.")
 """The beginnings of the annotations for single rules of an ALB; others restrict the whole ALB."""
 
-_CLASS_RESTRICTIONS: Final = {
+_CLASS_SETTINGS: Final = {
+    "scheme": "scheme",
+    "certificatearn": "certificate-arn",
+    "sslredirectport": "ssl-redirect",
     "inboundcidrs": "inbound-cidrs",
     "prefixlistsids": "security-group-prefix-lists",
     "wafv2aclarn": "wafv2-acl-arn",
     "wafv2aclname": "wafv2-acl-name",
 }
-"""The access rules in IngressClassParams, in lower case, with the annotations that they equal."""
+"""The settings in IngressClassParams, in lower case, with the annotations that they equal."""
 
 _INTERNAL_BY_DEFAULT: Final = (
     "{} is internal without `{}`: make the Service of the nodes internal too; if it was public, "
@@ -138,17 +144,17 @@ class LoadBalancers:
             each.at("metadata", "name").text: each["spec"]
             for each in objects_by_kind.get("ingressclassparams", ())
         }
+        classes = objects_by_kind.get("ingressclass", ())
+        self._class_specs = {each.at("metadata", "name").text: each["spec"] for each in classes}
         self._alb_classes = {
-            each.at("metadata", "name").text: parameters.get(
-                each.at("spec", "parameters", "name").text, YamlNode(each.place)
-            )
-            for each in objects_by_kind.get("ingressclass", ())
-            if each.at("spec", "controller").text.endswith((".aws/alb", "amazonaws.com/alb"))
+            name: parameters.get(spec.at("parameters", "name").text, YamlNode(spec.place))
+            for name, spec in self._class_specs.items()
+            if spec["controller"].text.endswith((".aws/alb", "amazonaws.com/alb"))
         }
         """The `spec` of the IngressClassParams for each class of ALBs; it may be missing."""
         self._default_classes = [
             each.at("metadata", "name")
-            for each in objects_by_kind.get("ingressclass", ())
+            for each in classes
             if each.at("metadata", "annotations", _DEFAULT_CLASS_ANNOTATION).text == "true"
         ]
         self._group_settings: dict[str, dict[str, str]] = {}
@@ -195,10 +201,26 @@ class LoadBalancers:
         return group.text if self.is_alb(ingress) else ""
 
     def _parameters(self, ingress: YamlNode) -> YamlNode:
+        # The controller looks up no IngressClass for an Ingress with this annotation.
+        if ingress.at("metadata", "annotations", "kubernetes.io/ingress.class").text == "alb":
+            return YamlNode(ingress.place)
         return self._alb_classes.get(self.class_of(ingress).text, YamlNode(ingress.place))
 
+    def ports_of(self, ingress: YamlNode) -> list[str]:
+        """Return the ports of the ALB that have the rules of an Ingress, such as `HTTPS:443`."""
+        ports = ["HTTPS:443" if "certificate-arn" in self._alb_settings(ingress) else "HTTP:80"]
+        with suppress(*_JSON_ERRORS):
+            listed = ingress.at("metadata", "annotations", _ALB_PREFIX + "listen-ports").text
+            ports = [f"{key}:{each[key]}" for each in json.loads(listed) for key in each] or ports
+        if https_port := self._shared_settings(ingress).get("ssl-redirect"):
+            ports = [port if port.startswith("HTTPS") else f"HTTPS:{https_port}" for port in ports]
+        return sorted(set(ports))
+
+    def _shared_settings(self, ingress: YamlNode) -> dict[str, str]:
+        return self._group_settings.get(self.group_of(ingress), {}) | self._alb_settings(ingress)
+
     def _alb_settings(self, ingress: YamlNode) -> dict[str, str]:
-        """Return the scheme and the access rules that an Ingress or its class sets for its ALB."""
+        """Return the settings with which an Ingress or its class decides who reaches its ALB."""
         settings = {
             key.removeprefix(_ALB_PREFIX): value.text
             for key, value in ingress.at("metadata", "annotations").items()
@@ -207,12 +229,13 @@ class LoadBalancers:
         # The parameters of the class win over annotations.
         for key, value in self._parameters(ingress).items():
             text = value.text or ",".join(each.text for each in value.elements())
-            if text and (key == "scheme" or key.lower() in _CLASS_RESTRICTIONS):
-                settings[_CLASS_RESTRICTIONS.get(key.lower(), key)] = text
+            if text and key.lower() in _CLASS_SETTINGS:
+                settings[_CLASS_SETTINGS[key.lower()]] = text
         return {
             name: text
             for name, text in settings.items()
-            if (name == "scheme" and text) or other_controllers.exposure_advice(name, text)
+            if (text and name in _CLASS_SETTINGS.values())
+            or other_controllers.exposure_advice(name, text)
             if not name.startswith(_RULE_ANNOTATIONS)
         }
 
@@ -224,9 +247,11 @@ class LoadBalancers:
             yield _INTERNAL_BY_DEFAULT.format("Octavia", "internal: false")
         if not self.is_alb(ingress):
             return
-        settings = self._group_settings.get(self.group_of(ingress), {})
-        settings = settings | self._alb_settings(ingress)
-        if "scheme" not in settings:
+        settings = self._shared_settings(ingress)
+        class_spec = self._class_specs.get(self.class_of(ingress).text)
+        if class_spec and "alibabacloud" in class_spec["controller"].text:
+            yield "Alibaba's ALB may be internal or have access lists: check its AlbConfig"
+        elif "scheme" not in settings:
             yield _INTERNAL_BY_DEFAULT.format("an ALB", "scheme: internet-facing")
         for name, text in settings.items():
             # The translation reports the object's own annotations.
@@ -261,6 +286,18 @@ def alb_alternatives(annotations: YamlNode, name: str) -> tuple[list[str], list[
     return hosts, paths
 
 
+def has_narrower_conditions(conditions: YamlNode, host: str, path: str) -> bool:
+    """Return whether `conditions.NAME` takes requests away from the rule for a host and a path.
+
+    Its hosts are alternatives to the rule's own host, if there is one; so are its paths.
+    """
+    own = {"host-header": host, "path-pattern": path}
+    with suppress(*_JSON_ERRORS):
+        parsed = map(_with_lower_case_keys, json.loads(conditions.text))
+        return not all(own.get(condition["field"]) for condition in parsed)
+    return True
+
+
 def _condition_values(config: Any) -> list[str]:
     """Return the values of an ALB's condition; `*` stands for its regular expressions."""
     config = config or {}
@@ -284,23 +321,31 @@ def forwarded_services(annotations: YamlNode, name: str) -> list[str]:
     return []
 
 
-def only_changes_protocol(annotations: YamlNode, name: str) -> bool:
+def only_changes_protocol(annotations: YamlNode, name: str, host: str) -> bool:
     """Return whether the ALB action of this name redirects to the same host, path and query."""
     with suppress(*_JSON_ERRORS):
-        action = _with_lower_case_keys(json.loads(annotations[ALB_ACTION_PREFIX + name].text))
+        action = _action_at(annotations[ALB_ACTION_PREFIX + name], host)
         kept = {"host": "#{host}", "path": "/#{path}", "query": "#{query}"}
         return all(action["redirectconfig"].get(key) in (None, kept[key]) for key in kept)
     return False
 
 
-def alb_action_options(annotations: YamlNode, name: str, notes: Notes) -> Options | None:
+def _action_at(action: YamlNode, host: str) -> Any:
+    """Parse the action of a rule for `host`; a redirect that names this host keeps the host."""
+    parsed = _with_lower_case_keys(json.loads(action.text))
+    if host and (parsed.get("redirectconfig") or {}).get("host") == host:
+        parsed["redirectconfig"]["host"] = "#{host}"
+    return parsed
+
+
+def alb_action_options(annotations: YamlNode, name: str, host: str, notes: Notes) -> Options | None:
     """Return the route options for an AWS ALB action, which a rule names in place of a Service.
 
     If the action cannot be converted, add a note for the operator and return None.
     """
     action = annotations[ALB_ACTION_PREFIX + name]
     try:
-        parsed = _with_lower_case_keys(json.loads(action.text))
+        parsed = _action_at(action, host)
         options = _convert_action(parsed)
         # Losing only the query is better than losing the redirect, whose requests would go on.
         if options is None and parsed["redirectconfig"].pop("query", None):

@@ -99,6 +99,8 @@ _restricts_nobody = re.compile(
 _REAL_IP_FLAGS: Final = ("use-forwarded-headers", "enable-real-ip")
 """The keys of the ConfigMap with which the client's address comes from a proxy's header."""
 
+_HTTPS_ADVICE: Final = "the ALB served it only by HTTPS: add `tls` to it, or terminate TLS in front"
+
 _is_local_address = re.compile(r"localhost:|127\.|\[::1\]|unix:|/").match
 """Matches loopback addresses and Unix sockets."""
 
@@ -112,7 +114,9 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
     objects_by_kind: dict[str, list[YamlNode]] = {}
     for document in documents(text, start):
         for manifest in _objects_in(document):
-            objects_by_kind.setdefault(manifest["kind"].text.lower(), []).append(manifest)
+            # The API server names the kind only once, as in `IngressList`.
+            kind = (manifest["kind"] or document["kind"]).text.lower().removesuffix("list")
+            objects_by_kind.setdefault(kind, []).append(manifest)
     if "ingress" not in objects_by_kind:
         raise UnreadableError(
             f"{start.file}: expected an object of the kind Ingress, and found none"
@@ -286,8 +290,8 @@ class _Reader:
         self.passthrough_ingresses: set[Name] = set()
         self.passthrough_ports: set[tuple[str, str, str]] = set()
         """The namespace, the Service and the port of each pool in `passthrough_pools`."""
-        self.alb_paths: dict[str, list[alb_order.AlbPath]] = {}
-        """The paths of each ALB, by the name of its group or of its only Ingress."""
+        self.alb_paths: dict[tuple[str, str], list[alb_order.AlbPath]] = {}
+        """The paths of each ALB, by the name of its group or of its only Ingress, and by port."""
         self.closed_ingresses: dict[Name, set[str]] = {}
         """For each Ingress, the advice for its access rules that cannot be converted."""
         self.path_count = 0
@@ -368,7 +372,7 @@ class _Reader:
         annotations = self._read_annotations(name, ingress)
         default_backend = spec["defaultBackend"] or spec["backend"]
         common_spec: Options = {}
-        if default_backend and (backend := self._read_backend(name, default_backend)):
+        if default_backend and (backend := self._read_backend(name, "", default_backend)):
             common_spec["defaultBackend"] = backend
         self.subject_nodes[name, "defaultBackend"] = default_backend
         # In ingress-nginx, the default backend of an Ingress with rules serves only their hosts.
@@ -382,14 +386,14 @@ class _Reader:
         for rule in spec["rules"].elements():
             # Of two paths that match the same requests, the translation keeps the first.
             nodes = alb_order.sorted_paths(rule) if is_alb else rule.at("http", "paths").elements()
-            paths = [self._read_path(name, path) for path in nodes]
-            self._note_alb_patterns(ingress, rule)
+            paths = [self._read_path(name, rule["host"].text.lower(), path) for path in nodes]
             paths_by_rule.append(paths)
             host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])
             host_rules.append({"http": {"paths": [path for path in paths if path["backend"]]}})
-        if is_alb:
+        ports = self.load_balancers.ports_of(ingress) if is_alb else []
+        for port in ports:
             group = self.load_balancers.group_of(ingress) or str(name)
-            self.alb_paths.setdefault(group, []).extend(
+            self.alb_paths.setdefault((group, port), []).extend(
                 alb_order.alb_paths(name, ingress, paths_by_rule, common_spec.get("defaultBackend"))
             )
 
@@ -400,6 +404,8 @@ class _Reader:
         for host, host_rules in rules_by_host.items():
             # A `tls` entry covers the host if it names no host, this one, or its wildcard.
             has_tls = not tls_hosts.isdisjoint(("", host, f"*.{host.partition('.')[2]}"))
+            if ports and all(port.startswith("HTTPS") for port in ports) and not has_tls:
+                self.notes.add(ingress.place, f"plain HTTP for {name}", _HTTPS_ADVICE, exposes=True)
             host_spec = {**common_spec, "rules": host_rules, "tls": [{}] if has_tls else []}
             host_spec[HAS_OTHER_TLS] = bool(tls_hosts) and not has_tls
             # The empty mappings are the Services and Secrets, which only a running node fills in.
@@ -426,13 +432,15 @@ class _Reader:
                 self.notes.add(
                     value.place, key, f"the load balancer of {cloud} ignored it; left out"
                 )
+            elif key.startswith(clouds.ALB_PATH_PREFIXES) and self.load_balancers.is_alb(ingress):
+                continue  # `_note_alb_losses` reports those that a path uses.
             elif not subject.startswith((*_LISTENER_ANNOTATIONS, clouds.ALB_ACTION_PREFIX)):
                 annotations[key] = value.text
                 if finding := clouds.further_finding(key, value.text):
                     self._add_note(name, finding)
         return annotations
 
-    def _read_path(self, name: Name, path: YamlNode) -> Options:
+    def _read_path(self, name: Name, host: str, path: YamlNode) -> Options:
         """Return a path as the API server would send it; if it is left out, `backend` is empty."""
         self.path_count += 1
         if self.path_count > ROUTES_MAX:
@@ -454,20 +462,33 @@ class _Reader:
             path_type = WILDCARDS
         elif clouds.defaults_to_exact(path, cloud):
             path_type = EXACT
-        backend = self._read_backend(name, path["backend"]) or {}
+        backend = self._read_backend(name, host, path["backend"]) or {}
+        if cloud == "AWS" and self._note_alb_losses(name, host, path) and "options" in backend:
+            backend = {}  # A route for this action would also take the requests of later rules.
         return {"path": text, "pathType": path_type, "backend": backend}
 
-    def _note_alb_patterns(self, ingress: YamlNode, rule: YamlNode) -> None:
-        """Note the paths of an ALB that routes take literally; `alb_order` may close them."""
-        annotations = ingress.at("metadata", "annotations")
-        if not self.load_balancers.is_alb(ingress):
-            return
-        advice = "is a pattern for the ALB, but not for a route: write it as `path_regex`"
-        for path in rule.at("http", "paths").elements():
-            if clouds.wider_alb_pattern(path, annotations):
-                self.notes.add(path.place, f"path {path['path'].text}", ROUTE_LOST + advice)
+    def _note_alb_losses(self, name: Name, host: str, path: YamlNode) -> bool:
+        """Note what a route lacks of an ALB's path; return whether that is an access rule."""
+        annotations = self.ingresses[name].at("metadata", "annotations")
+        service, port = clouds.service_of(path["backend"])
+        conditions_key, transforms_key = (each + service for each in clouds.ALB_PATH_PREFIXES)
+        if clouds.wider_alb_pattern(path, annotations):  # `alb_order` may close its requests.
+            advice = "is a pattern for the ALB, but not for a route: write it as `path_regex`"
+            self.notes.add(path.place, f"path {path['path'].text}", ROUTE_LOST + advice)
+        if transforms := annotations[transforms_key]:
+            advice = "the pods now get the client's own path and host: add `rewrite` or `headers`"
+            self.notes.add(transforms.place, transforms_key, ROUTE_LOST + advice)
+        if not (conditions := annotations[conditions_key]):
+            return False
+        advice = "write routes with these conditions, hosts or paths"
+        is_access_rule = clouds.has_narrower_conditions(conditions, host, path["path"].text)
+        if is_access_rule and port != "use-annotation":
+            self._fail_closed(name, conditions.place, conditions_key, advice)
+        else:
+            self.notes.add(conditions.place, conditions_key, ROUTE_LOST + advice)
+        return is_access_rule
 
-    def _read_backend(self, name: Name, backend: YamlNode) -> Options | None:
+    def _read_backend(self, name: Name, host: str, backend: YamlNode) -> Options | None:
         """Return the Service or the route options of a backend; None if it cannot be converted."""
         service, port = clouds.service_of(backend)
         self.subject_nodes.setdefault((name, f"service {service}"), backend)
@@ -479,7 +500,7 @@ class _Reader:
         for target in clouds.forwarded_services(annotations, service):
             if manifest := self.services.get(Name(name.namespace, target)):
                 self._note_service_annotations(name, manifest)
-        options = clouds.alb_action_options(annotations, service, self.notes)
+        options = clouds.alb_action_options(annotations, service, host, self.notes)
         return None if options is None else {"options": options}
 
     def _read_tls(self, name: Name, spec: YamlNode) -> set[str]:

@@ -9,32 +9,26 @@ import copy
 import fnmatch
 import itertools
 import json
-import os
 import pathlib
 import random
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from meshlb.config import parse
-from meshlb.config.schema import ListenerSettings, PoolSettings, Settings
-from meshlb.core.protocols.http.request import RequestParser
+from meshlb.config.schema import Settings
 from meshlb.foreign_config.source import UnreadableError
 from meshlb.kubernetes.kinds import INGRESSES, Name
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.proxy.actions.redirect import Redirect
-from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from tests.unit.kubernetes import ingress_nginx_model as model
 from tests.unit.kubernetes.cluster import PORT_80, Cluster
+from tests.unit.kubernetes.comparison import SEED, SET_COUNT, Listener, services_in
 from tests.unit.kubernetes.ingress_nginx_model import Client, Ingress, Path
 from tests.unit.migration.importing import imported
 
-SET_COUNT = int(os.environ.get("MESHLB_INGRESS_SETS", "150"))
-SEED = int(os.environ.get("MESHLB_SEED", "1"))
 REQUESTS_PER_SET = 60
 
 HOSTS = "a.x.test", "a.x.test", "a.x.test", "*.x.test", ""
@@ -145,43 +139,6 @@ def node_settings(
     settings = cluster.settings()
     listeners = tuple(each.model_copy(update={"routes": ()}) for each in settings.listeners)
     return settings.model_copy(update={"listeners": listeners})
-
-
-def services_in(text: str) -> set[str]:
-    return set(re.findall(r"i\d-s\d+", text))
-
-
-class Listener:
-    """A listener's real routes, with stand-ins for the pools."""
-
-    def __init__(self, settings: Settings, listener: ListenerSettings) -> None:
-        pools: Any = {
-            name: SimpleNamespace(
-                name=name, connector=name, cookie_name=None, settings=PoolSettings()
-            )
-            for name in settings.pools
-        }
-        self.pools = ListenerPools(listener, pools, sites=settings.sites)
-        self.is_tcp = listener.protocol == "tcp"
-        self.has_tls = self.is_tcp or listener.tls is not None
-
-    def answer(self, host: str, path: str, client: Client) -> str | set[str]:
-        """Return the Services that may get a request, or else what the client is told."""
-        if self.has_tls and (target := self.pools.passthrough_target(host)):
-            return services_in(target.name)
-        request = RequestParser().parse(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
-        assert request is not None
-        route = self.pools.routes.select_route(
-            request, client=client.address.encode(), secure=self.has_tls
-        )
-        if isinstance(route.action, Redirect):
-            return route.action.location(request).decode()
-        if not route.pools:
-            return str(route.action.status)
-        auth = route.settings.auth
-        if auth and f"http://login.test{auth.path}" not in client.logins:
-            return "401"
-        return services_in(" ".join(pool.name for pool in route.pools))
 
 
 @dataclass

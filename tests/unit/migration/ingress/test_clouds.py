@@ -533,3 +533,81 @@ def test_a_pattern_for_dot_files_does_not_take_all_paths(service, is_regex, answ
     with_annotation(shop, "use-regex-path-match", is_regex)
     listener = served(imported(json.dumps(shop, indent=1)))
     assert [http_answer(listener, "a.test", path) for path in ("/.env", "/cart")] == answers
+
+
+def notes_of(*objects: dict[str, Any]) -> str:
+    text = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}, indent=1)
+    return "\n".join(imported(text).notes.lines())
+
+
+def test_a_pattern_of_an_alb_respects_letter_case() -> None:
+    shop = alb_ingress("shop", "a.test/*.js=app a.test/=deny")
+    del shop["spec"]["rules"][0]["http"]["paths"][0]["pathType"]
+    listener = served(imported(json.dumps(shop, indent=1)))
+    assert [http_answer(listener, "a.test", path) for path in ("/A.js", "/a.JS")] == ["app", "403"]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "tls", "is_noted"),
+    [
+        ("listen-ports", '[{"HTTPS": 443}]', [], True),
+        ("listen-ports", '[{"HTTPS": 443}]', [{"secretName": "shop"}], False),
+        ("listen-ports", '[{"HTTP": 80}, {"HTTPS": 443}]', [], False),
+        ("listen-ports", "[443]", [], False),
+        ("certificate-arn", "arn", [], True),
+        ("ssl-redirect", "443", [], True),
+    ],
+)
+def test_plain_http_for_a_site_that_had_only_https_gets_a_note(name, value, tls, is_noted) -> None:
+    shop = with_annotation(alb_ingress("shop", "a.test/=app"), name, value)
+    shop["spec"]["tls"] = tls
+    assert ("OPEN NOW: plain HTTP" in notes_of(shop)) == is_noted
+    assert admin_answers(shop)[0][1] == ("https://a.test/" if tls else "app")
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("conditions", {"field": "host-header", "hostHeaderConfig": {"values": ["www.a.test"]}}),
+        ("transforms", {"type": "url-rewrite"}),
+    ],
+)
+def test_a_further_host_or_a_transform_closes_nothing(name: str, value: object) -> None:
+    shop = alb_ingress("shop", "a.test/=auth")
+    with_annotation(shop, f"{name}.auth", json.dumps([value]))
+    assert admin_answers(shop) == (["auth", "auth"], False)
+    assert f"ROUTE LOST: {ALB_PREFIX}{name}.auth" in notes_of(shop)
+
+
+def test_a_redirect_to_https_at_the_host_of_its_rule_does_not_loop() -> None:
+    action = {"type": "redirect", "redirectConfig": {"host": "a.test", "protocol": "HTTPS"}}
+    shop = alb_ingress("shop", "a.test/=deny a.test/=app")
+    with_annotation(shop, "actions.deny", json.dumps(action))
+    assert admin_answers(shop) == (["app", "app"], False)
+
+
+def test_a_default_backend_that_an_older_ingress_hides_gets_a_note() -> None:
+    shop = alb_ingress("shop", "a.test/shop=shop", name="all")
+    shop["spec"]["defaultBackend"] = {"service": {"name": "app", "port": {"number": 80}}}
+    older = alb_ingress("older", "a.test/api=api", name="all")
+    assert "ROUTE LOST: defaultBackend: the ALB also applied it to a.test" in notes_of(older, shop)
+
+
+def test_the_class_annotation_of_an_alb_brings_no_parameters() -> None:
+    public_class = (OWN_CLASS % "scheme: internet-facing").replace("own", "alb")
+    found = imported(TYPED % ("kubernetes.io/ingress.class: alb", "/", "Prefix") + public_class)
+    assert http_answer(served(found), "x", "/") == "403"
+
+
+def test_the_alb_of_alibaba_is_closed_whatever_the_scheme() -> None:
+    own_class = (OWN_CLASS % "").replace("own", "alb").replace("k8s.aws", "k8s.alibabacloud")
+    found = imported(TYPED % (ALB, "/", "Prefix") + own_class)
+    assert http_answer(served(found), "x", "/") == "403"
+    assert "AlbConfig" in " ".join(found.notes.lines())
+
+
+def test_the_items_of_an_ingress_list_need_no_kind() -> None:
+    shop = alb_ingress("shop", "a.test/=app")
+    del shop["kind"]
+    found = imported(json.dumps({"kind": "IngressList", "items": [shop]}))
+    assert http_answer(served(found), "a.test", "/") == "app"
