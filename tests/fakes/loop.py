@@ -37,6 +37,7 @@ class ManualPins(ReplicatedPins):
         super().__init__(
             table, log=ReplicationLog(BootId(boot_id)), policy=policy, loop=ManualLoop(now), now=now
         )
+        self.is_member_synced.bind(lambda name: False)
 
     def run_once(self) -> None:
         """Run a round, which is on time."""

@@ -261,6 +261,10 @@ class TableSync:
         """The members whose stalled pulls have already been logged."""
         self._is_in_sync = False
         self.reason = "starting"
+        pins.is_member_synced.bind(self._is_member_synced)
+
+    def _is_member_synced(self, name: NodeName) -> bool:
+        return any(member.name == name and member.synced for member in self._membership.members())
 
     def extend_timeouts(self, lag_s: float) -> None:
         """Extend the time limits by `lag_s`, for which this process was suspended.

@@ -121,6 +121,7 @@ class ReplicatedPins(Machine[Effect]):
         healed_partitions: counts the pins that moved when network partitions healed.
         history: the latest changes of each key's pin, for operators.
         table_fetcher: chooses how to get a peer's table.
+        is_member_synced: says whether a member reports that it has the whole table.
         pull_server: sends this node's table to peers.
         buckets: the table's checksums; code that drops records from the store has to update them.
         counters: the counters behind the cluster's metrics.
@@ -164,7 +165,8 @@ class ReplicatedPins(Machine[Effect]):
             on_stale=self.expire,
             merge_old_record=self._merge_replaced,
         )
-        self.pull_server = PullServer(table, self.claims.stamps)
+        self.is_member_synced: LateBound[Callable[[NodeName], bool]] = LateBound()
+        self.pull_server = PullServer(table, log, self.claims.stamps)
         self.repair = RepairSchedule(
             table, self.replication, ahead_s, on_compared=self._on_compared
         )
@@ -466,9 +468,11 @@ class ReplicatedPins(Machine[Effect]):
         match message:
             case DeltaAck():
                 self.replication.on_ack(peer, message)
+                self.pull_server.on_ack(peer, now)
             case PullRequest():
-                is_owner = peer in self.claims.owners
-                self.pull_server.on_pull_request(peer, message, is_peer_serving=is_owner)
+                # A member in sync serves clients even if it stands aside and owns no slots.
+                is_serving = self.is_member_synced.get()(peer)
+                self.pull_server.on_pull_request(peer, message, is_peer_serving=is_serving)
             case PullChunk():
                 self._merge(peer, message, now)
                 self._release_markers(self.replication.on_chunk_merged(peer, message, now), now)

@@ -267,7 +267,7 @@ class Replication:
         if delta.pins:
             self.last_delta_numbers[peer] = self._counters.deltas_received
         if delta.wants_ack:
-            # An empty delta is how a leaving peer asks for an immediate acknowledgement.
+            # An empty delta asks for an immediate acknowledgement.
             self._acks.schedule(peer, is_urgent=delta.after_seq == delta.upto_seq)
         else:
             self._acks.piggybacked.add(peer)

@@ -12,6 +12,7 @@ import math
 from typing import Final
 
 from meshlb.cluster.pins.interfaces import LocalTable, TableStore
+from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import MS_PER_S, StampClock, record_from_pin
 from meshlb.errors import StoreError
 from meshlb.model import NodeName, SessionKey
@@ -32,20 +33,30 @@ PULLS_SERVED_MAX: Final = 64
 """The number of peers that are sent the table at the same time; a further one has to ask again."""
 
 CHUNK_PAUSE_S: Final = 0.05
-"""The pause after a full chunk to a peer that serves clients. Merging that chunk takes about 10 ms,
-so without a pause the peer's claims would wait for seconds behind the chunks on the stream.
+"""The least time between two full chunks to a peer that serves clients. Merging a chunk takes about
+10 ms, so without a pause the peer's claims would wait for seconds behind the chunks on the stream.
 """
+
+CHUNK_PAUSE_FACTOR: Final = 2
+"""How many times as long as that peer took to acknowledge a chunk the next chunk waits. So a node
+with little CPU time spends at most a third of it on the transfer.
+"""
+
+CHUNK_PAUSE_S_MAX: Final = 3.0
+"""The most time between two chunks, which is well below the puller's `PULL_STALL_S`."""
 
 
 class ChunkSender:
     """Cuts this node's table into chunks, for a peer that has not asked for a copy."""
 
-    def __init__(self, store: TableStore, request: int, *, pause_s: float = 0.0) -> None:
+    def __init__(self, store: TableStore, request: int, *, is_paced: bool = False) -> None:
         self._store = store
         self._request = request
         self._after: SessionKey | None = None
         """The last key sent so far; None at the beginning."""
-        self._pause_s = pause_s
+        self._is_paced = is_paced
+        self._sent_at = -math.inf
+        """When the latest full chunk of a paced transfer was sent."""
         self.due_at = -math.inf
         """The earliest time for the next chunk."""
 
@@ -54,10 +65,16 @@ class ChunkSender:
         page = self._store.scan(self._after, PINS_PER_MESSAGE_MAX)
         if page:
             self._after = page[-1][0]
-        if self._pause_s and len(page) == PINS_PER_MESSAGE_MAX:
-            self.due_at = now + self._pause_s
+        if self._is_paced and len(page) == PINS_PER_MESSAGE_MAX:
+            self._sent_at = now
+            self.due_at = now + CHUNK_PAUSE_S_MAX
         records = tuple(record_from_pin(key, pin, now=now) for key, pin in page)
         return PullChunk(self._request, records, last=not page)
+
+    def on_ack(self, now: float) -> None:
+        """Shorten the pause, because the peer has merged the latest chunk."""
+        rested_at = now + CHUNK_PAUSE_FACTOR * (now - self._sent_at)
+        self.due_at = min(self.due_at, max(rested_at, self._sent_at + CHUNK_PAUSE_S))
 
 
 class CopySender:
@@ -131,7 +148,8 @@ class PullServer:
     Called within a round of the member's loop, once everything is committed.
     """
 
-    def __init__(self, table: LocalTable, stamps: StampClock) -> None:
+    def __init__(self, table: LocalTable, log: ReplicationLog, stamps: StampClock) -> None:
+        self._log = log
         self._store = table.store
         self._streams = table.streams
         self._counters = table.counters
@@ -155,15 +173,21 @@ class PullServer:
     ) -> None:
         """Start a transfer of the table to `peer`; `serve` sends its parts.
 
-        `is_peer_serving` says whether `peer` already decides on pins, and so gets chunks slowly.
+        `is_peer_serving` says whether `peer` already serves clients, and so gets chunks slowly.
         """
         if peer in self.transfers or len(self.transfers) < PULLS_SERVED_MAX:
             if request.packed and peer not in self._chunks_only_peers:
                 self.transfers[peer] = CopySender(self._store, request.request)
             else:
-                pause_s = CHUNK_PAUSE_S if is_peer_serving else 0.0
-                self.transfers[peer] = ChunkSender(self._store, request.request, pause_s=pause_s)
+                self.transfers[peer] = ChunkSender(
+                    self._store, request.request, is_paced=is_peer_serving
+                )
             self._counters.pulls_served += 1
+
+    def on_ack(self, peer: NodeName, now: float) -> None:
+        """Note that `peer` has sent a `DeltaAck`, for which a paced transfer waits."""
+        if isinstance(sender := self.transfers.get(peer), ChunkSender):
+            sender.on_ack(now)
 
     def serve(self, *, table_now: float) -> bool:
         """Send one part to each peer that is pulling the table, if its send buffer has space.
@@ -185,6 +209,9 @@ class PullServer:
                     self._chunks_only_peers.add(peer)
                     continue
                 self._streams.send(peer, part)
+                # Chunks have no acknowledgement of their own, but an empty delta gets one at once.
+                if table_now < sender.due_at and (delta := self._log.ack_request(peer)):
+                    self._streams.send(peer, delta)
                 if part.last:
                     del self.transfers[peer]
                 has_more |= not part.last

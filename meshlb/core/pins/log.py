@@ -216,6 +216,11 @@ class ReplicationLog:
             if reader.acked_seq < reader.sent_seq
         }
 
+    def ack_request(self, peer: NodeName) -> Delta | None:
+        """Return an empty delta, which `peer` acknowledges at once; None if it reads no log yet."""
+        seq = self.sent_seq(peer)
+        return None if seq is None else Delta(self.boot_id, seq, seq, ())
+
     def next_delta(self, peer: NodeName, now: float) -> Delta | None:
         """Return the next delta for `peer` and mark it as sent, or None if nothing is left."""
         reader = self._readers.get(peer)

@@ -3,14 +3,21 @@ import math
 import pytest
 
 from meshlb.cluster.pins.interfaces import LocalTable
-from meshlb.cluster.pins.table_transfer import CHUNK_PAUSE_S, PULLS_SERVED_MAX, PullServer
+from meshlb.cluster.pins.table_transfer import (
+    CHUNK_PAUSE_S,
+    CHUNK_PAUSE_S_MAX,
+    PULLS_SERVED_MAX,
+    PullServer,
+)
+from meshlb.core.membership.events import ViewChanged
+from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import StampClock
 from meshlb.counters import MeshCounters
 from meshlb.errors import StoreError
-from meshlb.model import NodeName
+from meshlb.model import BootId, NodeName
 from meshlb.wire.limits import PINS_PER_MESSAGE_MAX
-from meshlb.wire.messages import Message, PullChunk, PullRequest
-from tests.fakes.claims import B
+from meshlb.wire.messages import Delta, DeltaAck, Message, PullChunk, PullRequest
+from tests.fakes.claims import ME, B
 from tests.fakes.pins import NOW, DictStore, a_key, a_pin
 from tests.unit.cluster.pins.stepped_node import SteppedNode
 
@@ -24,7 +31,10 @@ class ServedTable:
         self.table = DictStore()
         self.sent: list[Message] = []
         self.is_full = False
-        self.serving = PullServer(LocalTable(A, self.table, self, MeshCounters()), StampClock())
+        table = LocalTable(A, self.table, self, MeshCounters())
+        log = ReplicationLog(BootId(1))
+        log.open(A, 0, 0)
+        self.serving = PullServer(table, log, StampClock())
 
     def send(self, peer: NodeName, message: Message) -> None:
         self.sent.append(message)
@@ -57,18 +67,37 @@ def test_a_table_is_served_in_chunks_and_only_while_there_is_room(rig: ServedTab
     ]
 
 
-def test_a_slot_owner_gets_a_pause_after_each_full_chunk() -> None:
+def test_a_member_in_sync_gets_a_pause_after_each_full_chunk_also_if_it_owns_no_slots() -> None:
     node = SteppedNode()
+    node.turns.is_member_synced.bind(lambda name: name == B)
+    node.turns.on_event(ViewChanged((ME,), view_id=8, quorate=True))
     node.pins.update({a_key(n): a_pin() for n in range(PINS_PER_MESSAGE_MAX + 1)})
     node.turns.on_frame(B, [PullRequest(9)])
     for _ in range(3):
         node.turns.run_once()
     assert sum(isinstance(message, PullChunk) for message in node.sent) == 1
+    assert node.sent[-1] == Delta(BootId(1), 0, 0, ())
+    assert node.turns.pull_server.due_at == NOW + CHUNK_PAUSE_S_MAX
+    node.turns.on_frame(B, [DeltaAck(BootId(1), 0)])
+    node.turns.run_once()
     assert node.turns.next_deadline() == NOW + CHUNK_PAUSE_S
     while node.turns.pull_server.serve(table_now=NOW + CHUNK_PAUSE_S):
         pass
     assert sum(isinstance(message, PullChunk) for message in node.sent) == 3
     assert node.turns.pull_server.due_at == math.inf
+
+
+@pytest.mark.parametrize(("answer_s", "next_chunk_s"), [(0.25, 0.75), (2.0, CHUNK_PAUSE_S_MAX)])
+def test_a_member_that_merges_slowly_gets_longer_pauses(
+    rig: ServedTable, answer_s: float, next_chunk_s: float
+) -> None:
+    rig.table.update({a_key(n): a_pin() for n in range(PINS_PER_MESSAGE_MAX + 1)})
+    rig.serving.on_pull_request(A, PullRequest(9), is_peer_serving=True)
+    rig.serve_all()
+    rig.serving.on_ack(A, answer_s)
+    rig.serving.serve(table_now=answer_s)
+    assert [type(message) for message in rig.sent] == [PullChunk, Delta]
+    assert rig.serving.due_at == next_chunk_s
 
 
 def test_only_so_many_peers_are_served_at_a_time(rig: ServedTable) -> None:
