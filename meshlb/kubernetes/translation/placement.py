@@ -8,6 +8,7 @@ requests, if it has a `defaultBackend` or a redirect.
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -41,6 +42,8 @@ _ENTRIES_PER_GUARD: Final = 100
 """The cost of a guard's routes themselves, in list entries."""
 
 _NOT_A_SERVICE: Final = "expected a Service; its paths get 503"
+_DOUBLE_SLASH: Final = "ends in `//`, and would bypass the access rule of another path; left out"
+_TOO_MANY_GUARDS: Final = "overlaps too many paths with other access rules"
 _SHORTER_PATH_APPLIES: Final = (
     "needs `use-regex`, or a shorter path of another object applies; left out"
 )
@@ -67,7 +70,8 @@ def has_regex_paths(host: HostState) -> bool:
     if host.name and "/" not in taken:
         counted.append((host.ingresses[0], "/", False))
     return any(
-        owner.wants_regex(text) or (not is_exact and owner.wants_regex(f"{text.rstrip('/')}/"))
+        owner.wants_regex(text)
+        or (not is_exact and owner.wants_regex(f"{text.removesuffix('/')}/"))
         for owner, text, is_exact in counted
     )
 
@@ -75,7 +79,8 @@ def has_regex_paths(host: HostState) -> bool:
 def add_locations(host: HostState) -> None:
     """Fill in `host.locations` from all Ingresses, in the order in which they are tried."""
     location_by_match: dict[tuple[object, ...], Location] = {}
-    location_by_path: dict[tuple[str, bool], Location] = {}
+    location_by_path: dict[tuple[object, ...], Location] = {}
+    exact_locations: list[Location] = []
     # The exact paths of the current Ingress and of the newer ones.
     exact_paths = Counter(text for ingress in host.ingresses for text in _exact_paths_of(ingress))
     all_exact_paths = exact_paths.copy()
@@ -83,19 +88,31 @@ def add_locations(host: HostState) -> None:
         # A prefix with an access rule must also survive next to an older exact path.
         twins = all_exact_paths if ingress.restricts_access else exact_paths
         for location in _locations_of(host, ingress, twins):
-            first = location
+            path = location.path
+            if path.text.endswith("//") and _bypasses_prefix(host, location):
+                ingress.annotations.add_finding(Finding(f"path {path.text}", _DOUBLE_SLASH))
+                continue
             key: tuple[object, ...] = tuple(location.match.items())
             if "path_regex" in location.match:  # The text decides when a regex is tried.
-                path = location.path
                 key += (path.text,)
                 first = location_by_path.setdefault((path.text, path.kind == EXACT), location)
+            else:
+                first = location_by_path.setdefault((path.text, key), location)
             if first is location:
                 first = location_by_match.setdefault(key, location)
+                if not path.text.endswith("//") and _bypasses(host, first, location):
+                    location_by_match[key], other = _share_path(host, first, location)
+                    # As in ingress-nginx, it keeps the request for exactly its own text.
+                    if other is first or _has_other_login(host, first, other):
+                        exact_locations.append(replace(other, match=_exact_match(other), guards=[]))
+                    continue
             is_harmless_duplicate = first.owner is ingress and first.target == location.target
             if first is not location and not is_harmless_duplicate:
                 advice = f"{first.owner.name} already has this path; left out"
                 ingress.annotations.add_finding(Finding(f"path {location.path.text}", advice))
         exact_paths.subtract(_exact_paths_of(ingress))
+    for location in exact_locations:  # An `Exact` path of any age takes precedence.
+        location_by_match.setdefault(tuple(location.match.items()), location)
 
     # The empty key is that of the path `/`, which matches all requests.
     if () not in location_by_match and (
@@ -113,6 +130,48 @@ def add_locations(host: HostState) -> None:
         _widen_access_rules(host)
         if host.context.is_import:
             _drop_hidden_wildcards(host)
+
+
+def _share_path(host: HostState, older: Location, newer: Location) -> tuple[Location, Location]:
+    """Order `/api` and a stricter `/api/`: the first serves both, with the second's refusals."""
+    # As for any two paths, the longer one may replace a login with its own.
+    is_longer_login = newer.path.text > older.path.text and _has_other_login(host, older, newer)
+    replaces_login = is_longer_login and not _skips_login(host, newer, older)
+    is_open = not older.owner.restricts_access or _skips_login(host, older, newer)
+    serving, other = (newer, older) if is_open or replaces_login else (older, newer)
+    if not _add_guard(host, serving, other, [_exact_match(older)] if serving is older else []):
+        newer.owner.rejection = Finding(f"path {newer.path.text}", _TOO_MANY_GUARDS)
+        return newer, older
+    advice = f"{serving.owner.name} serves it as {serving.path.text}, with the refusals of both"
+    other.owner.annotations.add_finding(Finding(f"path {other.path.text}", advice))
+    return serving, other
+
+
+def _exact_match(location: Location) -> Options:
+    slash = "/" if location.path.text.endswith("/") else ""
+    return {"path": location.match.get("path", "") + slash, "exact": True}
+
+
+def _bypasses(host: HostState, location: Location, other: Location) -> bool:
+    """Return whether `location` lacks an access rule of `other`, another spelling or a prefix."""
+    is_pattern = locations.WILDCARDS in (location.path.kind, other.path.kind)
+    if "pool" not in location.target or is_pattern:
+        return False  # It leads to no pods, or is a cloud's pattern, of which the first one wins.
+    if other.path.text == location.path.text or not other.owner.restricts_access:
+        return False
+    refuses = _refuses_other_clients(other.owner, location.owner)
+    return refuses or _has_other_login(host, location, other)
+
+
+def _bypasses_prefix(host: HostState, location: Location) -> bool:
+    """Return whether `/api//`, which matches nothing in nginx, bypasses a rule of `/api` or `/`."""
+    root = [IngressPath("/", PREFIX, {})]
+    return not host.has_regex_paths and any(
+        _bypasses(host, location, Location(ingress, path, {}))
+        for ingress in host.ingresses
+        for path in (root if "defaultBackend" in ingress.manifest.spec else ingress.paths)
+        if path.kind != EXACT and location.path.text.startswith(_with_slash(path).text)
+    )
 
 
 def _restore_cloud_order(host: HostState) -> None:
@@ -181,7 +240,7 @@ def _locations_of(
 
 
 def _with_slash(path: IngressPath) -> IngressPath:
-    return path._replace(text=f"{path.text.rstrip('/')}/")
+    return path._replace(text=f"{path.text.removesuffix('/')}/")
 
 
 def _add_slash_locations(host: HostState) -> None:
@@ -403,15 +462,17 @@ def _keep_overlapped_rules(host: HostState, wildcard: Location) -> None:
             serving, guard, earlier = other, wildcard, []
         else:
             serving, guard, earlier = wildcard, other, overlapped[:position]
-        if not _refuses_other_clients(guard.owner, serving.owner):
+        # `_share_path` may have added the refusals of another spelling of the path.
+        guards = [guard, *(each for each, _ in guard.guards if each.match == guard.match)]
+        if not any(_refuses_other_clients(each.owner, serving.owner) for each in guards):
             continue
         exceptions = [
             longer.match
             for longer in earlier
             if "*" not in (below := _path_with_slash(longer.match)) and below.startswith(path)
         ]
-        if not _add_guard(host, serving, guard, exceptions):
-            advice = "overlaps too many paths with other access rules; remove the `*`"
+        if not all(_add_guard(host, serving, each, exceptions) for each in guards):
+            advice = f"{_TOO_MANY_GUARDS}; remove the `*`"
             owner.rejection = Finding(f"path {wildcard.path.text}", advice)
             host.locations[index:] = later  # Its 503 comes first.
             return
@@ -535,9 +596,8 @@ def _widen_access_rules(host: HostState) -> None:
 
         # Find the location that would otherwise get `/admin.php`.
         later = host.locations[index + 1 :]
-        parent = next(
-            (other for other in later if text.startswith(_path_with_slash(other.match))), None
-        )
+        covering = (other for other in later if text.startswith(_path_with_slash(other.match)))
+        parent = next((other for other in covering if not other.match.get("exact")), None)
         if parent is None or parent.owner.restricts_access or parent.owner.rejection:
             continue
         if "pool" in parent.target and parent.owner.name.namespace == owner.name.namespace:

@@ -54,6 +54,7 @@ class Location:
     annotations: Mapping[str, str] = field(default_factory=dict)
     canary: Ingress | None = None
     canary_service: str = ""
+    ingress_path: str = ""
 
     @property
     def wants_regex(self) -> bool:
@@ -62,7 +63,7 @@ class Location:
 
 
 class DuplicateLocationError(Exception):
-    """nginx refuses the generated file, because a server has the same location twice."""
+    """nginx refuses the generated file, because a server has the same path twice."""
 
 
 class Server:
@@ -91,15 +92,31 @@ class Server:
         exact_paths = {location.path for location in ordered if location.is_exact}
         self.locations = []
         for location in ordered:
+            location.ingress_path = location.path
             if location.path == "/" or location.is_exact or location.wants_regex:
                 self.locations.append(location)
                 continue
             self.locations.append(replace(location, path=location.path.removesuffix("/") + "/"))
             if location.path not in exact_paths:
                 self.locations.append(replace(location, is_exact=True))
-        blocks = {(location.path, location.is_exact) for location in self.locations}
+        blocks = {(each.path, each.is_exact, each.ingress_path) for each in self.locations}
         if len(blocks) < len(self.locations) and not self.has_regexes:
             raise DuplicateLocationError
+
+    def rivals_of(self, location: Location | None) -> list[Location]:
+        """Return the blocks of the prefixes `/a` and `/a/`, if `location` is a block of either.
+
+        Both become `location /a/`, so nginx refuses the file, and only one of them is ever in
+        force. The model keeps both, since an operator relies on the access rules of each.
+        """
+        if location is None or self.has_regexes:
+            return []
+        prefixes = [each for each in self.locations if not each.is_exact]
+        if not any(each.service == location.service for each in prefixes):
+            return []
+        path = location.path.removesuffix("/") + "/"
+        rivals = [each for each in prefixes if each.path == path]
+        return rivals if len(rivals) > 1 else []
 
     def location_for(self, path: str) -> Location | None:
         """Return the location of a request; None if nginx redirects it to the path with a slash."""

@@ -33,6 +33,8 @@ REQUESTS_PER_SET = 60
 
 HOSTS = "a.x.test", "a.x.test", "a.x.test", "*.x.test", ""
 PLAIN_PATHS = "/", "/", "/api", "/api", "/api/", "/api/v1", "/a", "/admin"
+CLASHING_PATHS = "/", "/api", "/api", "/api/", "/api/"
+"""The plain paths of every third set, so that two Ingresses often have both spellings."""
 STAR_PATHS = "/*", "/api/*", "/*.html", "/api*"
 REGEX_PATHS = "/(.*)", "/api(/|$)(.*)", "/api/v[0-9]", "/.*html"
 REQUEST_HOSTS = "a.x.test", "a.x.test", "a.x.test", "b.x.test", "other.test"
@@ -72,7 +74,7 @@ CONFIG_KEYS = {
 }
 
 
-def draw_ingress(rng: random.Random, name: str) -> Ingress:
+def draw_ingress(rng: random.Random, name: str, plain_paths: tuple[str, ...]) -> Ingress:
     """Draw an Ingress. Each of its paths has its own Service, so an answer names the path."""
     annotations = {
         key: rng.choice(values)
@@ -89,8 +91,11 @@ def draw_ingress(rng: random.Random, name: str) -> Ingress:
             if rng.random() < (0.5 if has_regexes else 0.15):
                 text = rng.choice(REGEX_PATHS if has_regexes else STAR_PATHS)
                 kind = "ImplementationSpecific"
+            elif rng.random() < 0.04:
+                text = "/api//"
+                kind = "ImplementationSpecific"  # Kubernetes accepts `//` in no other type.
             else:
-                text = rng.choice(PLAIN_PATHS)
+                text = rng.choice(plain_paths)
                 kind = rng.choice(("Prefix", "Prefix", "Exact", "ImplementationSpecific"))
             paths.append(Path(text, kind, next(services)))
     if not ingress.is_canary and (not ingress.rules or rng.random() < 0.15):
@@ -201,8 +206,26 @@ class Case:
         has_pods = self.location.service and "permanent-redirect" not in settings
         return not (has_pods and model.refusal(settings, client))
 
+    def with_locations(self, locations: list[model.Location]) -> "Case":
+        """Return the same request at a server that has only these locations."""
+        server = copy.copy(self.server)
+        server.locations = locations
+        controller = copy.copy(self.controller)
+        controller.servers = {**controller.servers, server.name: server}
+        return replace(self, controller=controller)
+
     def refusal_of(self, ingress: Ingress) -> str:
         return model.refusal(self.controller.settings(ingress), self.client)
+
+    @property
+    def bypasses_own_rules(self) -> bool:
+        """Whether the client reaches a Service whose own Ingress refuses it."""
+        names = {service.partition("-")[0] for service in self.actual} if self.reaches_pods else ()
+        return any(
+            ingress.name in names and self.refusal_of(ingress) not in ("", "redirect")
+            for ingress in self.ingresses
+            if not ingress.is_canary
+        )
 
     def follows(self, ingress: Ingress, path: Path) -> bool:
         """Return whether meshlb's answer is that of a path, or a refusal of its Ingress."""
@@ -228,7 +251,41 @@ class Case:
 
 def no_redirect_adds_a_slash(case: Case) -> bool:
     """`/api` is routed like any other path, even if the host has `/api/`."""
-    return case.expected == model.SLASH_REDIRECT
+    slash = f"{case.path}/"
+    others = [each for each in case.server.locations if each.path != slash]
+    has_prefix = any(each.path == slash and not each.is_exact for each in case.server.locations)
+    if has_prefix and is_as_stated(replace(case, path=f"{slash}below")):
+        return True
+    return is_as_stated(case.with_locations(others))
+
+
+def both_spellings_share_a_prefix(case: Case) -> bool:
+    """One of `/api` and `/api/` serves the requests of both, if they pass the rules of both."""
+    rivals = case.server.rivals_of(case.location)
+    for serving, other in itertools.permutations(rivals, 2):
+        rest = [each for each in case.server.locations if each.service != other.service]
+        if not is_as_stated(case.with_locations(rest)):
+            continue
+        # The request for exactly one of the two texts needs to pass only the rules of that path.
+        if not case.reaches_pods or (case.location.is_exact and case.passes_location()):
+            return True
+        replaces_login = "auth-url" in serving.annotations and not case.location.is_exact
+        logins = frozenset(LOGINS) if replaces_login else case.client.logins
+        refusal = model.refusal(other.annotations, case.client._replace(logins=logins))
+        if refusal in ("", "redirect"):
+            return True
+    return False
+
+
+def double_slash_counts_as_one(case: Case) -> bool:
+    """`/api//` gets the requests for `/api`, unless that bypasses an access rule."""
+    return not case.server.has_regexes and any(
+        path.text.endswith("//")
+        and f"{case.path}/".startswith(path.text[:-1])
+        and case.follows(owner, path)
+        and (not case.reaches_pods or case.passes_location())
+        for owner, path in case.paths()
+    )
 
 
 def star_matches_any_characters(case: Case) -> bool:
@@ -341,14 +398,13 @@ def node_passes_a_wildcard_through(case: Case) -> bool:
 
 
 def canary_of_another_namespace_is_left_out(case: Case) -> bool:
-    """Only the Service of the main Ingress gets the requests."""
-    location = case.location
-    return bool(
-        location.canary
-        and location.canary.namespace != location.owner.namespace
-        and isinstance(case.expected, set)
-        and case.follows(location.owner, Path("", "", location.service))
-    )
+    """The requests are routed as if that canary did not exist."""
+    canary = case.location.canary
+    if canary is None or canary.namespace == case.location.owner.namespace:
+        return False
+    others = [ingress for ingress in case.ingresses if ingress is not canary]
+    controller = model.Controller(others, case.controller.config)
+    return is_as_stated(replace(case, ingresses=others, controller=controller))
 
 
 def import_closes_for_rules_in_the_config_map(case: Case) -> bool:
@@ -357,7 +413,8 @@ def import_closes_for_rules_in_the_config_map(case: Case) -> bool:
 
 
 DIFFERENCES = (
-    no_redirect_adds_a_slash,
+    both_spellings_share_a_prefix,
+    double_slash_counts_as_one,
     star_matches_any_characters,
     untyped_path_covers_its_beginning,
     restricted_prefix_counts_with_a_slash,
@@ -374,13 +431,21 @@ DIFFERENCES = (
 
 
 def is_as_stated(case: Case) -> bool:
-    return case.is_alike or any(difference(case) for difference in DIFFERENCES)
+    # No difference excuses that, but ingress-nginx applies no rules to passthrough either.
+    if case.bypasses_own_rules and not (case.is_passed_through and case.is_alike):
+        return False
+    is_alike = case.is_alike and not (case.reaches_pods and case.server.rivals_of(case.location))
+    if case.location is None:  # The other differences are about a location.
+        return is_alike or no_redirect_adds_a_slash(case)
+    return is_alike or any(difference(case) for difference in DIFFERENCES)
 
 
 def cases_of(seed: str, folder: pathlib.Path, *, is_import: bool) -> Iterator[Case]:
     """Draw a set of Ingresses, and yield requests for it."""
     rng = random.Random(seed)
-    ingresses = [draw_ingress(rng, f"i{n}") for n in rng.sample(range(4), rng.randint(1, 4))]
+    paths = rng.choice((PLAIN_PATHS, PLAIN_PATHS, CLASHING_PATHS))
+    numbers = rng.sample(range(4), 4 if paths is CLASHING_PATHS else rng.randint(1, 4))
+    ingresses = [draw_ingress(rng, f"i{number}", paths) for number in numbers]
     config = {key: rng.choice(texts) for key, texts in CONFIG_KEYS.items() if rng.random() < 0.07}
     try:
         controller = model.Controller(ingresses, config)

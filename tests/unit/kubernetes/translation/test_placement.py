@@ -39,6 +39,42 @@ def test_the_guard_of_a_path_without_a_type_also_covers_its_beginning() -> None:
     assert "its access rule also covers" in told(made)["admin"]
 
 
+@pytest.mark.parametrize("namespace", ["shop", "other"])
+@pytest.mark.parametrize("kind", ["", UNTYPED])
+@pytest.mark.parametrize(("older", "newer"), [("/a", "/a/"), ("/a/", "/a")])
+def test_an_open_path_takes_no_requests_from_its_restricted_spelling(
+    older: str, newer: str, kind: str, namespace: str
+) -> None:
+    made = translated(ingress("web", older), ingress(f"{namespace}/admin", newer + kind, OFFICE))
+    assert answers(made, older, newer, "/a/b") == ["web", "403", "403"]
+    assert answers(made, newer, "/a/b", client=b"10.0.0.1") == ["admin", "admin"]
+    assert f"{namespace}/admin serves it as {newer}" in told(made)["web"]
+
+
+@pytest.mark.parametrize(("older", "newer"), [("/a", "/a/"), ("/a/", "/a")])
+@pytest.mark.parametrize(("old_rules", "new_rules"), [({}, {}), (OFFICE, {}), (OFFICE, OFFICE)])
+def test_a_spelling_without_a_further_access_rule_is_left_out(
+    older: str, newer: str, old_rules: dict[str, str], new_rules: dict[str, str]
+) -> None:
+    made = translated(ingress("old", older, old_rules), ingress("new", newer, new_rules))
+    assert answers(made, "/a", "/a/", "/a/b", client=b"10.0.0.1") == ["old"] * 3
+    assert "already has this path" in told(made)["new"]
+
+
+def test_a_restricted_path_keeps_its_pool_and_gets_the_refusals_of_another_spelling() -> None:
+    spellings = ingress("old", "/a", OFFICE), ingress("new", "/a/", BLOCKING)
+    made = translated(*spellings, ingress("pages", f"/*.html{UNTYPED}"))
+    assert answers(made, "/a/b", client=b"10.0.0.1") == ["old"]
+    assert answers(made, "/a", "/a/b", "/a/b.html", client=b"10.6.0.1") == ["old", "403", "403"]
+
+
+def test_a_path_that_ends_in_two_slashes_bypasses_no_access_rule() -> None:
+    double = ingress("web", f"/a//{UNTYPED}")
+    assert answers(translated(double, ingress("site", "/")), "/a/b") == ["web"]
+    for path in ("/", "/a", "/a/"):
+        assert answers(translated(double, ingress("admin", path, OFFICE)), "/a/b") == ["403"]
+
+
 def test_a_wildcard_takes_no_requests_from_a_path_with_an_access_rule() -> None:
     pages = ingress("pages", "/*/*.html:ImplementationSpecific")
     others = ingress("admin", "/adm", OFFICE), ingress("open", "/adm/a /blog")
