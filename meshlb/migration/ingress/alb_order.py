@@ -167,7 +167,8 @@ def check_order(
     def is_routed(path: AlbPath) -> bool:
         # Only the oldest Ingress of a host gets a route for its default backend there.
         found = filter(None, (row_of(listener, path) for listener in draft.listeners))
-        return path.rank != _LAST or any(row.options.get("refuse") != NOT_FOUND for _, row in found)
+        has_row = any(row.options.get("refuse") != NOT_FOUND for _, row in found)
+        return has_row or path.rank != _LAST or not path.host
 
     def overtaking_routes(first: AlbPath, later: AlbPath) -> Iterator[tuple[ListenerDraft, Row]]:
         # The `*` of a route stands for one label, so longer names go on to the wider hosts.
@@ -180,15 +181,15 @@ def check_order(
             if other and (own is None or other[0] < own[0]):
                 yield listener, other[1]
 
+    # A host whose paths are all left out still gets a route for 404, if it has an access rule.
+    ends = {key[2] for key, (_, row) in rows.items() if row.options.get("refuse") == NOT_FOUND}
+    pathless_hosts = ends - {"", *(path.host for alb in albs for path in alb if path.has_route)}
     for paths in albs:
         routed = [path for path in paths if path.has_route and is_routed(path)]
         for path, listener in product(routed, draft.listeners):
             if found := row_of(listener, path):
                 found[1].options = _case_sensitive(path.match, found[1].options)
-        hosts = [
-            path.host for path in paths if (draft.listeners[0].name, path.host) in routed_hosts
-        ]
-        _note_other_hosts(draft, routed, hosts)
+        _note_other_hosts(draft, routed, sorted(map(str, pathless_hosts)))
         _advise_review(draft, paths, closed)
         for first in paths:
             access_rules = closed.get(first.owner, set())
@@ -229,9 +230,9 @@ def _advise_review(draft: Draft, paths: Sequence[AlbPath], closed: Collection[Na
         draft.notes.add(first.place, first.subject, _REVIEW_ADVICE)
 
 
-def _note_other_hosts(draft: Draft, paths: Sequence[AlbPath], routed_hosts: Sequence[str]) -> None:
+def _note_other_hosts(draft: Draft, paths: Sequence[AlbPath], more_hosts: Sequence[str]) -> None:
     """Note the paths that also served a host with its own rules, whose routes end in 404."""
-    matches_by_host: dict[str, list[Options]] = {host: [] for host in routed_hosts if host}
+    matches_by_host: dict[str, list[Options]] = {host: [] for host in more_hosts}
     for path in paths:
         matches_by_host.setdefault(path.host, []).append(path.match)
     for path in paths:

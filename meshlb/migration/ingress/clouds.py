@@ -287,10 +287,7 @@ def alb_alternatives(annotations: YamlNode, name: str) -> tuple[list[str], list[
 
 
 def has_narrower_conditions(conditions: YamlNode, host: str, path: str) -> bool:
-    """Return whether `conditions.NAME` takes requests away from the rule for a host and a path.
-
-    Its hosts are alternatives to the rule's own host, if there is one; so are its paths.
-    """
+    """Return whether `conditions.NAME` has more than alternatives to a rule's host and path."""
     own = {"host-header": host, "path-pattern": path}
     with suppress(*_JSON_ERRORS):
         parsed = map(_with_lower_case_keys, json.loads(conditions.text))

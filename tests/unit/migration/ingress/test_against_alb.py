@@ -223,13 +223,13 @@ class Comparison:
         settings = parse(self.found.text, directory=folder)
         self.listener = Listener(settings, settings.listeners[0])
         self.lost: set[str] = set()
-        """The backends whose path or annotation has the note `ROUTE LOST`, or closed conditions."""
+        """The backends with the note `ROUTE LOST`, or with any note on their conditions."""
         self.closed: set[str] = set()
         """The Ingresses that have the note `CLOSED NOW`; so for `open` and `OPEN NOW`."""
         self.open: set[str] = set()
         for place, note, is_exposed in self.found.notes.each():
             owner = re.findall(r'"name": "(i\d)', "".join(self.lines[: place.line]))[-1:]
-            if ROUTE_LOST in note or (CLOSED in note and "conditions." in note):
+            if ROUTE_LOST in note or "/conditions." in note:
                 self.lost |= services_in(self.lines[place.line - 1] + note)
             self.closed.update(owner if CLOSED in note else ())
             self.open.update(owner if is_exposed else ())

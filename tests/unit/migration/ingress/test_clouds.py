@@ -611,3 +611,19 @@ def test_the_items_of_an_ingress_list_need_no_kind() -> None:
     del shop["kind"]
     found = imported(json.dumps({"kind": "IngressList", "items": [shop]}))
     assert http_answer(served(found), "a.test", "/") == "app"
+
+
+def test_a_host_with_a_login_and_no_paths_does_not_silently_hide_a_wider_rule() -> None:
+    guard = with_annotation(alb_ingress("guard", "", name="all"), "auth-type", "oidc")
+    guard["spec"]["rules"] = [{"host": "a.test"}]
+    shop = alb_ingress("shop", "/=app", name="all")
+    assert "ROUTE LOST: path /: the ALB also applied it to a.test" in notes_of(guard, shop)
+
+
+def test_a_default_backend_keeps_its_note_next_to_that_of_another_alb() -> None:
+    older = alb_ingress("older", "")
+    shop = alb_ingress("shop", "", name="all")
+    for ingress in (older, shop):
+        ingress["spec"]["defaultBackend"] = {"service": {"name": "app", "port": {"number": 80}}}
+    api = alb_ingress("api", "a.test/api=api", name="all")
+    assert "the ALB also applied it to a.test" in notes_of(older, shop, api)
