@@ -64,6 +64,11 @@ EARLY_EXITS_MAX: Final = 16
 DRAIN_GRACE_FRACTION: Final = 0.1
 """The part of a drain's time that is reserved for workers to exit."""
 
+DRAIN_GRACE_S_MIN: Final = 0.75
+"""The least time that workers get for that, even if it exceeds a short time-out. A worker that is
+killed leaves its requests unanswered, after which some clients send a POST again.
+"""
+
 PAUSE_ANSWER_S_MAX: Final = 3.0
 """How long a worker may take to pause in an upgrade; then it is considered stuck."""
 
@@ -372,8 +377,9 @@ class Supervisor:
         """Make all workers drain their clients; return when they have ended or were killed."""
         self._stopping.set()
         self._may_start.set()
-        self.send(messages.Drain(timeout_s * (1 - DRAIN_GRACE_FRACTION)))
-        with trio.move_on_after(timeout_s):
+        drain_s = timeout_s * (1 - DRAIN_GRACE_FRACTION)
+        self.send(messages.Drain(drain_s))
+        with trio.move_on_after(max(timeout_s, drain_s + DRAIN_GRACE_S_MIN)):
             for slot in self.slots:
                 await slot.retired.wait()
             return

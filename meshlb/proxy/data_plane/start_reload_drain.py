@@ -97,7 +97,7 @@ CUT_S_PER_CONNECTION = 0.000_25
 CUT_LINGER_FRACTION_MAX = 0.05
 """The largest fraction by which lingering connections extend a drain's time-out.
 
-A worker is killed if it takes a tenth longer than that time-out.
+A worker may be killed if it takes a tenth longer than that time-out.
 """
 
 THREAD_SWITCH_INTERVAL_S = 0.0005

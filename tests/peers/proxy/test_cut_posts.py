@@ -219,3 +219,18 @@ def test_every_process_of_a_node_answers_the_posts_that_it_cuts(
         cut(node)
         assert [each.result() for each in running] == ["520"] * len(options)
     assert [shop.seen[path] for path in options] == [1] * len(options)
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_stop_without_a_drain_still_answers_the_posts_that_it_cuts(
+    start_node: StartNode, shop: Shop, workers: int
+) -> None:
+    require("curl")
+    node = start_before(shop, start_node, workers=workers, shutdown_timeout="0s")
+    paths = [f"/slow-{number}" for number in range(4)]
+    with ThreadPoolExecutor(len(paths)) as threads:
+        site = f"http://127.0.0.1:{node.port}"
+        running = [threads.submit(post_with_curl, site, path) for path in paths]
+        wait_until(lambda: {*paths} <= {*shop.seen}, "the backend has the orders")
+        stop(node)
+        assert [each.result() for each in running] == ["520"] * len(paths)
