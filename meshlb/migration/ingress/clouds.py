@@ -19,6 +19,9 @@ ALB_ACTION_PREFIX: Final = _ALB_PREFIX + "actions."
 ALB_PATH_PREFIXES: Final = (_ALB_PREFIX + "conditions.", _ALB_PREFIX + "transforms.")
 """The prefixes of the annotations that apply only to the paths whose backend they name."""
 
+_ALB_FINALIZERS: Final = ("ingress.k8s.aws/", "group.ingress.k8s.aws/")
+"""The prefixes of the finalizers that the controller of AWS adds to the Ingresses of its ALBs."""
+
 _DEFAULT_CLASS_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
 
 _JSON_ERRORS: Final = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
@@ -81,7 +84,8 @@ _INTERNAL_BY_DEFAULT: Final = (
 
 def _cloud_named_by(names: Sequence[str]) -> str:
     """Return the cloud to which a class or annotations belong; empty for other controllers."""
-    if any("nginx" in name for name in names):
+    # The part after the slash may have the name of a Service, as in `conditions.nginx`.
+    if any("nginx" in name.partition("/")[0] for name in names):
         return ""
     return next(
         (cloud for cloud, pattern in _CLOUD_PATTERNS.items() if any(map(pattern.match, names))), ""
@@ -185,10 +189,15 @@ class LoadBalancers:
         class_name = self.class_of(ingress).text
         if cloud := self._cloud_of_class_name(class_name):
             return cloud
-        if re.search("traefik|haproxy|kong|contour|istio|cilium|apisix", class_name):
+        if re.search("nginx|traefik|haproxy|kong|contour|istio|cilium|apisix", class_name):
             return ""
-        annotations = ingress.at("metadata", "annotations")
-        return _cloud_named_by([class_name, *(key for key, _ in annotations.items())])
+        finalizers = ingress.at("metadata", "finalizers").elements()
+        if any(each.text.startswith(_ALB_FINALIZERS) for each in finalizers):
+            return "AWS"
+        names = [key for key, _ in ingress.at("metadata", "annotations").items()]
+        if class_name not in self._class_specs:  # A name such as `eks-alb` is then the only hint.
+            names += class_name.split("-")
+        return _cloud_named_by(names)
 
     def is_alb(self, ingress: YamlNode) -> bool:
         """Return whether an AWS ALB reads an Ingress."""

@@ -230,7 +230,9 @@ def _age_key(manifest: YamlNode) -> tuple[bool, str]:
 
 def _names_nginx(ingress: YamlNode, class_name: YamlNode) -> bool:
     annotations = ingress.at("metadata", "annotations").items()
-    return "nginx" in class_name.text or any("nginx" in key for key, _ in annotations)
+    return "nginx" in class_name.text or any(
+        "nginx" in key.partition("/")[0] for key, _ in annotations
+    )
 
 
 def _annotation(ingress: YamlNode, name: str) -> YamlNode:

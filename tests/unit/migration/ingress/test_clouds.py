@@ -627,3 +627,28 @@ def test_a_default_backend_keeps_its_note_next_to_that_of_another_alb() -> None:
         ingress["spec"]["defaultBackend"] = {"service": {"name": "app", "port": {"number": 80}}}
     api = alb_ingress("api", "a.test/api=api", name="all")
     assert "the ALB also applied it to a.test" in notes_of(older, shop, api)
+
+
+@pytest.mark.parametrize(
+    ("class_name", "annotation", "finalizer", "answer"),
+    [
+        ("eks-alb", "a/b", "", "403"),
+        ("apps", "a/b", "ingress.k8s.aws/resources", "403"),
+        ("apps", "nginx.ingress.kubernetes.io/satisfy", "group.ingress.k8s.aws/all", "403"),
+        ("apps", f"{ALB_PREFIX}actions.nginx-deny", "", "403"),
+        ("eks-alb", f"{ALB_PREFIX}scheme", "ingress.k8s.aws/resources", "shop"),
+        ("albums", "a/b", "", "shop"),
+        ("behind-alb", "nginx.ingress.kubernetes.io/satisfy", "", "shop"),
+        ("traefik-alb", "a/b", "", "shop"),
+        ("nginx", "a/b", "ingress.k8s.aws/resources", "shop"),
+        ("edge-alb", "a/b", "", "shop"),
+    ],
+)
+def test_an_alb_is_recognised_without_its_class_object(
+    class_name: str, annotation: str, finalizer: str, answer: str
+) -> None:
+    annotations = f"kubernetes.io/ingress.class: {class_name}, {annotation}: internet-facing"
+    text = TYPED % (annotations, "/api", "Prefix")
+    text = text.replace("annotations:", f"finalizers: [{finalizer}], annotations:")
+    text += DEFAULT_CLASS % ("edge-alb", "k8s.io/ingress-nginx", "")
+    assert http_answer(served(imported(text)), "x", "/api") == answer
