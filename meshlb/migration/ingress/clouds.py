@@ -55,12 +55,17 @@ _HARMLESS_ANNOTATIONS: Final = re.compile(
 """Matches `name=value` of the only annotations of clouds that are dropped without a note."""
 
 _INTERNAL_ANNOTATIONS: Final = re.compile(
-    r"[^=]*(?:[./-]internal=true|(?:scheme|load-balancer-type)=internal|address-type=intranet|"
-    r"/ingress\.subnetid=.+|internal-subnetid=.+|/alb-id=private.*|"
+    r"[^=]*(?:[./-]internal=(?:true|0\.0\.0\.0/0)|(?:scheme|load-balancer-type)=internal|"
+    r"address-type=intranet|/ingress\.subnetid=.+|internal-subnetid=.+|/alb-id=private.*|"
     r'/elb\.autocreate=.*"inner".*)',
     re.DOTALL,
 )
 """Matches `name=value`, in lower case, of an annotation that makes a load balancer internal."""
+
+_NLB_PREFIX: Final = "service.beta.kubernetes.io/aws-load-balancer-"
+
+_ADDRESS_LIST_ANNOTATIONS: Final = ("source-ranges", "security-groups", "group-prefix-lists")
+"""The endings of the annotations with which a Service's load balancer admits only some clients."""
 
 _RULE_ANNOTATIONS: Final = ("auth-", "jwt-", "actions.", "conditions.", "transforms.")
 """The beginnings of the annotations for single rules of an ALB; others restrict the whole ALB."""
@@ -106,6 +111,29 @@ def defaults_to_exact(path: YamlNode, cloud: str) -> bool:
 def is_internal(key: str, value: str) -> bool:
     """Return whether an annotation of an Ingress or Service makes its load balancer internal."""
     return bool(_INTERNAL_ANNOTATIONS.fullmatch(f"{key}={value.strip()}".lower()))
+
+
+def service_restrictions(service: YamlNode) -> Iterator[tuple[YamlNode, str, str]]:
+    """Yield (value, setting, advice) for each way in which a Service has kept clients out."""
+    annotations = service.at("metadata", "annotations")
+    same_list_advice = "give the Service of the nodes the same list"
+    for key, value in annotations.items():
+        if is_internal(key, value.text):
+            yield value, key, other_controllers.INTERNAL_ADVICE
+        elif key.endswith(_ADDRESS_LIST_ANNOTATIONS) and value.text not in ("", "0.0.0.0/0"):
+            yield value, key, same_list_advice
+    if any((networks := service.at("spec", "loadBalancerSourceRanges")).elements()):
+        yield networks, "loadBalancerSourceRanges", same_list_advice
+
+    is_nlb = (
+        annotations[_NLB_PREFIX + "type"].text in ("external", "nlb-ip")
+        or service.at("spec", "loadBalancerClass").text == "service.k8s.aws/nlb"
+    )
+    if is_nlb and not (
+        annotations[_NLB_PREFIX + "scheme"] or annotations[_NLB_PREFIX + "internal"]
+    ):
+        advice = _INTERNAL_BY_DEFAULT.format("an NLB", "aws-load-balancer-scheme: internet-facing")
+        yield service, f"the load balancer of {service.at('metadata', 'name').text}", advice
 
 
 def further_finding(key: str, value: str) -> Finding | None:

@@ -141,12 +141,8 @@ def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:
             _note_config_map_key(key, value, draft)
     elif kind == "service" and re.search("ingress|nginx|traefik|haproxy", name):
         # This is probably the Service through which clients reached the old controller.
-        for key, value in manifest.at("metadata", "annotations").items():
-            if clouds.is_internal(key, value.text):
-                notes.add(value.place, key, other_controllers.INTERNAL_ADVICE, exposes=True)
-        if any((networks := manifest.at("spec", "loadBalancerSourceRanges")).elements()):
-            advice = "give the Service of the nodes the same list"
-            notes.add(networks.place, "loadBalancerSourceRanges", advice, exposes=True)
+        for value, setting, advice in clouds.service_restrictions(manifest):
+            notes.add(value.place, setting, advice, exposes=True)
     elif re.search("gateway|middleware|httpproxy|route|virtualserv", kind):
         advice = "is not an Ingress; left out"
         if kind.endswith(("route", "routetcp", "routeudp", "proxy", "server", "service")):

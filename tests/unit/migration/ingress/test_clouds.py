@@ -448,6 +448,13 @@ def test_an_unknown_annotation_of_a_cloud_gets_a_note_whatever_its_value(key: st
     [
         ("service.beta.kubernetes.io/azure-load-balancer-internal: 'true'", ""),
         ("service.beta.kubernetes.io/aws-load-balancer-scheme: internal", ""),
+        ("service.beta.kubernetes.io/aws-load-balancer-internal: 0.0.0.0/0", ""),
+        ("service.beta.kubernetes.io/aws-load-balancer-type: external", ""),
+        ("service.beta.kubernetes.io/aws-load-balancer-type: nlb-ip", ""),
+        ("service.beta.kubernetes.io/aws-load-balancer-security-groups: sg-1", ""),
+        ("service.beta.kubernetes.io/aws-load-balancer-security-group-prefix-lists: pl-1", ""),
+        ("service.beta.kubernetes.io/load-balancer-source-ranges: 10.0.0.0/8", ""),
+        ("", "loadBalancerClass: service.k8s.aws/nlb"),
         ("", "loadBalancerSourceRanges: [10.0.0.0/8]"),
     ],
 )
@@ -455,6 +462,22 @@ def test_a_restricted_service_of_the_old_controller_gets_a_note(annotation: str,
     service = "---\n{kind: Service, metadata: {name: ingress-nginx, annotations: {%s}}, spec: {%s}}"
     (note,) = imported(TYPED % ("", "/", "Prefix") + service % (annotation, spec)).notes.lines()
     assert "OPEN NOW" in note
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"type": "nlb"},
+        {"type": "external", "scheme": "internet-facing"},
+        {"type": "external", "internal": "false"},
+        {"manage-backend-security-group-rules": "true"},
+    ],
+)
+def test_a_public_service_of_the_old_controller_gets_no_note(settings: dict[str, str]) -> None:
+    prefix = "service.beta.kubernetes.io/aws-load-balancer-"
+    annotations = {prefix + name: value for name, value in settings.items()}
+    service = {"kind": "Service", "metadata": {"name": "ingress-nginx", "annotations": annotations}}
+    assert not imported(TYPED % ("", "/", "Prefix") + f"---\n{json.dumps(service)}").notes
 
 
 DEFAULT_CLASS = """---
