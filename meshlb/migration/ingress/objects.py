@@ -101,6 +101,11 @@ _REAL_IP_FLAGS: Final = ("use-forwarded-headers", "enable-real-ip")
 
 _HTTPS_ADVICE: Final = "the ALB served it only by HTTPS: add `tls` to it, or terminate TLS in front"
 
+_CLOUD_TLS_ADVICE: Final = (
+    "plain HTTP is now redirected, and HSTS covers all subdomains for a year, as in ingress-nginx: "
+    "remove the `redirect` and `Strict-Transport-Security` if your clients need plain HTTP"
+)
+
 _is_local_address = re.compile(r"localhost:|127\.|\[::1\]|unix:|/").match
 """Matches loopback addresses and Unix sockets."""
 
@@ -399,6 +404,8 @@ class _Reader:
         # An Ingress whose hosts are all passed through needs none of its certificates.
         is_all_passed = passthrough_hosts and rules_by_host.keys() <= {"", *passthrough_hosts}
         tls_hosts = set() if is_all_passed else self._read_tls(name, spec)
+        if cloud and tls_hosts:
+            self.notes.add(spec["tls"].place, "tls", _CLOUD_TLS_ADVICE)
         for host, host_rules in rules_by_host.items():
             # A `tls` entry covers the host if it names no host, this one, or its wildcard.
             has_tls = not tls_hosts.isdisjoint(("", host, f"*.{host.partition('.')[2]}"))

@@ -675,3 +675,13 @@ def test_an_alb_is_recognised_without_its_class_object(
     text = text.replace("annotations:", f"finalizers: [{finalizer}], annotations:")
     text += DEFAULT_CLASS % ("edge-alb", "k8s.io/ingress-nginx", "")
     assert http_answer(served(imported(text)), "x", "/api") == answer
+
+
+@pytest.mark.parametrize(
+    ("annotation", "has_note"),
+    [(GOOGLE, True), (AZURE, True), (ALB, True), ("kubernetes.io/ingress.class: nginx", False)],
+)
+def test_the_redirect_and_hsts_that_a_cloud_lacked_get_a_note(annotation, has_note) -> None:
+    text = TYPED % (annotation, "/", "Prefix")
+    assert "HSTS" not in " ".join(imported(text).notes.lines())
+    assert ("HSTS" in " ".join(imported(text + "  tls: [{}]").notes.lines())) == has_note
