@@ -372,10 +372,13 @@ def _action_at(action: YamlNode, host: str) -> Any:
     return parsed
 
 
-def alb_action_options(annotations: YamlNode, name: str, host: str, notes: Notes) -> Options | None:
+def alb_action_options(
+    annotations: YamlNode, name: str, host: str, notes: Notes, *, has_https: bool
+) -> Options | None:
     """Return the route options for an AWS ALB action, which a rule names in place of a Service.
 
-    If the action cannot be converted, add a note for the operator and return None.
+    If the action cannot be converted, add a note for the operator and return None. `has_https`
+    says whether the ALB has served the rule by HTTPS too.
     """
     action = annotations[ALB_ACTION_PREFIX + name]
     try:
@@ -392,7 +395,7 @@ def alb_action_options(annotations: YamlNode, name: str, host: str, notes: Notes
     if options is None:
         advice = "cannot be converted: write a route with `redirect` or `refuse` in its place"
         notes.add(action.place, f"actions.{name}", ROUTE_LOST + advice)
-    elif "redirect" in options and _is_protocol_unknown(parsed["redirectconfig"]):
+    elif "redirect" in options and _may_lack_https(parsed["redirectconfig"], has_https=has_https):
         advice = (
             "keeps the request's protocol, but a `redirect` has a fixed one; check that its port "
             "expects https"
@@ -454,10 +457,14 @@ def _inherits_protocol(redirect: Any) -> bool:
     return bool(redirect.get("protocol", "#{protocol}").lower() == "#{protocol}")
 
 
-def _is_protocol_unknown(redirect: Any) -> bool:
-    """Return whether a `redirectConfig` inherits its protocol, and has a nonstandard port."""
+def _may_lack_https(redirect: Any, *, has_https: bool) -> bool:
+    """Return whether a `redirectConfig` inherits its protocol, and HTTPS is a doubtful guess."""
+    if not _inherits_protocol(redirect):
+        return False
     port = str(redirect.get("port", "#{port}"))
-    return _inherits_protocol(redirect) and port not in ("#{port}", "80", "443")
+    if port == "#{port}":
+        return not has_https and redirect.get("host", "#{host}") == "#{host}"
+    return port not in ("80", "443")
 
 
 def _with_lower_case_keys(parsed: Any) -> Any:

@@ -505,7 +505,11 @@ class _Reader:
         for target in clouds.forwarded_services(annotations, service):
             if manifest := self.services.get(Name(name.namespace, target)):
                 self._note_service_annotations(name, manifest)
-        options = clouds.alb_action_options(annotations, service, host, self.notes)
+        ports = self.load_balancers.ports_of(self.ingresses[name])
+        has_https = any(each.startswith("HTTPS") for each in ports)
+        options = clouds.alb_action_options(
+            annotations, service, host, self.notes, has_https=has_https
+        )
         return None if options is None else {"options": options}
 
     def _read_tls(self, name: Name, spec: YamlNode) -> set[str]:

@@ -22,7 +22,7 @@ from tests.unit.migration.importing import http_answer, imported, listener_of, s
             {"redirect": "https://new.example", "redirect_status": 301},
         ),
         (
-            '{"type":"redirect","redirectConfig":{"path":"/eks/","statusCode":"HTTP_302"}}',
+            '{"type":"redirect","redirectConfig":{"path":"/eks/","protocol":"HTTPS"}}',
             {"redirect": "https://{host}/eks/{query}", "redirect_status": 302},
         ),
     ],
@@ -685,3 +685,21 @@ def test_the_redirect_and_hsts_that_a_cloud_lacked_get_a_note(annotation, has_no
     text = TYPED % (annotation, "/", "Prefix")
     assert "HSTS" not in " ".join(imported(text).notes.lines())
     assert ("HSTS" in " ".join(imported(text + "  tls: [{}]").notes.lines())) == has_note
+
+
+@pytest.mark.parametrize(
+    ("ports", "redirect", "has_note"),
+    [
+        ([{"HTTP": 80}], {}, True),
+        ([{"HTTP": 80}], {"host": "#{host}", "protocol": "#{protocol}", "port": "#{port}"}, True),
+        ([{"HTTP": 80}], {"protocol": "HTTP"}, False),
+        ([{"HTTP": 80}, {"HTTPS": 443}], {}, False),
+    ],
+)
+def test_a_redirect_within_a_site_without_https_gets_a_note(ports, redirect, has_note) -> None:
+    action = json.dumps({"type": "redirect", "redirectConfig": {"path": "/app", **redirect}})
+    text = INGRESS % (f"{ALB_PREFIX}actions.a", action, "a", "name: use-annotation")
+    settings = f"{PUBLIC_ALB}\n    {ALB_PREFIX}listen-ports: '{json.dumps(ports)}'"
+    found = imported(text.replace("annotations:", f"annotations:\n    {settings}"))
+    assert http_answer(served(found), "shop.example", "/").endswith("://shop.example/app")
+    assert ("keeps the request's protocol" in " ".join(found.notes.lines())) == has_note
