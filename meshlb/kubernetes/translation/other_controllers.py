@@ -69,7 +69,7 @@ wins.
 """
 _HARMLESS_NAMES: Final = re.compile(
     r"auth-(?:realm|scope|session|on-un|header|cache|response)|realm$|snippet-version|cors|"
-    r"(?:ssl|tls)-policy$"
+    r"(?:ssl|tls)-policy$|^global-rate-limit-ignored-cidrs$"
 )
 """Matches names that resemble an access rule, but only refine another annotation or refuse nobody.
 """

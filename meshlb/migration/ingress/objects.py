@@ -91,8 +91,7 @@ _LISTENER_ANNOTATIONS: Final = ("ssl-passthrough",)
 """The beginnings of the annotations that become options of a listener."""
 
 _restricts_nobody = re.compile(
-    r"no-auth-locations|enable-auth-access-log|nginx-status-ipv[46]-whitelist|"
-    r"global-rate-limit-ignored-cidrs"
+    r"no-auth-locations|enable-auth-access-log|nginx-status-ipv[46]-whitelist"
 ).fullmatch
 """Matches the keys of the ConfigMap that only sound like an access rule for applications."""
 

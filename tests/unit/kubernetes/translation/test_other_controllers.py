@@ -102,3 +102,7 @@ def test_a_class_for_clients_inside_is_named(name: str) -> None:
 def test_a_denylist_of_all_addresses_is_closed_and_such_an_allowlist_is_not() -> None:
     assert exposure_advice("denylist", "0.0.0.0/0")
     assert not exposure_advice("allow-list", "0.0.0.0/0")
+
+
+def test_an_exemption_from_a_rate_limit_is_not_an_access_rule() -> None:
+    assert not exposure_advice("global-rate-limit-ignored-cidrs", "10.0.0.0/8")
