@@ -211,6 +211,7 @@ class PullServer:
                 self._streams.send(peer, part)
                 # Chunks have no acknowledgement of their own, but an empty delta gets one at once.
                 if table_now < sender.due_at and (delta := self._log.ack_request(peer)):
+                    self._counters.deltas_sent += 1
                     self._streams.send(peer, delta)
                 if part.last:
                     del self.transfers[peer]

@@ -77,6 +77,7 @@ def test_a_member_in_sync_gets_a_pause_after_each_full_chunk_also_if_it_owns_no_
         node.turns.run_once()
     assert sum(isinstance(message, PullChunk) for message in node.sent) == 1
     assert node.sent[-1] == Delta(BootId(1), 0, 0, ())
+    assert node.turns.counters.deltas_sent == 1
     assert node.turns.pull_server.due_at == NOW + CHUNK_PAUSE_S_MAX
     node.turns.on_frame(B, [DeltaAck(BootId(1), 0)])
     node.turns.run_once()
