@@ -88,7 +88,7 @@ class WaitTimer:
     def __init__(self) -> None:
         self.is_failing = False
         """Whether an attempt has failed during the current wait."""
-        self._began_at = math.inf
+        self.began_at = math.inf
         """When the current wait began; infinity if there is none."""
         self._longest = 0.0, 0.0
         """The length and the start time of the longest wait that has ended."""
@@ -98,23 +98,23 @@ class WaitTimer:
 
         `at` may be in the future, for a ping that is yet to be sent.
         """
-        self._began_at = min(self._began_at, at)
+        self.began_at = min(self.began_at, at)
         self.is_failing |= has_failed
 
     def end(self) -> None:
         """End the current wait, unless its start is still in the future."""
-        if self._began_at <= trio.current_time():
+        if self.began_at <= trio.current_time():
             self._longest = self.longest()
-            self._began_at = math.inf
+            self.began_at = math.inf
             self.is_failing = False
 
     def longest(self) -> tuple[float, float]:
         """Return the length and the start time of the longest wait, ended or current."""
-        return max(self._longest, (trio.current_time() - self._began_at, self._began_at))
+        return max(self._longest, (trio.current_time() - self.began_at, self.began_at))
 
     def is_waiting_since(self, at: float) -> bool:
         """Return whether a wait that began before `at` is still running."""
-        return self._began_at < at
+        return self.began_at < at
 
 
 class RealisticClients:
@@ -137,6 +137,8 @@ class RealisticClients:
         """How long each address has responded to nobody. This differs from a client's wait, which
         also includes the time for which its backend fails.
         """
+        self._current_urls: dict[WaitTimer, httpx.URL] = {}
+        """The address of each attempt that is under way, by its client's timer."""
         # If `--max-gap-for` checks either kind of client, none of them is rate-limited.
         is_wait_checked = options.max_gap_for in CLIENT_KINDS
         self._pacers = (
@@ -150,7 +152,12 @@ class RealisticClients:
 
     def on_response(self, url: httpx.URL) -> None:
         """Record that an address has sent a response, good or bad."""
-        self._address_timers[url].end()
+        address_timer = self._address_timers[url]
+        address_timer.end()
+        # The response may be the last before a freeze, at which other clients are already stuck.
+        for timer, current_url in self._current_urls.items():
+            if current_url == url:
+                address_timer.begin(max(trio.current_time(), timer.began_at))
 
     def is_settled(self, ended_at: float) -> bool:
         """Return whether the clients that `--max-gap-for` checks have ended their waits.
@@ -245,6 +252,7 @@ class RealisticClients:
         A connection that can be pinged, such as a WebSocket, is used until it fails.
         """
         failure = None
+        self._current_urls[wait_timer] = url
         timers = (wait_timer, self._address_timers[url])
         for timer in timers:
             timer.begin(trio.current_time())
@@ -253,8 +261,8 @@ class RealisticClients:
                 if httpx.codes.is_server_error(response.status):
                     raise WorseResponseError
                 while True:
-                    for timer in timers:
-                        timer.end()
+                    wait_timer.end()
+                    self.on_response(url)
                     if not response.is_pinged:
                         break
                     # The next wait begins with the ping, which is sent after the pause.
@@ -265,10 +273,11 @@ class RealisticClients:
             failure = first_of(failures)
             for timer in timers:
                 timer.begin(trio.current_time(), has_failed=True)
-            # A bad response, such as a 5xx status or unexpected content, shows that the address is
-            # alive, but the client goes on waiting.
-            if is_bad_response(failure):
-                self.on_response(url)
+        del self._current_urls[wait_timer]
+        # A bad response, such as a 5xx status or unexpected content, shows that the address is
+        # alive, but the client goes on waiting.
+        if failure is not None and is_bad_response(failure):
+            self.on_response(url)
         return failure
 
     async def _next_address(self, current_url: httpx.URL, failure: BaseException) -> httpx.URL:

@@ -106,6 +106,18 @@ async def test_a_client_leaves_only_an_address_that_refuses_it_or_has_left_dns(
         assert "a floating address" in advice
 
 
+async def test_an_address_stays_dead_although_its_last_response_is_read_late(
+    site: TwoAddresses,
+) -> None:
+    async with site.clients(timeout_s=60, max_gap_s=5, max_gap_for="same-address") as clients:
+        site.is_frozen = True
+        await trio.sleep(2)
+        clients.on_response(httpx.URL(f"http://{clients.worst_waits()['same-address'].address}"))
+        await trio.sleep(9)
+        ((dead, _),) = clients.dead_addresses()
+        assert dead.address.startswith(FIRST)
+
+
 @pytest.mark.parametrize("needs_repair", [False, True])
 async def test_a_wait_within_the_limit_is_too_long_if_only_the_repair_ends_it(
     site: TwoAddresses, mock_clock: trio.testing.MockClock, needs_repair: bool
