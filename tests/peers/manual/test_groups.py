@@ -27,6 +27,8 @@ PROGRAM = REPOSITORY / "docs" / "examples" / "group.py"
 RECIPE = runpy.run_path(str(PROGRAM))
 
 TYPING_PAUSE_S = 0.25
+BACKLOG_LINES_MAX = 20
+"""Without this limit, the lines that a busy machine has yet to send would pile up for ever."""
 
 
 class Chat(Child):
@@ -52,6 +54,9 @@ class Chat(Child):
     def _type(self) -> None:
         with suppress(BrokenPipeError):  # The test has killed the program.
             while not self._is_silent.wait(TYPING_PAUSE_S):
+                echoed = self._printed.read_text().count(f'"text": "{self.name} ')
+                if len(self.typed) - echoed >= BACKLOG_LINES_MAX:
+                    continue
                 self.typed.append(f"{self.name} {len(self.typed)}")
                 self._input.write(f"{self.typed[-1]}\n".encode())
 
