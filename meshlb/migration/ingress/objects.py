@@ -95,6 +95,9 @@ _restricts_nobody = re.compile(
 ).fullmatch
 """Matches the keys of the ConfigMap that only sound like an access rule for applications."""
 
+_CHART_LABELS: Final = ("helm.sh/chart", "app.kubernetes.io/name")
+"""The labels that name the program to which an object belongs."""
+
 _REAL_IP_FLAGS: Final = ("use-forwarded-headers", "enable-real-ip")
 """The keys of the ConfigMap with which the client's address comes from a proxy's header."""
 
@@ -140,10 +143,13 @@ def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:
     """Add notes if `manifest` is a controller's ConfigMap, or another kind of routing object."""
     name = _name_of(manifest).name
     notes = draft.notes
-    if kind == "configmap" and "nginx" in name:
+    # A Helm chart's `fullnameOverride` changes the names of its objects, but not these labels.
+    labels = manifest.at("metadata", "labels")
+    is_labelled = any("ingress" in labels[key].text for key in _CHART_LABELS)
+    if kind == "configmap" and (is_labelled or "nginx" in name):
         for key, value in manifest["data"].items():
             _note_config_map_key(key, value, draft)
-    elif kind == "service" and re.search("ingress|nginx|traefik|haproxy", name):
+    elif kind == "service" and (is_labelled or re.search("ingress|nginx|traefik|haproxy", name)):
         # This is probably the Service through which clients reached the old controller.
         for value, setting, advice in clouds.service_restrictions(manifest):
             notes.add(value.place, setting, advice, exposes=True)

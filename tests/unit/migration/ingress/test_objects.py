@@ -234,6 +234,27 @@ def test_user_agents_that_the_config_map_blocks_close_the_listener(value: str, a
     assert http_answer(served(found), "app.example", "/") == answer
 
 
+@pytest.mark.parametrize(
+    ("label", "is_controller"),
+    [
+        ("helm.sh/chart: ingress-nginx-4.11.0", True),
+        ("app.kubernetes.io/name: kubernetes-ingress", True),
+        ("helm.sh/chart: shop-1.0.0, app.kubernetes.io/instance: ingress", False),
+    ],
+)
+def test_the_objects_of_a_renamed_controller_are_found_by_their_labels(
+    label: str, is_controller: bool
+) -> None:
+    metadata = f"metadata: {{name: edge-controller, labels: {{{label}}}}}"
+    found = imported(
+        INGRESS.format(annotations="")
+        + f"---\nkind: ConfigMap\n{metadata}\ndata: {{whitelist-source-range: 10.0.0.0/8}}\n"
+        + f"---\nkind: Service\n{metadata}\nspec: {{loadBalancerSourceRanges: [10.0.0.0/8]}}"
+    )
+    assert http_answer(served(found), "app.example", "/") == ("403" if is_controller else "app")
+    assert any("loadBalancerSourceRanges" in note for note in found.notes.lines()) == is_controller
+
+
 def test_annotations_that_are_merged_from_a_list_apply() -> None:
     overridden = OFFICE.replace("10.0.0.0/8", "192.0.2.0/24")
     found = imported(INGRESS.format(annotations=f"<<: [{{{OFFICE}}}, {{{overridden}}}]"))
