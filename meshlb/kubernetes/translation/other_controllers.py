@@ -55,7 +55,8 @@ _ADVICE_BY_NAME: Final = (
     ),
     (
         r"\bo?auth|oidc|jwt|login|basic-?auth|client-(?:ca|cert|crt)|mtls|mutual|verify-client|"
-        r"\bwaf|firewall|modsecurity|app-protect|\biap\b|^deny|blacklist",
+        r"\bwaf|firewall|modsecurity|app-protect|\biap\b|^deny|blacklist|"
+        r"^allowed_(?:users|groups|domains|idp_claims)$|_authenticated_",
         LOGIN_ADVICE,
     ),
     (

@@ -29,6 +29,11 @@ haproxy.org/client-ca authority
 haproxy.org/whitelist 10.0.0.0/8
 haproxy.router.openshift.io/ip_whitelist 10.0.0.0/8
 ingress.kubernetes.io/oauth oauth2_proxy
+ingress.pomerium.io/allow_any_authenticated_user true
+ingress.pomerium.io/allowed_domains ["shop.example"]
+ingress.pomerium.io/allowed_groups ["staff"]
+ingress.pomerium.io/allowed_idp_claims {"groups":["staff"]}
+ingress.pomerium.io/allowed_users ["ann"]
 k8s.apisix.apache.org/auth-type basicAuth
 k8s.apisix.apache.org/plugin-config-name login
 konghq.com/plugins key-auth
@@ -62,6 +67,9 @@ alb.ingress.kubernetes.io/auth-type none
 alb.ingress.kubernetes.io/inbound-cidrs 0.0.0.0/0
 argocd.argoproj.io/sync-wave 1
 external-dns.alpha.kubernetes.io/hostname shop.example
+ingress.pomerium.io/allow_any_authenticated_user false
+ingress.pomerium.io/allow_public_unauthenticated_access true
+ingress.pomerium.io/allow_websockets true
 kubectl.kubernetes.io/last-applied-configuration {"auth":1}
 kubernetes.io/ingress.class nginx
 meta.helm.sh/release-name auth
