@@ -109,3 +109,12 @@ def finding_of(key: str, value: str) -> Finding | None:
     if _CONTROLLER_DOMAINS.search(domain) and not _is_off(value.strip().lower()):
         return Finding(key, "meshlb reads only the annotations of ingress-nginx")
     return None
+
+
+def is_unrecognised(key: str, value: str) -> bool:
+    """Return whether an annotation may be for a controller, but gets no warning of its own."""
+    domain = key.rpartition("/")[0]
+    is_for_nginx_or_tool = key.startswith(("nginx.", "ingress.kubernetes.io/")) or bool(
+        _TOOL_DOMAINS.search(domain)
+    )
+    return "ingress" in domain and not is_for_nginx_or_tool and not finding_of(key, value)

@@ -199,6 +199,15 @@ class LoadBalancers:
         named = _named_class(ingress)
         return named or next(iter(self._default_classes), named)
 
+    def class_spec_of(self, ingress: YamlNode) -> YamlNode:
+        """Return the `spec` of an Ingress's IngressClass, which is empty if the file lacks it."""
+        return self._class_specs.get(self.class_of(ingress).text, YamlNode(ingress.place))
+
+    def lacks_parameters(self, ingress: YamlNode) -> bool:
+        """Return whether the class of an Ingress has parameters that the import has not read."""
+        parameters = self._alb_classes.get(self.class_of(ingress).text)
+        return bool(self.class_spec_of(ingress)["parameters"]) and not parameters
+
     def cloud_of_class(self, ingress: YamlNode) -> str:
         """Return the cloud of the class that an Ingress names itself; empty for any other class.
 

@@ -108,6 +108,15 @@ _CLOUD_TLS_ADVICE: Final = (
     "remove the `redirect` and `Strict-Transport-Security` if your clients need plain HTTP"
 )
 
+_OTHER_CONTROLLER_ADVICE: Final = (
+    "may belong to a controller other than ingress-nginx: check whether that kept clients out, by "
+    "default, by annotations or by its own settings"
+)
+_PARAMETERS_ADVICE: Final = (
+    "were not read, and may have kept clients out: check them; for an ALB of AWS, add the "
+    "IngressClassParams to the input"
+)
+
 _is_local_address = re.compile(r"localhost:|127\.|\[::1\]|unix:|/").match
 """Matches loopback addresses and Unix sockets."""
 
@@ -133,10 +142,36 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
     load_balancers = clouds.LoadBalancers(objects_by_kind)
     _Reader(draft, services, secrets, load_balancers).read(objects_by_kind["ingress"])
     _note_mixed_classes([*map(load_balancers.class_of, objects_by_kind["ingress"])], draft.notes)
+    for ingress in objects_by_kind["ingress"]:
+        _note_unread_settings(ingress, load_balancers, draft.notes)
     draft.defaults |= defaults.INGRESS_NGINX_DEFAULTS
     for kind, objects in objects_by_kind.items():
         for manifest in objects:
             _note_other_object(kind, manifest, draft)
+
+
+def _note_unread_settings(
+    ingress: YamlNode, load_balancers: clouds.LoadBalancers, notes: Notes
+) -> None:
+    """Add notes if the controller of an Ingress may have access rules that the import cannot see.
+
+    A list of words finds most such annotations, but no list knows every controller.
+    """
+    class_name = load_balancers.class_of(ingress)
+    class_spec = load_balancers.class_spec_of(ingress)
+    if load_balancers.lacks_parameters(ingress):
+        name = class_spec.at("parameters", "name")
+        notes.add(name.place, f"the parameters {name.text}", _PARAMETERS_ADVICE)
+
+    controller = class_spec["controller"].text or class_name.text
+    if "nginx" in controller or load_balancers.cloud_of(ingress):
+        return
+    # Without its IngressClass, a class such as `public` may well be that of ingress-nginx.
+    if class_spec or (class_name and not _names_nginx(ingress, class_name)):
+        notes.add(class_name.place, f"the class {class_name.text}", _OTHER_CONTROLLER_ADVICE)
+    for key, value in ingress.at("metadata", "annotations").items():
+        if other_controllers.is_unrecognised(key, value.text):
+            notes.add(value.place, key, _OTHER_CONTROLLER_ADVICE)
 
 
 def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:

@@ -703,3 +703,34 @@ def test_a_redirect_within_a_site_without_https_gets_a_note(ports, redirect, has
     found = imported(text.replace("annotations:", f"annotations:\n    {settings}"))
     assert http_answer(served(found), "shop.example", "/").endswith("://shop.example/app")
     assert ("keeps the request's protocol" in " ".join(found.notes.lines())) == has_note
+
+
+@pytest.mark.parametrize(
+    ("class_name", "annotation", "class_spec", "noted"),
+    [
+        ("tailscale", "team.example/owner", None, ["the class tailscale"]),
+        ("", "ingress.example.io/staff_only", None, ["ingress.example.io/staff_only"]),
+        ("web", "a/b", {"controller": "example.io/gate"}, ["the class web"]),
+        ("web", "a/b", {"controller": "k8s.io/ingress-nginx"}, []),
+        ("public", "nginx.ingress.kubernetes.io/ssl-redirect", None, []),
+        ("nginx", "team.example/owner", None, []),
+        ("", "team.example/owner", None, []),
+        (
+            "web",
+            "a/b",
+            {"controller": "k8s.io/ingress-nginx", "parameters": {"name": "staff"}},
+            ["the parameters staff"],
+        ),
+    ],
+)
+def test_a_controller_whose_settings_are_not_read_gets_a_note(
+    class_name: str, annotation: str, class_spec: dict[str, Any] | None, noted: list[str]
+) -> None:
+    backend = {"service": {"name": "shop", "port": {"number": 80}}}
+    spec = {"defaultBackend": backend} | ({"ingressClassName": class_name} if class_name else {})
+    metadata = {"name": "shop", "annotations": {annotation: "true"}}
+    items = [{"kind": "Ingress", "metadata": metadata, "spec": spec}]
+    if class_spec:
+        items.append({"kind": "IngressClass", "metadata": {"name": class_name}, "spec": class_spec})
+    found = imported(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}, indent=1))
+    assert [note.split(": ")[1] for note in found.notes.lines()] == noted
