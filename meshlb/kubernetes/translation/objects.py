@@ -31,10 +31,15 @@ SHOWN_CHARACTERS_MAX: Final = 120
 """The most characters of an annotation's name and value that a finding quotes."""
 
 may_refuse_clients: Final = re.compile(
-    r"\b(?:deny|auth_\w+|ssl_verify_client|return\s+[\"']?[45]\d\d|internal|include|modsecurity|"
+    r"(?:^|[\n;{}])[^\S\n]*(?:[\"']|http-re\w+\s+)?"
+    r"(?:deny|auth_\w+|ssl_verify_client|return\s+[\"']?[45]\d\d|internal|include|modsecurity|"
     r"(?:access|rewrite)_by_lua\w*)\b"
 ).search
-"""Searches nginx configuration text for a directive that may refuse clients."""
+"""Searches nginx configuration text for a directive that may refuse clients.
+
+An argument, as in `X-Frame-Options deny`, does not count. HAProxy's `http-request deny` does,
+because an import may read the ConfigMap of its controller.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,6 +59,30 @@ def test_only_an_annotation_or_the_config_map_turns_buffers_on(
     assert (route.buffer_requests, route.buffer_responses) == expected
 
 
+@pytest.mark.parametrize(
+    ("snippet", "answer"),
+    [
+        ("add_header X-Frame-Options deny;", "app"),
+        ('more_set_headers "X-Frame-Options: deny";', "app"),
+        ("# include the id\nadd_header X-Id $req_id;", "app"),
+        ("# deny all;", "app"),
+        ("resolver dns.corp.internal;", "app"),
+        ("proxy_cache_path /tmp/c keys_zone=auth_cache:1m;", "app"),
+        ("allow 10.0.0.0/8;deny all;", "503"),
+        ("# a comment\r\n\t'deny' all;", "503"),
+        ("location /a {internal;}", "503"),
+        ("if ($a) { gzip on; } return\n403;", "503"),
+        ("  auth_request /login;", "503"),
+        ("http-request deny if { path /a }", "503"),
+    ],
+)
+def test_a_word_in_a_snippet_is_an_access_rule_only_as_a_directive(
+    snippet: str, answer: str
+) -> None:
+    config = ControllerConfig.from_data({"server-snippet": snippet})
+    assert answers(translated(ingress("app", "/"), config=config), "/") == [answer]
+
+
 def test_a_blocked_user_agent_that_is_named_like_a_method_is_an_access_rule() -> None:
     assert ControllerConfig.from_data({"block-user-agents": "GET"}).fault
 
