@@ -40,7 +40,7 @@ _CONTROLLER_DOMAINS: Final = re.compile(
 )
 """Matches the annotation domains (the part before the slash) of known Ingress controllers."""
 _TOOL_DOMAINS: Final = re.compile(
-    r"(?:^|\.)(?:kubectl\.kubernetes\.io|helm\.sh|argoproj\.io|cert-manager\.io|"
+    r"(?:^|\.)(?:kubectl\.kubernetes\.io|helm\.sh|argoproj\.io|cert-manager\.io|werf\.io|"
     r"external-dns\.\S+|service(?:\.beta)?\.kubernetes\.io|cattle\.io|toolkit\.fluxcd\.io|stakater\.com)$"
 )
 """Matches the annotation domains of tools such as Helm, which do not configure a controller."""
@@ -54,8 +54,8 @@ _ADVICE_BY_NAME: Final = (
         ADDRESS_LIST_ADVICE,
     ),
     (
-        r"\bo?auth|oidc|jwt|login|basic-?auth|client-(?:ca|cert|crt)|mtls|mutual|verify-client|"
-        r"\bwaf|firewall|modsecurity|app-protect|\biap\b|^deny|blacklist|"
+        r"\bo?auth(?!ors?$)|oidc|jwt|login|basic-?auth|client-(?:ca|cert|crt)|mtls|mutual|"
+        r"verify-client|\bwaf|firewall|modsecurity|app-protect|\biap\b|^deny|blacklist|"
         r"^allowed_(?:users|groups|domains|idp_claims)$|_authenticated_",
         LOGIN_ADVICE,
     ),
@@ -70,7 +70,7 @@ wins.
 """
 _HARMLESS_NAMES: Final = re.compile(
     r"auth-(?:realm|scope|session|on-un|header|cache|response)|realm$|snippet-version|cors|"
-    r"(?:ssl|tls)-policy$|^global-rate-limit-ignored-cidrs$"
+    r"(?:ssl|tls)-policy$|^global-rate-limit-ignored-cidrs$|^manage-backend-security-group-rules$"
 )
 """Matches names that resemble an access rule, but only refine another annotation or refuse nobody.
 """
@@ -83,6 +83,8 @@ def exposure_advice(name: str, value: str) -> str:
     is_unrestricted = text == "true" if name == "allow-http" else _is_off(text)
     if re.search("deny|black|block", name.lower()):
         is_unrestricted = text in _OFF_VALUES  # In a deny list, `0.0.0.0/0` is a restriction.
+    if name == "scheme" and text in ("http", "https"):
+        return ""  # This is a protocol, as in `prometheus.io/scheme`, and not the reach of an ALB.
     # The rest of `conditions.NAME` is the name of a Service, which may have any word in it.
     is_harmless = _HARMLESS_NAMES.search(name.lower()) and not name.startswith("conditions.")
     if is_unrestricted or is_harmless:

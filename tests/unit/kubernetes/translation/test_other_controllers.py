@@ -51,6 +51,7 @@ zalando.org/skipper-filter oauthTokeninfoAnyScope("uid")
 
 NOTED = """
 alb.ingress.kubernetes.io/healthcheck-path /healthz
+alb.ingress.kubernetes.io/manage-backend-security-group-rules true
 alb.ingress.kubernetes.io/target-group-attributes stickiness.enabled=true
 appgw.ingress.kubernetes.io/cookie-based-affinity true
 haproxy.org/path-rewrite /
@@ -66,6 +67,7 @@ SILENT = """
 alb.ingress.kubernetes.io/auth-type none
 alb.ingress.kubernetes.io/inbound-cidrs 0.0.0.0/0
 argocd.argoproj.io/sync-wave 1
+app.kubernetes.io/author ann
 external-dns.alpha.kubernetes.io/hostname shop.example
 ingress.pomerium.io/allow_any_authenticated_user false
 ingress.pomerium.io/allow_public_unauthenticated_access true
@@ -77,6 +79,9 @@ nginx.ingress.kubernetes.io/auth-url https://login.example
 nginx.ingress.kubernetes.io/whitelist-source-range 0.0.0.0/0
 nginx.ingress.kubernetes.io/whitelist-source-range 10.0.0.0/8
 ingress.kubernetes.io/whitelist-source-range 10.0.0.0/8
+prometheus.io/scheme http
+prometheus.io/scheme HTTPS
+werf.io/resource-policy keep
 """
 
 
