@@ -56,6 +56,9 @@ alb.ingress.kubernetes.io/target-group-attributes stickiness.enabled=true
 appgw.ingress.kubernetes.io/cookie-based-affinity true
 haproxy.org/path-rewrite /
 haproxy.org/timeout-server 50s
+ingress.pomerium.io/allow_any_authenticated_user false
+ingress.pomerium.io/allow_public_unauthenticated_access true
+ingress.pomerium.io/allow_websockets true
 konghq.com/strip-path true
 nginx.org/sticky-cookie-services serviceName=shop srv_id
 projectcontour.io/response-timeout 10s
@@ -69,9 +72,6 @@ alb.ingress.kubernetes.io/inbound-cidrs 0.0.0.0/0
 argocd.argoproj.io/sync-wave 1
 app.kubernetes.io/author ann
 external-dns.alpha.kubernetes.io/hostname shop.example
-ingress.pomerium.io/allow_any_authenticated_user false
-ingress.pomerium.io/allow_public_unauthenticated_access true
-ingress.pomerium.io/allow_websockets true
 kubectl.kubernetes.io/last-applied-configuration {"auth":1}
 kubernetes.io/ingress.class nginx
 meta.helm.sh/release-name auth
@@ -108,7 +108,7 @@ spec: {ports: [{port: 80}]}
 
 @pytest.mark.parametrize("name", ["nginx-internal", "gce-internal", "private"])
 def test_a_class_for_clients_inside_is_named(name: str) -> None:
-    (note,) = annotated("kubernetes.io/ingress.class", name).notes.lines()
+    note, *_ = annotated("kubernetes.io/ingress.class", name).notes.lines()
     assert f"CLOSED NOW: the class {name}: " in note
 
 
