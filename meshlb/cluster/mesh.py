@@ -181,6 +181,7 @@ class Mesh(TombstoneKeeper):
         self.claim_policy: LateBound[ClaimPolicy] = LateBound()
         self.pins = self._new_pins(store, last_contact, is_strict=is_strict)
         self._member: ClusterMember | None = None
+        self._view_watchers: list[Callable[[], None]] = []
         self.keys: ClusterKeys | None = None
         if cluster is None:
             self._init_standalone(alive_since)
@@ -201,6 +202,7 @@ class Mesh(TombstoneKeeper):
             self.broadcasts = member.dispatcher.broadcasts
             self.best_effort = member.dispatcher.best_effort
             self.fitness = member.dispatcher.fitness
+            member.dispatcher.on_view_changed.subscribe(self._on_view_changed)
             self._streams.links = self.value_streams.links = member.links
         self.table = MemberTable(
             self.pins, self.clock, self.membership, self.claim_policy, is_strict=is_strict
@@ -324,9 +326,12 @@ class Mesh(TombstoneKeeper):
 
     def watch_view(self, on_view: Callable[[], None]) -> None:
         """Call `on_view` now, and whenever a member has changed."""
-        if self._member is not None:
-            self._member.dispatcher.on_view_changed.subscribe(on_view)
+        self._view_watchers.append(on_view)
         on_view()
+
+    def _on_view_changed(self) -> None:
+        for on_view in self._view_watchers:
+            on_view()
 
     def holders(self, key: SessionKey) -> tuple[NodeName | None, NodeName | None]:
         """Return the primary and the backup of `key`; None for a role that no member can fill.
