@@ -135,9 +135,9 @@ def _routes_for_scheme(
     try:
         draft = _read(name, text, scheme, _variables(name, ingress))
     except (UnreadableError, RecursionError) as error:
-        annotations.add_finding(
-            Finding(name, f"left out: {error}", is_access_rule=bool(may_refuse_clients(text)))
-        )
+        # Even `include` in a comment keeps the reader from finding rules such as a removed header.
+        is_access_rule = bool(may_refuse_clients(text) or _has_include(text))
+        annotations.add_finding(Finding(name, f"left out: {error}", is_access_rule=is_access_rule))
         return [{"pool": _PODS_PLACEHOLDER}]
 
     # `server_rewrites` translates these directives, so drop the reader's warnings about them. Each

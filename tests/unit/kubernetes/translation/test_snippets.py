@@ -42,6 +42,8 @@ def test_a_snippet_keeps_the_guards_of_its_object() -> None:
         ("if ($arg_debug) { return 403; }", ["web", "web"]),
         ("location /a { auth_jwt a; proxy_pass http://b.example; }", ["403", "web"]),
         ("auth_jwt a;", ["503", "503"]),
+        ('# include no name\nproxy_set_header X-User "";', ["503", "503"]),
+        ("rewrite ^/(.*) /include/$1 break;", ["503", "503"]),
         ("server_rewrite_by_lua_block { ngx.exit(403) }", ["503", "503"]),
         ("if ($request_uri ~* /a) { return 403; }", ["403", "web"]),
         ("if ($request_uri ~* debug=1) { return 403; }", ["503", "503"]),
