@@ -29,6 +29,7 @@ from meshlb.foreign_config import toml_text
 from meshlb.foreign_config.closing import add_refusals_for_lost_rules
 from meshlb.foreign_config.draft import Draft, Requests
 from meshlb.foreign_config.nginx.syntax import Directive, Files
+from meshlb.foreign_config.notes import ROUTE_LOST
 from meshlb.foreign_config.source import SourceLine, UnreadableError, printable
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.drafts import Location, services_in
@@ -89,6 +90,21 @@ _FORBIDDEN_OPTIONS: Final = frozenset(
 )
 """Options that would give an Ingress access to the node's files or status page."""
 
+_FORWARDING_VARIABLE_ADVICE: Final = "has no effect; set the header itself with `proxy_set_header`"
+_OTHER_SERVICE_ADVICE: Final = ROUTE_LOST + "has no effect; use a path or a canary for that Service"
+_ADVICE_BY_VARIABLE: Final = {
+    "$proxy_upstream_name": _OTHER_SERVICE_ADVICE,
+    "$best_http_host": _FORWARDING_VARIABLE_ADVICE,
+    "$pass_access_scheme": _FORWARDING_VARIABLE_ADVICE,
+    "$pass_port": _FORWARDING_VARIABLE_ADVICE,
+}
+"""The variables that ingress-nginx reads after a `configuration-snippet`, which may change them."""
+_BALANCER_ADVICE: Final = (
+    ROUTE_LOST + "only ingress-nginx has this upstream, so clients get 503; give the path an "
+    "Ingress of its own"
+)
+
+_is_balancer_url = re.compile(r"\w+://upstream_balancer(?![\w.-])").match
 _is_word = re.compile(r"[\w.-]+", re.ASCII).fullmatch
 _has_include = re.compile(r"\binclude\b").search
 _find_uppercase_variables = re.compile(r"\$\{?([A-Z][A-Z0-9_]*)", re.ASCII).findall
@@ -103,6 +119,7 @@ def routes_of(
     `combine_routes` replaces.
     """
     http_routes = _routes_for_scheme("http", name, ingress, annotations, context)
+    _warn_about_controller_names(name, annotations)
     if not _depends_on_scheme(annotations.text(name)):
         return http_routes
     # The nginx reader treats `$scheme` and the like as constants, so read once per scheme.
@@ -119,6 +136,21 @@ def routes_of(
         for route in halves[half]
         if route.get("scheme", scheme) == scheme
     ]
+
+
+def _warn_about_controller_names(name: str, annotations: Annotations) -> None:
+    """Warn about directives that rely on the upstream or the variables of ingress-nginx itself."""
+    directives = [*directives_in(annotations.text(name))]
+    for directive in directives:  # The list grows, so this visits blocks at any depth.
+        directives += directive.block or ()
+        advice = ""
+        if directive.name.endswith("_pass") and _is_balancer_url(directive.value):
+            advice = _BALANCER_ADVICE
+        elif directive.name == "set" and name == LOCATION_SNIPPET:
+            advice = _ADVICE_BY_VARIABLE.get(directive.value, "")
+        if advice:
+            text = f"{printable(directive.text)}: {advice}"
+            annotations.add_finding(Finding(name, text, line=directive.place.line))
 
 
 def _routes_for_scheme(

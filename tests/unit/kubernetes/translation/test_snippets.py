@@ -389,3 +389,24 @@ def test_a_snippet_that_is_not_combined_with_an_annotation_gets_a_warning(
     app = ingress("app", "/", {"configuration-snippet": snippet, **says})
     notes = told(translated(app, allows_snippets=True))
     assert warning in notes["app"] if warning else not notes
+
+
+@pytest.mark.parametrize(
+    ("name", "snippet", "warning"),
+    [
+        ("server", "location /a { proxy_pass http://upstream_balancer; }", "clients get 503"),
+        ("server", "location /a { grpc_pass grpc://upstream_balancer; }", "clients get 503"),
+        ("server", "location /a { proxy_pass http://upstream_balancer.example; }", ""),
+        ("server", 'set $proxy_upstream_name "-";', ""),
+        ("configuration", "if ($http_a) { set $proxy_upstream_name shop-b-80; }", "ROUTE LOST"),
+        ("configuration", "set $pass_access_scheme https;", "set the header itself"),
+        ("configuration", "set $other https;", ""),
+    ],
+)
+def test_a_snippet_that_steers_ingress_nginx_itself_gets_a_warning(
+    name: str, snippet: str, warning: str
+) -> None:
+    made = translated(ingress("web", "/", {f"{name}-snippet": snippet}), allows_snippets=True)
+    assert answers(made, "/") == ["web"]
+    assert bool(told(made)) == bool(warning)
+    assert warning in told(made).get("web", "")
