@@ -31,10 +31,12 @@ from meshlb.records import dataclass
 
 REFUSE_WITH_503: Final = {"refuse": 503}
 """The action of a route for a path that cannot be served."""
-_ACCESS_RULE_ANNOTATIONS: Final = (
-    *("auth-type", "auth-url"),
-    *("allowlist-source-range", "whitelist-source-range", "denylist-source-range"),
+ADDRESS_LIST_ANNOTATIONS: Final = (
+    "allowlist-source-range",
+    "whitelist-source-range",
+    "denylist-source-range",
 )
+_ACCESS_RULE_ANNOTATIONS: Final = ("auth-type", "auth-url", *ADDRESS_LIST_ANNOTATIONS)
 
 
 class RouteDraft(NamedTuple):

@@ -20,6 +20,7 @@ from meshlb.config.schema import RouteSettings
 from meshlb.kubernetes.challenges import is_solver
 from meshlb.kubernetes.translation import location_rewrites, snippets
 from meshlb.kubernetes.translation.drafts import (
+    ADDRESS_LIST_ANNOTATIONS,
     REFUSE_WITH_503,
     HostState,
     IngressState,
@@ -44,6 +45,17 @@ and only leads to a warning.
 
 TO_HTTPS: Final = "https://{host}"
 _WWW_ANNOTATION: Final = "from-to-www-redirect"
+
+_ADDRESS_REFUSALS: Final = (
+    {"refuse", "from"},
+    {"refuse", "not_from"},
+    {"refuse", "from", "not_from"},
+)
+"""The options of the routes that `allow` and `deny` become, outside of a `location`."""
+_BOTH_LISTS_ADVICE: Final = (
+    "does not replace `allow` and `deny` in the `server-snippet` of {}, so clients must pass both; "
+    "move those to `allowlist-source-range`"
+)
 
 
 def add_routes(host: HostState) -> bool:
@@ -126,6 +138,8 @@ def _route_groups(
         leading_routes, wrapping_routes = snippets.split_at_pods(
             snippet_owner.snippets[snippets.SERVER_SNIPPET]
         )
+        if _has_address_list(snippet_owner, snippets.SERVER_SNIPPET):
+            leading_routes = _except_solvers(host, snippet_owner, leading_routes)
         pending = [RouteDraft(snippet_owner.name, "/", route) for route in leading_routes]
         rewritten = [*rewritten_locations(host, snippet_owner)]
     regex_paths_win = snippet_owner is not None and _regex_paths_win(host, snippet_owner)
@@ -171,6 +185,44 @@ def _route_groups(
     )
     if cause:
         yield None, [RouteDraft(cause.name, "/", REFUSE_WITH_503)]
+
+
+def _has_address_list(ingress: IngressState, name: str) -> bool:
+    """Return whether the snippet `name` has `allow` or `deny` outside of all blocks."""
+    directives = snippets.directives_in(ingress.annotations.text(name))
+    return any(directive.name in ("allow", "deny") for directive in directives)
+
+
+def _except_solvers(
+    host: HostState, snippet_owner: IngressState, routes: list[Options]
+) -> list[Options]:
+    """Return the `routes` of a `server-snippet`, whose address list lets ACME challenges through.
+
+    In nginx, a location's own address list replaces that of the server, and cert-manager gives its
+    solvers a list of all addresses. Any other Ingress with its own list only gets a warning.
+    """
+    is_list = [route.keys() - {"scheme"} in _ADDRESS_REFUSALS for route in routes]
+    tokens: list[Options] = []
+    for ingress in host.ingresses:
+        if ingress.rejection or not (
+            any(map(ingress.annotations.text, ADDRESS_LIST_ANNOTATIONS))
+            or _has_address_list(ingress, snippets.LOCATION_SNIPPET)
+        ):
+            continue
+        is_same_namespace = ingress.name.namespace == snippet_owner.name.namespace
+        if any(is_list) and is_same_namespace and is_solver(host.name, ingress.manifest):
+            tokens += [
+                {"path": path.text, "exact": True}
+                for path in ingress.paths
+                if (location := host.location_at(path.text)) and location.owner is ingress
+            ]
+        else:
+            advice = _BOTH_LISTS_ADVICE.format(snippet_owner.name)
+            ingress.annotations.add_finding(Finding("its address list", advice))
+    return [
+        {**route, "unless": tokens} if tokens and is_for_list else route
+        for route, is_for_list in zip(routes, is_list, strict=True)
+    ]
 
 
 def _inherited_refusals(

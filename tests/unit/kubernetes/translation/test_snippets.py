@@ -17,6 +17,7 @@ from meshlb.kubernetes.translation.snippets import (
     rewrites_in,
 )
 from tests.unit.kubernetes.translation.cluster import (
+    CHALLENGE,
     LOGIN,
     OFFICE,
     answers,
@@ -410,3 +411,43 @@ def test_a_snippet_that_steers_ingress_nginx_itself_gets_a_warning(
     assert answers(made, "/") == ["web"]
     assert bool(told(made)) == bool(warning)
     assert warning in told(made).get("web", "")
+
+
+EVERYBODY = {"whitelist-source-range": "0.0.0.0/0,::/0"}
+OFFICE_HOST = {"server-snippet": "deny 10.1.0.0/16; allow 10.0.0.0/8; deny all;"}
+
+
+@pytest.mark.parametrize("kind", ["Exact", "ImplementationSpecific"])
+@pytest.mark.parametrize("more", [{}, {"use-regex": "true"}, {"rewrite-target": "/a"}])
+def test_an_acme_challenge_passes_the_address_list_of_a_server_snippet(
+    kind: str, more: dict[str, str]
+) -> None:
+    solver = ingress("solver", f"{CHALLENGE}:{kind}", EVERYBODY)
+    made = translated(ingress("web", "/", OFFICE_HOST | more), solver, allows_snippets=True)
+    others = "/", f"{CHALLENGE}s", f"{CHALLENGE}/a", f"{CHALLENGE}/../../../a"
+    assert answers(made, CHALLENGE, *others) == ["solver", "403", "403", "403", "403"]
+    assert "must pass both" not in str(told(made))
+
+
+@pytest.mark.parametrize(
+    ("name", "path", "own_list", "is_warned"),
+    [
+        ("hook", "/hook", EVERYBODY, True),
+        ("hook", "/hook", {"configuration-snippet": "allow all;"}, True),
+        ("other/hook", CHALLENGE, EVERYBODY, True),
+        ("hook", CHALLENGE, {}, False),
+    ],
+)
+def test_no_other_ingress_gets_past_the_address_list_of_a_server_snippet(
+    name: str, path: str, own_list: dict[str, str], is_warned: bool
+) -> None:
+    hook = ingress(name, path, own_list)
+    made = translated(ingress("web", "/", OFFICE_HOST), hook, allows_snippets=True)
+    assert answers(made, path) == ["403"]
+    assert ("clients must pass both" in told(made).get("hook", "")) == is_warned
+
+
+def test_a_solver_does_not_open_a_challenge_that_another_ingress_serves() -> None:
+    web = ingress("web", CHALLENGE, OFFICE_HOST)
+    made = translated(web, ingress("solver", CHALLENGE, EVERYBODY), allows_snippets=True)
+    assert answers(made, CHALLENGE) == ["403"]
