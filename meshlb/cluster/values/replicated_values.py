@@ -650,6 +650,8 @@ class ReplicatedValues(Machine[Effect]):
 
     def peek_marked(self, keys: Sequence[bytes], marker: bytes) -> dict[bytes, Value]:
         """Return this member's values of `keys` that begin with `marker`; see `SharedValues`."""
+        if self._listed_keys is not None and self._listed_keys[0] is trio.lowlevel.current_task():
+            return {}  # The keys come from peers, and this member's own records are outdated.
         return self._store.marked_values(keys, marker)
 
     def may_be_superseded(self, key: bytes) -> bool:

@@ -216,6 +216,8 @@ class Commits(ValueLayer[SharedValues]):
         """For each undecided commit, when this node first found one of its write intents."""
         self._waiting: dict[bytes, deque[_ChangeRequest]] = {}
         """For each key, the changes that wait for a commit's decision, in their order."""
+        self._releasing: set[trio.Event] = set()
+        """An event for each commit that is removing its write intents, which it sets when done."""
         self._in_flight = 0
         """The number of values that commits are changing now."""
 
@@ -224,6 +226,10 @@ class Commits(ValueLayer[SharedValues]):
 
         Returns the last key for which it is up to date now, or None if it is for all keys.
         """
+        # A node with a full disk lists the keys of its peers, and cannot tell which are intents. It
+        # must at least not list what its own clients have deleted.
+        for released in [*self._releasing]:
+            await released.wait()
         return await self._values.sync_keys(after, limit)
 
     def keys(self, after: bytes | None, limit: int, upto: bytes | None = None) -> list[bytes]:
@@ -708,12 +714,13 @@ class Commits(ValueLayer[SharedValues]):
         the intents that way from now on, so an aborted `commit_id` must never be committed.
         """
         self._cache_decision(commit_id, is_committed=is_committed)
-        trio.lowlevel.spawn_system_task(
-            keep_running, "Redis server", self._release_intents, commit_id, keys, is_committed
-        )
+        released = trio.Event()
+        self._releasing.add(released)
+        release = partial(self._release_intents, commit_id, keys, is_committed, released)
+        trio.lowlevel.spawn_system_task(keep_running, "Redis server", release)
 
     async def _release_intents(
-        self, commit_id: bytes, keys: Sequence[bytes], is_committed: bool
+        self, commit_id: bytes, keys: Sequence[bytes], is_committed: bool, released: trio.Event
     ) -> None:
         """Replace write intents with values, and then delete the decision if it was a success."""
 
@@ -736,6 +743,9 @@ class Commits(ValueLayer[SharedValues]):
                 "Redis server",
                 "internal error while cleaning up after a Redis write to several keys",
             )
+        finally:
+            self._releasing.remove(released)
+            released.set()
 
 
 def client_value_bytes(stored: Value) -> int:
