@@ -27,7 +27,7 @@ from meshlb.kubernetes.translation.drafts import (
     Location,
     RouteDraft,
 )
-from meshlb.kubernetes.translation.locations import has_outer_alternative
+from meshlb.kubernetes.translation.locations import has_outer_alternative, matches
 from meshlb.kubernetes.translation.objects import (
     Finding,
     Options,
@@ -202,6 +202,9 @@ def _except_solvers(
     solvers a list of all addresses. Any other Ingress with its own list only gets a warning.
     """
     is_list = [route.keys() - {"scheme"} in _ADDRESS_REFUSALS for route in routes]
+    # A `location` after the list, such as one for all paths, must not get what passes the list.
+    after_list = routes[is_list.index(True) :] if any(is_list) else []
+    proxying = [route for route in after_list if "pool" in route]
     tokens: list[Options] = []
     for ingress in host.ingresses:
         if ingress.rejection or not (
@@ -210,7 +213,12 @@ def _except_solvers(
         ):
             continue
         is_same_namespace = ingress.name.namespace == snippet_owner.name.namespace
-        if any(is_list) and is_same_namespace and is_solver(host.name, ingress.manifest):
+        if (
+            any(is_list)
+            and is_same_namespace
+            and is_solver(host.name, ingress.manifest)
+            and not any(matches(route, path.text) for route in proxying for path in ingress.paths)
+        ):
             tokens += [
                 {"path": path.text, "exact": True}
                 for path in ingress.paths

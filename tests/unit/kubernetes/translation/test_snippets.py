@@ -451,3 +451,13 @@ def test_a_solver_does_not_open_a_challenge_that_another_ingress_serves() -> Non
     web = ingress("web", CHALLENGE, OFFICE_HOST)
     made = translated(web, ingress("solver", CHALLENGE, EVERYBODY), allows_snippets=True)
     assert answers(made, CHALLENGE) == ["403"]
+
+
+@pytest.mark.parametrize("location", ["/", "~ ^/", "~ .*"])
+def test_a_solver_does_not_open_a_location_of_the_server_snippet(location: str) -> None:
+    snippet = f"allow 10.0.0.0/8; deny all; location {location} {{ proxy_pass http://b.example; }}"
+    web = ingress("web", "/a", {"server-snippet": snippet})
+    solver = ingress("solver", f"{CHALLENGE}:Exact", EVERYBODY)
+    made = translated(web, solver, allows_snippets=True)
+    assert answers(made, CHALLENGE) == ["403"]
+    assert "clients must pass both" in told(made)["solver"]
