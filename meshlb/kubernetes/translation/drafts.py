@@ -23,6 +23,7 @@ from meshlb.kubernetes.translation.objects import (
     Options,
     RejectedError,
     TranslationContext,
+    has_include,
     may_refuse_clients,
 )
 from meshlb.kubernetes.translation.policy import Policy
@@ -152,7 +153,10 @@ class IngressState:
     def restricts_host(self) -> bool:
         """Whether this Ingress has an access rule that ingress-nginx applies to the whole host."""
         value_of = self.annotations.text
-        return bool(value_of("auth-tls-secret") or may_refuse_clients(value_of("server-snippet")))
+        snippet = value_of("server-snippet")
+        # A snippet that was left out unread may have any rule, such as the removal of a header.
+        is_unread = "server-snippet" in self.snippets and has_include(snippet)
+        return bool(value_of("auth-tls-secret") or may_refuse_clients(snippet) or is_unread)
 
 
 @dataclass(slots=True)

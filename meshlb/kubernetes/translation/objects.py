@@ -41,6 +41,9 @@ An argument, as in `X-Frame-Options deny`, does not count. HAProxy's `http-reque
 because an import may read the ConfigMap of its controller.
 """
 
+has_include: Final = re.compile(r"\binclude\b").search
+"""Searches the snippet of an Ingress for the word that keeps it from being read."""
+
 
 @dataclass(frozen=True, slots=True)
 class HostIngress:

@@ -40,6 +40,7 @@ from meshlb.kubernetes.translation.objects import (
     Options,
     RejectedError,
     TranslationContext,
+    has_include,
     may_refuse_clients,
 )
 from meshlb.kubernetes.translation.policy import BUFFER_OPTIONS
@@ -106,7 +107,6 @@ _BALANCER_ADVICE: Final = (
 
 _is_balancer_url = re.compile(r"\w+://upstream_balancer(?![\w.-])").match
 _is_word = re.compile(r"[\w.-]+", re.ASCII).fullmatch
-_has_include = re.compile(r"\binclude\b").search
 _find_uppercase_variables = re.compile(r"\$\{?([A-Z][A-Z0-9_]*)", re.ASCII).findall
 
 
@@ -168,7 +168,7 @@ def _routes_for_scheme(
         draft = _read(name, text, scheme, _variables(name, ingress))
     except (UnreadableError, RecursionError) as error:
         # Even `include` in a comment keeps the reader from finding rules such as a removed header.
-        is_access_rule = bool(may_refuse_clients(text) or _has_include(text))
+        is_access_rule = bool(may_refuse_clients(text) or has_include(text))
         annotations.add_finding(Finding(name, f"left out: {error}", is_access_rule=is_access_rule))
         return [{"pool": _PODS_PLACEHOLDER}]
 
@@ -281,7 +281,7 @@ def _findings(
 
 def directives_in(text: str) -> Sequence[Directive]:
     """Return the directives of a snippet; none if it cannot be read."""
-    if _has_include(text):  # The reader must not open files of the node.
+    if has_include(text):  # The reader must not open files of the node.
         return ()
     try:
         return Files(Draft(is_part=True).notes).read(text, SourceLine(SERVER_SNIPPET, 1))
@@ -340,7 +340,7 @@ def _read(name: str, text: str, scheme: str, variables: Mapping[str, str]) -> Dr
     """
     from meshlb.foreign_config.nginx import http as nginx  # Imported late: few nodes need it.
 
-    if _has_include(text):
+    if has_include(text):
         raise UnreadableError("it may include files that only the old controller has")
     if "proxy_pass" not in text:  # Otherwise `$proxy_host` would be the name of the placeholder.
         text = re.sub(r"(\$\{?)proxy_host\b", r"\1proxy_upstream_name", text)

@@ -461,3 +461,10 @@ def test_a_solver_does_not_open_a_location_of_the_server_snippet(location: str) 
     made = translated(web, solver, allows_snippets=True)
     assert answers(made, CHALLENGE) == ["403"]
     assert "clients must pass both" in told(made)["solver"]
+
+
+@pytest.mark.parametrize(("word", "answer"), [("include", "503"), ("send", "api")])
+def test_a_server_snippet_that_is_not_read_closes_its_host(word: str, answer: str) -> None:
+    snippet = f"# {word} no name\nmore_clear_input_headers X-User;"
+    objects = ingress("web", "/", {"server-snippet": snippet}), ingress("api", "/api")
+    assert answers(translated(*objects, allows_snippets=True), "/api") == [answer]
