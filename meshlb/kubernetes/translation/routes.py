@@ -57,6 +57,14 @@ _BOTH_LISTS_ADVICE: Final = (
     "move those to `allowlist-source-range`"
 )
 
+_drops_client_header: Final = re.compile(
+    r"(?:^|[\n;{}])[^\S\n]*more_(?:clear|set)_input_headers\b"
+).search
+"""Searches a snippet for a directive that removes or overwrites a request header.
+
+`proxy_set_header` does not count, because no location of ingress-nginx inherits it from the server.
+"""
+
 
 def add_routes(host: HostState) -> bool:
     """Fill in the HTTP and HTTPS routes of `host.draft`.
@@ -434,11 +442,14 @@ def _reject_bypassing_ingresses(host: HostState) -> None:
     These are all Ingresses of its namespace and, if the rule is for the whole host, all newer ones.
     Older Ingresses of other namespaces stay: they do not lead to that namespace's Services.
     """
+    host_wide = {each for each in host.ingresses if each.rejection and each.restricts_host}
+    if owner := _owner_of_lost_header_rule(host):
+        host_wide.add(owner)
     cause_by_namespace: dict[str, IngressState] = {}
     for ingress in host.ingresses:
         # A rule for certain paths is a danger only if some of these paths have no 503 route.
-        if ingress.rejection and (
-            ingress.restricts_host or (ingress.has_unrouted_paths and ingress.restricts_access)
+        if ingress in host_wide or (
+            ingress.rejection and ingress.has_unrouted_paths and ingress.restricts_access
         ):
             cause_by_namespace.setdefault(ingress.name.namespace, ingress)
     if not cause_by_namespace:
@@ -447,10 +458,22 @@ def _reject_bypassing_ingresses(host: HostState) -> None:
     host_wide_cause = None
     for ingress in host.ingresses:
         if ingress.rejection is not None:
-            host_wide_cause = host_wide_cause or (ingress if ingress.restricts_host else None)
+            host_wide_cause = host_wide_cause or (ingress if ingress in host_wide else None)
         elif cause := host_wide_cause or cause_by_namespace.get(ingress.name.namespace):
             subject = f"{cause.name} restricts access to all of {host.name or 'any host'}"
             ingress.rejection = Finding(subject, "it is rejected, so this object is closed too")
+
+
+def _owner_of_lost_header_rule(host: HostState) -> IngressState | None:
+    """Return the rejected Ingress whose `server-snippet` kept a client's header from all pods."""
+    name = snippets.SERVER_SNIPPET
+    owners = [ingress for ingress in host.ingresses if ingress.annotations.has(name)]
+    if not owners:
+        return None
+    # nginx applies the oldest snippet, and meshlb the oldest served one, which may be a copy.
+    wanted = owners[0].annotations.text(name)
+    applied = next((each.annotations.text(name) for each in owners if not each.rejection), "")
+    return owners[0] if applied != wanted and _drops_client_header(wanted) else None
 
 
 def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]:

@@ -43,3 +43,43 @@ def test_a_rejected_server_snippet_that_refuses_closes_its_host(status: str) -> 
     snippet = {"server-snippet": f"if ($http_x_key != a) {{ return {status}; }}"}
     made = translated(ingress("guard", "/guard", snippet), ingress("app", "/"))
     assert answers(made, "/") == ["503"]
+
+
+CLEARS_USER = "more_clear_input_headers X-User;"
+
+
+@pytest.mark.parametrize(
+    ("snippet", "answer"),
+    [
+        (CLEARS_USER, "503"),
+        ('more_clear_input_headers "X-Auth-*";', "503"),
+        ('server_tokens off; more_set_input_headers "X-User: guest";', "503"),
+        ("more_clear_headers Server;", "app"),
+        (f"# {CLEARS_USER}", "app"),
+        ('proxy_set_header X-User "";', "app"),  # No location of ingress-nginx inherits it.
+    ],
+)
+@pytest.mark.parametrize("allows_snippets", [False, True])
+def test_a_rejected_server_snippet_that_drops_a_clients_header_closes_its_host(
+    snippet: str, answer: str, allows_snippets: bool
+) -> None:
+    guard = ingress("guard", "/guard", {"server-snippet": snippet, "enable-modsecurity": "true"})
+    made = translated(guard, ingress("app", "/"), allows_snippets=allows_snippets)
+    assert answers(made, "/") == [answer]
+
+
+@pytest.mark.parametrize(
+    ("snippet", "is_older", "answer"),
+    [
+        (CLEARS_USER, False, "app"),
+        ("server_tokens off;", True, "app"),
+        ("server_tokens off;", False, "503"),
+    ],
+)
+def test_a_host_stays_open_if_it_has_the_server_snippet_that_nginx_applies(
+    snippet: str, is_older: bool, answer: str
+) -> None:
+    says = {"server-snippet": CLEARS_USER, "enable-modsecurity": "true"}
+    objects = [ingress("guard", "/guard", says)]
+    objects.insert(0 if is_older else 1, ingress("app", "/", {"server-snippet": snippet}))
+    assert answers(translated(*objects, allows_snippets=True), "/") == [answer]
