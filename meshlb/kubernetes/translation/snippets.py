@@ -542,7 +542,8 @@ def with_condition(route: Options, condition: Options) -> Options:
 def _merge_options(name: str, snippet_options: Options, ingress_options: Options) -> Options:
     """Return a route with the options of both the snippet `name` and the Ingress.
 
-    Their headers are combined, and the snippet's buffering options win. Any other conflict raises
+    Their headers are combined, and the snippet's buffering options win. If both set one header, a
+    `configuration-snippet` wins and a `server-snippet` loses. Any other conflict raises
     `RejectedError`.
     """
     merged = {**ingress_options, **snippet_options}
@@ -553,6 +554,10 @@ def _merge_options(name: str, snippet_options: Options, ingress_options: Options
             for action in snippet_options[option].keys() & ingress_options[option].keys():
                 old = ingress_options[option][action]
                 new = snippet_options[option][action]
+                if name == SERVER_SNIPPET and isinstance(new, dict):
+                    # As in nginx, a location's header replaces that of the server.
+                    taken = {header.lower() for header in old}
+                    new = {header: new[header] for header in new if header.lower() not in taken}
                 merged[option][action] = old | new if isinstance(old, dict) else old + new
         elif (
             snippet_options[option] != ingress_options[option]

@@ -468,3 +468,29 @@ def test_a_server_snippet_that_is_not_read_closes_its_host(word: str, answer: st
     snippet = f"# {word} no name\nmore_clear_input_headers X-User;"
     objects = ingress("web", "/", {"server-snippet": snippet}), ingress("api", "/api")
     assert answers(translated(*objects, allows_snippets=True), "/api") == [answer]
+
+
+@pytest.mark.parametrize(
+    ("directive", "action"),
+    [
+        ('more_set_headers "{}: {}";', "set_response"),
+        ("add_header {} {};", "add_response"),
+        ('more_set_input_headers "{}: {}";', "set_request"),
+        ("proxy_set_header {} {};", "set_request"),
+    ],
+)
+@pytest.mark.parametrize("name", ["X-Mode", "x-mode"])
+def test_a_paths_header_replaces_that_of_the_server_snippet(
+    directive: str, action: str, name: str
+) -> None:
+    web = ingress("web", "/", {"server-snippet": directive.format("X-Mode", "host")})
+    api = ingress("api", "/api", {"configuration-snippet": directive.format(name, "path")})
+    made = translated(web, api, allows_snippets=True)
+    headers = [dict(getattr(route.headers, action)) for route in made.plain]
+    assert headers == [{name: "path"}, {"X-Mode": "host"}]
+
+
+def test_upstream_vhost_replaces_the_host_header_of_the_server_snippet() -> None:
+    says = {"server-snippet": "proxy_set_header Host b.test;", "upstream-vhost": "c.test"}
+    made = translated(ingress("web", "/", says), allows_snippets=True)
+    assert dict(made.plain[0].headers.set_request) == {"Host": "c.test"}
