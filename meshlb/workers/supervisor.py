@@ -65,7 +65,7 @@ DRAIN_GRACE_FRACTION: Final = 0.1
 """The part of a drain's time that is reserved for workers to exit."""
 
 DRAIN_GRACE_S_MIN: Final = 0.75
-"""The least time that workers get for that, even if it exceeds a short time-out. A worker that is
+"""The least time that workers get to exit, even if it exceeds a short time-out. A worker that is
 killed leaves its requests unanswered, after which some clients send a POST again.
 """
 

@@ -38,8 +38,8 @@ CHUNK_PAUSE_S: Final = 0.05
 """
 
 CHUNK_PAUSE_FACTOR: Final = 2
-"""How many times as long as that peer took to acknowledge a chunk the next chunk waits. So a node
-with little CPU time spends at most a third of it on the transfer.
+"""The pause after a chunk's acknowledgement, as a multiple of the time that the acknowledgement
+took. So the transfer slows down if either node is busy, and leaves time for clients.
 """
 
 CHUNK_PAUSE_S_MAX: Final = 3.0
@@ -72,7 +72,10 @@ class ChunkSender:
         return PullChunk(self._request, records, last=not page)
 
     def on_ack(self, now: float) -> None:
-        """Shorten the pause, because the peer has merged the latest chunk."""
+        """Shorten the pause, because the peer has probably merged the latest chunk.
+
+        An acknowledgement that comes with a digest looks the same, and ends one pause early.
+        """
         rested_at = now + CHUNK_PAUSE_FACTOR * (now - self._sent_at)
         self.due_at = min(self.due_at, max(rested_at, self._sent_at + CHUNK_PAUSE_S))
 

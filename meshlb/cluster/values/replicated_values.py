@@ -510,10 +510,9 @@ class ReplicatedValues(Machine[Effect]):
         Raises:
             ValuesError: this member does not have all keys.
         """
-        if self._listed_keys is not None and self._listed_keys[0] is trio.lowlevel.current_task():
-            # The calling task has just fetched the keys from others, without storing them.
+        if (listed := self._keys_from_peers()) is not None:
             now_ms = self._wall_clock_event().wall_ms
-            expiries_ms = self._listed_keys[1].expiries_ms
+            expiries_ms = listed.expiries_ms
             live_keys = (
                 key
                 for key, expires_at_ms in expiries_ms.items()
@@ -531,6 +530,12 @@ class ReplicatedValues(Machine[Effect]):
                 )
             raise ValuesError("LOADING", "this node does not have all keys yet: try again")
         return self._store.live_keys(after, limit, upto, now_ms=self._wall_clock_event().wall_ms)
+
+    def _keys_from_peers(self) -> ListedKeys | None:
+        """Return the keys that the calling task has just fetched without storing them, if any."""
+        if self._listed_keys is not None and self._listed_keys[0] is trio.lowlevel.current_task():
+            return self._listed_keys[1]
+        return None
 
     async def read_range(self, after: bytes | None) -> ValueRange:
         """Return the next values from this member's store, after a comparison with a majority.
@@ -650,8 +655,8 @@ class ReplicatedValues(Machine[Effect]):
 
     def peek_marked(self, keys: Sequence[bytes], marker: bytes) -> dict[bytes, Value]:
         """Return this member's values of `keys` that begin with `marker`; see `SharedValues`."""
-        if self._listed_keys is not None and self._listed_keys[0] is trio.lowlevel.current_task():
-            return {}  # The keys come from peers, and this member's own records are outdated.
+        if self._keys_from_peers() is not None:
+            return {}  # This member's own records are outdated.
         return self._store.marked_values(keys, marker)
 
     def may_be_superseded(self, key: bytes) -> bool:
