@@ -25,6 +25,7 @@ from meshlb.cluster.values.replicated_values import (
     ValueSizeLimits,
 )
 from meshlb.core.consensus.agreement import Agreement
+from meshlb.core.consensus.events import ListedKeys, RangeRequested
 from meshlb.core.consensus.value import IS_CLIENT_WAITING, OWN_KEYS, Value
 from meshlb.errors import RedisLimit, StoreError, StoreFullError, ValuesError
 from meshlb.model import NodeName
@@ -359,6 +360,26 @@ async def test_a_commit_is_decided_although_the_store_is_full(
         if not is_abandoned:
             assert await commits.commit(bytes(16), locked, {b"k": Value(b"y")})
         assert await Commits(values).change(b"k", read) == (b"x" if is_abandoned else b"y")
+
+
+async def test_a_node_that_lists_the_keys_of_its_peers_ignores_its_outdated_write_intents(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with with_values(tmp_path) as (values, _store):
+        commits = Commits(values)
+        await commits.lock_and_read(bytes(16), [b"k"])  # The intent says that the key has no value.
+        await commits.sync_keys(None, 10)
+        assert commits.keys(None, 10) == [b"k"]
+        assert await commits.existing([b"k"]) == []
+
+        def answer_as_with_a_full_disk(event: object) -> None:
+            """List the key as the peers do, which have given it a value meanwhile."""
+            if isinstance(event, RangeRequested) and event.limit:
+                values._pending_listings[event.token](ListedKeys(None, {b"k": 0}))
+
+        monkeypatch.setattr(values, "receive", answer_as_with_a_full_disk)
+        await commits.sync_keys(None, 10)
+        assert await commits.existing(commits.keys(None, 10)) == [b"k"]
 
 
 async def test_a_change_is_refused_while_too_many_wait(tmp_path: Path) -> None:
