@@ -330,8 +330,7 @@ class Mesh(TombstoneKeeper):
         on_view()
 
     def _on_view_changed(self) -> None:
-        for on_view in self._view_watchers:
-            on_view()
+        call_each("rooms", self._view_watchers)
 
     def holders(self, key: SessionKey) -> tuple[NodeName | None, NodeName | None]:
         """Return the primary and the backup of `key`; None for a role that no member can fill.

@@ -1,6 +1,7 @@
 """A bug outside the state machines costs a member one message, one answer or one link."""
 
 import errno
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -67,6 +68,17 @@ async def test_a_bug_in_the_membership_is_fatal_after_meeting_a_seed_too(nodes, 
 async def test_the_callback_of_one_claim_does_not_end_the_member_loop(nodes):
     nodes[0].mesh.table.claim_soon(proposal(key_of(1), "s1"), fail)
     await expect_agreement(nodes)
+
+
+async def test_a_watcher_of_the_view_that_raises_does_not_skip_the_next_one(nodes):
+    a, _, c = nodes
+    first, second = Mock(), Mock()
+    a.mesh.watch_view(first)
+    a.mesh.watch_view(second)
+    first.side_effect = ZeroDivisionError
+    await c.mesh.leave()
+    await until(lambda: bool(bugs.all()))
+    assert second.call_count == first.call_count > 1
 
 
 async def test_a_sensor_that_raises_does_not_end_the_member(nodes):
