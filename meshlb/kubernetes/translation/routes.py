@@ -473,7 +473,8 @@ def _owner_of_lost_header_rule(host: HostState) -> IngressState | None:
     # nginx applies the oldest snippet, and meshlb the oldest served one, which may be a copy.
     wanted = owners[0].annotations.text(name)
     applied = next((each.annotations.text(name) for each in owners if not each.rejection), "")
-    return owners[0] if applied != wanted and _drops_client_header(wanted) else None
+    is_lost = applied.strip() != wanted.strip() and _drops_client_header(wanted)
+    return owners[0] if is_lost else None
 
 
 def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]:

@@ -72,6 +72,7 @@ def test_a_rejected_server_snippet_that_drops_a_clients_header_closes_its_host(
     ("snippet", "is_older", "answer"),
     [
         (CLEARS_USER, False, "app"),
+        (f"{CLEARS_USER}\n", False, "app"),  # as YAML's `|` ends it
         ("server_tokens off;", True, "app"),
         ("server_tokens off;", False, "503"),
     ],
