@@ -44,6 +44,8 @@ ERRORS_OF_ALL = {
 }
 NAMES_IN_PATHS = ("pool", "backend", "member", "split", "key")
 """The parameters of paths that have an error such as `unknown_pool`."""
+RELEASED_SCHEMA_NAMES = {"Events": "EventsResult"}
+"""Generated clients name their types after the schemas, so a schema keeps its first name."""
 
 Schema = dict[str, Any]
 Fields = dict[str, tuple[Any, Any]]
@@ -83,7 +85,9 @@ def model_of(kind: Any) -> type[BaseModel]:
     if get_origin(kind) is dict:
         name = "".join(each.title().replace("_", "") for each in fields)
         return create_model(f"{name}Result", **fields)
-    return create_model(kind.__name__.removesuffix("View"), __doc__=text_of(kind.__doc__), **fields)
+    name = kind.__name__.removesuffix("View")
+    name = RELEASED_SCHEMA_NAMES.get(name, name)
+    return create_model(name, __doc__=text_of(kind.__doc__), **fields)
 
 
 def as_sent(kind: Any) -> Any:

@@ -14,17 +14,32 @@ from tests.peers.harness import history
 from tests.peers.harness.backends import require
 
 
-def test_each_route_of_the_last_release_is_still_there() -> None:
-    """The manual is generated, so it would follow the loss of a route."""
+def released_page(name: str) -> str:
     commit = history.RELEASES[history.LATEST_RELEASE]
     require("git")
-    command = ["git", "show", f"{commit}:docs/admin-api.md"]
+    command = ["git", "show", f"{commit}:docs/{name}"]
     page = subprocess.run(command, cwd=DOCS, capture_output=True, encoding="utf-8", timeout=120)
     if page.returncode:
         pytest.skip("the history is not here")
-    released = set(re.findall(r"^\| ([A-Z]+) \| `(/[^`]*)` \|", page.stdout, re.MULTILINE))
+    return page.stdout
+
+
+def test_each_route_of_the_last_release_is_still_there() -> None:
+    """The manual is generated, so it would follow the loss of a route."""
+    page = released_page("admin-api.md")
+    released = set(re.findall(r"^\| ([A-Z]+) \| `(/[^`]*)` \|", page, re.MULTILINE))
     assert len(released) > 30
     assert sorted(released - {(it.method, it.path) for it in ROUTES}) == []
+
+
+def test_generated_clients_keep_the_names_of_their_types_and_methods() -> None:
+    def names(described: dict) -> set[str]:
+        operations = [it for path in described["paths"].values() for it in path.values()]
+        return {*described["components"]["schemas"], *(it["operationId"] for it in operations)}
+
+    released = names(json.loads(released_page("openapi.json")))
+    assert len(released) > 60
+    assert sorted(released - names(document())) == []
 
 
 def test_each_route_has_a_docstring_and_a_return_type() -> None:
