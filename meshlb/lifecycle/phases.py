@@ -362,10 +362,11 @@ class Phases:
         # Then drain, but reserve time for the Redis clients and for leaving the cluster.
         deadline -= leave_s
         redis_reserve_s = total_s * REDIS_FRACTION_MIN if node.redis.clients else 0.0
-        await node.serving.drain(
-            timeout_s=max(0.0, deadline - trio.current_time() - redis_reserve_s)
-        )
-        await node.redis.close(timeout_s=max(0.0, deadline - trio.current_time()))
+        left_s = max(0.0, deadline - trio.current_time())
+        await node.serving.drain(timeout_s=max(0.0, left_s - redis_reserve_s))
+        # A stuck worker delays the end of that drain; the Redis clients still get their reserve.
+        redis_s = max(deadline - trio.current_time(), min(left_s, redis_reserve_s))
+        await node.redis.close(timeout_s=redis_s)
         with trio.move_on_after(leave_s):
             await node.mesh.leave()
         log.info("this node has shut down and left the cluster", node=node.settings.node.name)
