@@ -57,6 +57,18 @@ def test_a_compared_position_is_not_lag_until_the_peer_advances() -> None:
     assert ahead(vector, 2 * ORIGIN_LAG_S) == PEER
 
 
+def test_a_node_falls_behind_on_any_known_log_that_it_cannot_read_itself() -> None:
+    at_8, at_9, read = {GONE: (BOOT, 8)}, {GONE: (BOOT, 9)}, {GONE: DeltaAck(BOOT, 8)}
+    vector = VersionVector()
+    assert not vector.has_fallen_behind(at_9, {}, [PEER]), "the origin is new to this node"
+    assert vector.has_fallen_behind(at_9, read, [PEER])
+    assert not vector.has_fallen_behind(at_8, read, [PEER])
+    assert not vector.has_fallen_behind(at_9, read, [PEER, GONE])
+    vector.mark_merged(at_8)
+    assert vector.has_fallen_behind(at_9, {}, [PEER])
+    assert not vector.has_fallen_behind(at_8, {}, [PEER])
+
+
 def test_another_boot_of_an_origin_has_another_log() -> None:
     vector = told()
     vector.mark_merged({GONE: (BootId(BOOT + 1), 100)})

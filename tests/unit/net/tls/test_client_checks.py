@@ -12,6 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from meshlb.config.schema.tls import ClientCheckSettings
+from meshlb.net.tls import client_chains
 from meshlb.net.tls.client_checks import (
     AUTHORITY_NAMES_BYTES_MAX,
     ClientCertPolicy,
@@ -86,6 +87,15 @@ def verified(check: ClientCertPolicy, *certificates: Path) -> Verification:
     (found,) = noted
     assert is_accepted == (found.error == 0)
     return found
+
+
+def test_a_verification_that_fails_without_a_reason_admits_nobody(tmp_path, monkeypatch) -> None:
+    root = Authority(tmp_path)
+    ann = root.sign("ann").cert
+    assert verified(check_of(root), ann).error == 0
+    # X509_verify_cert returns a negative number after an internal error, such as a lack of memory.
+    monkeypatch.setattr(client_chains._library().verifier, "_verify", lambda store_ctx: -1)
+    assert verified(check_of(root), ann).error != 0
 
 
 def test_each_demand_changes_the_digest_and_decides_on_clients_without_a_known_chain(tmp_path):

@@ -187,6 +187,14 @@ def test_a_reader_that_has_caught_up_needs_the_journal_no_longer(store, tmp_path
         assert reader.get(a_key()) == a_pin()
 
 
+def test_a_reader_reads_a_new_generation_without_waiting_for_a_commit(store, tmp_path) -> None:
+    store.update_quota(NOW, 0)
+    begin_journal(store)
+    commit(store, {a_key(): a_pin()})
+    with closing(PinReader(killed(store, tmp_path / "copy"), changes=lambda: 1)) as reader:
+        assert reader.get(a_key()) == a_pin()
+
+
 def test_a_reader_treats_damaged_pins_as_missing(store: LmdbPins, tmp_path: Path) -> None:
     commit(store, {a_key(9): a_pin()})
     value = pack(a_pin(), store.names)
