@@ -4,6 +4,7 @@ Each line of its input is a key in hexadecimal, each line of its output what it 
 """
 
 import argparse
+import itertools
 import sys
 from pathlib import Path
 
@@ -15,14 +16,14 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("directory", type=Path)
     parser.add_argument("--map-bytes", type=int)
-    parser.add_argument("--count-stands-still", action="store_true")
+    parser.add_argument("--count-step", type=int, help="by how much each look-up moves the count")
     parser.add_argument("--stops-half-way", action="store_true")
     arguments = parser.parse_args()
     if arguments.map_bytes:
         reading.INITIAL_MAP_BYTES = arguments.map_bytes  # type: ignore[misc]  # an old, small file
-    reader = reading.PinReader(
-        arguments.directory, changes=(lambda: 1) if arguments.count_stands_still else None
-    )
+    step = arguments.count_step
+    changes = None if step is None else itertools.count(1, step).__next__
+    reader = reading.PinReader(arguments.directory, changes=changes)
     held: list[object] = []
     for line in sys.stdin:
         pin = reader.get(SessionKey(bytes.fromhex(line)))

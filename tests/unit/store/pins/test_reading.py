@@ -61,6 +61,18 @@ def test_a_reader_follows_the_journal_through_slices_and_generations(
     assert other_process.get(a_key(0)) == "none"
 
 
+def test_the_first_look_up_in_a_new_generation_reads_its_journal(store, tmp_path) -> None:
+    commit(store, {a_key(): a_pin("s1")})
+    other_process = OtherProcess(tmp_path, "--count-step=1")
+    try:
+        assert other_process.get(a_key()) == "s1 0"
+        begin_journal(store)
+        commit(store, {a_key(): a_pin("s2", epoch=1)})
+        assert other_process.get(a_key()) == "s2 1"
+    finally:
+        other_process.end()
+
+
 def test_names_that_are_new_since_are_known(store: LmdbPins, other_process: OtherProcess) -> None:
     for number in range(5):
         store.put(a_key(number), a_pin(f"backend-{number}"))
@@ -139,7 +151,7 @@ def test_nothing_is_read_again_while_nothing_has_changed(tmp_path: Path) -> None
     store = LmdbPins(tmp_path)
     store.put(a_key(), a_pin("s1"))
     store.commit()
-    other_process = OtherProcess(tmp_path, "--count-stands-still")
+    other_process = OtherProcess(tmp_path, "--count-step=0")
     try:
         assert other_process.get(a_key()) == "s1 0"
         store.put(a_key(), a_pin("s2", epoch=1))
@@ -184,14 +196,6 @@ def test_a_reader_that_has_caught_up_needs_the_journal_no_longer(store, tmp_path
         shutil.copy(tmp_path / "journal", folder)
         reader.read_journal_ahead()
         (folder / "journal").write_bytes(b"")
-        assert reader.get(a_key()) == a_pin()
-
-
-def test_a_reader_reads_a_new_generation_without_waiting_for_a_commit(store, tmp_path) -> None:
-    store.update_quota(NOW, 0)
-    begin_journal(store)
-    commit(store, {a_key(): a_pin()})
-    with closing(PinReader(killed(store, tmp_path / "copy"), changes=lambda: 1)) as reader:
         assert reader.get(a_key()) == a_pin()
 
 
