@@ -116,7 +116,8 @@ class CrashCleanup:
                         HANDOFF_FD,
                     ),
                 ],
-                setsid=True,  # Ctrl-C in a terminal must reach only the node.
+                # Ctrl-C in a terminal must reach only the node. Not every Python has `setsid`.
+                setpgroup=0,
             )
         except BaseException:
             own_end.close()

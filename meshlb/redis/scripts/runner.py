@@ -270,7 +270,8 @@ class _Process:
                     (os.POSIX_SPAWN_DUP2, devnull_fd, 1),
                     (os.POSIX_SPAWN_DUP2, devnull_fd, 2),
                 ],
-                setsid=True,  # Ctrl-C in a terminal is for the node alone.
+                # Ctrl-C in a terminal is for the node alone. Not every Python has `setsid`.
+                setpgroup=0,
                 setsigmask=[],
                 # The child's time limits rely on these signals killing it.
                 setsigdef=[signal.SIGALRM, signal.SIGPROF],

@@ -51,9 +51,9 @@ address = "{shop}:80"
 class NodeHost:
     """A host with a node."""
 
-    def __init__(self, host: Host, folder: Path) -> None:
+    def __init__(self, host: Host, folder: Path, python: str) -> None:
         folder.mkdir()
-        self.host, self.folder = host, folder
+        self.host, self.folder, self._python = host, folder, python
         self._lock = threading.Lock()
         with host.entered():
             self._interfaces = Interfaces()
@@ -64,7 +64,7 @@ class NodeHost:
             name=self.folder.name, folder=self.folder, address=self.host.address, **facts
         )
         (self.folder / "node.toml").write_text(text)
-        argv = [PYTHON, "-m", "meshlb", "run", str(self.folder / "node.toml")]
+        argv = [self._python, "-m", "meshlb", "run", str(self.folder / "node.toml")]
         self.node = Child(self.folder.name, argv, self.folder / "log", place=self.host)
         self.node.start()
 
@@ -109,11 +109,15 @@ class Shop(Quiet, BaseHTTPRequestHandler):
 class FloatingTier:
     """Three nodes, a client, and somebody who looks at all kernels all the time."""
 
-    def __init__(self, network: Network, folder: Path, *, size: int = 3) -> None:
+    def __init__(
+        self, network: Network, folder: Path, *, size: int = 3, python: str = PYTHON
+    ) -> None:
         self.network = network
         hosts = [network.host() for _ in range(size)]
         self.client = network.host()
-        self.machines = [NodeHost(host, folder / f"lb-{n}") for n, host in enumerate(hosts, 1)]
+        self.machines = [
+            NodeHost(host, folder / f"lb-{n}", python) for n, host in enumerate(hosts, 1)
+        ]
         self.facts = {
             "join": [f"{host.address}:7946" for host in hosts],
             "secret": new_secret(),

@@ -11,11 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.peers.addresses.floating_tier import FloatingTier
 from tests.peers.harness import backends
 from tests.peers.harness.child import REPOSITORY
 from tests.peers.harness.live import live, more
 from tests.peers.harness.machine import Machine
+from tests.peers.harness.mesh import Mesh, Plan, new_secret
 from tests.peers.harness.network import Network
+from tests.peers.harness.ports import free_port
 
 NEXT_ARCHIVE = """
 cd /srv/archive/program
@@ -89,6 +92,27 @@ def test_the_installer_changes_nothing_unless_the_archive_and_the_place_are_good
                 assert f"can change {folder};" in run(install, "--prefix", prefix).stderr
             folder.chmod(0o755)
     assert list((prefix / "releases").iterdir()) == [(prefix / "current").resolve()] == [release]
+
+
+# The archive's Python is built for old systems, and cannot start a process in every way.
+
+
+def test_the_archives_python_holds_floating_addresses(unpacked: Path, tmp_path: Path) -> None:
+    python = str(unpacked / "program/bin/python3")
+    with Network() as network, FloatingTier(network, tmp_path, python=python) as tier:
+        tier.wait_all_answer("each address answers")
+        tier.machines[0].node.kill()
+        tier.wait_all_answer("the other nodes have all addresses")
+        assert not tier.machines[0].has()
+
+
+def test_the_archives_python_runs_redis_scripts(unpacked: Path, tmp_path: Path, start_backends):
+    plan = Plan(backends=start_backends("plain", 1), secret=new_secret(), redis_port=free_port())
+    mesh = Mesh(tmp_path, plan, size=1)
+    mesh.nodes[0].run_by(str(unpacked / "program/bin/python3"))
+    mesh.start_voting()
+    with mesh.redis(mesh.nodes[0]) as redis:
+        assert redis.eval("return 6 * 7", 0) == 42
 
 
 def test_two_commands_make_a_node_whose_clients_outlast_good_and_broken_archives(

@@ -60,6 +60,16 @@ def test_others_hear_of_the_end_of_a_killed_process(member):
     assert member.recv(99) == b"farewell"
 
 
+def test_the_helper_survives_a_kill_of_the_whole_process_group(member):
+    argv = [sys.executable, "-c", TESTATOR, repr([place_of(member)]), "[]"]
+    with subprocess.Popen(
+        argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, process_group=0
+    ) as testator:
+        testator.stdout.readline()
+        os.killpg(testator.pid, signal.SIGKILL)
+        assert testator.stderr.read() == b"what is left"
+
+
 def assert_nothing_arrives(member: socket.socket) -> None:
     member.settimeout(SILENCE_S)
     with pytest.raises(TimeoutError):
