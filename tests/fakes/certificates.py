@@ -19,6 +19,11 @@ from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsag
 
 DAY = timedelta(days=1)
 
+NOT_YET_VALID = "certificate is not yet valid" + (
+    " or the system clock is incorrect" if ssl.OPENSSL_VERSION_INFO >= (3, 6) else ""
+)
+"""OpenSSL's words for a certificate whose time has not begun."""
+
 SIGNS_CERTIFICATES = x509.KeyUsage(
     digital_signature=True,
     content_commitment=False,

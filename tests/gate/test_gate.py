@@ -1,5 +1,6 @@
 """The gate's verdict, its files and its clock; none of these tests starts a node."""
 
+import sysconfig
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
@@ -79,6 +80,10 @@ def test_only_a_complete_profile_has_a_total() -> None:
         instructions_in(profile[:-2])
 
 
+@pytest.mark.skipif(
+    not sysconfig.get_config_var("HAVE_GETRANDOM"),
+    reason="this Python asks the kernel for random bytes itself, so they cannot be seeded",
+)
 def test_a_process_in_lockstep_follows_the_virtual_clock_and_the_seed(tmp_path: Path) -> None:
     library, drawn = build_library(tmp_path), []
     for number, seed in enumerate((1, 1, 2)):

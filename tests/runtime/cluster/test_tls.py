@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from meshlb.cluster.transport import links
 from meshlb.net.tls.between_nodes import MutualTls, TlsStream
 from meshlb.wire.handshake import FrameKind, pack_frame
-from tests.fakes.certificates import DAY, Authority, Files
+from tests.fakes.certificates import DAY, NOT_YET_VALID, Authority, Files
 from tests.runtime.cluster.kit import Node, key_of, proposal, until
 from tests.tasks import running_tasks
 
@@ -73,7 +73,7 @@ async def test_nodes_with_certificates_of_one_authority_agree(authority: Authori
     ("begins", "ends", "why", "alert"),
     [
         (-2 * DAY, -DAY, "certificate has expired", "certificate expired"),
-        (DAY, 2 * DAY, "certificate is not yet valid", "bad certificate"),
+        (DAY, 2 * DAY, NOT_YET_VALID, "bad certificate"),
     ],
     ids=["expired", "not yet valid"],
 )

@@ -13,9 +13,9 @@ def _memfd(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
         raise PermissionError
 
     if request.param == "refused":
-        monkeypatch.setattr(os, "memfd_create", refuse)
+        monkeypatch.setattr(os, "memfd_create", refuse, raising=False)
     elif request.param == "missing":
-        monkeypatch.delattr(os, "memfd_create")
+        monkeypatch.delattr(os, "memfd_create", raising=False)
 
 
 @pytest.mark.usefixtures("_memfd")

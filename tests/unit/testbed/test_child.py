@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from meshlb.testbed.child import Child, describe_exit
+from tests.peers.harness.child import wait_until
 
 SLEEPER = ["timeit", "-n1", "-r1", "import time; time.sleep(600)"]
 
@@ -37,7 +38,7 @@ def test_a_signal_without_a_name_is_reported_by_its_number() -> None:
 async def test_an_end_is_noticed_by_a_python_that_was_built_for_old_systems(
     child: Child, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr(os, "pidfd_open")
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
     child.start()
     child.kill()
     with trio.fail_after(60):
@@ -72,6 +73,14 @@ sys.stdin.read()
 """
 
 
+def has_ended(pid: int) -> bool:
+    """Return whether a process is gone, or is a zombie that nobody has reaped yet."""
+    try:
+        return "State:\tZ" in Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
 def test_no_child_outlives_a_parent_that_is_killed(tmp_path: Path) -> None:
     command = [sys.executable, "-c", PARENT, str(tmp_path / "log"), *SLEEPER]
     with subprocess.Popen(
@@ -79,15 +88,6 @@ def test_no_child_outlives_a_parent_that_is_killed(tmp_path: Path) -> None:
     ) as parent:
         assert parent.stdout is not None
         orphan = int(parent.stdout.readline())
-        descriptor = os.pidfd_open(orphan)
-        try:
-            parent.send_signal(signal.SIGKILL)
-            parent.wait()
-
-            async def gone() -> None:
-                with trio.fail_after(60):
-                    await trio.lowlevel.wait_readable(descriptor)
-
-            trio.run(gone)
-        finally:
-            os.close(descriptor)
+        parent.send_signal(signal.SIGKILL)
+        parent.wait()
+        wait_until(lambda: has_ended(orphan), "the child has ended")

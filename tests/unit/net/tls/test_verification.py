@@ -16,7 +16,7 @@ from meshlb.config.certificates.loading import Authorities
 from meshlb.core.protocols.tls.client_identity import read_identity
 from meshlb.net.tls.channel import TlsChannel, direct_openssl
 from meshlb.net.tls.to_clients import ServerTls
-from tests.fakes.certificates import DAY, Authority
+from tests.fakes.certificates import DAY, NOT_YET_VALID, Authority
 from tests.unit.net.tls.devices import VERSIONS, Device, listener
 
 pytestmark = pytest.mark.skipif(direct_openssl() is None, reason="OpenSSL 3 is not installed")
@@ -198,9 +198,8 @@ def test_without_calls_to_openssl_a_client_is_refused_after_its_handshake(tmp_pa
 
 def test_a_certificate_that_is_not_yet_valid_fails_the_handshake(tmp_path):
     root = Authority(tmp_path)
-    assert (
-        Device(root.sign("ann", begins=DAY)).visit(listener(root)) == "certificate is not yet valid"
-    )
+    reason = Device(root.sign("ann", begins=DAY)).visit(listener(root))
+    assert reason == NOT_YET_VALID
 
 
 def test_a_trusted_ca_needs_no_complete_list_about_itself_but_must_not_have_expired(tmp_path):
