@@ -156,6 +156,9 @@ class Runner:
         if not has_micromamba:
             raise CannotRunError("the archive needs micromamba")
 
+    def newest_python(self) -> None:
+        self.call(".ci/newest-python")
+
     def other_debian(self) -> None:
         """Run the standard commands as a plain user on the other supported release.
 

@@ -40,6 +40,7 @@ faulthandler_exit_on_timeout = true
 STAND_INS = {
     ".ci/tools": "",
     ".ci/kubernetes": "",
+    ".ci/newest-python": "",
     ".ci/redis-source": "",
     ".ci/debian": '[ "$1" = run ] || exit 0; export AS="$3: "; shift 3; exec "$@"',
     ".venv/bin/python": f'[ "$2" != tests.gate ] || exec make gate; {PYTHON}',
