@@ -31,6 +31,9 @@ jobs:
           persist-credentials: false
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 26 # Debian's is too old for the clients in tests/peers/socketio.
       - run: .ci/run
         env:
           CI_TURN: ${{ matrix.turn }}

@@ -29,9 +29,9 @@ def install() -> None:
         fcntl.flock(one_at_a_time, fcntl.LOCK_EX)
         if installed.exists() and installed.stat().st_mtime >= versions.stat().st_mtime:
             return
-        npm = subprocess.run(
-            ["npm", "ci", "--no-audit", "--no-fund"], cwd=FOLDER, capture_output=True, text=True
-        )
+        # With `--engine-strict`, npm refuses a Node.js that is older than package.json demands.
+        argv = ["npm", "ci", "--engine-strict", "--no-audit", "--no-fund"]
+        npm = subprocess.run(argv, cwd=FOLDER, capture_output=True, text=True)
     if npm.returncode != 0:
         pytest.skip(f"npm could not install socket.io: {npm.stderr[-300:]}")
 

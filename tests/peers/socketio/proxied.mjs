@@ -5,7 +5,9 @@ import { ProxyAgent, WebSocket, fetch } from "undici";
 const [proxy, ...urls] = process.argv.slice(2);
 const { username, password, origin } = new URL(proxy);
 const token = username && `Basic ${btoa(decodeURIComponent(`${username}:${password}`))}`;
-const dispatcher = new ProxyAgent({ uri: origin, ...(token && { token }) });
+// By default undici asks for a WebSocket without CONNECT, which tinyproxy cannot relay.
+const proxyTunnel = urls.some((url) => url.startsWith("ws:"));
+const dispatcher = new ProxyAgent({ uri: origin, proxyTunnel, ...(token && { token }) });
 
 const messageOf = (url) =>
     new Promise((resolve, reject) => {
