@@ -179,6 +179,15 @@ class Channel:
             self._read()
         return [message for frame in frames for message in decode(frame)]
 
+    def receive_remaining(self) -> list[Message]:
+        """Return the messages that the other process has sent before its end, without waiting."""
+        with contextlib.suppress(WorkerGoneError):
+            buffered_bytes = -1
+            while buffered_bytes < len(self._receive_buffer):
+                buffered_bytes = len(self._receive_buffer)
+                self._read()
+        return [message for frame in self._take_complete_frames() for message in decode(frame)]
+
     def _read(self) -> None:
         try:
             if self._accepts_fds:

@@ -7,6 +7,7 @@ worker is killed if it sends a malformed message, or none for too long.
 import contextlib
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -135,7 +136,12 @@ class WorkerSlot:
                         if count % MESSAGES_PER_TIME_SLICE_MAX == 0:
                             await trio.lowlevel.checkpoint()
         except* WorkerGoneError:
-            pass  # The worker has closed its socket; the supervisor finds out why.
+            # The worker has closed its socket; the supervisor finds out why. If a send has noticed
+            # that first, the report of the bug that ended the worker is still unread.
+            with suppress(WorkerError):
+                for message in channel.receive_remaining():
+                    if isinstance(message, messages.BugReport):
+                        self._receive(message, table_server)
         except* WorkerError as group:
             log.error(
                 "worker sent a malformed message; killing it",
