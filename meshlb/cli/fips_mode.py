@@ -3,8 +3,6 @@
 Many modules of meshlb compute hashes while they are imported, so this one imports none of them.
 """
 
-from contextlib import suppress
-
 
 def why_unusable() -> str:
     """Return an error message if this Python refuses an algorithm that meshlb needs, else ""."""
@@ -13,7 +11,7 @@ def why_unusable() -> str:
         import hashlib
 
         hashlib.blake2b(key=b"trial", person=b"trial", digest_size=16)
-        if _is_fips_mode():  # The other tests are too slow to run for every command everywhere.
+        if _may_be_fips_mode():  # The other tests are too slow to run for every command.
             algorithm = "TLS"
             import ssl
 
@@ -31,9 +29,9 @@ def why_unusable() -> str:
     return ""
 
 
-def _is_fips_mode() -> bool:
-    with suppress(ImportError):
+def _may_be_fips_mode() -> bool:
+    try:
         from _hashlib import get_fips_mode
-
-        return bool(get_fips_mode())
-    return False
+    except ImportError:  # Python 3.15 cannot load this module if OpenSSL refuses HMAC.
+        return True
+    return bool(get_fips_mode())
