@@ -59,6 +59,12 @@ def backend_of(client: urllib.request.OpenerDirector, port: int) -> str:
         return str(response.headers["X-Backend"])
 
 
+def assert_unavailable(port: int) -> None:
+    with pytest.raises(urllib.error.HTTPError, match="503") as refusal:
+        backend_of(browser(), port)
+    refusal.value.close()
+
+
 async def websocket_backends(port: int, times: int) -> list[str]:
     """The backends that a client meets which brings its first cookie back."""
     met, cookie = [], {}
@@ -104,8 +110,7 @@ def test_a_server_that_is_not_up_yet_is_named_and_served_later(tmp_path: Path) -
     proxy.start()
     proxy.wait_ready()
     assert f"localhost:{late.port}  not up yet (connection refused)" in proxy.output()
-    with pytest.raises(urllib.error.HTTPError, match="503"):
-        backend_of(browser(), proxy.port)
+    assert_unavailable(proxy.port)
     start([late])
     wait_until(lambda: "backend is up" in proxy.output(), "the log says that the server is up")
     assert backend_of(browser(), proxy.port) == "late"
@@ -144,8 +149,7 @@ def test_a_closed_terminal_ends_it_unless_nohup_was_asked_for(
         assert proxy.wait() == 0, proxy.output()
         assert list(proxy.temporary.iterdir()) == []
     else:
-        with pytest.raises(urllib.error.HTTPError, match="503"):
-            backend_of(browser(), proxy.port)
+        assert_unavailable(proxy.port)
         assert proxy.terminate() == 0
 
 

@@ -2,6 +2,7 @@
 
 import compileall
 import fcntl
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -42,6 +43,12 @@ RELEASES = {
 """The commit of each release that has a number."""
 
 LATEST_RELEASE = [*RELEASES][-1]
+
+needs_modern_build = pytest.mark.skipif(
+    not hasattr(os, "memfd_create"),
+    reason="this Python is built for old systems, which that earlier release does not support",
+)
+"""For the scripts of releases up to 0.9.1, and for the workers of the first releases."""
 
 
 def extract(commit: str, folder: Path, *paths: str) -> Path:

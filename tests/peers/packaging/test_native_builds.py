@@ -73,7 +73,8 @@ def passing(*tests: str, folder: Path, **variables: str) -> str:
             capture_output=True,
             text=True,
         )
-    assert tested.returncode == 0, tested.stdout[-5_000:] + tested.stderr[-5_000:]
+    failures = tested.stdout.partition("short test summary")[0]  # The rest is mostly skips.
+    assert tested.returncode == 0, failures[-5_000:] + tested.stderr[-5_000:]
     return tested.stdout
 
 

@@ -15,7 +15,7 @@ from redis import Redis, RedisError, ResponseError
 from meshlb.redis.pubsub.receiver import RETURN_S_MIN
 from tests.peers.harness import backends, socketio
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, Child, wait_until
-from tests.peers.harness.history import RELEASES, compiled
+from tests.peers.harness.history import RELEASES, compiled, needs_modern_build
 from tests.peers.harness.mesh import Mesh, Node, Plan, alive, new_secret
 from tests.peers.harness.network import Network
 from tests.peers.harness.upgrades import upgrade
@@ -291,6 +291,7 @@ def test_a_killed_node_disconnects_no_subscriber_of_another(mesh: Mesh) -> None:
     ] == [0, 0]
 
 
+@needs_modern_build
 def test_nodes_of_two_releases_exchange_messages_and_repeat_none_in_the_upgrade(
     network: Network, tmp_path: Path
 ) -> None:

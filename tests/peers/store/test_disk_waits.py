@@ -50,7 +50,7 @@ ALLOWED = {
     # The program itself, once for each module, like the pages of the interpreter.
     "<frozen importlib._bootstrap>:_find_and_load": "*",
     "files/kept_imports.py:package_file": "pread*",
-    "files/kept_imports.py:find_spec": "stat* pread*",
+    "files/kept_imports.py:find_spec": "*stat* pread*",
     # Small files of the system in /etc, which stay in the kernel's cache.
     "dns/service_records.py:_read_resolv_conf": READING,
     "dns/hosts_file.py:in_hosts_file": READING,

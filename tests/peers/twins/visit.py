@@ -170,8 +170,9 @@ timeout = "1m"
 
     def hang_up(self) -> None:
         """Close the connections of all clients."""
-        while self._connections:
-            self._connections.pop()[1].transport.abort()
+        for _, writer in self._connections:
+            writer.transport.abort()
+        self._connections.clear()
 
     def close(self) -> None:
         self.hang_up()

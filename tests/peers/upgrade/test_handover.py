@@ -17,7 +17,7 @@ from redis import Redis
 from tests.peers.conftest import StartBackends, StartMesh, StartNode
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASED, RELEASES, extract
+from tests.peers.harness.history import RELEASED, RELEASES, extract, needs_modern_build
 from tests.peers.harness.http import fetch
 from tests.peers.harness.live import eventually, live, more
 from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, new_secret, replace_in_file
@@ -99,6 +99,7 @@ def test_workers_hand_over_to_as_many_as_the_new_program_has(start_mesh: StartMe
     asyncio.run(scenario())
 
 
+@needs_modern_build
 def test_a_released_program_hands_over_to_this_one(
     start_backends: StartBackends, tmp_path: Path
 ) -> None:

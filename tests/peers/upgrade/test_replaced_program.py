@@ -14,7 +14,13 @@ from tests.fakes.certificates import Authority, unverified
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.c_part import can_compile
 from tests.peers.harness.child import PYTHON, REPOSITORY, wait_until
-from tests.peers.harness.history import LATEST_RELEASE, RELEASES, compiled, extract
+from tests.peers.harness.history import (
+    LATEST_RELEASE,
+    RELEASES,
+    compiled,
+    extract,
+    needs_modern_build,
+)
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import upgraded
@@ -78,7 +84,10 @@ def fetch(url: str) -> bytes:
         return bytes(response.read())
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    "release",
+    [pytest.param(it, marks=needs_modern_build if it[:4] == "0.3." else ()) for it in RELEASES],
+)
 def test_this_release_is_installed_over_an_earlier_one_and_back(
     release: str, start_backends: StartBackends, tmp_path: Path
 ) -> None:

@@ -192,6 +192,8 @@ async def test_a_response_waits_for_the_clients_window_and_the_backend_with_it(r
     client = await Http2Client.at(rig, window_bytes=1_000)
     client.takes = False
     stream, backend = await passed_on(rig, client)
+    # The kernel may let a send buffer grow until it takes the whole body.
+    backend.stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
     said = trio.Event()
 
     async def say() -> None:
