@@ -16,8 +16,8 @@ ROOT = Path(__file__).parents[1]
 LOCKS = ROOT / "docker" / "locks"
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGED_EXTRAS = ("compress", "import", "tracing")
-PYTHONS = ("3.11.2", "3.12.0", "3.13.5")
-"""Debian 12 has the first, for which redis needs one library more; Debian 13 has the last."""
+PYTHONS = ("3.11.2", "3.12.0", "3.13.5", "3.14.0", "3.15.0")
+"""Debian 12 has the first, for which redis needs one library more; Debian 13 has the third."""
 
 ADVICE = "run `make lock`, or docker/locks/update to keep the other versions"
 
