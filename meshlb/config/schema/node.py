@@ -131,8 +131,8 @@ class NodeSettings(Table):
     )
     """The time after SIGTERM within which the node drains, leaves the cluster and exits with status
     0, even if clients are still connected. A longer time lets slow downloads finish, including
-    those on a floating address that is about to move. A stuck worker may extend a short time by
-    0.75 s. The supervisor's stop timeout must be longer than this."""
+    those on a floating address that is about to move. A slow or stuck worker may extend a short
+    time by 0.75 s. The supervisor's stop timeout must be longer than this."""
 
     linger_timeout_s: Annotated[float, duration("0s", "365d")] = Field(
         default=86_400.0, alias="linger_timeout"
