@@ -118,6 +118,9 @@ class CrashCleanup:
                 ],
                 # Ctrl-C in a terminal must reach only the node. Not every Python has `setsid`.
                 setpgroup=0,
+                # Ctrl-Z just before the change of group would stop the child where `fg` misses it,
+                # and this call would wait for ever.
+                setsigmask=[signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU],
             )
         except BaseException:
             own_end.close()

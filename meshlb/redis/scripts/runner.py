@@ -272,7 +272,9 @@ class _Process:
                 ],
                 # Ctrl-C in a terminal is for the node alone. Not every Python has `setsid`.
                 setpgroup=0,
-                setsigmask=[],
+                # Ctrl-Z just before the change of group would stop the child where `fg` misses it,
+                # and this call would wait for ever.
+                setsigmask=[signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU],
                 # The child's time limits rely on these signals killing it.
                 setsigdef=[signal.SIGALRM, signal.SIGPROF],
             )

@@ -70,6 +70,18 @@ def test_the_helper_survives_a_kill_of_the_whole_process_group(member):
         assert testator.stderr.read() == b"what is left"
 
 
+@pytest.mark.parametrize("stop", [signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU])
+def test_no_signal_of_a_terminal_can_stop_the_helper(stop: signal.Signals):
+    cleanup = CrashCleanup(None)
+    cleanup.write([], b"", [], b"")
+    try:
+        status = Path(f"/proc/{cleanup._helper_pid}/status").read_text()
+    finally:
+        cleanup.revoke()
+    blocked = int(status.partition("SigBlk:")[2].split()[0], 16)
+    assert blocked >> (stop - 1) & 1
+
+
 def assert_nothing_arrives(member: socket.socket) -> None:
     member.settimeout(SILENCE_S)
     with pytest.raises(TimeoutError):
