@@ -95,6 +95,7 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.8.1": _ADDED_AFTER_0_8_1,
     "0.9.0": _ADDED_AFTER_0_9_1,
     "0.9.1": _ADDED_AFTER_0_9_1,
+    "0.10.0": (),
 }
 """For each release, the patterns of the options that it does not have."""
 
