@@ -39,6 +39,7 @@ RELEASES = {
     "0.8.1": "f65fff6c",
     "0.9.0": "106ea52d",
     "0.9.1": "65f66b62",
+    "0.10.0": "f92d455a",
 }
 """The commit of each release that has a number."""
 

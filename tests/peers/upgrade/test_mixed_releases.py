@@ -44,6 +44,7 @@ def released() -> Path:
         RELEASES["0.8.0"],
         RELEASES["0.8.1"],
         RELEASES["0.9.0"],
+        RELEASES["0.9.1"],
         RELEASES[LATEST_RELEASE],
     ],
     ids=[
@@ -59,6 +60,7 @@ def released() -> Path:
         "0.8.0",
         "0.8.1",
         "0.9.0",
+        "0.9.1",
         "latest",
     ],
 )
@@ -130,6 +132,7 @@ def test_a_released_cluster_that_is_upgraded_node_by_node_has_values_in_the_end(
         "0.8.0",
         "0.8.1",
         "0.9.0",
+        "0.9.1",
         LATEST_RELEASE,
     ],
 )

@@ -176,6 +176,7 @@ def test_a_node_needs_none_of_its_files_once_it_is_ready(
         "0.8.0",
         "0.8.1",
         "0.9.0",
+        "0.9.1",
         LATEST_RELEASE,
         "this",
     ],
