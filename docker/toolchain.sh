@@ -2,7 +2,7 @@
 
 # The oldest glibc for which all dependencies have wheels.
 readonly glibc=2.28
-readonly archive_python=3.13
+readonly archive_python=3.15
 readonly toolchain=$PWD/build/toolchain
 readonly tools=$toolchain/tools/bin
 machine=$(uname -m)
