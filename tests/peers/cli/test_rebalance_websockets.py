@@ -3,6 +3,7 @@
 import asyncio
 import json
 import ssl
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -112,6 +113,10 @@ def test_an_older_node_is_named_and_the_others_become_even(
 
     async def story() -> None:
         async with crowd_at(newer[:1], mesh) as crowd:
+            # By chance, most clients of a small round could go to the node that counts none of
+            # them, which looks as if they stayed away.
+            turns = cycle(mesh.nodes)
+            crowd.choose = lambda last: next(turns)
             assert "this node's release cannot rebalance" in (await rebalance(older))[1]
             code, said = await rebalance(newer[1])
             assert (code, "lb-1 does not take part: its release" in said) == (0, True), said

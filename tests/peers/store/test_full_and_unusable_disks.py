@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from redis import ConnectionError as RedisConnectionError
 from redis import RedisError
 
 from meshlb.monitoring.findings.finding import id_of
@@ -287,7 +288,13 @@ def test_redis_clients_are_served_while_disks_are_full(tmp_path: Path, size: int
     disks[-1].fill()
     more = {f"more:{number}" for number in range(100)}
     assert all(there.set(key, os.urandom(5_000).hex()) for key in more)
-    wait_until(lambda: here.client_id() != connection, "its clients may choose another node")
+
+    def has_new_connection() -> bool:
+        with suppress(RedisConnectionError):  # The node's close may cross this very command.
+            return here.client_id() != connection
+        return False
+
+    wait_until(has_new_connection, "its clients may choose another node")
     assert full.is_ready, "the proxy needs no disk"
     assert here.get("basket") == "tea"
     assert here.pipeline().append("basket", ", milk").delete("gone").execute() == [9, 1]
