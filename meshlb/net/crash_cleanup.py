@@ -116,7 +116,7 @@ class CrashCleanup:
                         HANDOFF_FD,
                     ),
                 ],
-                # Ctrl-C in a terminal must reach only the node. Not every Python has `setsid`.
+                # Ctrl-C in a terminal must reach only the node. Some Pythons refuse `setsid`.
                 setpgroup=0,
                 # Ctrl-Z just before the change of group would stop the child where `fg` misses it,
                 # and this call would wait for ever.

@@ -7,7 +7,6 @@ worker is killed if it sends a malformed message, or none for too long.
 import contextlib
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -138,7 +137,7 @@ class WorkerSlot:
         except* WorkerGoneError:
             # The worker has closed its socket; the supervisor finds out why. If a send has noticed
             # that first, the report of the bug that ended the worker is still unread.
-            with suppress(WorkerError):
+            with contextlib.suppress(WorkerError):
                 for message in channel.receive_remaining():
                     if isinstance(message, messages.BugReport):
                         self._receive(message, table_server)

@@ -270,7 +270,7 @@ class _Process:
                     (os.POSIX_SPAWN_DUP2, devnull_fd, 1),
                     (os.POSIX_SPAWN_DUP2, devnull_fd, 2),
                 ],
-                # Ctrl-C in a terminal is for the node alone. Not every Python has `setsid`.
+                # Ctrl-C in a terminal is for the node alone. Some Pythons refuse `setsid`.
                 setpgroup=0,
                 # Ctrl-Z just before the change of group would stop the child where `fg` misses it,
                 # and this call would wait for ever.
