@@ -47,7 +47,9 @@ _ADDED_AFTER_0_5_1: Final = (
     "pool.*.sticky.*.shared",
 )
 
-_VALUES_ADDED_AFTER_0_9_1: Final = (("pool.*.health", False),)
+_VALUES_ADDED_AFTER_0_10_0: Final = (("cluster.mode", "safe"),)
+
+_VALUES_ADDED_AFTER_0_9_1: Final = (*_VALUES_ADDED_AFTER_0_10_0, ("pool.*.health", False))
 
 _VALUES_ADDED_AFTER_0_8_1: Final = (
     *_VALUES_ADDED_AFTER_0_9_1,
@@ -69,6 +71,7 @@ VALUES_UNKNOWN_TO: Final[Mapping[str, tuple[tuple[str, str | int], ...]]] = {
         ("0.6.0", "0.6.1", "0.7.0", "0.7.1", "0.8.0", "0.8.1"), _VALUES_ADDED_AFTER_0_8_1
     ),
     **dict.fromkeys(("0.9.0", "0.9.1"), _VALUES_ADDED_AFTER_0_9_1),
+    "0.10.0": _VALUES_ADDED_AFTER_0_10_0,
 }
 """For each release, the (option, value) pairs whose option it knows, but not the value."""
 

@@ -346,6 +346,9 @@ class Phases:
                 reason=quorum_warning,
             )
 
+        if node.voting is not None:
+            node.voting.shared.begin_leaving()
+
         # First direct new clients elsewhere: by DNS, and by releasing the floating addresses.
         with Contained("DNS server"):
             node.dns.leave()
@@ -367,6 +370,10 @@ class Phases:
         # A stuck worker delays the end of that drain; the Redis clients still get their reserve.
         redis_s = max(deadline - trio.current_time(), min(left_s, redis_reserve_s))
         await node.redis.close(timeout_s=redis_s)
+        if node.voting is not None:
+            # A partner that has just started may still have to catch up.
+            with trio.move_on_at(max(deadline, trio.current_time() + leave_s / 2)):
+                await node.voting.shared.wait_until_handed_over()
         with trio.move_on_after(leave_s):
             await node.mesh.leave()
         log.info("this node has shut down and left the cluster", node=node.settings.node.name)

@@ -102,6 +102,30 @@ class Progress(NamedTuple):
 NO_PROGRESS: Final = Progress(0, 0, 0, 0, 0)
 
 
+class PairReport(NamedTuple):
+    """What one of two voters tells the other about the casting vote, which may decide alone."""
+
+    turn: int
+    """How often the vote was passed on under this list; the first voter has it if that is even."""
+    spell: int
+    """A count that grows when the sender begins or ends to decide alone. It is 0 only in releases
+    up to 0.10.0, which lack the casting vote.
+    """
+    copied_spell: int
+    """The receiver's `spell` in which the sender has compared all records on this stream, or 0."""
+    is_unfit: bool
+    """Whether the sender may be slow, so that it ought not to have the vote."""
+    is_leaving: bool
+    """Whether the sender is shutting down, so that it must not get the vote."""
+    knows_of_leaving: bool
+    """Whether the sender has got the receiver's `is_leaving`."""
+
+
+NO_PAIR_REPORT: Final = PairReport(
+    0, 0, 0, is_unfit=False, is_leaving=False, knows_of_leaving=False
+)
+
+
 class KeyBallot(NamedTuple):
     """A key, with the ballot under which its value was accepted."""
 
@@ -244,6 +268,12 @@ class VotersState:
     """The `flushed` progress that the sender remembers for each store that the receiver has had."""
     peers: tuple[NodeName, ...] = ()
     """The voters to which the sender has a stream. Releases up to 0.9.0 name none."""
+    pair: PairReport = NO_PAIR_REPORT
+    """The sender's part in the casting vote; it matters only under a list of two voters."""
+    forgotten: tuple[int, ...] = ()
+    """The stores of the voters that operators have given up, the latest last."""
+    has_client_keys: bool = False
+    """Whether a client has ever stored a key in the sender's cluster."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -133,6 +133,17 @@ RUNS: tuple[Run, ...] = (
     *_breaks("tie", "ASIDE_STAYS_QUORATE", "OLD_ACKS", "NOT_PASSED_ON", "WITNESS", is_small=True),
     *_holds("abstention", "", is_small=True),
     *_breaks("abstention", "ALONE_WITHOUT_LOOK", "READS_OWN_RECORD", "ANY_VERSION", is_small=True),
+    *_holds("pair", "", is_small=True),
+    *_holds("pair", "CHANGES=2 CRASHES=2"),
+    *_breaks("pair", "ANY_COMPARISON", "LIST_WHILE_AHEAD", is_small=True),
+    *_breaks(
+        "pair",
+        "CHANGES=2 CRASHES=0 EITHER_VOTER",
+        "CHANGES=2 ALONE_BEFORE_SAVED",
+        "CHANGES=2 PASSES_WHILE_AHEAD",
+        "CHANGES=2 TRUSTS_ITS_DISK",
+        "CHANGES=2 WITNESS",
+    ),
     *_holds("silence", "", is_small=True),
     *_breaks(
         "silence",

@@ -11,6 +11,7 @@ SPECIFICATIONS = {
     "abstention": ["values"],
     "claims": ["pins", "membership"],
     "meeting": ["pins"],
+    "pair": ["values"],
     "refutation": ["membership"],
     "silence": ["addresses"],
     "sites": ["addresses"],

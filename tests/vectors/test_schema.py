@@ -50,6 +50,7 @@ from meshlb.wire.values import (
     KeyBallot,
     KeyRecord,
     PackedBallot,
+    PairReport,
     Progress,
     RequestNumber,
     Value,
@@ -97,7 +98,7 @@ ENUMS: list[type[enum.Enum]] = [
 ]
 RECORDS: list[type] = [
     *(MemberUpdate, PinRecord, Position, KeyHash, InstalledKey, KeyOverride, CookieKey),
-    *(Ballot, Value, Voter, Progress, KeyBallot, KeyRecord),
+    *(Ballot, Value, Voter, Progress, PairReport, KeyBallot, KeyRecord),
 ]
 
 

@@ -45,6 +45,7 @@ LATER = {
     "empty delta of a version that always wants an acknowledgement",
     "voters-state",
     "voters-state of a member that knows no list",
+    "voters-state with peers",
     "voters-state with progress",
     "voters-state without ancestors",
 }

@@ -21,6 +21,7 @@ from meshlb.core.consensus.events import (
 )
 from meshlb.core.membership.membership import Membership
 from meshlb.hooks import LateBound, Notification
+from meshlb.model import MemberState
 from meshlb.wire.values import Abstention, ValuesMessage, VotersState
 from meshlb.wire.versions import Feature
 
@@ -85,6 +86,9 @@ class ValuePeers:
             # Pass no zones until every live member has reported its own.
             zones=zones if len(zones) == len(reported_zones) else {},
             witnesses=frozenset(member.name for member in live if member.is_witness),
+            left=frozenset(
+                member.name for member in membership.members() if member.state is MemberState.LEFT
+            ),
         )
         if view != self._last_view:
             self._last_view = view

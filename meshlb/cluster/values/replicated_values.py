@@ -51,6 +51,7 @@ from meshlb.core.consensus.events import (
     KeysStored,
     ListedKeys,
     OwnVote,
+    PeerBarred,
     PeerMessages,
     ProcessLagged,
     ProcessPaused,
@@ -126,6 +127,9 @@ lost if its stream is replaced.
 
 CATCH_UP_POLL_S: Final = 0.05
 """How often `sync_keys` checks whether this member has received the keys that it lacked."""
+
+HAND_OVER_POLL_S: Final = 0.01
+"""How often a node that shuts down checks whether its partner has got the casting vote."""
 
 RANGE_KEYS_MAX: Final = KEY_BALLOTS_PER_MESSAGE_MAX
 RANGE_BYTES_MAX: Final = 1024 * 1024
@@ -677,6 +681,16 @@ class ReplicatedValues(Machine[Effect]):
             )
         return None
 
+    def begin_leaving(self) -> None:
+        """Begin to pass the casting vote of a pair on, because this node shuts down."""
+        self.consensus.begin_leaving(self.clock())
+        self._lane.wake()
+
+    async def wait_until_handed_over(self) -> None:
+        """Wait after `begin_leaving` until the partner has the casting vote, or cannot take it."""
+        while self.consensus.is_handing_over:
+            await trio.sleep(HAND_OVER_POLL_S)
+
     def give_up_voter(self, name: NodeName) -> None:
         """Take away the vote of member `name`, which according to an operator will not return."""
         self._removed_voters.on_removed(name)
@@ -1012,6 +1026,12 @@ class ReplicatedValues(Machine[Effect]):
                 _log_restore(effect)
                 if effect.includes_memory:
                     self.memory_restored.set()
+            elif isinstance(effect, PeerBarred):
+                _log.error(
+                    "a forgotten node is back with an earlier release, which would restore deleted"
+                    " keys; it cannot write until it is upgraded",
+                    member=effect.peer,
+                )
             else:  # `StraysOffered`: it has offered the voters the values stored without them.
                 _log.warning(
                     "offered the cluster the key-value data that this node stored while separated"
@@ -1052,6 +1072,12 @@ class ReplicatedValues(Machine[Effect]):
         if change.is_loss_possible:
             _log.error(
                 "new voters replace a lost majority: acknowledged writes may be lost",
+                voters=names,
+            )
+        if change.is_forgotten:
+            _log.warning(
+                "an operator has forgotten this node; it moves its key-value data to given-up/, and"
+                " takes that of the cluster",
                 voters=names,
             )
         if change.is_left_out:

@@ -142,12 +142,14 @@ class ClusterSettings(Table):
     rebalance: RebalanceSettings = Field(default_factory=RebalanceSettings)
     """How WebSockets are spread over the nodes again."""
 
-    mode: Literal["available", "strict"] = "available"
-    """How the minority side of a partition handles new sessions. With `"available"` it pins them
-    with the rank `minority`, and when the partition heals, the majority's pins win. With `"strict"`
-    it refuses them with 503, and also refuses reads and writes of Redis clients. `"strict"` makes
-    every new session wait until two nodes have agreed on its pin, even without a partition, which
-    adds a round trip between nodes to a client's first request."""
+    mode: Literal["safe", "available", "strict"] = "safe"
+    """What a node does without the majority. With `"safe"` it refuses Redis clients, so that no
+    confirmed write is lost, but [one node of a pair](guarantees.md#two-nodes) goes on. It still
+    pins new sessions, with the rank `minority`; when the partition heals, the majority's pins win.
+    With `"available"` it also serves Redis clients, who may then read old values, and whose writes
+    may be discarded. With `"strict"` it refuses both Redis commands and new sessions, also in a
+    pair. `"strict"` makes every new session wait until two nodes have agreed on its pin, even
+    without a partition, which adds a round trip between nodes to a client's first request."""
 
     on_sickness: Literal["hand-over", "report"] = "hand-over"
     """What this node does when it is [sick](sick-nodes.md). With `"hand-over"` it leaves the

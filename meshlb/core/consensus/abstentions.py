@@ -7,6 +7,7 @@ Spec: protocol/spec/values.md, "Sick members".
 """
 
 from meshlb.core.consensus.electorate import Electorate
+from meshlb.core.consensus.pair import Pair
 from meshlb.core.consensus.state import LocalMember
 from meshlb.model import NodeName
 from meshlb.wire.values import (
@@ -26,11 +27,11 @@ from meshlb.wire.values import (
 class Abstentions:
     """Knows what this member has announced about its vote, and which peers understand that."""
 
-    def __init__(self, member: LocalMember, electorate: Electorate, *, is_strict: bool) -> None:
+    def __init__(self, member: LocalMember, electorate: Electorate, pair: Pair) -> None:
         self._name = member.name
         self._member = member
         self._electorate = electorate
-        self._is_strict = is_strict
+        self._pair = pair
         self.announced = Abstention(abstains=False, takes_records=True)
         """Whether this member abstains, and still stores the changes of a minority if it does."""
         self.peers_with_feature: set[NodeName] = set()
@@ -52,12 +53,12 @@ class Abstentions:
         if not (is_disk_hung or electorate.has_all_voters):
             return False  # This side of a partition has to remain the majority.
 
-        # Without this vote, the others have to continue as a minority, which strict mode forbids.
+        # Without this vote, the others have to continue as a minority, or by a casting vote.
         # A newcomer needs this member's vote to get its own, and a member of 0.4 would just wait.
         all_peers_can_cope = (
             electorate.peer_states.keys() <= self.peers_with_feature & electorate.proven.proven
         )
-        return all_peers_can_cope and not self._is_strict
+        return all_peers_can_cope and (member.mode == "available" or self._pair.is_dispensable)
 
     def delegates(self) -> tuple[NodeName, ...]:
         """Return the voters that could act for this member while it abstains, the best first.

@@ -107,6 +107,9 @@ class Acceptor:
 
     def votes_on(self, key: ValueKey) -> bool:
         """Return whether this member has a vote on `key`; a founding is not limited to voters."""
+        # While one of a pair is ahead, the other and a newcomer would be a majority without values.
+        if self._member.state.is_ahead and key == NEXT_LIST_KEY:
+            return False
         return self.is_voter or key == FOUNDING_KEY
 
     def vote(self, message: Prepare | Accept | Look, now: float) -> RecordAnswer | None:
@@ -304,14 +307,14 @@ class Acceptor:
     def remove(self, key: bytes, record: Record) -> None:
         """Remove `record`, and reject all attempts from before the removal.
 
-        Values from a disk that was restored from a snapshot are set aside, as the operator may have
-        wanted them back. If that fails, the record stays.
+        The values of a forgotten voter, and of a disk that was restored from a snapshot, are set
+        aside, as the operator may want them back. If that fails, the record stays.
         """
         state = self._member.state
-        if state.has_restored_records:
+        if state.stray and (state.has_restored_records or state.has_forgotten_records):
             if record.value is not None and not self.set_aside(key, record):
                 return
-            # The restored copy is no longer complete, so it cannot serve as a voter's store.
+            # The copy is no longer complete, so it cannot serve as a voter's store.
             state.stray = StrayState.STALE
         state.floor = max(state.floor, record.promised)
         self._records.remove(key)

@@ -7,6 +7,7 @@ The other parts are:
 
 * `electorate` keeps the list of voters, and `list_planner` decides how it changes.
 * `majority_watch` says when to act as a minority, and `abstentions` when to stop voting.
+* `pair` lets one of two voters go on without the other.
 * `restores` detects disks restored from snapshots.
 * `copying` catches up with other voters, and `Listing` does so for keys that a client lists.
 * `record_check` finds out on which values of a key the connected voters may build.
@@ -28,8 +29,8 @@ Spec: protocol/spec/values.md.
 import math
 import random
 from collections import defaultdict
-from collections.abc import Iterable
-from typing import Any, Final, Literal
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
 from meshlb.core.clock.expiries import ClockStep, StoredTime, TimeFrame
 from meshlb.core.consensus.abstentions import Abstentions
@@ -65,12 +66,21 @@ from meshlb.core.consensus.guesses import ClockGuesses
 from meshlb.core.consensus.leases import ReadLeases
 from meshlb.core.consensus.list_planner import ListPlanner
 from meshlb.core.consensus.majority_watch import MajorityWatch
+from meshlb.core.consensus.pair import Pair
 from meshlb.core.consensus.proposer import AbstentionMode, Proposer, WallClockEstimate
 from meshlb.core.consensus.record_check import FIRST_CHECK_REQUEST, RecordChecks
 from meshlb.core.consensus.restores import RestoreCheck
-from meshlb.core.consensus.state import LocalMember, StrayState
+from meshlb.core.consensus.state import LocalMember, Mode, StrayState
 from meshlb.core.consensus.upkeep import KEYS_PER_RUN, RUN_EVERY_S, Upkeep
-from meshlb.core.consensus.value import Ballot, Change, RecordStore, StateStore, Value, VotersList
+from meshlb.core.consensus.value import (
+    OWN_KEYS,
+    Ballot,
+    Change,
+    RecordStore,
+    StateStore,
+    Value,
+    VotersList,
+)
 from meshlb.model import NodeName
 from meshlb.wire.limits import MESSAGES_PER_FRAME_MAX
 from meshlb.wire.parts import MessageAssembler
@@ -131,7 +141,7 @@ class Agreement:
     cluster_change_count = epoch = 0
     has_relay = False
     has_minority_changes = False
-    """Whether this member may have changes of a minority that no majority has adopted yet."""
+    """Whether this member may have made changes without a majority, which the others still lack."""
     _may_lack_keys = True
     """Whether others may have agreed on keys that this member missed while it was away."""
     _has_new_voter_stream = True
@@ -146,22 +156,20 @@ class Agreement:
         state: StateStore,
         rng: random.Random,
         *,
-        mode: Literal["available", "strict"] = "available",
+        mode: Mode = "available",
         is_flushed_late: bool = False,
         is_behind: bool = False,
     ) -> None:
         """Start from two stores, which the caller commits before any effect is carried out.
 
         Args:
-            mode: what happens to changes when too few voters can be reached: "strict" refuses
-                them, "available" applies them provisionally.
+            mode: what happens to changes when too few voters can be reached.
             is_flushed_late: whether a power cut may undo commits; see `before_flush`.
             is_behind: whether this disk may lack acknowledged changes, according to the last
                 `DiskBehind` before the restart.
         """
         self._name = name
-        self._is_strict = mode == "strict"
-        self._member = member = LocalMember(state, rng, name)
+        self._member = member = LocalMember(state, rng, name, mode)
         self.is_disk_behind = member.is_behind = is_behind
         self._ballots = BallotGenerator(member.state.store, member.state.reserved)
         self._clock = WallClockEstimate()
@@ -176,17 +184,12 @@ class Agreement:
             self._clock_guesses,
             self._leases,
             rng,
-            is_strict=self._is_strict,
         )
         self._restore_check = RestoreCheck(member, is_flushed_late=is_flushed_late)
         self._init_voters()
-        # In releases up to 0.9.1, a non-voter kept the records that it had fetched for a listing.
-        is_non_voter = bool(member.state.voters) and not self._acceptor.is_voter
-        if is_non_voter and any(
-            accepted.counter for _, accepted in records.scan_ballots(None, KEYS_PER_RUN)
-        ):
-            member.state.stray = member.state.stray or StrayState.STALE
+        self._migrate_state(records.scan_ballots(None, KEYS_PER_RUN))
         self._copying = Copying(member, self._acceptor)
+        self._pair = Pair(member, self._electorate, self._copying)
         self._listing = Listing(member, self._acceptor)
         self._record_checks = RecordChecks(member, self._acceptor)
         self._upkeep = Upkeep(
@@ -198,7 +201,7 @@ class Agreement:
             self._start_internal_change,
         )
         self._delegate = Delegate(member, records, self._proposer, self._clock)
-        self.abstentions = Abstentions(member, self._electorate, is_strict=self._is_strict)
+        self.abstentions = Abstentions(member, self._electorate, self._pair)
         self._size_probe = SizeProbe(member, self._clock, self.abstentions.delegates)
         self._last_event_at = 0.0
         """When the last event came, apart from reads, writes and periodic ones."""
@@ -232,6 +235,17 @@ class Agreement:
             on_adopted=lambda: self._planner.forget_plan(),
         )
         self._planner: ListPlanner = ListPlanner(self._member, self._electorate, self._majority)
+
+    def _migrate_state(self, first_ballots: Sequence[tuple[bytes, Ballot]]) -> None:
+        """Derive from the first records what earlier releases did not store in the state."""
+        state = self._member.state
+        # In releases up to 0.9.1, a non-voter kept the records that it had fetched for a listing.
+        is_non_voter = bool(state.voters) and not self._acceptor.is_voter
+        if is_non_voter and any(accepted.counter for _, accepted in first_ballots):
+            state.stray = state.stray or StrayState.STALE
+        state.has_client_keys |= _has_client_key(
+            key for key, accepted in first_ballots if accepted != ZERO
+        )
 
     @property
     def is_in_sync(self) -> bool:
@@ -267,6 +281,8 @@ class Agreement:
             return ""
         if self._member.state.has_restored_records:
             return "replacing the values of a restored disk"
+        if self._member.state.has_forgotten_records:
+            return "replacing the values of a forgotten node"
         return "fetching missing values" if self.is_voter else "waiting to become a voter"
 
     @property
@@ -277,8 +293,38 @@ class Agreement:
 
     @property
     def refuses_reads(self) -> bool:
-        """Whether this member is in a minority that serves no client, as in strict mode."""
-        return self._proposer.is_in_minority and self._proposer.refuses_in_minority
+        """Whether this member is in a minority that serves no client's key."""
+        return self._proposer.is_in_minority and self._proposer.refuses_in_minority()
+
+    @property
+    def mode(self) -> Mode:
+        """The mode in force; see `Pair` for when it is not the configured one."""
+        return self._member.mode
+
+    @property
+    def has_client_keys(self) -> bool:
+        """Whether a client has ever stored a key in this cluster, as far as this member knows."""
+        return self._member.state.has_client_keys
+
+    @property
+    def casting_voter(self) -> NodeName | None:
+        """The one of two voters that goes on without the other; None if there is no such voter."""
+        return self._member.casting_voter if self._member.mode == "safe" else None
+
+    @property
+    def is_deciding_alone(self) -> bool:
+        """Whether this member goes on without its partner, by its casting vote."""
+        return self._pair.is_going_alone
+
+    @property
+    def is_handing_over(self) -> bool:
+        """Whether this member has yet to pass the casting vote on after `begin_leaving`."""
+        return self._pair.is_handing_over
+
+    def begin_leaving(self, now: float) -> None:
+        """Pass the casting vote on as soon as the partner can take it; call this between steps."""
+        self._pair.is_leaving = True
+        self._pair.due_at = now
 
     @property
     def has_all_voters(self) -> bool:
@@ -354,6 +400,11 @@ class Agreement:
         member = self._member
         member.abstains = reason
         self._last_event_at = now
+        if reason:
+            # The partner gets the casting vote first, or it would fail its changes for a moment.
+            self._pair.forget_comparison()
+            self._pair.update(now, acts_as_minority=self._majority.acts_as_minority)
+            self._electorate.send_postponed_state(self.abstentions.peers_with_feature)
         if not self.abstentions.announce(Abstention(bool(reason), takes_records)):
             return []
 
@@ -534,6 +585,8 @@ class Agreement:
             had_stream = event.peer in self._electorate.peer_states
             if had_stream and event.peer in self._member.quorum.names:
                 self.epoch += 1
+            if event.peer == self._pair.partner:
+                self._pair.forget_partner()
         if isinstance(event, PeerConnected):
             self._assemblers[event.peer] = MessageAssembler()
             self._has_new_voter_stream |= event.peer in self._member.quorum.names
@@ -601,6 +654,7 @@ class Agreement:
             self._leases.due_at,
             self._restore_check.due_at,
             self._clock_guesses.due_at,
+            self._pair.due_at,
         )
 
     def handle_timer(self, now: float) -> list[Effect]:
@@ -611,6 +665,8 @@ class Agreement:
         if now >= self._clock_guesses.due_at:
             self._clock_guesses.correct_next_batch(now)
             self._restart_if_clock_changed(now)
+        if now >= self._pair.due_at:
+            self._update_reachability(now)
         self._size_probe.expire(now)
         self._proposer.handle_timer(now)
         if now >= self._leases.due_at:
@@ -637,11 +693,14 @@ class Agreement:
             elif done.answer and self._electorate.on_list_decided(done.answer):
                 self._on_voters_changed(now)
 
+        state = self._member.state
         if self._member.due_keys.stale_keys:  # Some keys need a read repair.
             self._upkeep.wake(now)
             self.has_minority_changes |= self._proposer.is_in_minority
-        elif self.has_minority_changes:
+        elif self.has_minority_changes and not state.is_ahead:
             self.has_minority_changes = not self._upkeep.has_repaired_all
+        if self._acceptor.changed_keys and (state.is_ahead or not state.has_client_keys):
+            self._on_keys_changed()
         for peer in self._restore_check.count_changes(
             now, has_changed=bool(self._acceptor.changed_keys)
         ):
@@ -651,7 +710,7 @@ class Agreement:
             # The flag is set immediately, but cleared only once the missed records are committed.
             self._member.effects.append(DiskBehind(is_behind, before_commit=is_behind))
 
-        self._member.state.reserved = self._ballots.reserved_count
+        state.reserved = self._ballots.reserved_count
         self._member.save()
 
         # Add the effects that were collected during the step.
@@ -686,6 +745,14 @@ class Agreement:
             else [_after_commit(effect) for effect in effects]
         )
 
+    def _on_keys_changed(self) -> None:
+        """Note a change that the partner lacks, and the first key of a client."""
+        state = self._member.state
+        self.has_minority_changes |= self._pair.is_going_alone
+        if not state.has_client_keys and _has_client_key(self._acceptor.changed_keys):
+            state.has_client_keys = True
+            self._electorate.broadcast_state()
+
     @property
     def _misses_writes(self) -> bool:
         """Whether this voter abstains, while others go on changing values without it."""
@@ -698,6 +765,8 @@ class Agreement:
         elif self._member.abstains:
             if self._proposer.can_read_without_votes:
                 self._listing.request_range(event, self._proposer.voters.reachable)
+        elif self._proposer.own_quorum is not None:  # It has all that was confirmed.
+            self._member.effects.append(ChangeDone(event.token, None))
         elif event.asks_without_vote and not self._acceptor.is_voter:
             self._listing.request_range(event, self._proposer.voters.reachable)
         elif not (self._acceptor.is_voter or self._proposer.is_in_minority):
@@ -706,7 +775,7 @@ class Agreement:
             self._member.effects.append(ChangeDone(event.token, None))
         elif not self._proposer.is_in_minority or self._proposer.abstention_mode.must_read_first:
             self._listing.request_range(event, self._proposer.voters.reachable)
-        elif not self._proposer.refuses_in_minority:
+        elif not self._proposer.refuses_in_minority():
             # In a minority, this member already has all that its clients can get.
             self._member.effects.append(ChangeDone(event.token, None))
 
@@ -793,6 +862,8 @@ class Agreement:
             self._member.send(sender, refusal)
         elif acceptor.votes_on(key):
             if type(message) is Accept:
+                if sender in self._electorate.barred_peers:
+                    return
                 self._ballots.observe(message.ballot)
             reply = acceptor.vote(message, now)
             # An answer waits for the commit, unless its record is on disk already, or this member
@@ -902,6 +973,7 @@ class Agreement:
         if self._electorate.on_peer_state(sender, peer_state):
             self._on_voters_changed(now)
         else:
+            self._on_partner_report()
             self._update_reachability(now)
             if has_older_list:  # It may have refused requests, and now gets the later list.
                 self._proposer.ask_again(sender)
@@ -909,6 +981,14 @@ class Agreement:
         self._exchange_progress(sender, peer_state)
         self._release_held_messages(now)
         self._continue_copying(now)
+
+    def _on_partner_report(self) -> None:
+        """Compare all records again if the other one of two voters may have decided alone."""
+        partner = self._pair.partner
+        if partner is not None and self._pair.on_partner_report():
+            self._copying.restart_with(partner)
+            self._may_lack_keys |= self._member.casting_voter == partner
+            self._proposer.end_leases()
 
     def _exchange_progress(self, sender: NodeName, peer_state: VotersState) -> None:
         """Remember how far the sender's store has got, and send this member's progress if new."""
@@ -947,12 +1027,14 @@ class Agreement:
         # If this member has joined another cluster, its clock is unsettled from now on.
         self._clock_guesses.set_time(self._clock_guesses.frame)
         self._leases.clear()
-        self._update_reachability(now)
         self._acceptor.granted_leases.on_voters_changed(now)
+        self._copying.restart()
+        self._pair.forget_partner()
+        self._on_partner_report()
+        self._update_reachability(now)
         self._proposer.on_voters_changed(now)
         if not self._acceptor.is_voter:
             self._listing.clear()  # Late answers must not be stored.
-        self._copying.restart()
         self._continue_copying(now)
 
     def _update_reachability(self, now: float) -> None:
@@ -968,7 +1050,11 @@ class Agreement:
         self._may_lack_keys |= self._electorate.may_miss_records
         # `lacks_votes`: abstentions leave too few reachable voters for a majority.
         lacks_votes = self._majority.is_short_of_votes(len(self.voting_peers), now)
-        is_in_minority = self._majority.is_in_minority(now) or (lacks_votes and not self._is_strict)
+        is_in_minority = self._majority.is_in_minority(now)
+        self._pair.update(now, acts_as_minority=is_in_minority)
+        if self._pair.is_going_alone:
+            self._may_lack_keys = lacks_votes = is_in_minority = False
+        is_in_minority |= lacks_votes and member.mode == "available"
         # A member that abstains gets only the changes of a minority, and only while connected.
         gets_all_changes = (
             lacks_votes
@@ -980,28 +1066,33 @@ class Agreement:
             self._copying.restart()
         # Without a peer that can copy its records, this member need not keep all its tombstones.
         # Any peer can, unless it abstains and says that it takes none.
-        is_isolated = is_in_minority and not any(
+        is_isolated = (is_in_minority or self._pair.is_going_alone) and not any(
             member.abstainers.get(peer, True) for peer in self._electorate.peer_states
         )
         member.due_keys.set_isolated(is_isolated=is_isolated)
 
+        mode = self._abstention_mode(lacks_votes=lacks_votes, is_in_minority=is_in_minority)
+        self._proposer.set_mode(mode, self._pair.own_quorum, is_in_minority=is_in_minority, now=now)
+
+    def _abstention_mode(self, *, lacks_votes: bool, is_in_minority: bool) -> AbstentionMode:
+        """Return how the proposer has to make its attempts, given the voters that abstain."""
+        member = self._member
         if member.abstains:
-            mode = AbstentionMode(
-                lacks_votes, is_read_only=True, delegates=self.abstentions.delegates()
-            )
-        elif is_in_minority:
-            has_compared = self._copying.has_compared(member.abstainers.keys() & reachable)
-            # If a majority is connected but cannot vote, its records may still be newer than ours.
-            must_read_first = (
-                not self._proposer.refuses_in_minority
-                and len(reachable) + 1 >= member.quorum.majority
-                and (member.is_behind or not has_compared)
-            )
-            mode = AbstentionMode(lacks_votes, must_read_first=must_read_first)
-        else:
-            # Too few votes are possible here only in strict mode, which then allows just reads.
-            mode = AbstentionMode(lacks_votes, is_read_only=lacks_votes)
-        self._proposer.set_mode(mode, is_in_minority=is_in_minority, now=now)
+            delegates = self.abstentions.delegates()
+            return AbstentionMode(lacks_votes, is_read_only=True, delegates=delegates)
+        if not is_in_minority:
+            # Too few votes make a minority in the mode "available"; the others allow just reads.
+            return AbstentionMode(lacks_votes, is_read_only=lacks_votes)
+
+        reachable = self._proposer.voters.reachable
+        has_compared = self._copying.has_compared(member.abstainers.keys() & reachable)
+        # If a majority is connected but cannot vote, its records may still be newer than ours.
+        must_read_first = (
+            not self._proposer.refuses_in_minority()
+            and len(reachable) + 1 >= member.quorum.majority
+            and (member.is_behind or not has_compared)
+        )
+        return AbstentionMode(lacks_votes, must_read_first=must_read_first)
 
     def _check_voter_list(self, now: float) -> None:
         """Check whether the list of voters ought to change, and if so propose the next one."""
@@ -1056,6 +1147,8 @@ class Agreement:
         if not self._member.state.is_whole:
             self._member.state.is_whole = True
             self._electorate.broadcast_state()
+        if self._pair.has_unreported_comparison:
+            self._update_reachability(now)
 
     def _run_upkeep(self, now: float) -> None:
         """Run the periodic work on records: copying, expiry, repair and removal of tombstones."""
@@ -1086,12 +1179,20 @@ class Agreement:
                 )
                 self._upkeep.adopted_count = self._upkeep.refused_count = 0
             self._continue_copying(now)
-        elif not self._electorate.has_all_voters or self._proposer.abstention_mode.lacks_votes:
+        elif (
+            not self._electorate.has_all_voters
+            or self._proposer.abstention_mode.lacks_votes
+            or self._pair.is_going_alone
+        ):
             # Not all voters can confirm tombstones now, so remove only those of keys that no peer
             # got.
             self._upkeep.tombstones.remove_unshared(now)
         elif not self._proposer.needs_tombstones(now):
             self._upkeep.tombstones.check(now)
+
+
+def _has_client_key(keys: Iterable[bytes]) -> bool:
+    return not all(key.startswith(OWN_KEYS) for key in keys)
 
 
 def _asks_for_values(message: ValuesMessage) -> bool:

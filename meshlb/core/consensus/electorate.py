@@ -14,8 +14,9 @@ and after the loss of most voters, and by its `ancestors`, the origins that this
 No member leaves its own cluster for another while that cluster may still have a majority.
 
 A member without a vote misses deletions, so its records are stray: it offers the voters those that
-they may lack, and removes all before it may vote. A member that abstains, as when its disk fails,
-stays on the list but does not vote. A store's progress is the counters that reveal a restored disk.
+they may lack, and removes all before it may vote. A voter that an operator has forgotten offers
+nothing. A member that abstains, as when its disk fails, stays on the list but does not vote. A
+store's progress is the counters that reveal a restored disk.
 
 A list is adopted in `on_list_decided` after this member's own proposal, or in `on_peer_state` from
 a peer.
@@ -23,7 +24,7 @@ a peer.
 Spec: protocol/spec/values.md, "Voters".
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import fields
 from operator import attrgetter
 from typing import Final
@@ -32,13 +33,15 @@ import msgpack
 
 from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import LISTS_MAX
-from meshlb.core.consensus.events import MembersChanged, VotersChanged, VotersProven
+from meshlb.core.consensus.events import MembersChanged, PeerBarred, VotersChanged, VotersProven
 from meshlb.core.consensus.majority_watch import MajorityWatch
 from meshlb.core.consensus.restores import RestoreCheck
 from meshlb.core.consensus.state import (
     ANCESTORS_MAX,
+    FORGOTTEN_MAX,
     NO_QUORUM,
     NO_RECORD,
+    OUTDATED,
     LocalMember,
     Quorum,
     StrayState,
@@ -104,12 +107,21 @@ class Electorate:
         self._peers_awaiting_state: set[NodeName] = set()
         """The peers that still have to get this member's state; it is held back during abstention.
         """
+        self.given_up_voters: set[NodeName] = set()
+        """The absent voters that an operator has given up, because they will not come back."""
+        self.barred_peers: set[NodeName] = set()
+        """The forgotten voters that are connected, and would offer their records all the same."""
         self._update_quorum()
         self.proven = self._find_proven_voters()
         """The voters as last reported by `report_proven`."""
 
-    def _is_voter(self) -> bool:
+    def _is_listed(self) -> bool:
         return Voter(self._name, self._member.state.store) in self._member.state.voters
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this member is on the list, and may vote with its records."""
+        return self._acceptor.is_voter
 
     @property
     def list_number(self) -> int:
@@ -126,7 +138,7 @@ class Electorate:
             if names
             else NO_QUORUM
         )
-        self._acceptor.is_voter = self._is_voter() and not state.stray
+        self._acceptor.is_voter = self._is_listed() and not state.stray
 
     @property
     def is_full(self) -> bool:
@@ -200,6 +212,9 @@ class Electorate:
             successor=state.store if has_all_old_records else 0,
             is_restored=state.is_restored,
             peers=tuple(name for name in self._member.quorum.names if name in self.peer_states),
+            pair=self._member.pair_report._replace(turn=state.pair_turn),
+            forgotten=state.forgotten,
+            has_client_keys=state.has_client_keys,
         )
 
     @property
@@ -239,6 +254,7 @@ class Electorate:
     def on_peer_lost(self, peer: NodeName) -> None:
         self.peer_states.pop(peer, None)
         self._peers_awaiting_state.discard(peer)
+        self.barred_peers.discard(peer)
         self._announce_stream_change(peer)
         self.report_proven()
 
@@ -263,7 +279,7 @@ class Electorate:
         # and only if no other member can continue this member's cluster.
         if is_later and (is_related or (peer_state.has_majority and self.would_join_any_cluster)):
             if own.origin != peer_state.origin and (
-                self._is_voter() or own.stray is StrayState.RENAMED
+                self._is_listed() or own.stray is StrayState.RENAMED
             ):
                 # The new voters may lack this member's values; `_adopt` undoes this for a voter.
                 own.stray = StrayState.FOREIGN
@@ -272,15 +288,36 @@ class Electorate:
                     own.history = own.history._replace(heard=())
             # If this is another cluster, stored expiry times have to be converted to its clock.
             own.has_former_clock |= own.time is not None and not is_related
-            self._adopt(
-                peer_state.number, peer_state.origin, peer_state.ancestors, peer_state.voters
-            )
+            self._adopt_from(peer_state)
             return True
 
         if is_related and (peer_state.number, peer_state.origin) < (own.number, own.origin):
             self.send_state(peer)  # The peer has an earlier list.
+        elif is_related and not is_later:
+            own.has_client_keys |= peer_state.has_client_keys
+            # Nothing is displaced here, or two members could overwrite each other for ever.
+            own.forgotten = self._unlisted((*own.forgotten, *peer_state.forgotten))[:FORGOTTEN_MAX]
+        self._check_barred(peer, peer_state)
         self.report_proven()
         return False
+
+    def _check_barred(self, peer: NodeName, peer_state: VotersState) -> None:
+        """Bar a forgotten voter with records from writing, if its release would offer them.
+
+        Releases up to 0.10.0 do so, and an offer looks like any other change.
+        """
+        is_forgotten = peer_state.progress.store in self._member.state.forgotten
+        has_records = not peer_state.store or peer_state.number < self.list_number
+        if not (is_forgotten and has_records) or peer_state.pair.spell:
+            self.barred_peers.discard(peer)
+        elif peer not in self.barred_peers:
+            self.barred_peers.add(peer)
+            self._member.effects.append(PeerBarred(peer))
+
+    def _unlisted(self, stores: Iterable[int]) -> tuple[int, ...]:
+        """Return each of `stores` once, except those with which a member votes again."""
+        listed = {voter.store & ~OUTDATED for voter in self._member.state.voters}
+        return tuple(store for store in dict.fromkeys(stores) if store not in listed)
 
     def has_only_new_progress(self, peer: NodeName, peer_state: VotersState) -> bool:
         """Return whether `peer` has this member's list, and nothing is new but its progress."""
@@ -317,7 +354,7 @@ class Electorate:
     @property
     def would_join_any_cluster(self) -> bool:
         """Whether, as far as this member knows, no other member can continue its cluster."""
-        is_sole = self._is_voter() and len(self._member.state.voters) == 1
+        is_sole = self._is_listed() and len(self._member.state.voters) == 1
         return is_sole or self._majority.has_abandoned_cluster
 
     @property
@@ -345,6 +382,13 @@ class Electorate:
         self._adopt(number, origin, ancestors, new_voters, is_loss_possible=is_loss_possible)
         return True
 
+    def _adopt_from(self, peer_state: VotersState) -> None:
+        """Adopt the list of a peer, with what that peer knows of its cluster."""
+        state = self._member.state
+        state.forgotten += peer_state.forgotten
+        state.has_client_keys |= peer_state.has_client_keys
+        self._adopt(peer_state.number, peer_state.origin, peer_state.ancestors, peer_state.voters)
+
     def _adopt(
         self,
         number: int,
@@ -356,19 +400,24 @@ class Electorate:
     ) -> None:
         """Take part under this list from now on, and no longer under any earlier one."""
         state = self._member.state
+        given_up = [store for name, store in state.voters if name in self.given_up_voters]
         state.number = number
         state.origin = origin
         state.ancestors = ancestors
         state.voters = voters
         # This member has yet to catch up under the new list.
         state.is_whole = False
+        state.pair_turn = 0
+        state.is_ahead = False
+        forgotten = (*state.forgotten, *(store & ~OUTDATED for store in given_up))
+        state.forgotten = self._unlisted(forgotten)[-FORGOTTEN_MAX:]
         # The Paxos records of both keys for lists are reset: the decision on the next one starts
         # afresh.
         state.following = NO_RECORD
         state.founding = NO_RECORD
 
         # A member without a vote has to get rid of its records; see `StrayState`.
-        if self._is_voter():
+        if self._is_listed():
             state.stray = StrayState.NOT_STRAY
             state.former = 0
         elif state.stray is StrayState.NOT_STRAY:
@@ -377,8 +426,11 @@ class Electorate:
         self._update_quorum()
         self._end_restore()
         self._on_adopted()
-        is_left_out = state.stray is StrayState.FOREIGN
-        self._member.effects.append(VotersChanged(number, voters, is_loss_possible, is_left_out))
+        is_forgotten = state.has_forgotten_records
+        is_left_out = state.stray is StrayState.FOREIGN and not is_forgotten
+        self._member.effects.append(
+            VotersChanged(number, voters, is_loss_possible, is_left_out, is_forgotten)
+        )
         self.broadcast_state()
         self.report_proven()
 
@@ -399,7 +451,7 @@ class Electorate:
         """
         self._member.replace_store_id(evidence)
         if self.list_number < evidence.number < LISTS_MAX:
-            self._adopt(evidence.number, evidence.origin, evidence.ancestors, evidence.voters)
+            self._adopt_from(evidence)
             return
         self._update_quorum()
         self.broadcast_state()
@@ -408,7 +460,7 @@ class Electorate:
     def _end_restore(self) -> None:
         """Clear `is_restored` once neither the restored disk's records nor its vote remain."""
         state = self._member.state
-        if self._is_voter() or not (state.stray or self._name in self._member.quorum.names):
+        if self._is_listed() or not (state.stray or self._name in self._member.quorum.names):
             state.is_restored = False
 
     # Whether a majority can be reached ---------------------------------------------------

@@ -168,6 +168,8 @@ class MembersChanged:
     """The zone of each live member; empty until all of them have reported theirs."""
     witnesses: frozenset[NodeName] = frozenset()
     """Live members that do nothing but vote."""
+    left: frozenset[NodeName] = frozenset()
+    """The members that have shut down in order, or that an operator has forgotten."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,6 +303,16 @@ class VotersChanged:
     """Whether most voters were permanently lost, so that acknowledged values may be lost too."""
     is_left_out: bool
     """Whether this member voted in a cluster that these voters do not know or have given up."""
+    is_forgotten: bool = False
+    """Whether an operator has given this member up instead, so that its values are set aside."""
+    before_commit: ClassVar = False
+
+
+@dataclass(frozen=True, slots=True)
+class PeerBarred:
+    """A forgotten voter is back, whose release would revive deleted keys; it may not write."""
+
+    peer: NodeName
     before_commit: ClassVar = False
 
 
@@ -360,6 +372,7 @@ Effect = (
     | VotersChanged
     | VotersProven
     | StraysOffered
+    | PeerBarred
     | DiskBehind
     | DiskRestored
 )

@@ -81,6 +81,8 @@ class GrantedLeases:
         # `following` and `founding` are the Paxos records in which a next list is decided.
         if store & OUTDATED or state.following.accepted != ZERO or state.founding.accepted != ZERO:
             return False
+        if state.is_ahead:  # Its partner may not know yet that it has missed changes; see `pair`.
+            return False
         self._expires_at[store] = now + LEASE_S
         return True
 

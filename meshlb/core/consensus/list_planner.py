@@ -127,8 +127,6 @@ class ListPlanner:
         """The voters that confirm no tombstones, whether live or not, and since when."""
         self._overdue_voters: list[NodeName] = []
         """The absent voters for which no more tombstones are to be kept."""
-        self._given_up_voters: set[NodeName] = set()
-        """Voters that an operator has given up because they will not come back."""
         self._list_checked_at = 0.0
         """When `list_to_propose` last ran."""
         self.due_at = 0.0
@@ -156,7 +154,7 @@ class ListPlanner:
             remaining = {
                 renamed_voters[voter.name].name if voter.name in renamed_voters else voter.name
                 for voter in self._member.state.voters
-                if voter.name not in self._given_up_voters
+                if voter.name not in self._electorate.given_up_voters
             }
             return Quorum(
                 self._electorate.list_number,
@@ -191,7 +189,7 @@ class ListPlanner:
 
     def give_up_voter(self, name: NodeName, now: float) -> None:
         """Take the vote from `name`, which will not come back according to an operator."""
-        self._given_up_voters.add(name)
+        self._electorate.given_up_voters.add(name)
         self.check_soon(now)
 
     def forget_plan(self) -> None:
@@ -273,7 +271,8 @@ class ListPlanner:
         present = {self._name, *self._electorate.membership.live}
         voters = {voter.name for voter in self._member.state.voters}
         self._away_since = {name: self._away_since.get(name, now) for name in voters - present}
-        self._given_up_voters &= self._away_since.keys()  # A voter that is back was not lost.
+        # A voter that is back was not lost.
+        self._electorate.given_up_voters &= self._away_since.keys()
 
     def _track_own_need(self) -> None:
         """Note whether this member needs no vote: its zone has enough, or no witness is needed.
@@ -315,7 +314,8 @@ class ListPlanner:
         if len(remaining) < quorum.majority or self._member.state.founding.accepted != ZERO:
             return self._list_of_survivors(remaining)
         # Values could be lost if the list changed again before a majority has copied them.
-        if len(self._electorate.caught_up_members().intersection(quorum.names)) < quorum.majority:
+        caught_up = self._electorate.caught_up_members().intersection(quorum.names)
+        if len(caught_up) < quorum.majority or self._member.state.is_ahead:
             return None
 
         # Members adopt only later lists, so ours needs a higher number for others to join.
@@ -344,7 +344,11 @@ class ListPlanner:
             is_away = now >= self._away_since.get(voter.name, now) + grace_s
             is_gone = is_away or voter not in remaining
             is_replaceable = is_gone and self._newcomer(others) is not None
-            if voter.name in self._given_up_voters or is_replaceable or (can_spare_one and is_away):
+            if (
+                voter.name in self._electorate.given_up_voters
+                or is_replaceable
+                or (can_spare_one and is_away)
+            ):
                 return self._list_with(others)
 
         # While all voters are live, add a newcomer, or take a vote from a zone that has too many.
@@ -411,7 +415,7 @@ class ListPlanner:
         stores = self._store_ids()
         renamed_voters = self._electorate.renamed_voters()
         accounted_for = (
-            self._given_up_voters
+            self._electorate.given_up_voters
             | self._electorate.states_under_this_list().keys()
             | renamed_voters.keys()
         )
@@ -436,6 +440,10 @@ class ListPlanner:
         )
         # With so few caught-up voters left, some majority may have included none of them.
         is_loss_possible = caught_up_count <= len(voters) - self._member.quorum.majority
+        if self._member.mode == "safe" and self._member.casting_voter is not None:
+            # That voter may have confirmed values alone.
+            survivors = {voter.name for voter in remaining} | renamed_voters.keys()
+            is_loss_possible |= self._member.casting_voter not in survivors
         number = (self._electorate.list_number // REFOUNDING_STEP + 1) * REFOUNDING_STEP
         # The new origin tells a voter that has survived unseen that it was left out.
         origin = self._member.state.store ^ number
@@ -482,7 +490,8 @@ class ListPlanner:
         if state is not None:
             return state.store != voter.store
         return (
-            voter.name in self._given_up_voters or voter.name in self._electorate.renamed_voters()
+            voter.name in self._electorate.given_up_voters
+            or voter.name in self._electorate.renamed_voters()
         )
 
     def _newcomer(self, voters: Collection[Voter]) -> Voter | None:

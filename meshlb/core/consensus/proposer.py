@@ -25,8 +25,9 @@ A record is what a voter has stored for a key: the promised ballot, the accepted
 value. A ballot names its proposer by the random id of that member's database, its store id.
 
 If too few voters can be reached, this member is in a minority. With `mode = "available"` it then
-changes its own records, and marks their ballots with a timestamp (`Ballot.stamp`); otherwise it
-refuses.
+changes its own records, and marks their ballots with a timestamp (`Ballot.stamp`). With "safe" it
+does so only for meshlb's own keys, such as certificates, and with "strict" for none. The one of two
+voters that has the casting vote is a quorum by itself instead (see `pair`).
 
 A member abstains from voting if, for example, its disk fails. It then uses no ballots, and asks
 another voter, its `delegate`, for a compare-and-swap. Without a delegate it can only read, by a
@@ -89,7 +90,7 @@ from meshlb.core.consensus.send_window import (
     SendWindow,
 )
 from meshlb.core.consensus.state import NO_QUORUM, NO_RECORD, LocalMember, Quorum
-from meshlb.core.consensus.value import Ballot, Record, Value, VersionedAnswer
+from meshlb.core.consensus.value import OWN_KEYS, Ballot, Record, Value, VersionedAnswer
 from meshlb.errors import MissedWritesError, NoMajorityError, RedisLimit, ValuesError
 from meshlb.model import NodeName
 from meshlb.records import dataclass
@@ -313,8 +314,6 @@ class Proposer:
         guesses: ClockGuesses,
         leases: ReadLeases,
         rng: random.Random,
-        *,
-        is_strict: bool,
     ) -> None:
         """Start without attempts.
 
@@ -323,7 +322,6 @@ class Proposer:
             acceptor: this member's own records, and its vote.
             guesses: tracks whether the cluster's clock is only a guess, as after a restart. While
                 the clock is unsettled, expiry times here may refer to another one than the peers'.
-            is_strict: whether a member in a minority refuses, instead of changing its own records.
         """
         self._name = member.name
         self._member = member
@@ -333,7 +331,6 @@ class Proposer:
         self._clock = clock
         self._clock_guesses = guesses
         self._rng = rng
-        self._is_strict = is_strict
         self._attempts: dict[ValueKey, _Attempt] = {}
         self._attempts_by_request: dict[int, _Attempt] = {}
         """The attempts by the number of their open request."""
@@ -353,6 +350,8 @@ class Proposer:
         self._large_window = SendWindow()
         self.founding_quorum = NO_QUORUM
         """The members that decide on the next list of voters when the voters cannot."""
+        self.own_quorum: Quorum | None = None
+        """The quorum for values while this member decides alone, as one of a pair."""
         self.voters = NearestVoters(member)
         self.is_in_minority = False
         """Whether too few voters can be reached."""
@@ -506,6 +505,8 @@ class Proposer:
         )
 
     def _quorum_of(self, key: ValueKey) -> Quorum:
+        if key not in VOTER_LIST_KEYS:
+            return self.own_quorum or self._member.quorum
         # The first list of voters, or one after most were lost, cannot be decided by the voters.
         return self.founding_quorum if key == FOUNDING_KEY else self._member.quorum
 
@@ -569,6 +570,8 @@ class Proposer:
             self._clock_guesses.on_local_change(
                 attempt.key, before, ballot, value, self._clock.wall_ms(now)
             )
+            if before is NO_RECORD:  # If no peer ever gets this key, no peer needs its tombstone.
+                self._member.due_keys.on_created_in_minority(attempt.key)
 
         request = self._next_request(attempt)
         list_number = attempt.quorum.list_number
@@ -946,11 +949,20 @@ class Proposer:
 
     # While voters abstain ----------------------------------------------------------------
 
-    def set_mode(self, abstentions: AbstentionMode, *, is_in_minority: bool, now: float) -> None:
+    def set_mode(
+        self,
+        abstentions: AbstentionMode,
+        own_quorum: Quorum | None,
+        *,
+        is_in_minority: bool,
+        now: float,
+    ) -> None:
         """Set how attempts are made from now on, and whether too few voters can be reached."""
-        has_changed = abstentions != self.abstention_mode
+        has_new_quorum = own_quorum is not self.own_quorum
+        has_changed = has_new_quorum or abstentions != self.abstention_mode
         if not has_changed and is_in_minority == self.is_in_minority:
             return
+        self.own_quorum = own_quorum
         self.abstention_mode = abstentions
         self.is_in_minority = is_in_minority
         self._cannot_hold_vote = abstentions.is_read_only or abstentions.must_read_first
@@ -960,8 +972,8 @@ class Proposer:
         self._leases.clear()
 
         # The other voters can finish without this member what it has already proposed.
-        may_finish = (
-            not (is_in_minority or abstentions.lacks_votes) and self._member.may_send_requests
+        may_finish = self._member.may_send_requests and not (
+            is_in_minority or abstentions.lacks_votes or has_new_quorum
         )
         # If this member has merely regained the majority, the open attempts can go on.
         affected = list(self._attempts.values()) if has_changed or is_in_minority else []
@@ -971,6 +983,12 @@ class Proposer:
                     self._fail_changes(attempt, list(attempt.queue), now)
             elif not (attempt.phase is REPLACE or (attempt.phase is ACCEPT and may_finish)):
                 self._begin(attempt, now)
+
+    def end_leases(self) -> None:
+        """Stop all local reads, because a voter may have written without ending its lease."""
+        self._leases.clear()
+        for attempt in self._attempts.values():
+            attempt.can_back_lease = False
 
     @property
     def can_read_without_votes(self) -> bool:
@@ -990,7 +1008,7 @@ class Proposer:
         That is so if any voter may have changed values as a minority, and there is no delegate.
         """
         mode = self.abstention_mode
-        allows_minority = not self._is_strict and len(self._member.quorum.names) > 1
+        allows_minority = self._member.mode == "available" and len(self._member.quorum.names) > 1
         return allows_minority and mode.lacks_votes and mode.is_read_only and not mode.delegates
 
     def _begin_without_votes(self, attempt: _Attempt, now: float) -> None:
@@ -1119,7 +1137,7 @@ class Proposer:
 
     def _accepts_minority_delegate(self, attempt: _Attempt) -> bool:
         """Return whether to accept a delegate without a majority, because no other one is left."""
-        return not self._is_strict and len(self._remaining_delegates(attempt)) == 1
+        return self._may_use_minority(attempt.key) and len(self._remaining_delegates(attempt)) == 1
 
     def _on_replace_answer(self, attempt: _Attempt, answer: DelegateAnswer, now: float) -> None:
         """Handle the result of a compare-and-swap at the delegate."""
@@ -1198,24 +1216,30 @@ class Proposer:
         """The absent voters, if this member has missed writes and cannot catch up without them."""
         quorum = self._member.quorum
         if (
-            self._is_strict
+            self._member.mode == "strict"
             or not self._member.is_behind
             or len(self.voters.reachable) + 1 >= quorum.majority
         ):
             return []
         return sorted(set(quorum.names) - {self._name, *self.voters.reachable})
 
-    @property
-    def refuses_in_minority(self) -> bool:
-        """Whether this member refuses all reads and writes while it is in a minority.
+    def _may_use_minority(self, key: bytes) -> bool:
+        """Return whether the mode allows reading and changing `key` without a majority."""
+        mode = self._member.mode
+        return mode == "available" or (mode == "safe" and key.startswith(OWN_KEYS))
 
-        Strict mode does so. So does a non-voter that still reaches a voter: it has no records, and
-        would tell clients that values are gone which that voter has. And a member whose disk was
-        restored, or which has missed writes, knows that its own values are out of date.
+    def refuses_in_minority(self, key: bytes = b"") -> bool:
+        """Return whether this member refuses `key`, or else any client's key, in a minority.
+
+        The mode may say so. A non-voter that still reaches a voter refuses too: it has no records,
+        and would tell clients that values are gone which that voter has. And a member that was
+        restored or forgotten, or has missed writes, knows that its own values are out of date.
         """
-        if self._member.state.has_restored_records or self.awaited_voters:
+        state = self._member.state
+        if state.has_restored_records or state.has_forgotten_records or self.awaited_voters:
             return True
-        return self._is_strict or (bool(self.voters.reachable) and not self._acceptor.is_voter)
+        lacks_records = bool(self.voters.reachable) and not self._acceptor.is_voter
+        return lacks_records or not self._may_use_minority(key)
 
     def _run_in_minority(self, attempt: _Attempt, now: float) -> None:
         """Change this member's own records provisionally, without a majority, or refuse."""
@@ -1223,7 +1247,7 @@ class Proposer:
         refused = [
             change
             for change in attempt.queue
-            if self.refuses_in_minority or change.offered is not None
+            if self.refuses_in_minority(attempt.key) or change.offered is not None
         ]
         if refused:
             self._fail_changes(attempt, refused, now)

@@ -16,7 +16,7 @@ import operator
 import random
 import zlib
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import msgpack
 
@@ -29,7 +29,12 @@ from meshlb.model import NodeName
 from meshlb.records import dataclass
 from meshlb.wire.limits import VALUES_PER_FIELD_MAX
 from meshlb.wire.parts import is_large, split_if_large
-from meshlb.wire.values import Progress, ValuesMessage, Voter, VotersState
+from meshlb.wire.values import NO_PAIR_REPORT, Progress, ValuesMessage, Voter, VotersState
+
+Mode = Literal["safe", "available", "strict"]
+"""What a member without a majority does. With "available" it changes its own records, with "strict"
+it refuses, and with "safe" it refuses its clients, but one of a pair may go on (see `pair`).
+"""
 
 STORE_BITS: Final = 63
 """The size of a store id, the random number that tells a member's database from its earlier ones.
@@ -49,6 +54,13 @@ ANCESTORS_MAX: Final = VALUES_PER_FIELD_MAX - 1
 A handshake has them in one field with the list's own origin, and is refused if that is too long. A
 member whose origin is forgotten was away while the majority was permanently lost that many times,
 and is treated as a member of another cluster.
+"""
+
+FORGOTTEN_MAX: Final = VALUES_PER_FIELD_MAX
+"""The most stores of forgotten voters that a cluster remembers, as many as one message can name.
+
+A voter that returns after so many others were forgotten offers its values like that of another
+cluster.
 """
 
 FORMAT: Final = 1
@@ -145,6 +157,22 @@ class VoteState:
     """The jumps of the clock for which stored expiry times have yet to be corrected."""
     corrected_upto: bytes = b""
     """The last key that has been corrected for the first of `clock_steps`."""
+    pair_turn: int = 0
+    """How often the casting vote was passed on under this list; see `pair`. Releases up to 0.10.0
+    drop this field and those below.
+    """
+    is_ahead: bool = False
+    """Whether this member has decided alone under this list, and its partner has not caught up."""
+    forgotten: tuple[int, ...] = ()
+    """The stores of the voters that operators have given up, the latest last."""
+    has_client_keys: bool = False
+    """Whether a client has ever stored a key in this cluster, as far as this member knows."""
+
+    @property
+    def has_forgotten_records(self) -> bool:
+        """Whether this member still has records from before an operator gave it up."""
+        is_forgotten = self.store in self.forgotten or self.former in self.forgotten
+        return is_forgotten and self.stray is not StrayState.NOT_STRAY
 
     @property
     def has_restored_records(self) -> bool:
@@ -165,7 +193,9 @@ class VoteState:
             self.corrected_upto,
         )
         time = self.time and (self.time, self.has_former_clock, corrections)
-        restores = (FORMAT, self.history, self.is_restored, self.stray is StrayState.RESTORED, time)
+        is_restored_whole = self.stray is StrayState.RESTORED
+        latest = (self.pair_turn, self.is_ahead, self.forgotten, self.has_client_keys)
+        restores = (FORMAT, self.history, self.is_restored, is_restored_whole, time, latest)
         return (
             (restores, self.ancestors, self.former, is_renamed),
             self.store,
@@ -222,6 +252,8 @@ class LocalMember:
 
     Attributes:
         name, state: the member's name, and what it keeps on disk.
+        mode: the mode in force, which `Pair` may change for the time of an upgrade.
+        pair_report: what `Pair` tells the other one of two voters.
         quorum: the members that vote on values and on the next list of voters.
         due_keys: the keys that await expiry, repair, or the removal of their tombstones.
         effects: the effects that `Agreement` will return at the end of the present call.
@@ -233,13 +265,17 @@ class LocalMember:
             records with a majority.
     """
 
-    def __init__(self, store: StateStore, rng: random.Random, name: NodeName) -> None:
+    def __init__(
+        self, store: StateStore, rng: random.Random, name: NodeName, mode: Mode = "strict"
+    ) -> None:
         """Load the state, or create it with a new store id if the store is empty.
 
         The id is on disk before any message leaves. A copy of another member's store also gets a
         new id, because the promises in it were made by that member.
         """
         self.name = name
+        self.mode = mode
+        self.pair_report = NO_PAIR_REPORT._replace(spell=1)
         self.quorum = NO_QUORUM
         self.due_keys = DueKeys()
         self.effects: list[Effect] = []
@@ -281,6 +317,12 @@ class LocalMember:
         state.stray = StrayState.RESTORED
         state.is_restored = True
         state.is_whole = False
+
+    @property
+    def casting_voter(self) -> NodeName | None:
+        """The one of two voters that may decide alone; None if there are more or fewer."""
+        names = self.quorum.names
+        return names[self.state.pair_turn % 2] if len(names) == 2 else None
 
     @property
     def is_saved(self) -> bool:
@@ -416,6 +458,8 @@ def _unpack(packed: bytes) -> VoteState:
                 corrections
             )
             state.clock_steps = tuple(ClockStep(StepCause(cause), *ms) for cause, *ms in steps)
+        if len(rest) > 1:  # Releases up to 0.10.0 did not write these.
+            state.pair_turn, state.is_ahead, state.forgotten, state.has_client_keys, *_ = rest[1]
     return state
 
 

@@ -308,7 +308,8 @@ class Upkeep:
                 continue
             # The voters may lack a value from another cluster, or a change made in a minority.
             voters_may_lack = record.value is not None if is_foreign else record.accepted.stamp
-            if voters_may_lack:
+            # But they may also have deleted what a forgotten voter has.
+            if voters_may_lack and not self._member.state.has_forgotten_records:
                 # A foreign value is adopted only if the voters have neither a value nor a tombstone
                 # for that key.
                 ballot = ZERO if is_foreign else record.accepted

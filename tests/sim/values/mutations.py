@@ -232,7 +232,7 @@ def empty_disks_vote(put: Patch) -> None:
     """A member that has lost its disk votes as before."""
     put(
         Electorate,
-        "_is_voter",
+        "_is_listed",
         lambda self: self._name in {voter.name for voter in self._member.state.voters},
     )
 

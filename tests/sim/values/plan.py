@@ -15,6 +15,7 @@ BUSY_OPERATIONS: Final = 400
 KINDS: Final = ("cut", "cut", "kill", "kill", "pause", "break", "break", "slow", "leave", "lose")
 """`lose`: a kill that costs the disk. At most one in a trial: nobody survives two."""
 
+MACHINE_KINDS: Final = ("cut", "cut", "kill", "kill", "stop", "stop", "stop", "pause", "break")
 DISK_KINDS: Final = ("full", "full", "fsync fails", "hung", "unfit")
 SICK_KINDS: Final = (*DISK_KINDS, "slow", "one line", "starved")
 """`unfit`: a host is judged sick, whether it is or not."""
@@ -58,10 +59,13 @@ class Plan:
     """Whether the mode is "available", and the history must be linearizable all the same."""
     old_hosts: int = 0
     """How many of the last hosts lack the feature ABSTENTION."""
+    is_default: bool = False
+    """Whether the plan is from `draw_default_plan`, and so has the default mode."""
 
     @property
     def replay(self) -> str:
-        return f"python -m tests.sim.values --seed {self.seed}" + " --sick" * self.is_sick
+        options = " --sick" * self.is_sick + " --default" * self.is_default
+        return f"python -m tests.sim.values --seed {self.seed}{options}"
 
 
 def draw_plan(seed: int) -> Plan:
@@ -115,3 +119,29 @@ def draw_sick_plan(seed: int) -> Plan:
         at = rng.uniform(0.7 if is_pair else 0.0, rng.choice((1.5, FAULTS_S)))
         faults.append(Fault(kind, at, LASTS_S * rng.random(), tuple(struck)))
     return replace(plan, faults=tuple(sorted(faults, key=lambda fault: fault.at)))
+
+
+def draw_default_plan(seed: int) -> Plan:
+    """Return a plan for two or three hosts in the default mode, with many faults in any order.
+
+    Faults last long enough for one of a pair to go on alone, and often strike all hosts at once.
+    """
+    rng = random.Random(seed ^ 0xDEFA)
+    hosts = rng.choice((2, 2, 2, 3))
+    kinds = rng.choice((MACHINE_KINDS, (*MACHINE_KINDS, *DISK_KINDS, "starved", "slow")))
+    faults = []
+    for _ in range(rng.randint(1, 9)):
+        kind = rng.choice(kinds)
+        count = rng.choice((1, 1, 1, hosts)) if kind != "cut" else 1
+        lasts_s = rng.choice((0.05, 0.6, LASTS_S, LASTS_S)) * rng.uniform(0.3, 1.0)
+        struck = tuple(rng.sample(range(hosts), count))
+        faults.append(Fault(kind, rng.uniform(0.5, FAULTS_S), lasts_s, struck))
+    return replace(
+        draw_plan(seed),
+        hosts=hosts,
+        clients=rng.randint(2, 4),
+        operations=rng.choice((150, BUSY_OPERATIONS)),
+        faults=tuple(sorted(faults, key=lambda fault: fault.at)),
+        late=(rng.uniform(0.3, FAULTS_S),) if hosts == 3 and rng.random() < 0.5 else (),
+        is_default=True,
+    )

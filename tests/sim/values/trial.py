@@ -7,13 +7,15 @@ member has to answer: safety is judged over the whole history, liveness over the
 import math
 import random
 from dataclasses import dataclass
+from functools import partial
 
 from meshlb.core.consensus.events import ChangeDone, ChangeFailed, Effect, VotersChanged
+from meshlb.core.consensus.state import Mode
 from meshlb.core.consensus.value import Ballot, Value
 from tests.sim.values.disk import Disk
 from tests.sim.values.history import Operation, fault_in
 from tests.sim.values.plan import FAULTS_S, LASTS_S, Fault, Plan
-from tests.sim.values.world import WALL_MS, Host, Hosts, Mode, quick_times
+from tests.sim.values.world import WALL_MS, Host, Hosts, quick_times
 
 SLOWEST_FLUSH_S = 2.0
 """Of a disk that was slow when it began."""
@@ -57,6 +59,8 @@ class Trial:
         names = [f"n{number}" for number in range(plan.hosts)]
         self.world = Hosts(random.Random(plan.seed ^ 0xA11), names)
         self.world.mode = "available" if plan.is_available else mode
+        if plan.is_default:
+            self.world.mode = "safe"
         self.world.deletions_bytes_max = 0 if plan.is_cramped else None
         self.world.flush_s = random.Random(plan.seed ^ 0xF105).choice((0.0, 0.001, 0.02))
         self.hosts = list(self.world.hosts.values())
@@ -198,6 +202,8 @@ class Trial:
                     host.disk = Disk()
                 world.at(ends, world.boot, host)
                 self.drop_clients(host)
+            elif fault.kind == "stop" and host.is_up:
+                world.stop(host, then=partial(self.on_stopped, host, ends))
             elif fault.kind == "pause" and not host.is_paused:
                 host.pause()
                 world.at(ends, host.resume)
@@ -209,6 +215,11 @@ class Trial:
                 world.at(ends, world.slow.discard, host.name)
             else:
                 self.sicken(host, fault)
+
+    def on_stopped(self, host: Host, boots_at: float) -> None:
+        if not host.is_up:
+            self.drop_clients(host)
+        self.world.at(max(boots_at, self.world.now), self.world.boot, host)
 
     def sicken(self, host: Host, fault: Fault) -> None:
         """Let a host fail in part."""

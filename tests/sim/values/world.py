@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 from unittest.mock import patch
 
 from meshlb.cluster.values import replicated_values as values_module
@@ -40,6 +40,7 @@ from meshlb.core.consensus.events import (
     VotersChanged,
     VotersProven,
 )
+from meshlb.core.consensus.state import Mode
 from meshlb.core.consensus.value import Change
 from meshlb.errors import ValuesError
 from meshlb.model import NodeName
@@ -48,8 +49,6 @@ from tests.fakes.collaborators import ignore
 from tests.sim.loop import Call, SimLoop
 from tests.sim.values.disk import Commits, Disk
 from tests.sim.world import World
-
-Mode = Literal["available", "strict"]
 
 WALL_MS = 1_700_000_000_000
 """The wall clock as the trial begins."""
@@ -281,6 +280,8 @@ class Hosts(World):
         self.mode: Mode = "strict"
         self.streams: dict[frozenset[str], Stream] = {}
         self.cut: set[frozenset[str]] = set()
+        self.left: dict[str, set[NodeName]] = {}
+        """For each host, the others whose orderly stop its process has heard of."""
         self.slow: set[str] = set()
         self.unfit: frozenset[NodeName] = frozenset()
         self.loses: Callable[[NodeName, NodeName, ValuesMessage], object] = (
@@ -303,6 +304,10 @@ class Hosts(World):
             self.after(0.3, self.connect, one, other)
             return
         self.streams[pair] = Stream()
+        for host, peer in ((one, other), (other, one)):
+            if peer.name in self.left.get(host.name, ()):
+                self.left[host.name].discard(peer.name)
+                self.update_members()
         if one.is_settled != other.is_settled:
             one.is_settled = other.is_settled = True
             self.update_members()
@@ -413,9 +418,35 @@ class Hosts(World):
     def kill(self, host: Host) -> None:
         """The process dies."""
         host.kill()
+        self.left.pop(host.name, None)
         for pair in [pair for pair in self.streams if host.name in pair]:
             self.disconnect(pair)
         self.after(0.05, self.update_members)
+
+    def stop(self, host: Host, *, within_s: float = 0.5, then: Call = lambda: None) -> None:
+        """The process shuts down in order, as `Phases` does; `then` is called once it has ended."""
+        machine, ends_at = host.machine, self.now + within_s
+
+        def end() -> None:
+            if host.machine is machine:
+                self.kill(host)
+            then()
+
+        def leave_once_handed_over() -> None:
+            if machine is None or host.machine is not machine:
+                then()
+            elif machine.is_handing_over and self.now < ends_at:
+                self.after(0.01, leave_once_handed_over)
+            else:
+                for pair in self.streams.keys() - self.cut:
+                    for other in pair - {host.name} if host.name in pair else ():
+                        self.left.setdefault(other, set()).add(host.name)
+                self.update_members()
+                self.after(self.rng.uniform(0.0, 0.05), end)
+
+        if host.values is not None:
+            host._act(machine, host.values.begin_leaving)
+        self.after(0.01, leave_once_handed_over)
 
     def begin(self, hosts: list[Host]) -> None:
         """A cluster of these members starts."""
@@ -435,19 +466,21 @@ class Hosts(World):
     def update_members(self) -> None:
         """Membership has noticed who is there."""
         for host in self.hosts.values():
+            left = frozenset(self.left.get(host.name, ()))
             live = frozenset(
                 other.name
                 for other in self.hosts.values()
                 if other is host
                 or (other.is_up and frozenset((host.name, other.name)) not in self.cut)
             )
+            live -= left
             founders = len(self.members)
             may_found = host.is_settled and len(live) * 2 > founders
             has_majority = host.machine is not None and _is_majority(host.machine.voters, live)
             zones = {name: self.zones.get(name, "") for name in live}
-            witnesses = live & self.witnesses
+            witnesses = frozenset(live & self.witnesses)
             host.take(
-                MembersChanged(live, founders, may_found, has_majority, zones, frozenset(witnesses))
+                MembersChanged(live, founders, may_found, has_majority, zones, witnesses, left)
             )
 
 
