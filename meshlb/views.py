@@ -304,6 +304,10 @@ class ValuesView:
     voters: tuple[str, ...]
     in_sync: bool
     """Whether this node has all values."""
+    casting_voter: str = ""
+    """The one of two voters that serves Redis clients without the other; empty if there is none."""
+    waits_for: str = ""
+    """The other one of two voters, if this node refuses Redis clients until that one is back."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

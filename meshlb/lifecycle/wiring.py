@@ -432,7 +432,7 @@ class Node:
         self.mesh.fitness.offer(
             Duty.REDIS, lambda: self.redis.is_serving and not self.addresses.is_away
         )
-        return RedisService(
+        service = RedisService(
             self.settings.redis_or_pubsub,
             self.mesh,
             port,
@@ -441,12 +441,16 @@ class Node:
             gate=gate,
             previous_state=self.parts.state.redis,
         )
+        if shared_values is not None:
+            shared_values.on_turning_away.subscribe(service.turn_clients_away)
+        return service
 
     def _new_addresses(self) -> FloatingAddresses:
         addresses = floating_addresses(
             self.settings.cluster,
             self.mesh,
             voters=lambda: NO_VOTERS if self.voting is None else self.voting.voters_list,
+            leaves_redis_to_partner=lambda: self.values is not None and self.values.is_standing_by,
             serving=self.serving,
             redis=self.redis,
             folder=self.parts.directory.path,

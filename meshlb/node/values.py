@@ -269,6 +269,12 @@ class NodeValues:
         return self._agreement.voters_list
 
     @property
+    def is_standing_by(self) -> bool:
+        """Whether this node turns Redis clients away, whom its partner serves if that runs."""
+        casting_voter = self._agreement.casting_voter
+        return self.shared.turns_clients_away and casting_voter not in (None, self._mesh.name)
+
+    @property
     def why_not_voting(self) -> str:
         """Why others may not rely on this node as a voter yet; empty if they may.
 
@@ -296,6 +302,8 @@ class NodeValues:
             reason=shared.degraded or "",
             voters=tuple(sorted(self._agreement.voters.voters)),
             in_sync=self._agreement.is_in_sync and not self._agreement.awaited_voters,
+            casting_voter=self._agreement.casting_voter or "",
+            waits_for=self._agreement.awaited_partner or "",
         )
 
     def on_takeover_final(self) -> None:

@@ -23,6 +23,7 @@ const RUNBOOKS = {
   other_files: ["The members' configurations differ. Push the right file, and move deliberate differences to `own.toml`."],
   outdated: ["A node uses its last known backends, because DNS or the Kubernetes API does not answer. Repair that service."],
   panic: ["Fewer backends than `panic_below` are healthy, so the backends that fail their checks get clients too. Repair the backends or their check."],
+  redis_waits: ["One of two nodes is alone, and the other one may have confirmed writes without it. So it refuses Redis clients; sessions that are pinned go on. Start the other node, or repair the network. If that node is lost, forget it. If it is only cut off, it still serves Redis clients, and forgetting it discards their writes. A witness avoids the wait."],
   redundancy: ["Clients are served, but the next failure may affect them. Repair what the finding names, and stop no other node meanwhile. A voter that `does not vote yet` is copying data from the others."],
   rejected: ["An Ingress or Gateway object is not served. Correct what the finding or `kubectl describe` names."],
   reload_failed: ["A node still uses its previous configuration, and may not start with the new one. Correct what `meshlb check` lists, or repair a credential file that the node cannot write. Then run `meshlb reload` there."],

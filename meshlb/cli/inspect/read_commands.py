@@ -23,6 +23,7 @@ from meshlb.cli.identifiers import (
     resolve_pool_for_url,
 )
 from meshlb.cli.inspect import health, nagios, show, split_wording
+from meshlb.cli.pair_wording import describe_casting_vote
 from meshlb.cli.options import admin_options, pool_option, secret_argument
 from meshlb.cli.queries import fetch_grouped_status, fetch_routes, fetch_status
 from meshlb.monitoring.decoded_views import decode, decode_each
@@ -120,6 +121,7 @@ def _cluster_rows(node_status: views.StatusView) -> dict[str, str | None]:
         "pins": f"{node_status.pins:,}" + (" in the cluster" if node_status.cluster else ""),
         "stick table": show.describe_stick_table(node_status),
         "values": _describe_redis_data(node_status.values),
+        "casting vote": _describe_casting_vote(node_status.values),
     }
 
 
@@ -260,6 +262,13 @@ def _describe_pubsub(pubsub: views.PubsubView | None) -> str | None:
         return None
     counts = f"{pubsub.clients} clients with {pubsub.subscriptions} subscriptions"
     return f"{pubsub.address}, {counts} at this node"
+
+
+def _describe_casting_vote(values: views.ValuesView | None) -> str | None:
+    """Tell a pair which node its Redis clients cannot do without."""
+    if values is None or not values.casting_voter:
+        return None
+    return f"{values.casting_voter}; {describe_casting_vote(values.casting_voter)}"
 
 
 def _describe_redis_data(values: views.ValuesView | None) -> str | None:

@@ -31,6 +31,7 @@ import click
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.options import secret_argument, take_addresses_option
+from meshlb.cli.pair_wording import describe_casting_vote
 from meshlb.cli.setup.authority import CA_FILE, ISSUER_FILE, authority_files
 from meshlb.cli.setup.new_node import (
     advice_for_unreachable_node,
@@ -246,6 +247,9 @@ def init(
     print_ports(settings)
     print_dns_records(settings, local_ip)
     _print_invitation(token)
+    if redis:
+        first = "the one whose name sorts first"
+        echo(f"With only two nodes: {describe_casting_vote(first)}.", err=True)
 
 
 def _print_invitation(token: str) -> None:
@@ -390,7 +394,16 @@ def join(
         # may block.
         site_addresses.print_ports(settings)
     echo(f"this machine is a node of {invitation.cluster}; `meshlb members` lists the members")
+    _warn_of_casting_vote(settings, files)
     site_addresses.print_dns_records(settings, local_ip)
+
+
+def _warn_of_casting_vote(settings: "Settings", files: "InvitationFiles") -> None:
+    """Name the node that Redis clients will depend on, if this machine completes a pair."""
+    names = {settings.node.name, *(name for name, _ in files.members)}
+    has_casting_vote = settings.cluster is not None and settings.cluster.mode == "safe"
+    if len(names) == 2 and has_casting_vote and settings.redis and settings.redis.sessions:
+        echo(f"The cluster has two nodes: {describe_casting_vote(min(names))}.", err=True)
 
 
 def init_from_member_files(

@@ -155,6 +155,7 @@ class FloatingAddresses:
         blocker: str,
         voters: Callable[[], VotersList],
         may_serve: Callable[[], bool],
+        prefers_partner: Callable[[str], bool],
         clients: AddressClients,
         cleanup: AddressCleanup,
         sites: SiteReports,
@@ -169,6 +170,8 @@ class FloatingAddresses:
             blocker: why this process may not hold addresses; empty if it may.
             voters: returns the voters, as far as this member knows.
             may_serve: returns whether this node serves clients that connect to it.
+            prefers_partner: returns whether this node refuses some clients of an address, which the
+                other one of two voters would serve.
             cleanup: removes the addresses if this process is killed.
             sites: knows which members are on the network of each address.
             permanent: knows which of the addresses belong to a machine, and must not move.
@@ -184,6 +187,7 @@ class FloatingAddresses:
         self.blocker = blocker
         self._voters = voters
         self._may_serve = may_serve
+        self._prefers_partner = prefers_partner
         self._clients = clients
         self._permanent = permanent
         self.addresses = {str(address.ip): address for address in addresses}
@@ -459,7 +463,14 @@ class FloatingAddresses:
         other_machine = reply.other
         self._warnings.note(address, reply, now, is_here=address in self._holder.history)
 
-        if other_machine is not None:  # Another machine has the address, or is probing for it too.
+        if (
+            reply.is_wanted_by_neighbour
+            and self._prefers_partner(address)
+            and self._holder.leave_to_partner(address, now)
+        ):
+            self._release((address,), "this node refuses Redis clients, which its peer serves")
+            self._step_now.set()
+        elif other_machine is not None:  # Another machine has the address, or probes for it too.
             must_yield = self._holder.on_probe_conflict(
                 address,
                 request_number,

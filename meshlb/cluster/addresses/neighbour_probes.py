@@ -50,6 +50,8 @@ class ProbeReply(NamedTuple):
     """Why the probe could not be sent; empty if it was."""
     why_unproven: str = ""
     """Why a silence proves nothing; empty if a known neighbour has answered, so that it does."""
+    is_wanted_by_neighbour: bool = False
+    """Whether `other` probes for the address, and has answered for its own, so it can take it."""
 
 
 class _Interface:
@@ -137,6 +139,7 @@ class NeighbourProbes:
         """
         interface = self._by_index[index]
         replies = dict[str, ProbeReply]()
+        answers = dict[str, NeighbourAnswer]()
         why_unproven = ""
 
         async def ask_one(address: str) -> None:
@@ -160,8 +163,15 @@ class NeighbourProbes:
                 )
             except OSError as error:
                 why_unproven = describe(error)
+        answering = {answer.hardware_address for answer in answers.values()}
+
+        def is_wanted(other: NeighbourMachine | None) -> bool:
+            return bool(other and not other.has_address and other.hardware_address in answering)
+
         return {
-            floating_ip: reply._replace(why_unproven=why_unproven)
+            floating_ip: reply._replace(
+                why_unproven=why_unproven, is_wanted_by_neighbour=is_wanted(reply.other)
+            )
             for floating_ip, reply in replies.items()
         }
 

@@ -247,6 +247,8 @@ class ReplicatedValues(Machine[Effect]):
         on_voters: called with the voters whenever they change.
         on_cluster_changed: called when this member or a peer may have joined another cluster,
             before any peer is told.
+        turns_clients_away: whether clients should use other nodes, as this one refuses their keys.
+        on_turning_away: called with `turns_clients_away` whenever that changes.
         memory_restored: set once this process turns out to have been resumed from a snapshot of the
             machine that included its memory.
     """
@@ -315,6 +317,8 @@ class ReplicatedValues(Machine[Effect]):
         self.on_expired: Notification[bytes] = Notification()
         self.on_voters: Notification[VotersProven] = Notification()
         self.on_cluster_changed: Notification[()] = Notification()
+        self.turns_clients_away = False
+        self.on_turning_away: Notification[bool] = Notification()
         self._on_behind = on_behind
         self._on_ahead = on_ahead
         self.memory_restored = trio.Event()
@@ -688,7 +692,7 @@ class ReplicatedValues(Machine[Effect]):
 
     async def wait_until_handed_over(self) -> None:
         """Wait after `begin_leaving` until the partner has the casting vote, or cannot take it."""
-        while self.consensus.is_handing_over:
+        while self.consensus.is_handing_over:  # noqa: ASYNC110 - an event would cost each round
             await trio.sleep(HAND_OVER_POLL_S)
 
     def give_up_voter(self, name: NodeName) -> None:
@@ -847,6 +851,10 @@ class ReplicatedValues(Machine[Effect]):
             self._on_ahead(machine.has_minority_changes)
         if machine.cluster_change_count != previous_clusters_seen:
             self.on_cluster_changed.notify()
+        if machine.turns_clients_away is not self.turns_clients_away:
+            self.turns_clients_away = machine.turns_clients_away
+            with Contained("Redis clients"):
+                self.on_turning_away.notify(self.turns_clients_away)
         if machine.abstains:
             effects = self._report_voters_without_commit(effects, now)
 

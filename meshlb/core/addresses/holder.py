@@ -104,6 +104,9 @@ After that, another member is assumed to want the same address, and to have the 
 BACKOFF_ROUNDS_MAX: Final = 6
 """The longest random back-off, counted in lease requests, after such a split vote."""
 
+LEFT_TO_PARTNER_S: Final = 3.0
+"""How long an address is left to the other voter that probes for it; its back-off is shorter."""
+
 
 @dataclass(slots=True)
 class _SentRequest:
@@ -212,6 +215,8 @@ class Holder:
         """The number of split votes in a row, for each address in `_sought`."""
         self._backoff_rounds: dict[str, int] = {}
         """The back-off for each address: the number of lease requests that still leave it out."""
+        self._left_to_partner_at: dict[str, float] = {}
+        """When each address was left to the other voter, since a majority last leased it here."""
         self._able: tuple[str, ...] = ()
         """The addresses that this member is able to hold."""
         self._able_since = self._moved_at = 0.0
@@ -529,7 +534,8 @@ class Holder:
         mine = [
             a for a, name in assignments.items() if name == self._me or self._is_orphaned(a, now)
         ]
-        self._sought = tuple([address for address in mine if address not in self._backoff_rounds])
+        left = [a for a, at in self._left_to_partner_at.items() if now < at + LEFT_TO_PARTNER_S]
+        self._sought = tuple([a for a in mine if a not in self._backoff_rounds and a not in left])
 
     def _update_backoffs(self) -> None:
         """Count down the back-offs, and start one for each address with too many split votes."""
@@ -680,6 +686,16 @@ class Holder:
         self._back_off(address)
         return address in self._leased_at  # It may be held, but have expired on the interface.
 
+    def leave_to_partner(self, address: str, now: float) -> bool:
+        """Return whether to release `address` for the other voter, which is cut off and wants it.
+
+        That is tried once. If the other voter does not take the address, this member keeps it.
+        """
+        if address not in self._leased_at or address in self._left_to_partner_at:
+            return False
+        self._left_to_partner_at[address] = now
+        return True
+
     def _is_on_interface(self, address: str, now: float) -> bool:
         """Return whether the interface still has `address`; it expires if this process stalls."""
         return address in self._leased_at and now < self._leased_at[address] + ADDRESS_LIFETIME_S
@@ -694,6 +710,7 @@ class Holder:
             votes.add(voter)
             has_majority = self._has_majority(request, address)
             if has_majority:
+                self._left_to_partner_at.pop(address, None)
                 # A rival that gets a local address from a majority would not yield it, so this
                 # member must not defend it.
                 self._network_vote.on_majority_lease(

@@ -136,10 +136,12 @@ class Agreement:
         epoch: grows whenever a stream to a voter ends, the voters change, or `has_relay` does; see
             `Standing`.
         has_relay: whether a connected voter has a stream to a voter to which this member has none.
+        turns_clients_away: whether this member refuses its clients' keys for lack of a majority, in
+            the mode "safe". It is false if clients have only ever published and subscribed.
     """
 
     cluster_change_count = epoch = 0
-    has_relay = False
+    has_relay = turns_clients_away = False
     has_minority_changes = False
     """Whether this member may have made changes without a majority, which the others still lack."""
     _may_lack_keys = True
@@ -297,11 +299,6 @@ class Agreement:
         return self._proposer.is_in_minority and self._proposer.refuses_in_minority()
 
     @property
-    def mode(self) -> Mode:
-        """The mode in force; see `Pair` for when it is not the configured one."""
-        return self._member.mode
-
-    @property
     def has_client_keys(self) -> bool:
         """Whether a client has ever stored a key in this cluster, as far as this member knows."""
         return self._member.state.has_client_keys
@@ -312,9 +309,10 @@ class Agreement:
         return self._member.casting_voter if self._member.mode == "safe" else None
 
     @property
-    def is_deciding_alone(self) -> bool:
-        """Whether this member goes on without its partner, by its casting vote."""
-        return self._pair.is_going_alone
+    def awaited_partner(self) -> NodeName | None:
+        """The other one of two voters, if this member refuses its clients for lack of it."""
+        is_waiting = self.casting_voter is not None and self.refuses_reads
+        return self._pair.partner if is_waiting else None
 
     @property
     def is_handing_over(self) -> bool:
@@ -1073,6 +1071,9 @@ class Agreement:
 
         mode = self._abstention_mode(lacks_votes=lacks_votes, is_in_minority=is_in_minority)
         self._proposer.set_mode(mode, self._pair.own_quorum, is_in_minority=is_in_minority, now=now)
+        self.turns_clients_away = (
+            is_in_minority and member.mode == "safe" and member.state.has_client_keys
+        )
 
     def _abstention_mode(self, *, lacks_votes: bool, is_in_minority: bool) -> AbstentionMode:
         """Return how the proposer has to make its attempts, given the voters that abstain."""

@@ -8,7 +8,7 @@ it. The first voter of the list begins with the casting vote, and gets it back w
     together ── the partner is silent, has left or abstains ──▶ alone, once `is_ahead` is on disk
     alone ── the partner votes again ──▶ together, but still ahead
     ahead ── the partner has compared all records since ──▶ together
-    together ── this voter stops or is sick, or its partner is the first ──▶ the partner has the vote
+    together ── this voter stops, is sick, or is the second ──▶ the partner has the vote
 
 A voter whose disk has failed has to pass the vote on too, and cannot record that. So after a start,
 a voter trusts its disk only if that says `is_ahead`. Otherwise it first has to meet its partner.
@@ -29,7 +29,7 @@ from meshlb.model import NodeName
 from meshlb.wire.values import PairReport
 
 SAVED_POLL_S: Final = 0.005
-"""How often a voter checks whether a change of `is_ahead` has reached its disk; clients may wait."""
+"""How often a voter checks whether a change of `is_ahead` has reached its disk; clients wait."""
 
 
 class Pair:

@@ -29,6 +29,13 @@ MISSED_WRITES: Final = FindingType(
     "This node has missed writes, so Redis clients are refused",
     detail="bring back {voters}, or give these writes up with `meshlb forget`",
 )
+WAITING_FOR_PARTNER: Final = FindingType(
+    "redis_waits",
+    ERROR,
+    "Redis clients are refused until {voter} is back",
+    detail="it may have writes that this node lacks; start it or repair the network, or run"
+    " `meshlb forget {voter}` if it will not return",
+)
 VOTES_UNSAVED: Final = FindingType(
     "disk", ERROR, "This node cannot save its votes", detail="{reason}"
 )
@@ -52,7 +59,9 @@ def storage_findings(evidence: Evidence) -> Iterator[Finding]:
         yield VALUES_UNSAVED(reason=values.reason)
         # That finding says that the node does not vote, so unsaved votes need no new alert.
         votes_after_s = ONLY_IF_OPEN
-    if values is not None and evidence.awaited_voters:
+    if values is not None and values.waits_for:
+        yield WAITING_FOR_PARTNER(voter=values.waits_for)
+    elif values is not None and evidence.awaited_voters:
         yield MISSED_WRITES(voters=", ".join(evidence.awaited_voters))
     if evidence.vote_storage_error:
         yield VOTES_UNSAVED(reason=evidence.vote_storage_error, after_s=votes_after_s)

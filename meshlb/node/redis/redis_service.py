@@ -10,6 +10,7 @@ from dataclasses import asdict
 from socket import socket
 from typing import TYPE_CHECKING, Any, Final
 
+import structlog
 import trio
 
 from meshlb.cluster.mesh import Mesh
@@ -37,6 +38,8 @@ ABILITIES: Final = ("redis", "subscribers", "redis_state", "messages")
 """What this program can take over in an upgrade: connections (`redis`), their subscriptions
 (`subscribers`), transactions and scripts (`redis_state`), and the published messages that wait for
 them (`messages`)."""
+
+log = structlog.get_logger("meshlb.redis")
 
 
 class RedisService:
@@ -102,6 +105,20 @@ class RedisService:
         if self._server is not None and is_fit != self._is_fit:
             self._is_fit = is_fit
             self._server.prefer_other_nodes(not is_fit, self.floating_addresses)
+
+    def turn_clients_away(self, turns_away: bool) -> None:
+        """Begin or end to refuse all clients, because this node cannot serve keys."""
+        if self._server is None:
+            return
+        if turns_away:
+            log.warning("refusing Redis clients: this node is not in the majority")
+        else:
+            log.info("accepting Redis clients again")
+        self._server.turn_clients_away(turns_away)
+
+    def is_served_at(self, host: str) -> bool:
+        """Return whether the Redis port is bound to the IP address `host`, or to all."""
+        return self.address is not None and str(self.address.host) in (host, "0.0.0.0", "::")  # noqa: S104 - it is only compared
 
     @property
     def keyspace(self) -> "Keyspace | None":

@@ -33,7 +33,6 @@ from meshlb.logs.bugs import report_bug
 from meshlb.net.containment import Contained, abort_after_bug, keep_running, run_once
 from meshlb.net.descriptors import fd_limit_for_clients
 from meshlb.net.reactor import Reactor
-from meshlb.net.sockets.accepting import accept_streams
 from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import keep_alive
 from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
@@ -44,6 +43,7 @@ from meshlb.redis.clients.connection import Connection
 from meshlb.redis.clients.draining import DrainMode
 from meshlb.redis.clients.gate import PROTOCOL, REFUSALS, ClientGate
 from meshlb.redis.clients.liveness import KEEPALIVE_S, StallDetector
+from meshlb.redis.clients.port import RedisPort
 from meshlb.redis.commands.scripting import SCRIPTS
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol import resp
@@ -69,8 +69,6 @@ UNAUTHENTICATED_MAX: Final = 4_096
 A further client evicts the oldest. The limit is high because a client's connection pool may open
 all its connections before it logs in on any.
 """
-
-BACKLOG_CONNECTIONS: Final = 128
 
 GRACE_S: Final = 0.5
 """How long a drain lets clients leave on their own, if they cannot reconnect to this node.
@@ -109,6 +107,13 @@ There are several rounds, because load balancers and cached DNS answers take a w
 clients to another node.
 """
 
+TURN_AWAY_S_MAX: Final = 1.0
+"""How long clients may read their last replies once this node can no longer serve keys."""
+
+SUBSCRIBERS_STAY_S: Final = 10.0
+"""How long subscribers stay at such a node. They get the messages of a short gap afterwards, but
+would lose those that are published while they reconnect.
+"""
 
 DEAD_CLIENT_TIMEOUT_S: Final = 60
 """A client is considered gone after this long without a sign of life, or without accepting data."""
@@ -164,6 +169,9 @@ class RedisServer:
         """The sockets and states of clients from another process that have no task yet."""
         self._scope = trio.CancelScope()
         self._accept_scope = trio.CancelScope()
+        self._port = RedisPort()
+        self._port_changed = trio.Event()
+        """The event that ends the current `_turn_away`."""
         self._health_changed = trio.Event()
         """The event that ends the current `_drain_while_sick`, when the node's health changes."""
         self._stopped_accepting = trio.Event()
@@ -195,7 +203,7 @@ class RedisServer:
         listening.setsockopt(
             socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEAD_CLIENT_TIMEOUT_S * 1_000
         )
-        listening.listen(BACKLOG_CONNECTIONS)
+        self._port.apply_to(listening)
         task_status.started()
         with self._scope:
             async with trio.open_nursery() as self._nursery:
@@ -214,7 +222,34 @@ class RedisServer:
         self._start_adopted_clients(clients)
         clients.start_soon(run_once, COMPONENT, self._resume_hub)
         serve = partial(run_once, COMPONENT, self._serve_stream)
-        await accept_streams(listening, serve, clients, backlog=BACKLOG_CONNECTIONS)
+        self._begin_turning_away()
+        await self._port.accept(listening, serve, clients)
+
+    def turn_clients_away(self, turns_away: bool) -> None:
+        """Begin or end to refuse connections and disconnect clients, as keys cannot be served."""
+        self._port.set_open(not turns_away)
+        self._begin_turning_away()
+
+    def _begin_turning_away(self) -> None:
+        """Disconnect all clients if the port is closed, and otherwise stop doing so."""
+        self._port_changed.set()
+        if self._is_running and not self._port.is_open:
+            assert self._nursery is not None
+            self._port_changed = trio.Event()
+            self._nursery.start_soon(run_once, COMPONENT, self._turn_away, self._port_changed)
+
+    async def _turn_away(self, port_changed: trio.Event) -> None:
+        subscribers_go_at = trio.current_time() + SUBSCRIBERS_STAY_S
+        # A client may still be in its TLS handshake, or end its subscriptions, so this repeats.
+        while self._is_running and not port_changed.is_set():
+            spares_subscribers = trio.current_time() < subscribers_go_at
+            leaving = frozenset(
+                connection
+                for connection in self._connections
+                if not (spares_subscribers and connection.client.has_subscriptions)
+            )
+            await self._force_reconnect(leaving, TURN_AWAY_S_MAX)
+            await trio.sleep(TURN_AWAY_S_MAX)
 
     async def _resume_hub(self) -> None:
         """End the pause of an upgrade, once the adopted clients have their subscriptions again."""
@@ -395,6 +430,11 @@ class RedisServer:
     @property
     def is_accepting(self) -> bool:
         """Whether new clients are accepted."""
+        return self._is_running and self._port.is_open
+
+    @property
+    def _is_running(self) -> bool:
+        """Whether `run` has begun, and neither an upgrade nor a stop has."""
         has_ended = self._accept_scope.cancel_called or self._scope.cancel_called
         return self._nursery is not None and not has_ended
 
@@ -560,11 +600,13 @@ class RedisServer:
     def _allows_address(self, address: str) -> bool:
         return self._gate is None or self._gate.allows_address(address)
 
-    async def _force_reconnect(self, connections: frozenset[Connection]) -> None:
-        """Disconnect clients between commands if possible, or by force after `LOG_IN_AGAIN_S`."""
+    async def _force_reconnect(
+        self, connections: frozenset[Connection], timeout_s: float | None = None
+    ) -> None:
+        """Disconnect clients between commands, or by force after `timeout_s` or `LOG_IN_AGAIN_S`."""
         with Contained(COMPONENT):
             await self.drain_clients(
-                DrainMode.RECONNECT, timeout_s=LOG_IN_AGAIN_S, only=connections
+                DrainMode.RECONNECT, timeout_s=timeout_s or LOG_IN_AGAIN_S, only=connections
             )
         for connection in connections & self._connections:
             connection.cut()

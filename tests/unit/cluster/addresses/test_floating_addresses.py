@@ -186,6 +186,7 @@ class LeasingMember:
             blocker=lacks,
             voters=lambda: self.voters,
             may_serve=lambda: self.serves,
+            prefers_partner=lambda address: False,
             clients=self.clients,
             cleanup=self.cleanup,
             sites=SiteReports(self.mesh, None, lambda since: False, 0.0),

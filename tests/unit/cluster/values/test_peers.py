@@ -43,6 +43,7 @@ def test_each_membership_change_reaches_the_agreement_once() -> None:
     peers.on_view_changed()
     expected = MembersChanged(
         live=frozenset({NodeName("lb-1"), NodeName("lb-2")}),
+        left=frozenset({NodeName("lb-3")}),
         founder_count=4,
         may_found=True,
         has_majority=False,

@@ -54,7 +54,9 @@ class Node:
         if record is not NO_RECORD:
             self.disk.records[b"k"] = record
         rng = random.Random(1)
-        self.member = member = LocalMember(self.disk, rng, "a")
+        self.member = member = LocalMember(
+            self.disk, rng, "a", "strict" if is_strict else "available"
+        )
         member.state.store = ord("a")
         by_store = {ord(name): name for name in voters}
         member.quorum = Quorum(LIST, tuple(voters), len(voters) // 2 + 1, by_store)
@@ -65,9 +67,7 @@ class Node:
         clock = WallClockEstimate()
         clock.offset_ms = 0.0
         ballots = BallotGenerator(ord("a"), 0)
-        self.proposer = Proposer(
-            member, acceptor, ballots, clock, self.guesses, leases, rng, is_strict=is_strict
-        )
+        self.proposer = Proposer(member, acceptor, ballots, clock, self.guesses, leases, rng)
         self.proposer.voters.reachable = [name for name in voters if name != "a"]
         self.proposer.founding_quorum = member.quorum
         self.last: Any = None
@@ -111,7 +111,9 @@ class Node:
         return self.output()
 
     def become(self, *, is_alone: bool = False, **abstentions: Any) -> list[Any]:
-        self.proposer.set_mode(AbstentionMode(**abstentions), is_in_minority=is_alone, now=self.now)
+        self.proposer.set_mode(
+            AbstentionMode(**abstentions), None, is_in_minority=is_alone, now=self.now
+        )
         return self.output()
 
     def abstain(self, delegates: str = "", *, lacks_votes: bool = False) -> list[Any]:
