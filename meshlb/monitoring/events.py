@@ -110,6 +110,12 @@ WORDINGS: Final = {
     "node took duties back": EventWording("member", "Member {member} took duties back: {duties}"),
     "this node is in a minority": EventWording("member", "This node is in a minority: {reason}"),
     "this node is in the majority": EventWording("member", "This node is in the majority"),
+    "refusing Redis clients: this node is not in the majority": EventWording(
+        "member", "This node refuses Redis clients, as it is not in the majority"
+    ),
+    "accepting Redis clients again": EventWording(
+        "member", "This node accepts Redis clients again"
+    ),
     "voters changed; the new list has this serial number": EventWording(
         "member", "The voters are now {voters}"
     ),

@@ -23,8 +23,8 @@ from meshlb.cli.identifiers import (
     resolve_pool_for_url,
 )
 from meshlb.cli.inspect import health, nagios, show, split_wording
-from meshlb.cli.pair_wording import describe_casting_vote
 from meshlb.cli.options import admin_options, pool_option, secret_argument
+from meshlb.cli.pair_wording import describe_casting_vote
 from meshlb.cli.queries import fetch_grouped_status, fetch_routes, fetch_status
 from meshlb.monitoring.decoded_views import decode, decode_each
 

@@ -1036,8 +1036,8 @@ class ReplicatedValues(Machine[Effect]):
                     self.memory_restored.set()
             elif isinstance(effect, PeerBarred):
                 _log.error(
-                    "a forgotten node is back with an earlier release, which would restore deleted"
-                    " keys; it cannot write until it is upgraded",
+                    "a forgotten node is back, and its release would restore deleted keys; it"
+                    " cannot write until it is upgraded",
                     member=effect.peer,
                 )
             else:  # `StraysOffered`: it has offered the voters the values stored without them.

@@ -239,7 +239,7 @@ class Agreement:
         self._planner: ListPlanner = ListPlanner(self._member, self._electorate, self._majority)
 
     def _migrate_state(self, first_ballots: Sequence[tuple[bytes, Ballot]]) -> None:
-        """Derive from the first records what earlier releases did not store in the state."""
+        """Derive from the first records what releases up to 0.10.0 did not store in the state."""
         state = self._member.state
         # In releases up to 0.9.1, a non-voter kept the records that it had fetched for a listing.
         is_non_voter = bool(state.voters) and not self._acceptor.is_voter

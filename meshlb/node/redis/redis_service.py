@@ -118,7 +118,7 @@ class RedisService:
 
     def is_served_at(self, host: str) -> bool:
         """Return whether the Redis port is bound to the IP address `host`, or to all."""
-        return self.address is not None and str(self.address.host) in (host, "0.0.0.0", "::")  # noqa: S104 - it is only compared
+        return self.address is not None and str(self.address.host) in (host, "0.0.0.0", "::")
 
     @property
     def keyspace(self) -> "Keyspace | None":

@@ -603,7 +603,7 @@ class RedisServer:
     async def _force_reconnect(
         self, connections: frozenset[Connection], timeout_s: float | None = None
     ) -> None:
-        """Disconnect clients between commands, or by force after `timeout_s` or `LOG_IN_AGAIN_S`."""
+        """Disconnect clients between commands, or by force after `LOG_IN_AGAIN_S` by default."""
         with Contained(COMPONENT):
             await self.drain_clients(
                 DrainMode.RECONNECT, timeout_s=timeout_s or LOG_IN_AGAIN_S, only=connections

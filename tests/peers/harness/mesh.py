@@ -53,7 +53,8 @@ class Plan:
     sticky: Sequence[str] = (HEADER, COOKIE)
     balance: str = "round-robin"
     profile: str = "lan"
-    mode: str = "available"
+    mode: str = ""
+    """Empty for the default."""
     on_unusable_store: str = ""
     cluster: str = "test"
     in_cluster: str = ""
@@ -130,6 +131,7 @@ class Node(Child):
             tls = f'tls = {{ cert = "{files.cert}", key = "{files.key}", ca = "{ca}" }}'
         unusable = plan.on_unusable_store and f'on_unusable_store = "{plan.on_unusable_store}"'
         addresses = f"addresses = {json.dumps([*plan.addresses])}" if plan.addresses else ""
+        mode = plan.mode and f'mode = "{plan.mode}"'
         is_witness = self.name == plan.witness
         self.folder.mkdir(parents=True, exist_ok=True)
         self.config.touch(mode=0o600)  # It holds the secret.
@@ -148,7 +150,7 @@ bind = "{self.cluster_address}"
 join = [{seeds}]
 secrets = ["{plan.secret}"]
 profile = "{plan.profile}"
-mode = "{plan.mode}"
+{mode}
 {plan.in_cluster}
 {"witness = true" if is_witness else addresses}
 {tls}

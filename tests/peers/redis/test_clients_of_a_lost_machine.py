@@ -1,7 +1,7 @@
-"""The manual's examples for sessions, Socket.IO and BullMQ, while a machine loses power.
+"""The manual's examples for sessions, Socket.IO and BullMQ, while a machine is lost or cut off.
 
-Each runs twice: `mesh.internal` is a floating address, or a fixed list whose first address dies.
-Nothing reports the loss, not even ARP.
+Each runs twice: `mesh.internal` is a floating address, or a fixed list whose first address fails.
+Nothing reports a loss of power, not even ARP.
 """
 
 import json
@@ -14,6 +14,7 @@ from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
+import pytest
 from websockets.exceptions import WebSocketException
 from websockets.sync.client import connect
 
@@ -156,29 +157,55 @@ def wait_until_all_work(running: list[Example], when: str) -> None:
         list(threads.map(wait, running))
 
 
-def test_the_examples_of_the_manual_survive_a_machine_that_loses_power(tmp_path: Path) -> None:
+def start_examples(network: Network, mesh: Mesh, lost: Node, folder: Path) -> list[Example]:
+    """Start all examples in both ways, so that they connect to `lost`, and wait until they work."""
     require("sysctl")
-    with Network() as network:
-        floating, listed = ([*examples(way, tmp_path)] for way in ("floating", "listed"))
-        # The resolver prefers addresses with a longer common prefix; to .4 and .5, all are equal.
-        *hosts, plain, tuned = (network.host() for _ in range(5))
-        with tuned.entered():
-            program, *words = code("When a machine loses power", "sh", shops.PAGE).split()
-            subprocess.run([tool(program), *words], check=True)
-        mesh = start_cluster(hosts, tmp_path)
-        lost = holder_of(mesh)
-        own = [node.place.address for node in sorted(mesh.nodes, key=lambda it: it is not lost)]
-        for group, addresses in ((floating, [FLOATING]), (listed, own)):
-            names = Hosts(tmp_path, "mesh.internal", addresses)
-            for each in group:
-                is_tuned = group is listed and each.section in NEED_SYSCTL
-                each.server.place = tuned if is_tuned else plain
-                names.show(each.server)
-                each.server.start()
-        wait_until_all_work(floating + listed, "after the start")
-        clients = {node: node.metric("meshlb_pubsub_clients") for node in mesh.nodes}
-        assert clients.pop(lost) > 3 * sum(clients.values()), "too few clients would be affected"
+    floating, listed = ([*examples(way, folder)] for way in ("floating", "listed"))
+    # The resolver prefers addresses with a longer common prefix; to .4 and .5, all are equal.
+    *_, plain, tuned = (network.host() for _ in range(5 - len(mesh.nodes)))
+    with tuned.entered():
+        program, *words = code("When a machine loses power", "sh", shops.PAGE).split()
+        subprocess.run([tool(program), *words], check=True)
+    own = [node.place.address for node in sorted(mesh.nodes, key=lambda it: it is not lost)]
+    for group, addresses in ((floating, [FLOATING]), (listed, own)):
+        names = Hosts(folder, "mesh.internal", addresses)
+        for each in group:
+            is_tuned = group is listed and each.section in NEED_SYSCTL
+            each.server.place = tuned if is_tuned else plain
+            names.show(each.server)
+            each.server.start()
+    wait_until_all_work(floating + listed, "after the start")
+    clients = {node: node.metric("meshlb_pubsub_clients") for node in mesh.nodes}
+    assert clients.pop(lost) > 3 * sum(clients.values()), "too few clients would be affected"
+    return floating + listed
 
-        network.unplug(hosts[mesh.nodes.index(lost)])
+
+def test_the_examples_of_the_manual_survive_a_machine_that_loses_power(tmp_path: Path) -> None:
+    with Network() as network:
+        mesh = start_cluster([network.host() for _ in range(3)], tmp_path)
+        lost = holder_of(mesh)
+        running = start_examples(network, mesh, lost, tmp_path)
+        network.unplug(lost.place)
         lost.kill()
-        wait_until_all_work(floating + listed, "after the loss of power")
+        wait_until_all_work(running, "after the loss of power")
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_the_examples_of_the_manual_leave_a_node_that_is_cut_off(tmp_path: Path, size: int) -> None:
+    with Network() as network:
+        mesh = start_cluster([network.host() for _ in range(size)], tmp_path)
+        first = mesh.nodes[0]
+        if size == 2 and holder_of(mesh) is first:  # It has the casting vote, and would go on.
+            first.terminate()
+            wait_until(lambda: holder_of(mesh) is not first, "the address moves")
+            mesh.start_again([first])
+            wait_until(
+                lambda: first.status()["values"]["casting_voter"] == first.name,
+                "the first voter has its vote back",
+            )
+        lost = holder_of(mesh)
+        running = start_examples(network, mesh, lost, tmp_path)
+        network.cut([lost.place], [node.place for node in mesh.nodes if node is not lost])
+        wait_until(lambda: not lost.status()["quorate"], "the node is in a minority")
+        wait_until_all_work(running, "after the cut")
+        wait_until(lambda: lost.metric("meshlb_pubsub_clients") == 0, "all clients have left")

@@ -207,7 +207,7 @@ def test_who_is_there_goes_on_once_an_operator_has_given_up_the_lost_majority(
     mesh.start_again(lost)
     mesh.wait_for_votes()
     assert mesh.redis(lost[0]).get("basket") == "bread"
-    assert "the cluster has new voters that replace" in lost[0].output()
+    assert "an operator has forgotten this node" in lost[0].output()
 
 
 def test_a_full_store_refuses_what_needs_more_room_and_keeps_the_rest(

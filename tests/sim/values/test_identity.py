@@ -147,15 +147,20 @@ def test_two_clusters_with_a_majority_each_stay_apart() -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_reading_a_missing_key_does_not_block_the_value_of_a_returning_member(seed: int) -> None:
     cluster = Cluster(3, mode="strict", seed=seed)
-    cluster.cut([0], for_s=20.0)
     for key in KEYS:
-        assert cluster.put(1, key, b"v") is True
-    cluster.give_up(0, "n1")
-    cluster.give_up(0, "n2")
+        assert cluster.put(2, key, b"v") is True
+    cluster.run(1.0)
+    cluster.kill(0, 1, 2)
+    others = cluster.hosts[:2]
+    for host in others:  # They are set up again, and begin another cluster.
+        host.disk = Disk()
+    cluster.world.members.clear()
+    cluster.world.begin(others)
     cluster.run(4.0)
-    for step in range(4_000):  # n0 reads every 2 ms while the partition heals.
-        at_s, token, key = 18.0 + step * 0.002, 1_000 + step, KEYS[step % len(KEYS)]
-        cluster.world.at(at_s, cluster.hosts[0].ask, token, key, lambda value: (value, None))
+    cluster.boot(2)
+    for step in range(4_000):  # n0 reads every 2 ms while n2 joins.
+        after_s, token, key = step * 0.002, 1_000 + step, KEYS[step % len(KEYS)]
+        cluster.world.after(after_s, cluster.hosts[0].ask, token, key, lambda value: (value, None))
     cluster.run(30.0)
     assert [cluster.get(0, key) for key in KEYS] == [b"v"] * len(KEYS)
 

@@ -1,6 +1,7 @@
 """In the default mode one of two voters goes on alone, and no minority serves its clients."""
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -8,7 +9,7 @@ from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.pair import Pair
 from meshlb.core.consensus.value import OWN_KEYS
 from meshlb.errors import NoMajorityError
-from meshlb.wire.values import Records
+from meshlb.wire.values import NO_PAIR_REPORT, Records, VotersState
 from tests.sim.mutation import Mutations, Patch
 from tests.sim.values.plan import draw_default_plan
 from tests.sim.values.scene import Cluster, fill
@@ -280,6 +281,67 @@ def test_a_forgotten_voter_brings_nothing_back_under_another_name():
     cluster.run(5.0)
     assert cluster.voters(FIRST) == ["n0", "z"]
     assert cluster.get(FIRST, b"key") is None
+
+
+def run_0_10_0(cluster: Cluster, index: int, patch: pytest.MonkeyPatch) -> None:
+    """Restart a member as one that neither sends nor reads what VotersState has got since."""
+    name, send = cluster.hosts[index].name, cluster.world.send
+
+    def send_without_additions(source, target, message) -> None:
+        if isinstance(message, VotersState) and name in (source.name, target.name):
+            message = replace(message, pair=NO_PAIR_REPORT, forgotten=(), has_client_keys=False)
+        send(source, target, message)
+
+    patch.setattr(cluster.world, "send", send_without_additions)
+    cluster.kill(index)
+    cluster.world.mode = "available"
+    cluster.boot(index)
+    cluster.world.mode = "safe"
+    cluster.run(3.0)
+
+
+@EITHER
+def test_next_to_a_voter_without_the_rule_a_member_goes_on_as_a_minority(gone, other):
+    cluster = pair()
+    with pytest.MonkeyPatch.context() as patch:
+        run_0_10_0(cluster, gone, patch)
+        stop(cluster, gone)
+        assert cluster.put(other, b"key", b"new") is True
+    cluster.boot(gone)
+    cluster.run(3.0)
+    assert cluster.get(gone, b"key") == b"new"
+    cluster.cut([FIRST], 4.0)
+    assert cluster.get(FIRST, b"key") == b"new"
+    assert refuses(cluster, SECOND)
+
+
+def test_the_second_voter_leaves_the_values_to_a_silent_first_one_without_the_rule(monkeypatch):
+    cluster = pair()
+    run_0_10_0(cluster, FIRST, monkeypatch)
+    cluster.cut([FIRST], 4.0)
+    assert cluster.put(FIRST, b"key", b"new") is True
+    assert refuses(cluster, SECOND)
+    cluster.heal()
+    assert cluster.get(SECOND, b"key") == b"new"
+
+
+def test_a_forgotten_voter_of_0_10_0_cannot_write_until_it_is_upgraded():
+    cluster = pair()
+    cluster.kill(SECOND)
+    cluster.run(1.0)
+    cluster.give_up(FIRST, "n1")
+    cluster.run(1.0)
+    cluster.put(FIRST, b"key", None)
+    cluster.run(5.0)
+    with pytest.MonkeyPatch.context() as patch:
+        run_0_10_0(cluster, SECOND, patch)
+        cluster.run(10.0)
+        assert cluster.get(FIRST, b"key") is None
+        cluster.kill(SECOND)
+    cluster.boot(SECOND)
+    cluster.run(5.0)
+    assert cluster.voters(FIRST) == ["n0", "n1"]
+    assert cluster.get(SECOND, b"key") is None
 
 
 def test_every_member_remembers_that_a_client_has_stored_a_key():

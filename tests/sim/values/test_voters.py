@@ -163,7 +163,7 @@ def test_who_comes_back_after_an_operator_has_given_it_up_is_a_voter_as_before()
     assert cluster.put(1, b"k", b"v") is True
 
 
-def test_those_that_were_given_up_and_live_on_offer_what_the_others_lack_and_say_so() -> None:
+def test_those_that_were_given_up_and_live_on_set_their_values_aside() -> None:
     cluster = Cluster(3, mode="strict")
     assert cluster.put(0, b"both", b"v") is True
     cluster.cut([0], 30.0)
@@ -176,9 +176,9 @@ def test_those_that_were_given_up_and_live_on_offer_what_the_others_lack_and_say
     cluster.run(40.0)
     assert cluster.voters(0) == cluster.voters(2) == ["n0", "n1", "n2"]
     assert cluster.get(1, b"both") == b"ours"
-    assert cluster.get(0, b"theirs") == b"v"
-    assert {name for name, _ in cluster.left_out} == {"n1", "n2"}
-    assert sum(offered.adopted for _, offered in cluster.offered) == 1
+    assert cluster.get(0, b"theirs") is None
+    assert cluster.hosts[1].disk.aside.keys() == {b"both", b"theirs"}
+    assert cluster.offered == []
 
 
 def test_those_that_are_left_go_on_once_an_operator_has_given_up_the_others() -> None:

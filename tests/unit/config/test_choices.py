@@ -29,7 +29,7 @@ HANDLED: dict[str, Collection[str]] = {
     "flush": {"always", "second"},
     "hash_by": {"path", "target"},
     "kernel_relay": {"auto", "off", "required"},
-    "mode": {"available", "strict"},
+    "mode": {"safe", "available", "strict"},
     "on_sickness": {"hand-over", "report"},
     "on_unusable_store": {"stop", "empty"},
     "HealthSettings.protocol": {"tcp", "grpc", "udp"},

@@ -4,6 +4,7 @@ import pytest
 
 from meshlb.core.addresses.holder import (
     LEASE_USABLE_S,
+    LEFT_TO_PARTNER_S,
     MOVE_EVERY_S,
     ORPHANED_AFTER_S,
     REPORT_VALID_S,
@@ -68,6 +69,29 @@ def test_a_member_that_may_serve_no_longer_gives_up_what_it_has():
     step = member.step(10.1, able=(), alive=EVERYBODY, voters=VOTERS)
     assert step.given_up == (X,)
     assert step.request.held == ()
+
+
+def test_an_address_is_left_to_the_other_voter_once_and_then_kept():
+    pair = VOTERS._replace(names=("a", "b"))
+    member = holder(present=[X])
+
+    def step(now: float) -> LeaseRequest:
+        return member.step(now, able=[X], alive=("a",), voters=pair).request
+
+    assert member.leave_to_partner(X, 0.1)
+    member.release([X], 0.1)
+    assert step(LEFT_TO_PARTNER_S).sought == ()
+    for now in (10.0, 10.1, 10.2):  # The other voter has not taken it.
+        request = step(now)
+        member.on_lease_reply("a", request.number, [X], now)
+        member.on_probe_unanswered(X, request.number, now, is_proven=True)
+    assert step(10.3).held == (X,)
+    assert not member.leave_to_partner(X, 10.3)
+
+    request = step(10.4)
+    for voter in pair.names:
+        member.on_lease_reply(voter, request.number, [X], 10.4)
+    assert member.leave_to_partner(X, 10.5), "the next partition is another one"
 
 
 def test_a_new_process_goes_on_with_the_addresses_that_it_finds():

@@ -968,6 +968,7 @@ def test_requests_on_the_first_stream_wait_a_while_for_the_other_voters(member, 
 def test_voters_are_told_of_a_change_of_its_flush_and_of_the_count_that_they_missed() -> None:
     """E40."""
     member = ScriptedMember(is_flushed_late=True)
+    member.agreement._member.state.has_client_keys = True  # The first key is announced too.
     member.tell(PeerLost(C))
     member.hear(B, ACCEPT)
     member.disk.commit()
