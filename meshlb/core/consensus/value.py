@@ -42,6 +42,13 @@ No database has this number. A decision is stored even if the clients' quota is 
 keys of its commit can be neither read nor deleted without it.
 """
 
+CHUNK_EXPIRY_MS: Final = 2**62
+"""The expiry of the chunks of Redis streams, which is never reached.
+
+Releases up to 0.10.0 let a chunk expire after a day. They would do that to one without an expiry
+too, but they never shorten an expiry.
+"""
+
 T = TypeVar("T")
 
 
