@@ -64,6 +64,7 @@ from meshlb.store.integrity import (
     set_aside_if_empty,
 )
 from meshlb.store.journal import JOURNAL_FILE, Journal, check_end_mark, new_generation, read_entries
+from meshlb.store.values.chunk_expiry import expiry_in_force, without_chunk_date
 from meshlb.store.values.value_key import KEY_FILE, ValueKey
 from meshlb.wire.seal import Keyring
 from meshlb.wire.values import PackedBallot, is_past
@@ -580,6 +581,7 @@ class LmdbValues:
                     self._checked_upto = key
                 # The first field is the encoding, which is 0 for a record without a value.
                 has_value, expires_at_ms, data_bytes, _ = _HEADER.unpack_from(row)
+                expires_at_ms = expiry_in_force(key, expires_at_ms)
                 size_bytes += data_bytes
             else:
                 has_value = row.value
@@ -595,7 +597,7 @@ class LmdbValues:
         """Return up to `limit` keys with `after` < key <= `upto` and unexpired values, in order."""
         last = upto or _AFTER_ALL_KEYS
         rows = takewhile(lambda item: item[0] <= last, self._rows_after(after))
-        live = (key for key, row in rows if _is_live(row, now_ms))
+        live = (key for key, row in rows if _is_live(key, row, now_ms))
         return list(islice(live, limit))
 
     def marked_values(self, keys: Iterable[bytes], marker: bytes) -> dict[bytes, Value]:
@@ -678,7 +680,7 @@ class LmdbValues:
 
     def put(self, key: bytes, record: Record) -> None:
         """Replace the record of `key`; the new one survives the process after `commit`."""
-        self._change(key, record)
+        self._change(key, without_chunk_date(key, record))
 
     def remove(self, key: bytes) -> None:
         """Remove the record of `key`."""
@@ -946,6 +948,7 @@ class LmdbValues:
             return None
         ballots_end = _HEADER.size + ballots_bytes
         data = self._encryption_key.decrypt(packed[ballots_end:], packed[:ballots_end] + key)
+        expires_at_ms = expiry_in_force(key, expires_at_ms)
         return Value(data if encoding == _PLAIN else zlib.decompress(data), expires_at_ms)
 
     def _as_record(self, key: bytes, row: Record | bytes) -> Record:
@@ -994,11 +997,13 @@ class LmdbValues:
         self.environment.close()
 
 
-def _is_live(row: Record | bytes, now_ms: int) -> bool:
+def _is_live(key: bytes, row: Record | bytes, now_ms: int) -> bool:
     """Return whether a record has a value that has not expired."""
     if isinstance(row, bytes):
         encoding, expires_at_ms, _, _ = _HEADER.unpack_from(row)
-        return encoding != _NONE and not is_past(expires_at_ms, now_ms)
+        if is_past(expires_at_ms, now_ms):
+            return not is_past(expiry_in_force(key, expires_at_ms), now_ms)
+        return bool(encoding != _NONE)
     return row.value is not None and not is_past(row.value.expires_at_ms, now_ms)
 
 
