@@ -60,7 +60,8 @@ _ROWS: Final = {
     RedisLimit.COLLECTION: (
         "parts of a Redis collection",
         PARTS_MAX,
-        "a list, hash or set of 32 to 64 MiB takes no more elements",
+        "a list, hash, set or stream of 32 to 64 MiB takes no more elements, nor does a stream that"
+        " is larger than the free part of `redis.max_total`",
     ),
     RedisLimit.UNDIVIDED_ELEMENTS: (
         "elements of a Redis collection that cannot be divided at present",

@@ -194,11 +194,6 @@ def transaction_plan(keys: Sequence[bytes], run: Callable[[Any], Awaitable[Reply
     )
 
 
-EXPIRY_SLACK_MS: Final = 60_000
-"""The longest extension of a key's expiry that may be skipped; see `with_expiry`."""
-EXPIRY_SLACK_DIVISOR: Final = 1_000
-"""An extension is skipped only if it is also at most the new TTL divided by this number."""
-
 SYNTAX_ERROR: Final = "ERR syntax error"
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 
@@ -225,20 +220,9 @@ def with_content(document: Document | None, content: Content) -> Document:
     return Document(content, 0 if document is None else document.expires_at_ms)
 
 
-def with_expiry(document: Document, at_ms: int, now_ms: int, *, is_exact: bool) -> Document:
-    """Return a document that expires at `at_ms`, or the same object if that is barely later.
-
-    Applications renew a session with each request of its user, and a page causes many requests. To
-    write a slightly later expiry each time would cost several times as much as a read.
-
-    Args:
-        is_exact: whether the client has specified that time itself, so that no slack is allowed.
-    """
-    extension_ms = at_ms - document.expires_at_ms
-    slack_ms = 0 if is_exact else min(EXPIRY_SLACK_MS, (at_ms - now_ms) // EXPIRY_SLACK_DIVISOR)
-    if document.expires_at_ms and 0 <= extension_ms <= slack_ms:
-        return document
-    return Document(document.content, at_ms)
+def with_expiry(document: Document, at_ms: int) -> Document:
+    """Return a document that expires at `at_ms`; the same object, and so a read, if it does."""
+    return document if document.expires_at_ms == at_ms else Document(document.content, at_ms)
 
 
 def retry_until_loaded(work: Callable[[], T]) -> Generator[MissingError, None, T]:

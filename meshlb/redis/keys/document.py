@@ -21,7 +21,7 @@ from meshlb.redis.keys.elements import Division, Elements, FindPart, PartList
 from meshlb.redis.keys.elements import PartContent as PartContent
 from meshlb.redis.keys.list_items import ItemParts, ListItems
 from meshlb.redis.keys.scores import Ranking, Scores
-from meshlb.redis.keys.stream import Chunk, Entry, EntryId, EntryStream
+from meshlb.redis.keys.stream import Chunk, Entry, EntryId, EntryStream, FindBytesMax, no_size_limit
 from meshlb.wire.values import is_past
 
 BASE_VERSION: Final = 1
@@ -47,6 +47,12 @@ DIVIDED_VERSION: Final = 2
 
 PART_LETTER: Final = "p"
 """The letter that marks a stored value as a part, in place of a type's letter."""
+
+_UNDATED_S: Final = 2**32 - 2**21
+"""The number that is added to a chunk's size, which is stored where a dated chunk has its date.
+
+Releases up to 0.10.0 take the sum for a date in the year 2106, and preserve it.
+"""
 
 ELEMENTS_MAX: Final = 65_536
 """The most elements in one stored value, because all of them are read and written at once."""
@@ -143,6 +149,7 @@ def decode(
     value: Value,
     find_part: FindPart = lambda name: None,
     find_ranking: Callable[[], Ranking] = Ranking,
+    find_bytes_max: FindBytesMax = no_size_limit,
     *,
     blocks_loop: bool = False,
 ) -> Document:
@@ -152,6 +159,7 @@ def decode(
         value: the stored form.
         find_part: returns the content of a part, given its name; or None if it is not in memory.
         find_ranking: returns the cached order of the elements, for a divided sorted set.
+        find_bytes_max: returns the size that a stream may reach.
         blocks_loop: whether the caller blocks the event loop, and so must not load many parts.
 
     Raises:
@@ -169,6 +177,7 @@ def decode(
             content = codec.unpack(packed)
             if isinstance(content, EntryStream):
                 content.find_chunk = find_part
+                content.find_bytes_max = find_bytes_max
             if not content and isinstance(content, (Elements, ListItems)):
                 raise ValueError("there is no element")
             return Document(content, value.expires_at_ms)
@@ -206,6 +215,16 @@ def _unpack_value(value: Value) -> Any:
         max_array_len=VALUE_BYTES_MAX if is_stream else ELEMENTS_MAX,
         strict_map_key=False,
     )
+
+
+def decode_stream(value: Value | None) -> EntryStream | None:
+    """Return the stream in a key's value or in a chunk; None if there is none.
+
+    Raises:
+        DocumentError: the value is damaged, or has a format version of a later release.
+    """
+    content = None if value is None else decode(value).content
+    return content if isinstance(content, EntryStream) else None
 
 
 def largest_element_bytes(value: Value) -> int:
@@ -294,7 +313,10 @@ def _unpack_items(packed: Any) -> ListItems:
 
 def _pack_stream(stream: EntryStream) -> list[Any]:
     # A stream's older entries are in chunks, which are separate values; `tail` has the newest.
-    chunks = [[*chunk.first, chunk.entries, chunk.expires_at_s] for chunk in stream.chunks]
+    chunks = [
+        [*chunk.first, chunk.entries, chunk.expires_at_s or _UNDATED_S + chunk.size_bytes]
+        for chunk in stream.chunks
+    ]
     tail = [[*entry.id, list(entry.fields)] for entry in stream.tail]
     deleted_ids = [half for entry_id in stream.deleted_ids for half in entry_id]
     packed = [stream.uid, *stream.last_id, stream.trimmed_count, chunks, tail]
@@ -315,8 +337,10 @@ def _unpack_stream(packed: Any) -> EntryStream:
         EntryId(int(ms), int(sequence)),
         int(trimmed),
         [
-            Chunk(EntryId(ms, sequence), count, expires_at_s, tag)
-            for (ms, sequence, count, expires_at_s), tag in zip(chunks, tags, strict=True)
+            Chunk(EntryId(ms, sequence), count, date_s - _UNDATED_S, tag)
+            if date_s >= _UNDATED_S
+            else Chunk(EntryId(ms, sequence), count, 0, tag, date_s)
+            for (ms, sequence, count, date_s), tag in zip(chunks, tags, strict=True)
         ],
         [Entry(EntryId(ms, sequence), fields) for ms, sequence, fields in tail],
         starmap(EntryId, zip(deleted_ids[::2], deleted_ids[1::2], strict=True)),

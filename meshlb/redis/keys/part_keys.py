@@ -13,7 +13,7 @@ from hashlib import blake2b
 from typing import Final
 
 from meshlb.core.consensus.value import Value
-from meshlb.redis.keys.document import decode, decode_part
+from meshlb.redis.keys.document import decode, decode_part, decode_stream
 from meshlb.redis.keys.stream import ChunkName, EntryStream, position_of
 
 PART_KEY_PREFIX: Final = b"\x40"
@@ -25,10 +25,8 @@ CHUNK_DATABASE_BIT: Final = 128
 DATABASES: Final = 16
 """Redis' default number of databases."""
 
-KEY_RANGES: Final = (
-    (PART_KEY_PREFIX, bytes([PART_KEY_PREFIX[0] + 1])),
-    (bytes([CHUNK_DATABASE_BIT]), bytes([CHUNK_DATABASE_BIT + DATABASES])),
-)
+PART_RANGE: Final = PART_KEY_PREFIX, bytes([PART_KEY_PREFIX[0] + 1])
+CHUNK_RANGE: Final = bytes([CHUNK_DATABASE_BIT]), bytes([CHUNK_DATABASE_BIT + DATABASES])
 """The bounds, both exclusive, of the stored keys of all parts, and of those of all chunks."""
 
 _OWNER_HASH_BYTES: Final = 8
@@ -74,8 +72,8 @@ def owner_of(key: bytes, part: Value) -> bytes:
     """
     if key.startswith(PART_KEY_PREFIX):
         return decode_part(part)[0]
-    content = decode(part).content
-    return content.uid if isinstance(content, EntryStream) else b""
+    chunk = decode_stream(part)
+    return b"" if chunk is None else chunk.uid
 
 
 def needed_keys(owner: bytes, value: Value | None, keys: set[bytes]) -> set[bytes]:

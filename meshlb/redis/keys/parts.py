@@ -25,6 +25,7 @@ import trio
 from meshlb.bounded import UNUSED_S, RecentCache
 from meshlb.cache_budget import budget
 from meshlb.core.consensus.value import (
+    CHUNK_EXPIRY_MS,
     VALUE_BYTES_MAX,
     Change,
     SharedValues,
@@ -35,12 +36,21 @@ from meshlb.core.consensus.value import (
 )
 from meshlb.errors import ValuesError
 from meshlb.records import dataclass
-from meshlb.redis.keys.document import Document, decode, decode_part, encode, encode_part
+from meshlb.redis.keys.document import (
+    Document,
+    decode,
+    decode_part,
+    decode_stream,
+    encode,
+    encode_part,
+)
 from meshlb.redis.keys.elements import INLINE_BYTES_MAX, Elements, PartContent, PartRewrite
 from meshlb.redis.keys.list_items import ItemMove
 from meshlb.redis.keys.part_keys import keys_of, part_key, shared_key
 from meshlb.redis.keys.scores import Ranking
-from meshlb.redis.keys.stream import CHUNK_LIFETIME_S, ChunkName, Entry, EntryStream, NewChunks
+from meshlb.redis.keys.stream import ChunkName, Entry, EntryStream, NewChunks, OverdueChunkName
+from meshlb.redis.keys.stream_sizes import StreamSizes
+from meshlb.redis.keys.stream_survey import survey_streams
 from meshlb.redis.keys.sweeper import Sweeper
 from meshlb.redis.time_slices import TaskPace, for_each_concurrently
 from meshlb.redis.transactions.snapshot import TransactionSnapshot
@@ -71,9 +81,6 @@ SPLIT_VALUE_BYTES: Final = 128 * 1024
 
 LISTED_PART_BYTES_MAX: Final = 40
 """The most that a part adds to its key's value, as a stream's chunk does."""
-
-CHUNK_MARGIN_S: Final = 3600
-"""How much longer a chunk is stored than the expiry that its stream has recorded for it."""
 
 _NAME_BYTES: Final = 8
 
@@ -183,6 +190,7 @@ class Parts:
     Attributes:
         cache: the cache that all instances of a node share.
         sweeper: removes unused parts; all instances of a node share it too.
+        stream_sizes: limits the sizes of streams; all instances of a node share it too.
     """
 
     def __init__(
@@ -190,6 +198,7 @@ class Parts:
         values: SharedValues,
         cache: PartCache | None = None,
         sweeper: Sweeper | None = None,
+        stream_sizes: StreamSizes | None = None,
         *,
         reads_own_records: bool = False,
     ) -> None:
@@ -199,6 +208,7 @@ class Parts:
         self.clock_ms = values.clock_ms
         self.cache = PartCache() if cache is None else cache
         self.sweeper = Sweeper(values) if sweeper is None else sweeper
+        self.stream_sizes = StreamSizes(values) if stream_sizes is None else stream_sizes
         self._rewrites_in_progress: dict[bytes, trio.Event] = {}
         """Keys for which new parts are being written, each with an event that is set at the end."""
         self._snapshot = values if isinstance(values, TransactionSnapshot) else None
@@ -235,7 +245,13 @@ class Parts:
 
     def for_transaction(self, values: TransactionSnapshot) -> "Parts":
         """Return an instance with the same cache for the transaction whose snapshot is `values`."""
-        return Parts(values, self.cache, self.sweeper)
+        return Parts(values, self.cache, self.sweeper, self.stream_sizes)
+
+    async def run(self) -> None:
+        """Sweep unused parts, and survey the streams, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.sweeper.run)
+            nursery.start_soon(survey_streams, self._values, self.stream_sizes)
 
     def find(self, name: bytes) -> PartContent | None:
         """Return the content of a part if it is in memory."""
@@ -267,7 +283,9 @@ class Parts:
         entries = _chunk_entries(value)[: name.entry_count]
         if name.tag and not name.matches(entries):
             entries = _chunk_entries(await self._read_part(part_key(owner, name)))
-        return dict(enumerate(entries)) or None
+        if not entries and not isinstance(name, OverdueChunkName):
+            return None
+        return dict(enumerate(entries))
 
     async def _read_part(self, key: bytes) -> Value | None:
         if self._snapshot is None:
@@ -310,14 +328,15 @@ class Parts:
             await pace.yield_if_due()
 
         await for_each_concurrently(new_parts.contents, store_one, at_a_time=CONCURRENT_PARTS)
+        if isinstance(new_parts, NewChunks):
+            self.stream_sizes.note(owner, new_parts.after)
 
     async def _store_chunk(
         self, owner: bytes, name: ChunkName, entries: list[Entry], stored: StoredParts
     ) -> None:
         """Store a chunk under its shared key, and under its private one unless that is final."""
         # A chunk is stored as a stream with all entries in the tail, and its owner as the uid.
-        expires_at_ms = self._values.clock_ms() + (CHUNK_LIFETIME_S + CHUNK_MARGIN_S) * 1_000
-        value = encode(Document(EntryStream(owner, tail=entries), expires_at_ms))
+        value = encode(Document(EntryStream(owner, tail=entries), CHUNK_EXPIRY_MS))
 
         def is_final() -> bool:
             return _has_stayed_final(stored.standing, self._values.standing)
@@ -399,8 +418,8 @@ def _has_stayed_final(before: Standing, now: Standing) -> bool:
 
 def _chunk_entries(value: Value | None) -> Sequence[Entry]:
     """Return the entries in the stored `value` of a chunk."""
-    content = b"" if value is None else decode(value).content
-    return content.tail if isinstance(content, EntryStream) else ()
+    chunk = decode_stream(value)
+    return () if chunk is None else chunk.tail
 
 
 def _put_shared(
@@ -417,14 +436,9 @@ def _put_shared(
     if found[: len(entries)] != entries[: len(found)]:
         # The majority replaces what a minority has left; a minority may not replace anything.
         return new if is_final() else current, False
-    # Several nodes may store the same chunk. The version with more entries serves all of them.
-    if len(found) < len(entries):
-        return Value(new.data, max(current.expires_at_ms, new.expires_at_ms)), False
-    # If the stored chunk expires only a little earlier, its margin covers the difference.
-    if new.expires_at_ms - current.expires_at_ms < CHUNK_MARGIN_S * 1_000 // 2:
-        return current, False
-    # A change that failed long ago has left this chunk, which would expire before its entries do.
-    return Value(current.data, new.expires_at_ms), False
+    # Several nodes may store the same chunk. The version with more entries serves all of them. It
+    # is written in any case, because a node of a release up to 0.10.0 may have dated it.
+    return new if len(found) < len(entries) else Value(current.data, new.expires_at_ms), False
 
 
 def _put(new: Value, current: Value | None) -> tuple[Value | None, bool]:

@@ -3,17 +3,18 @@
 Each XADD rewrites the key's value, so that value has to stay small. It holds only the newest
 entries, the tail. Once these are many or large, they move to a chunk: a separate stored value that
 is never changed. Chunks are to a stream what parts are to other large keys (see `elements`). A
-chunk expires after `CHUNK_LIFETIME_S`, even if a key still refers to it.
+chunk lasts for as long as its key refers to it.
 
 The two sides of a partition may put different entries at the same position of a stream. So the
 reference to a chunk has a tag, by which a reader recognizes the right entries (see `part_keys`).
 """
 
+import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from itertools import accumulate
 from operator import itemgetter
-from typing import Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self, TypeAlias
 from zlib import crc32
 
 import msgpack
@@ -24,18 +25,19 @@ TAIL_BYTES_MAX: Final = 16 * 1024
 TAIL_ENTRIES_MAX: Final = 100
 """The limits of the tail, in bytes and in entries; beyond either, its entries move to a chunk."""
 
-CHUNK_LIFETIME_S: Final = 24 * 3600
-"""The minimum lifetime of an entry after it has moved to a chunk, unless it is trimmed."""
+SMALL_CHUNKS_MAX: Final = 256
+"""The number of chunks from which only `TAIL_BYTES_MAX` limits the tail and the further chunks.
 
-_UNKNOWN_EXPIRY_S: Final = CHUNK_LIFETIME_S
-"""A wrong expiry, one day after the start of 1970, which some chunks have.
-
-Releases up to 0.8.0 record it for a chunk that is made during a command such as EXPIRE.
+Each XADD writes the list of all chunks, so a long stream needs few and full ones.
 """
 
 ID_HALF_MAX: Final = 2**64 - 1
 """The greatest value of either half of an entry's id; each half has 64 bits."""
 
+FindBytesMax: TypeAlias = Callable[[int], float]
+"""A function that returns the size that a stream may reach, given the size of its chunks."""
+
+_ENTRY_OVERHEAD_BYTES: Final = 24
 _ID_HALF_BYTES: Final = 8
 _COUNT_BYTES: Final = 4
 _CHECKSUM_BYTES: Final = 4
@@ -72,7 +74,7 @@ class Entry(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """The approximate stored size of the entry, including its id and framing."""
-        return 24 + sum(map(len, self.fields)) + 3 * len(self.fields)
+        return _ENTRY_OVERHEAD_BYTES + sum(map(len, self.fields)) + 3 * len(self.fields)
 
 
 class Chunk(NamedTuple):
@@ -81,19 +83,15 @@ class Chunk(NamedTuple):
     first: EntryId
     """The id of the chunk's first entry, from which the chunk's stored key is derived."""
     entries: int
-    expires_at_s: int
-    """The time at which the chunk expires, in seconds since 1970."""
+    size_bytes: int
+    """The stored size of the entries; 0 if the chunk is dated."""
     tag: bytes = b""
     """A checksum of the entries, and random bytes; empty if 0.9.0 or before has written the key."""
+    expires_at_s: int = 0
+    """For a dated chunk, the time from which it may be gone, in seconds since 1970; else 0.
 
-    def has_expired(self, now_s: int) -> bool:
-        """Return whether the value that holds the entries may no longer exist."""
-        if self.expires_at_s == _UNKNOWN_EXPIRY_S:
-            # The true expiry is unknown, but it is at least `CHUNK_LIFETIME_S` after the first
-            # entry was added. That entry's id gives this time, unless the client has chosen the id.
-            added_at_s = self.first.ms // 1_000
-            return not added_at_s <= now_s < added_at_s + CHUNK_LIFETIME_S
-        return self.expires_at_s <= now_s
+    Releases up to 0.10.0 date each chunk that they make, and delete it a day later.
+    """
 
 
 class ChunkName(bytes):
@@ -125,6 +123,10 @@ class ChunkName(bytes):
         return not self.tag or self.tag.startswith(_checksum_of(entries))
 
 
+class OverdueChunkName(ChunkName):
+    """The name of a dated chunk whose date has passed. If it is gone, it has no entries."""
+
+
 def position_of(uid: bytes, entry_id: EntryId) -> bytes:
     """Return the position of an entry of the stream `uid`; positions sort like the ids."""
     return uid + entry_id.ms.to_bytes(_ID_HALF_BYTES) + entry_id.number.to_bytes(_ID_HALF_BYTES)
@@ -144,6 +146,11 @@ class ChunkList(NamedTuple):
     def names(self) -> list[ChunkName]:
         """The names of the chunks."""
         return [ChunkName.of(self.uid, chunk) for chunk in self.chunks]
+
+    @property
+    def size_bytes(self) -> int:
+        """The stored size of the entries in the chunks."""
+        return sum([chunk.size_bytes for chunk in self.chunks])
 
 
 class NewChunks(NamedTuple):
@@ -172,6 +179,7 @@ class EntryStream:
         deleted_ids: the ids of deleted entries, in order. The entries themselves stay in place,
             because another node may be about to move them to a chunk.
         find_chunk: returns the entries of a chunk, given its name; or None if it is not in memory.
+        find_bytes_max: returns the size that the stream may reach, given that of its chunks.
     """
 
     def __init__(
@@ -190,6 +198,9 @@ class EntryStream:
         self.tail = [*tail]
         self.deleted_ids = [*deleted_ids]
         self.find_chunk: FindPart = _find_no_chunk
+        self.find_bytes_max: FindBytesMax = no_size_limit
+        self._added_bytes = 0
+        """The size of the entries that the current command has added."""
         self._last_stored_id = last_id
         """The last id that the stream had before the current command.
 
@@ -207,6 +218,8 @@ class EntryStream:
         """Return a copy that can be changed independently."""
         copy = EntryStream(*self._state())  # type: ignore[arg-type]  # the constructor's arguments
         copy.find_chunk = self.find_chunk
+        copy.find_bytes_max = self.find_bytes_max
+        copy._added_bytes = self._added_bytes
         copy._last_stored_id = self._last_stored_id
         return copy
 
@@ -221,6 +234,12 @@ class EntryStream:
         """The number of entries in the stream, without the trimmed and deleted ones."""
         entries = sum(chunk.entries for chunk in self.chunks) + len(self.tail)
         return entries - self.trimmed_count - len(self.deleted_ids)
+
+    @property
+    def is_too_large(self) -> bool:
+        """Whether the stream has used up its share of the store."""
+        stored_bytes = self.parts.size_bytes
+        return stored_bytes + self._added_bytes > self.find_bytes_max(stored_bytes)
 
     def between(
         self,
@@ -284,6 +303,7 @@ class EntryStream:
         """Add an entry, whose id must be greater than all before."""
         self.last_id = entry.id
         self.tail.append(entry)
+        self._added_bytes += entry.size_bytes
 
     def delete(self, ids: Iterable[EntryId]) -> None:
         """Delete the entries with these ids; ids without an entry are ignored."""
@@ -343,10 +363,19 @@ class EntryStream:
             self._remove_before(chunk_index)
 
     def drop_expired(self, now_s: int) -> None:
-        """Drop the chunks that have expired. Call this before reading or counting entries."""
-        expired = [index for index, chunk in enumerate(self.chunks) if chunk.has_expired(now_s)]
-        if expired:
-            self._remove_before(expired[-1] + 1)
+        """Drop the dated chunks that are gone. Call this before reading or counting entries.
+
+        A date does not tell that: a chunk that has seen the upgrade from 0.10.0 outlives its date.
+        """
+        overdue: dict[bytes, int] = {
+            OverdueChunkName.of(self.uid, chunk): index
+            for index, chunk in enumerate(self.chunks)
+            if 0 < chunk.expires_at_s <= now_s
+        }
+        if overdue:
+            contents = self.part_contents(overdue)
+            if gone := [index for name, index in overdue.items() if not contents[name]]:
+                self._remove_before(gone[-1] + 1)
 
     def _live_count(self, chunk_index: int) -> int:
         """Return how many entries of a chunk were neither trimmed nor deleted."""
@@ -403,12 +432,10 @@ class EntryStream:
         """Whether the tail is so long that it should become a chunk."""
         entries = self._movable_entries
         size_bytes = sum(entry.size_bytes for entry in entries)
-        return len(entries) >= TAIL_ENTRIES_MAX or size_bytes > TAIL_BYTES_MAX
+        return len(entries) >= _entries_max(len(self.chunks)) or size_bytes > TAIL_BYTES_MAX
 
-    def plan_parts(
-        self, now_s: int, new_name: Callable[[], bytes]
-    ) -> Generator[None, None, NewChunks]:
-        """Build new chunks for the tail, which expire `CHUNK_LIFETIME_S` after `now_s`.
+    def plan_parts(self, new_name: Callable[[], bytes]) -> Generator[None, None, NewChunks]:
+        """Build new chunks for the tail.
 
         Nothing is stored or changed yet. The generator yields after each chunk, so that it can be
         paused. `new_name` returns random bytes for a chunk's tag.
@@ -419,14 +446,13 @@ class EntryStream:
         start = 0
         while start < len(movable):
             # A chunk gets as many entries as fit into twice the tail's size limit, but at least
-            # one, and at most `TAIL_ENTRIES_MAX`.
-            running_sizes = accumulate(
-                entry.size_bytes for entry in movable[start:][:TAIL_ENTRIES_MAX]
-            )
+            # one, and no more than the tail may have.
+            stop = start + _entries_max(len(self.chunks) + len(new_chunks))
+            running_sizes = accumulate(entry.size_bytes for entry in movable[start:stop])
             count = max(1, sum(1 for size in running_sizes if size <= 2 * TAIL_BYTES_MAX))
             entries = movable[start : start + count]
             tag = (_checksum_of(entries) + new_name())[:_TAG_BYTES]
-            new_chunks.append(Chunk(entries[0].id, count, now_s + CHUNK_LIFETIME_S, tag))
+            new_chunks.append(Chunk(entries[0].id, count, len(msgpack.packb(entries)), tag))
             contents[ChunkName.of(self.uid, new_chunks[-1])] = dict(enumerate(entries))
             start += count
             yield
@@ -441,6 +467,18 @@ class EntryStream:
         if self.parts == new_chunks.before and self.tail[: len(moved)] == moved:
             self.chunks = [*new_chunks.after.chunks]
             del self.tail[: len(moved)]
+
+
+def _entries_max(chunk_count: int) -> int:
+    """Return the most entries in the tail, or in the next chunk, after this many chunks."""
+    if chunk_count < SMALL_CHUNKS_MAX:
+        return TAIL_ENTRIES_MAX
+    return TAIL_BYTES_MAX // _ENTRY_OVERHEAD_BYTES
+
+
+def no_size_limit(stored_bytes: int) -> float:
+    """Return infinity, as the `FindBytesMax` of a stream that is new, or is only read."""
+    return math.inf
 
 
 def next_id(last: EntryId, now_ms: int) -> EntryId:

@@ -26,7 +26,7 @@ from meshlb.core.consensus.value import SharedValues, Standing, Value, read_unch
 from meshlb.errors import MeshlbError, ValuesError
 from meshlb.net.containment import keep_running
 from meshlb.redis.keys.document import DocumentError
-from meshlb.redis.keys.part_keys import KEY_RANGES, needed_keys, owner_of, owner_prefix
+from meshlb.redis.keys.part_keys import CHUNK_RANGE, PART_RANGE, needed_keys, owner_of, owner_prefix
 from meshlb.redis.keys.removal import delete_all
 from meshlb.redis.time_slices import TaskPace
 
@@ -182,24 +182,15 @@ class Sweeper:
 
     async def _list_parts(self) -> list[set[bytes]]:
         """Return the stored keys of all parts at this node, grouped by their owners."""
-        groups: dict[bytes, set[bytes]] = {}
-        for after, end in KEY_RANGES:
-            while page := [it for it in self._values.keys(after, KEYS_PER_PAGE, end) if it < end]:
-                for key in page:
-                    groups.setdefault(owner_prefix(key), set()).add(key)
-                after = page[-1]
-                await trio.lowlevel.checkpoint()
-        return [*groups.values()]
+        groups = await list_parts(self._values, *PART_RANGE)
+        return groups + await list_parts(self._values, *CHUNK_RANGE)
 
     async def _sweep_owner(
         self, keys: set[bytes], earlier_unused: Collection[bytes], standing: Standing
     ) -> None:
         """Sweep the parts under `keys`, which belong to one owner."""
-        # The owner cannot be derived from a part's key, but each part records it.
-        last_key = max(keys)
-        parts = self._values.peek(last_key)
-        owner = owner_of(last_key, parts[0]) if parts else b""
-        if not owner:  # The part is gone, or is a chunk from 0.9.0 or before, which expires.
+        owner = find_owner(self._values, keys)
+        if not owner:
             return
 
         if standing.has_all_voters:
@@ -216,6 +207,33 @@ class Sweeper:
         self._unused |= unused
         # Even with all voters, one may have just returned, and not yet handed over its changes.
         await self._delete_if_peers_agree(owner, removable.intersection(earlier_unused), standing)
+
+
+async def list_parts(values: SharedValues, after: bytes, end: bytes) -> list[set[bytes]]:
+    """Return this node's stored keys of parts between `after` and `end`, grouped by their owners.
+
+    Raises:
+        ValuesError: this node does not have all keys.
+    """
+    groups: dict[bytes, set[bytes]] = {}
+    while page := [key for key in values.keys(after, KEYS_PER_PAGE, end) if key < end]:
+        for key in page:
+            groups.setdefault(owner_prefix(key), set()).add(key)
+        after = page[-1]
+        await trio.lowlevel.checkpoint()
+    return [*groups.values()]
+
+
+def find_owner(values: SharedValues, keys: set[bytes]) -> bytes:
+    """Return the owner of a group of parts; empty if they are gone, or from 0.9.0 or before.
+
+    Raises:
+        DocumentError: a part is damaged.
+    """
+    # The owner cannot be derived from a part's key, but each part records it.
+    last_key = max(keys)
+    parts = values.peek(last_key)
+    return owner_of(last_key, parts[0]) if parts else b""
 
 
 def _needed_by_any(owner: bytes, values: Iterable[Value], keys: set[bytes]) -> set[bytes]:

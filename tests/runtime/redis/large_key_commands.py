@@ -14,7 +14,7 @@ TYPES = {"h": "hash", "s": "set", "z": "zset", "l": "list", "x": "stream"}
 KEYS = [f"{letter}{number}" for letter in TYPES for number in (1, 2)]
 
 STEP_S = 600
-"""Lifetimes are multiples of this, since a node does not postpone an expiry by up to a minute."""
+"""Lifetimes are multiples of this, and so is the time that passes between commands."""
 
 RUN_ALL = """
 local replies, at = {}, 1

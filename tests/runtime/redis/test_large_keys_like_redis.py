@@ -36,9 +36,6 @@ from tests.runtime.redis.large_key_commands import (
 COMMANDS = int(os.environ.get("MESHLB_REDIS_COMMANDS", "800"))
 SEED = int(os.environ.get("MESHLB_REDIS_SEED", "1"))
 
-DAY_S = 24 * 3_600
-"""How long the manual promises to keep the entries of a stream."""
-
 READING_ALL = {
     "none": ["EXISTS"],
     "string": ["GET"],
@@ -96,17 +93,7 @@ class Comparison:
         for key in KEYS:
             if 0 < int((await self._redis.ask("EXPIRETIME", key))[1:]) <= now_s:
                 await self._redis.ask("DEL", key)
-            if await self._type_of(key) == "stream":
-                await self._drop_old_entries(key)
             await self._compare_key(key, after="time has passed")
-
-    async def _drop_old_entries(self, key: str) -> None:
-        """Remove the entries from Redis that the nodes have removed, if they are a day old."""
-        first_kept = (self._values.now_s - DAY_S + 1, 0)
-        oldest = await self._nodes[0].ask("XRANGE", key, "-", "+", "COUNT", "1")
-        if found := re.search(rb"\n(\d+)-(\d+)\r", oldest):
-            first_kept = min(first_kept, (int(found[1]), int(found[2])))
-        await self._redis.ask("XTRIM", key, "MINID", "{}-{}".format(*first_kept))
 
     async def _refill(self, key: str) -> None:
         """Mostly make a key large again that has become small, or of another type."""

@@ -12,8 +12,6 @@ from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, Change, Resolve
 from meshlb.errors import NoMajorityError, StoreFullError, ValuesError
 from meshlb.redis.clients.connection import READ_AHEAD_BYTES_MAX
 from meshlb.redis.clients.pipeline import READS_IN_FLIGHT_MAX
-from meshlb.redis.keys.changes import with_expiry
-from meshlb.redis.keys.document import Document
 from meshlb.redis.protocol.resp import bulk
 from tests.fakes.values import ValuesInMemory, ValuesWithClock, resolving
 from tests.runtime.cluster.kit import until
@@ -182,34 +180,6 @@ async def test_nothing_is_written_to_a_client_that_is_gone() -> None:
             await send(other, "GET c")
             await values.answer(b"c")
             assert await other.read_until(b"$-1\r\n") == b"$-1\r\n"
-
-
-async def test_a_session_that_is_renewed_again_and_again_is_written_once_in_a_while() -> None:
-    values = ValuesInMemory()
-    stored: list[bytes] = []
-    async with serving(values=values) as address, connected(address) as client:
-        values.on_stored.subscribe(stored.append)
-        await client.ask("SET", "session", "x", "EX", "86400")
-        for _ in range(20):
-            assert await client.ask("EXPIRE", "session", "86400") == b":1\r\n"
-            assert await client.ask("GETEX", "session", "EX", "86400") == b"$1\r\nx\r\n"
-        assert len(stored) == 1
-        for words in (["EXPIRE", "session", "86000"], ["PEXPIREAT", "session", "9999999999999"]):
-            before = len(stored)
-            await client.ask(*words)
-            assert len(stored) == before + 1
-        await client.ask("PEXPIREAT", "session", "9999999999998")
-        assert await client.ask("PEXPIRETIME", "session") == b":9999999999998\r\n"
-
-
-def test_documents_keep_their_expiry_where_it_hardly_changes() -> None:
-    session = Document(b"", 100_000_000)
-    assert with_expiry(session, 100_060_000, 0, is_exact=False) is session
-    assert with_expiry(session, 100_060_001, 0, is_exact=False).expires_at_ms == 100_060_001
-    assert with_expiry(session, 99_999_999, 0, is_exact=False).expires_at_ms == 99_999_999
-    assert with_expiry(session, 100_000_001, 0, is_exact=True).expires_at_ms == 100_000_001
-    brief = Document(b"", 5_000)
-    assert with_expiry(brief, 5_006, 0, is_exact=False).expires_at_ms == 5_006
 
 
 async def test_an_error_of_one_request_undoes_no_other_one() -> None:

@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from meshlb.errors import RedisLimit
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.blocking import block_until_reply, first_reply_from
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
@@ -26,6 +27,7 @@ from meshlb.redis.keys.changes import (
     with_content,
 )
 from meshlb.redis.keys.document import Document
+from meshlb.redis.keys.elements import PARTS_MAX
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.keys.stream import (
     FIRST_ID,
@@ -71,6 +73,10 @@ class _TrimOption(NamedTuple):
             stream.trim_before(self.limit, is_exact=self.is_exact)
         else:
             stream.trim_to(max(0, self.limit - entries_to_add), is_exact=self.is_exact)
+
+    def is_reached_by(self, stream: EntryStream) -> bool:
+        """Return whether the stream has its maximum length, so that it has stopped growing."""
+        return isinstance(self.limit, int) and stream.length >= self.limit
 
 
 def _take_trim_option(unparsed: list[bytes]) -> _TrimOption:
@@ -118,11 +124,33 @@ def _new_id(text: bytes, last: EntryId, now_ms: int) -> EntryId:
 
 
 def _live_stream(document: Document | None, now_ms: int) -> EntryStream | None:
-    """Return the stream in `document` without its expired chunks; None for a missing key."""
+    """Return the stream in `document` without chunks that are gone; None for a missing key."""
     stream = content_of(document, EntryStream)
     if stream is not None:
         stream.drop_expired(now_ms // 1_000)
     return stream
+
+
+def _check_room(stream: EntryStream, trim: _TrimOption | None) -> None:
+    """Raise a `CommandError` if the stream is full, even after `trim`; change nothing."""
+    if len(stream.chunks) < PARTS_MAX and not stream.is_too_large:
+        return
+
+    trimmed = stream.copied()
+    is_growing = True
+    if trim is not None:
+        trim.apply(trimmed, entries_to_add=1)
+        is_growing = trimmed.length == stream.length and not trim.is_reached_by(stream)
+    if len(trimmed.chunks) >= PARTS_MAX:
+        reason = f"a key may have at most {PARTS_MAX:,} parts"
+    elif is_growing:
+        reason = "it may not take more of `redis.max_total` than is left free"
+    else:
+        return
+    raise CommandError(
+        f"ERR the stream is too large: {reason}; trim it with XTRIM, or add with MAXLEN",
+        limit=RedisLimit.COLLECTION,
+    )
 
 
 @COMMANDS.plan("XADD", 4, MANY)
@@ -149,6 +177,7 @@ def _add(arguments: Request) -> CommandPlan:
                 return KeyOutcome(document, None)
             stream = EntryStream(stream_uid)
         entry = Entry(_new_id(id_argument, stream.last_id, now_ms), fields)
+        _check_room(stream, trim)
 
         length_before = stream.length
         if trim is not None:

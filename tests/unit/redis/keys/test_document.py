@@ -21,6 +21,10 @@ from tests.memory import allocating_below
 
 WORDS = st.binary(max_size=8)
 IDS = st.builds(EntryId, st.integers(0, 2**64 - 1), st.integers(0, 2**64 - 1))
+CHUNKS = st.one_of(
+    st.builds(Chunk, IDS, st.integers(1, 99), st.integers(1, VALUE_BYTES_MAX), WORDS, st.just(0)),
+    st.builds(Chunk, IDS, st.integers(1, 99), st.just(0), WORDS, st.integers(1, 2**31)),
+)
 CONTENTS: st.SearchStrategy[Content] = st.one_of(
     WORDS,
     st.dictionaries(WORDS, WORDS, min_size=1).map(HashFields),
@@ -32,7 +36,7 @@ CONTENTS: st.SearchStrategy[Content] = st.one_of(
         WORDS,
         IDS,
         st.integers(0, 9),
-        st.lists(st.builds(Chunk, IDS, st.integers(1, 99), st.integers(0, 2**40))),
+        st.lists(CHUNKS),
         st.lists(st.builds(Entry, IDS, st.lists(WORDS))),
         st.lists(IDS),
     ),

@@ -2,13 +2,12 @@ import pytest
 
 from meshlb.redis.keys.elements import PartContent
 from meshlb.redis.keys.stream import (
-    CHUNK_LIFETIME_S,
     FIRST_ID,
     ID_HALF_MAX,
     LAST_ID,
+    SMALL_CHUNKS_MAX,
     TAIL_BYTES_MAX,
     TAIL_ENTRIES_MAX,
-    Chunk,
     Entry,
     EntryId,
     EntryStream,
@@ -23,9 +22,9 @@ def stream_of(*ids: int) -> EntryStream:
     return EntryStream(b"uid", tail[-1].id if tail else FIRST_ID, tail=tail)
 
 
-def chunking(stream: EntryStream, now_s: int = 100) -> NewChunks:
+def chunking(stream: EntryStream) -> NewChunks:
     """New chunks, as one that stores them gets them."""
-    steps = stream.plan_parts(now_s, lambda: b"random")
+    steps = stream.plan_parts(lambda: b"random")
     while True:
         try:
             next(steps)
@@ -111,22 +110,16 @@ def test_a_chunk_goes_with_the_last_of_its_entries() -> None:
     assert (ids_of(stream), stream.deleted_ids, len(stream.chunks)) == ([4, 5], [], 1)
 
 
-def test_expired_chunks_are_dropped_from_the_stream() -> None:
-    stream = stream_of(1, 2)
-    stream.adopt_parts(chunking(stream, now_s=100))
-    stream.add(Entry(EntryId(3, 0), []))
-    stream.drop_expired(100 + CHUNK_LIFETIME_S - 1)
-    assert stream.length == 3
-    stream.drop_expired(100 + CHUNK_LIFETIME_S)
-    assert ids_of(stream) == [3]
+def test_a_long_stream_fills_its_chunks_whatever_the_number_of_entries() -> None:
+    stream = stream_of(*range(1, (SMALL_CHUNKS_MAX + 10) * TAIL_ENTRIES_MAX))
+    chunks = chunking(stream).after.chunks
+    assert {chunk.entries for chunk in chunks[:SMALL_CHUNKS_MAX]} == {TAIL_ENTRIES_MAX}
+    assert chunks[SMALL_CHUNKS_MAX].entries > 5 * TAIL_ENTRIES_MAX
 
-
-def test_a_chunk_that_an_older_release_has_dated_1970_lasts_a_day_from_its_first_entry() -> None:
-    added_at_s = 1_800_000_000
-    chunk = Chunk(EntryId(added_at_s * 1_000, 0), entries=1, expires_at_s=CHUNK_LIFETIME_S)
-    assert not chunk.has_expired(added_at_s + CHUNK_LIFETIME_S - 1)
-    assert chunk.has_expired(added_at_s + CHUNK_LIFETIME_S)
-    assert chunk.has_expired(added_at_s - 1), "an id in the future says nothing about the age"
+    stream = stream_of(*range(100_000, 100_000 + 2 * TAIL_ENTRIES_MAX))
+    assert stream.is_tail_full
+    stream.chunks = [*chunks]
+    assert not stream.is_tail_full
 
 
 @pytest.mark.parametrize(("size_bytes", "most"), [(1, TAIL_ENTRIES_MAX), (TAIL_BYTES_MAX, 1)])

@@ -80,6 +80,8 @@ async def test_a_reader_gets_each_entry_once_while_others_add(
 LARGE = "x" * 20_000
 """An entry of this size moves to a chunk with the next change of its stream."""
 
+DAY_S = 24 * 3_600
+
 ON_TWO_KEYS = "redis.call('set', KEYS[2], 1) return redis.call('expire', KEYS[1], 500000)"
 
 
@@ -102,20 +104,20 @@ async def test_a_change_of_the_lifetime_keeps_large_entries(command: list[str]) 
     for entry_id in ("1-2", "1-3"):
         await client.ask("XADD", "s", entry_id, "a", LARGE)
     assert await client.ask(*command) == b":1\r\n"
-    values.now_s += stream.CHUNK_LIFETIME_S - 1
+    values.now_s += 3 * DAY_S
     found = await RedisClient(values).texts("XRANGE", "s", "-", "+")
     assert found[::3] == ["1-1", "1-2", "1-3"]
 
 
-async def test_a_chunk_that_a_failed_change_has_left_lasts_a_day_from_its_use() -> None:
+async def test_a_chunk_that_a_failed_change_has_left_is_used_by_a_later_one() -> None:
     values = ValuesWithClock()
     client = RedisClient(values)
     await client.ask("XADD", "s", "1-1", "a", LARGE)
     too_large = await client.ask("XADD", "s", "1-2", "a", bytes(VALUE_BYTES_MAX))
     assert too_large.startswith(b"-ERR a value may have at most")
-    values.now_s += stream.CHUNK_LIFETIME_S // 2
+    values.now_s += DAY_S
     await client.ask("XADD", "s", "1-2", "a", "small")
-    values.now_s += stream.CHUNK_LIFETIME_S - 1
+    values.now_s += 365 * DAY_S
     assert (await RedisClient(values).texts("XRANGE", "s", "-", "+"))[::3] == ["1-1", "1-2"]
 
 
