@@ -133,9 +133,7 @@ def _expire_planner(command: str, unit_ms: int, *, is_absolute: bool) -> Planner
                 return KeyOutcome(document, 0)
             if expires_at_ms <= now_ms:  # An expiry in the past deletes the key.
                 return KeyOutcome(None, 1, ("del",))
-            # This may skip a tiny extension, to save a write, unless `is_exact` is set.
-            renewed = with_expiry(document, expires_at_ms, now_ms, is_exact=is_absolute)
-            return KeyOutcome(renewed, 1, ("expire",))
+            return KeyOutcome(with_expiry(document, expires_at_ms), 1, ("expire",))
 
         # A change that only moves the expiry may run concurrently with the client's pipelined
         # reads; a change that might delete the key may not.

@@ -13,6 +13,7 @@ normally returns `NeedsTask` rather than wait. In the task, `_prepare` drives it
 waits for a Lua script, or splits a large value into parts.
 """
 
+import math
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack
@@ -143,6 +144,7 @@ class ChangeAttempt:
     """Applies one `KeyChange` to one key, and keeps state across the retries that this takes."""
 
     __slots__ = (
+        "_began_at",
         "_change",
         "_events",
         "_new_parts",
@@ -171,6 +173,7 @@ class ChangeAttempt:
         self._change = change
         self._parts = parts
         self._now_ms = now_ms
+        self._began_at = trio.current_time()
         self._part_contents: dict[bytes, PartContent] | None = None
         """The contents of the parts that this change needs, by name; None until a task prepares it.
 
@@ -260,16 +263,23 @@ class ChangeAttempt:
             # With `blocks_loop`, a command that loads many parts raises `MissingError` to get a
             # task.
             document = decode(
-                current, self._find_part, self._find_ranking, blocks_loop=is_first_try
+                current,
+                self._find_part,
+                self._find_ranking,
+                self._parts.stream_sizes.bytes_max,
+                blocks_loop=is_first_try,
             )
         parts_before = _parts_of(document)
 
-        outcome = yield from steps_of(self._change, document, self._now_ms, self._parts.clock_ms)
+        now_ms = self._now_ms
+        if current is not None and current.expires_at_ms:
+            now_ms = self._time_before(current.expires_at_ms)
+        outcome = yield from steps_of(self._change, document, now_ms, self._parts.clock_ms)
         new_document = outcome.document
         if new_document is document:  # The command has only read the key.
             return _ChangeResult(current, current, outcome)
         self._events = outcome.events
-        if new_document is None or new_document.has_expired(self._now_ms):
+        if new_document is None or new_document.has_expired(now_ms):
             return _ChangeResult(current, None, outcome, parts_before)
         content = new_document.content
         if isinstance(content, bytes):  # A string never has parts.
@@ -306,6 +316,17 @@ class ChangeAttempt:
         return _ChangeResult(
             current, value or encode(new_document), outcome, parts_before, _parts_of(new_document)
         )
+
+    def _time_before(self, expires_at_ms: int) -> int:
+        """Return the time now, for a change of a value that lives until `expires_at_ms`.
+
+        A renewal that was held up must not count from its arrival. It would shorten a lifetime that
+        was confirmed to another client meanwhile.
+        """
+        # Consensus converts expiries by the date at the arrival, so a later step of it is left out.
+        waited_ms = math.ceil((trio.current_time() - self._began_at) * 1_000)
+        now_ms = min(self._now_ms + waited_ms, self._parts.clock_ms(), expires_at_ms - 1)
+        return max(self._now_ms, now_ms)
 
     @property
     def frees_space(self) -> bool:
@@ -479,12 +500,14 @@ class ChangeAttempt:
             return False
         while True:
             try:
-                new_parts = await run_in_time_slices(self._plan_parts(elements))
+                planning: Generator[None, None, _NewParts] = elements.plan_parts(new_part_name)
+                new_parts = await run_in_time_slices(planning)
                 break
             except MissingError as missing:
                 if not await self._fetch_parts(missing):
                     return False
-        if len(new_parts.after.names) > PARTS_MAX:
+        # XADD checks the limit of a stream itself, so that no other command is refused.
+        if len(new_parts.after.names) > PARTS_MAX and not isinstance(elements, EntryStream):
             raise DocumentError(
                 f"ERR the value is too large: a key may have at most {PARTS_MAX:,} parts",
                 limit=RedisLimit.COLLECTION,
@@ -501,11 +524,6 @@ class ChangeAttempt:
         self._new_parts = new_parts
         elements.adopt_parts(new_parts)  # type: ignore[arg-type]  # built by their own `plan_parts`
         return True
-
-    def _plan_parts(self, elements: _Divisible) -> Generator[None, None, _NewParts]:
-        if isinstance(elements, EntryStream):
-            return elements.plan_parts(self._now_ms // 1_000, new_part_name)
-        return elements.plan_parts(new_part_name)
 
 
 def decode_undivided(value: Value) -> Document | None:

@@ -48,6 +48,7 @@ from meshlb.redis.keys.part_keys import CHUNK_DATABASE_BIT
 from meshlb.redis.keys.part_keys import DATABASES as DATABASES
 from meshlb.redis.keys.parts import Parts
 from meshlb.redis.keys.stream import EntryStream
+from meshlb.redis.keys.stream_sizes import StreamUsage
 from meshlb.redis.protocol.replies import ErrorReply, Reply
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import Publication
@@ -169,8 +170,12 @@ class Keyspace:
         return self.database(self.number | CHUNK_DATABASE_BIT)
 
     async def run(self) -> None:
-        """Periodically remove the parts of large keys that are no longer used, until cancelled."""
-        await self._parts.sweeper.run()
+        """Look after the parts of large keys periodically, until cancelled."""
+        await self._parts.run()
+
+    def large_streams(self) -> list[StreamUsage]:
+        """Return the streams of all databases that have used much of their room."""
+        return self._parts.stream_sizes.large_streams()
 
     def register_callbacks(self) -> None:
         """Register the callbacks by which the store reports changed and expired keys."""

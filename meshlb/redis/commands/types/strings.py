@@ -264,12 +264,7 @@ def _get_and_expire(arguments: Request) -> CommandPlan:
             if not document.expires_at_ms:
                 return KeyOutcome(document, value)
             return KeyOutcome(Document(value), value, ("persist",))
-        expires_at_ms = options.expiry.at_ms(now_ms)
-        # `with_expiry` may skip a tiny extension, to save a write, unless the time is exact.
-        is_exact = options.expiry.is_absolute
-        return KeyOutcome(
-            with_expiry(document, expires_at_ms, now_ms, is_exact=is_exact), value, ("expire",)
-        )
+        return KeyOutcome(with_expiry(document, options.expiry.at_ms(now_ms)), value, ("expire",))
 
     # A change that only moves the expiry may run concurrently with the client's pipelined reads.
     # But an absolute time may be in the past, which deletes the key.
