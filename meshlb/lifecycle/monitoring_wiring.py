@@ -119,8 +119,9 @@ def _live_sources(
         lambda: serving.plane.pools,
         may_jump=partial(_may_counts_jump, node),
     )
+    redis = node.ports.redis
     return LiveSources(
-        member, serving, warnings, leftovers, rule_checks, sessions, webhook, lockouts
+        member, serving, warnings, leftovers, rule_checks, sessions, webhook, lockouts, redis
     )
 
 

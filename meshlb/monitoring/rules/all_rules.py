@@ -37,6 +37,7 @@ from meshlb.monitoring.rules.stickiness import (
     split_room_findings,
     stickiness_findings,
 )
+from meshlb.monitoring.rules.streams import stream_findings
 from meshlb.monitoring.rules.tracing import tracing_findings
 from meshlb.monitoring.rules.transparency import transparency_findings
 from meshlb.monitoring.rules.unserved import absent_address_findings
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
     from meshlb.monitoring.facts.stickiness import RuleChecks, SessionStatistics
     from meshlb.monitoring.messages.webhook import Webhook
     from meshlb.monitoring.rules.left_behind import LeftoverOverrides
+    from meshlb.node.redis.redis_service import RedisService
     from meshlb.node.serving import Serving
 
 
@@ -70,6 +72,7 @@ class LiveSources(NamedTuple):
     webhook: "Webhook"
     lockouts: "Lockouts"
     """Finds the backends whose clients are refused because of `failover = false`."""
+    redis: "RedisService"
 
 
 class Rule(NamedTuple):
@@ -116,6 +119,7 @@ RULES: Final = (
         from_live_node=lambda sources, evidence: sources.outlook.findings(evidence),
         wakes_witness=lambda member: member.is_near_limit(),
     ),
+    Rule(from_live_node=lambda sources, _: stream_findings(sources.redis.large_streams())),
     Rule(
         from_live_node=lambda sources, _: tracing_findings(
             sources.member.reloader.settings.listeners, sources.serving.plane.tracers.failure

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from meshlb.redis.clients.connection import Connection
     from meshlb.redis.clients.server import RedisServer
     from meshlb.redis.keys.keyspace import Keyspace
+    from meshlb.redis.keys.stream_sizes import StreamUsage
     from meshlb.redis.pubsub.replay_log import LogLimit
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
@@ -107,6 +108,10 @@ class RedisService:
     def keyspace(self) -> "Keyspace | None":
         """The keys of Redis clients; None if they can store none at this node."""
         return None if self._server is None else self._server.keyspace
+
+    def large_streams(self) -> "list[StreamUsage]":
+        """Return the streams that have used much of their room."""
+        return [] if self.keyspace is None else self.keyspace.large_streams()
 
     @property
     def is_serving(self) -> bool:
