@@ -1,9 +1,9 @@
 """Limits a stream's share of the store, and tracks the streams that are approaching a limit.
 
-A stream that nobody trims grows for ever. It may have `PARTS_MAX` chunks, as other collections may
-have parts, but large entries or a low `max_total` would fill the store first, and then no user
-could log in. So a stream may take only half of the space that the other keys leave. If sessions
-take 56 of 256 MiB, it stops at 100 MiB, and 100 MiB stay free.
+A stream that nobody trims grows for ever. It may be as large as other collections, but with a low
+`max_total`, or many sessions, it would fill the store first, and then no user could log in. So a
+stream may also take only half of the space that the other keys leave. If sessions take 200 of
+256 MiB, it stops at 28 MiB, and 28 MiB stay free.
 """
 
 from contextlib import suppress
@@ -11,8 +11,14 @@ from typing import Final, NamedTuple
 
 from meshlb.core.consensus.value import SharedValues, Value
 from meshlb.redis.keys.document import DocumentError, decode_stream
-from meshlb.redis.keys.elements import PARTS_MAX
+from meshlb.redis.keys.elements import PART_BYTES_MAX, PARTS_MAX
 from meshlb.redis.keys.stream import ChunkList
+
+STREAM_BYTES_MAX: Final = PARTS_MAX * PART_BYTES_MAX
+"""The size beyond which XADD is refused: that of a collection whose parts are all full."""
+
+LARGE_STORE_SHARE: Final = 1 / 4
+"""The share of the store that replaces `STREAM_BYTES_MAX` if it is more, for large entries."""
 
 SMALL_STREAM_SHARE: Final = 1 / 16
 """The share of the store that any stream may take. Such a stream is not why the store is full."""
@@ -56,7 +62,8 @@ class StreamSizes:
         """Return the size that a stream may reach at present, if its chunks have `stored_bytes`."""
         room_bytes = self._values.room_bytes
         free_bytes = room_bytes - self._values.size_bytes
-        return max(SMALL_STREAM_SHARE * room_bytes, (stored_bytes + free_bytes) / 2)
+        share_bytes = max(SMALL_STREAM_SHARE * room_bytes, (stored_bytes + free_bytes) / 2)
+        return min(share_bytes, max(STREAM_BYTES_MAX, LARGE_STORE_SHARE * room_bytes))
 
     def note(self, owner: bytes, chunks: ChunkList) -> None:
         """Note that the stream with the stored key `owner` has these chunks, or is about to."""

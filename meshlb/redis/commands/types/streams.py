@@ -144,7 +144,7 @@ def _check_room(stream: EntryStream, trim: _TrimOption | None) -> None:
     if len(trimmed.chunks) >= PARTS_MAX:
         reason = f"a key may have at most {PARTS_MAX:,} parts"
     elif is_growing:
-        reason = "it may not take more of `redis.max_total` than is left free"
+        reason = "it has used up its share of `redis.max_total`"
     else:
         return
     raise CommandError(

@@ -42,6 +42,16 @@ async def test_a_stream_leaves_about_as_much_free_as_it_takes(other_bytes: int) 
     assert size_bytes == pytest.approx((values.room_bytes - other_bytes) / 2, abs=2 * len(LARGE))
 
 
+@pytest.mark.parametrize(("room_mib", "limit_mib"), [(16, 8), (128, 64), (256, 64), (1_024, 256)])
+def test_a_stream_in_an_empty_store_has_the_size_limit_of_other_collections(
+    room_mib: int, limit_mib: int
+) -> None:
+    class Store(ValuesInMemory):
+        room_bytes = room_mib << 20
+
+    assert stream_sizes.StreamSizes(Store()).bytes_max(0) == limit_mib << 20
+
+
 async def test_a_small_stream_is_not_refused_for_the_size_of_other_keys() -> None:
     values = ValuesInMemory()
     client = RedisClient(values)
