@@ -2,7 +2,7 @@
 
 Such a node gives each chunk an expiry of a day, and writes that date into the stream's key. It
 deletes the chunk on that day, and drops it from the key with its next change. An upgraded node
-ignores both dates, but it may share a cluster with older nodes for long. So it writes each dated
+ignores both dates, but it may share a cluster with such nodes for long. So it writes each dated
 chunk again, and then replaces the date in the key by the chunk's size.
 
 Spec: protocol/spec/values.md, "Large keys".
