@@ -39,7 +39,8 @@ run, unless another peer is named. `frame` says what a bench is.
 - Redis clients (`sessions`): CPU of a read, touch or write 1.0 of etcd, of a new key 1.3; of a
   publication 5 of Redis. The time of an Express request with its session 1.3 of Redis.
 
-These goals are missed: `memory`, after a high peak of live sessions; in `visits`, browsers,
+These goals are missed: the time of an Express request, whose renewal waits for two disks;
+`memory`, after a high peak of live sessions; in `visits`, browsers,
 Socket.IO and, narrowly, UDP flows; most of `storm`; in `https`, new connections, WebSocket
 messages, and HTTP/1.1 without cookies; in `deployed`, 100,000 addresses, on Debian 12 HTTP/2 to
 backends, and in some runs compression and `ingress`; in `options`, mapped URLs and cookies,
