@@ -288,6 +288,11 @@ class Mesh(TombstoneKeeper):
         return () if self._member is None else self._member.dispatcher.exited_members.names
 
     @property
+    def refusing_members(self) -> Collection[NodeName]:
+        """The members at whose cluster address nothing listens any more."""
+        return () if self._member is None else self._member.dispatcher.exited_members.refusing
+
+    @property
     def silent_voters(self) -> Collection[NodeName]:
         """The voters whose ack of a ping is overdue; this node may be cut off from them."""
         return self.membership.silent_voters(trio.current_time())

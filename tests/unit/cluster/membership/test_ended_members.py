@@ -34,6 +34,18 @@ def test_a_refused_connection_marks_its_member_as_ended() -> None:
     assert ended.names == {OTHER}
 
 
+def test_only_a_refusal_after_the_last_link_shows_that_nothing_listens() -> None:
+    ended = ExitedMembers()
+    ended.on_connection_refused(Address("10.0.0.1", 1), MEMBERS)
+    ended.on_link_closed(ONE, "hung-up", MEMBERS)
+    assert not ended.refusing
+    ended.on_connection_refused(Address("10.0.0.1", 1), MEMBERS)
+    ended.on_link_closed(OTHER, "hung-up", MEMBERS)
+    assert ended.refusing == {ONE}
+    ended.on_link_opened(ONE)
+    assert not ended.refusing
+
+
 def test_a_former_member_is_forgotten() -> None:
     ended = ExitedMembers()
     ended.on_link_closed(ONE, "hung-up", MEMBERS)
