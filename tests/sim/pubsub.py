@@ -19,6 +19,7 @@ from meshlb.redis.protocol.resp import RESP2
 from meshlb.redis.pubsub import payloads
 from meshlb.redis.pubsub.hub import UPKEEP_EVERY_S, Hub
 from meshlb.redis.pubsub.payloads import Publication
+from meshlb.redis.pubsub.receiver import LinkEnd
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.topics import Topic
@@ -62,6 +63,8 @@ class Node:
         self.outgoing: dict[NodeName, deque[tuple[float, Topic[Any], bytes]]] = {}
         self.subscribers: list[Subscriber] = []
         self.is_cut_off = self.is_stalled = self.is_clock_frozen = False
+        self.has_ended = False
+        """Whether no process runs; the nodes that can reach the machine know that."""
         self.upkeep_at = 0.0
         self.hub = Hub(self, now=self.now)
 
@@ -121,7 +124,8 @@ class Cluster:
 
     def connect(self) -> None:
         for one, other in combinations(self.nodes, 2):
-            if other.name not in one.outgoing and not (one.is_cut_off or other.is_cut_off):
+            is_apart = any(node.is_cut_off or node.has_ended for node in (one, other))
+            if other.name not in one.outgoing and not is_apart:
                 self.open_link(one, other)
 
     def open_link(self, one: Node, other: Node) -> None:
@@ -132,12 +136,13 @@ class Cluster:
             has_replay = one.has_replay and other.has_replay
             node.hub.on_link_opened(peer.name, has_replay=has_replay, has_lost_channels=has_replay)
 
-    def close_links(self, node: Node) -> None:
+    def close_links(self, node: Node, end: LinkEnd = LinkEnd.LOST) -> None:
         for peer in self.nodes:
             if node.outgoing.pop(peer.name, None) is not None:
                 del peer.outgoing[node.name]
                 node.hub.on_link_closed(peer.name)
-                peer.hub.on_link_closed(node.name)
+                is_reached = not (node.is_cut_off or peer.is_cut_off)
+                peer.hub.on_link_closed(node.name, end if is_reached else LinkEnd.LOST)
 
     def run(self, seconds: float) -> None:
         for _ in range(round(seconds / STEP_S)):
@@ -145,7 +150,7 @@ class Cluster:
             for node in self.nodes:
                 if node.is_clock_frozen:
                     node.clock_offset_s -= STEP_S
-                if not node.is_stalled:
+                if not (node.is_stalled or node.has_ended):
                     self._step(node)
 
     def _step(self, node: Node) -> None:
@@ -158,7 +163,12 @@ class Cluster:
         if self.time >= node.upkeep_at:
             node.upkeep_at = self.time + UPKEEP_EVERY_S
             is_in_majority = 2 * (len(node.outgoing) + 1) > len(self.nodes)
-            node.hub.upkeep(is_in_majority=is_in_majority, member_count=len(self.nodes))
+            reached = [peer for peer in self.nodes if not (node.is_cut_off or peer.is_cut_off)]
+            node.hub.upkeep(
+                is_in_majority=is_in_majority,
+                member_count=len(self.nodes),
+                ended=[peer.name for peer in reached if peer.has_ended],
+            )
         node.hub.jobs.finish_all()
         if self.rng.random() < self.messages_per_step:
             size = 3 * payloads.PART_BYTES if self.rng.random() < 0.02 else 0
@@ -187,13 +197,31 @@ class Cluster:
         self.cut_off(node, seconds)
         node.is_stalled = node.is_clock_frozen = False
 
-    def restart(self, node: Node) -> None:
-        """Replace the hub with an empty one; its subscribers are gone."""
-        self.close_links(node)
-        node.hub = Hub(node, now=node.now)
+    def crash(self, node: Node) -> None:
+        """End the process; its machine sends what is under way, and closes the links."""
+        self._end(node, LinkEnd.CLOSED_BY_PEER)
+
+    def stop(self, node: Node) -> None:
+        """End the process in order."""
+        node.hub.announce_end()
+        self._end(node, LinkEnd.PEER_LEFT)
+
+    def _end(self, node: Node, end: LinkEnd) -> None:
+        node.has_ended = True
+        self.run(self.delay_s + STEP_S)
+        self.close_links(node, end)
         node.subscribers = []
         self.subscribers = [each for each in self.subscribers if each.node != node.name]
+
+    def start(self, node: Node) -> None:
+        """Start a node that has ended, with an empty hub."""
+        node.has_ended = False
+        node.hub = Hub(node, now=node.now)
         self.connect()
+
+    def restart(self, node: Node) -> None:
+        self.crash(node)
+        self.start(node)
 
     def upgrade(self, node: Node, *, fails: bool = False) -> None:
         """Move the subscribers to a new hub; after a failure, to a third with the same state."""
@@ -209,7 +237,7 @@ class Cluster:
         state = msgpack.packb(old.pack())
 
         for is_last in (False, True) if fails else (True,):
-            self.close_links(node)
+            self.close_links(node, LinkEnd.CLOSED_BY_PEER)
             node.is_stalled = True
             self.run(self.rng.uniform(0.1, 2))
             node.is_stalled = False
@@ -264,6 +292,13 @@ class Cluster:
             assert not (missed := self.missed(subscriber)), f"{subscriber.node} missed {missed[:3]}"
         assert not any(node.hub.counters.missed for node in self.nodes)
 
+    def check_that_losses_are_told(self) -> None:
+        """Check that every subscriber that is still connected has each message."""
+        self.settle()
+        for subscriber in self.subscribers:
+            missed = self.missed(subscriber) if subscriber.is_connected else []
+            assert not missed, f"{subscriber.node} missed {missed[:3]}, and is connected"
+
 
 def run_short_gaps(seed: int) -> Cluster:
     """Run a dozen random faults, each within the limits, and check the invariant."""
@@ -300,4 +335,37 @@ def run_short_gaps(seed: int) -> Cluster:
         if cluster.time % 20 < 10:
             cluster.run(3)
     cluster.check()
+    return cluster
+
+
+def run_losses(seed: int) -> Cluster:
+    """Cut a node off, let anything happen meanwhile, and check that no loss goes unnoticed."""
+    cluster = Cluster(seed, size=random.Random(seed).choice((2, 3)))
+    cluster.link_capacity = 64
+    rng = cluster.rng
+
+    def subscribe_everywhere() -> None:
+        for node in cluster.nodes:
+            for channel in NEWS, EVENTS:
+                if not node.has_ended and rng.random() < 0.5:
+                    cluster.subscribe(node, channel)
+
+    for _ in range(3):
+        cluster.messages_per_step = rng.choice((0.002, 0.1))
+        cluster.run(2)
+        subscribe_everywhere()
+        cluster.run(2)
+        absent, node = rng.choice(cluster.nodes), rng.choice(cluster.nodes)
+        cluster.begin_cut(absent)
+        subscribe_everywhere()
+        cluster.run(rng.choice((1, 10, 70)))
+        rng.choice((cluster.crash, cluster.stop, cluster.upgrade, lambda _: None))(node)
+        if node.has_ended and rng.random() < 0.5:
+            cluster.start(node)
+        subscribe_everywhere()
+        cluster.run(rng.choice((1, 10, 70)))
+        cluster.heal(absent)
+        cluster.check_that_losses_are_told()
+        if node.has_ended:
+            cluster.start(node)
     return cluster

@@ -6,16 +6,27 @@ import pytest
 from meshlb.cluster.transport.broadcasts import BACKLOG_BYTES_MAX
 from meshlb.redis.pubsub import payloads
 from meshlb.redis.pubsub.hub import Hub
+from meshlb.redis.pubsub.receiver import EXIT_NOTICE_S_MAX, LinkEnd
 from meshlb.redis.pubsub.replay_log import (
     ENTRY_OVERHEAD_BYTES,
     KEEP_S_MAX,
     LOG_BYTES_MAX,
     SPARE_BYTES_MAX,
     LogLimit,
+    ReplayLog,
 )
 from meshlb.redis.pubsub.sender import ABSENT_S_MAX, KEEP_S_MIN, LATE_WINDOW
 from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX, SubscribedName, SubscriptionKind
-from tests.sim.pubsub import EVENTS, NEWS, STEP_S, Cluster, Node, run_short_gaps
+from tests.sim.pubsub import (
+    EVENTS,
+    NEWS,
+    STEP_S,
+    Cluster,
+    Node,
+    Subscriber,
+    run_losses,
+    run_short_gaps,
+)
 
 MEGABYTE = 1 << 20
 
@@ -48,6 +59,11 @@ def test_subscribers_get_each_message_once_and_in_order_through_short_gaps(seed:
     assert all(subscriber.got for subscriber in cluster.subscribers)
 
 
+@pytest.mark.parametrize("seed", range(20))
+def test_a_subscriber_that_has_missed_a_message_is_disconnected(seed: int) -> None:
+    run_losses(seed)
+
+
 def test_a_cut_of_nearly_a_minute_loses_nothing() -> None:
     cluster = subscribed()
     cluster.cut_off(cluster.nodes[0], KEEP_S_MAX - 2)
@@ -64,11 +80,12 @@ def test_a_long_cut_in_which_nothing_is_published_disconnects_nobody() -> None:
 
 
 @pytest.mark.parametrize("fault", [Cluster.cut_off, Cluster.stall])
-def test_after_a_long_absence_only_the_absent_node_disconnects_its_subscribers(fault) -> None:
+def test_after_a_long_absence_the_subscribers_that_lack_messages_are_disconnected(fault) -> None:
     cluster = subscribed()
     fault(cluster, cluster.nodes[0], KEEP_S_MAX + 20)
     cluster.settle()
-    assert are_connected(cluster) == [False, True, True]
+    is_silent = fault is Cluster.stall  # A stalled node publishes nothing that others could miss.
+    assert are_connected(cluster) == [False, is_silent, is_silent]
     assert all(node.hub.counters.missed for node in cluster.nodes[1:])
 
 
@@ -76,6 +93,8 @@ def test_the_count_of_lost_messages_is_what_subscribers_have_missed() -> None:
     cluster = subscribed()
     for node in cluster.nodes:
         cluster.subscribe(node, EVENTS)
+    for subscriber in cluster.subscribers:
+        subscriber.disconnect = lambda: None  # They go on listening, to show what is missing.
     cluster.run(1)
     cluster.cut_off(cluster.nodes[0], KEEP_S_MAX + 20)
     cluster.settle()
@@ -91,7 +110,7 @@ def test_a_subscriber_that_came_after_the_lost_messages_stays_connected() -> Non
     cluster.run(10)
     cluster.heal(cluster.nodes[0])
     cluster.settle()
-    assert are_connected(cluster) == [False, True, True, True]
+    assert are_connected(cluster) == [False, False, False, True]
     assert cluster.missed(late) == []
 
 
@@ -175,7 +194,6 @@ def test_a_report_without_channels_stands_for_all_of_them() -> None:
     node = cluster.nodes[0]
     for name in pattern(b"a*b"), sharded(b"orders"):
         cluster.subscribe(node, name)
-    node.hub.upkeep(is_in_majority=False)
     start = payloads.REPLAY_STARTS.unpack(msgpack.packb([[1, 1, 1], 0, 1, 0]))
     node.hub.on_replay_start("b", start)
     node.hub.jobs.finish_all()
@@ -195,12 +213,18 @@ def test_a_healthy_node_keeps_little_of_a_flood(size: int, age_s: float) -> None
         assert kept_bytes(cluster.nodes[0]) < 2 * SPARE_BYTES_MAX
 
 
+def restart_into_cut(cluster: Cluster, node: Node, *, cut_off: Node) -> None:
+    """Stop `node` while its links work, and start it during a cut."""
+    cluster.settle()
+    cluster.stop(node)
+    cluster.begin_cut(cut_off)
+    cluster.start(node)
+
+
 def test_a_restarted_node_keeps_a_flood_for_a_member_that_it_has_not_met() -> None:
     cluster = subscribed()
     absent, restarted, _ = cluster.nodes
-    cluster.settle()
-    cluster.begin_cut(absent)
-    cluster.restart(restarted)
+    restart_into_cut(cluster, restarted, cut_off=absent)
     for _ in range(10):
         cluster.publish(restarted, size=MEGABYTE)
         cluster.run(1)
@@ -208,20 +232,8 @@ def test_a_restarted_node_keeps_a_flood_for_a_member_that_it_has_not_met() -> No
     cluster.check()
 
 
-def test_a_node_that_was_upgraded_during_a_peers_long_absence_keeps_its_subscribers() -> None:
-    cluster = subscribed()
-    absent, upgraded, _ = cluster.nodes
-    cluster.begin_cut(absent)
-    cluster.run(KEEP_S_MAX)
-    cluster.upgrade(upgraded)
-    cluster.run(5)
-    cluster.heal(absent)
-    cluster.settle()
-    assert are_connected(cluster) == [False, True, True]
-
-
 @pytest.mark.parametrize("is_before", [True, False])
-def test_an_upgrade_near_a_peers_short_absence_with_a_flood_disconnects_nobody(is_before) -> None:
+def test_a_flood_at_a_node_that_is_cut_off_disconnects_the_majoritys_subscribers(is_before) -> None:
     cluster = subscribed()
     absent, upgraded, _ = cluster.nodes
     if is_before:
@@ -236,7 +248,206 @@ def test_an_upgrade_near_a_peers_short_absence_with_a_flood_disconnects_nobody(i
     cluster.heal(absent)
     cluster.settle()
     assert absent.hub.counters.missed
-    assert are_connected(cluster) == [True] * 3
+    assert are_connected(cluster) == [True, False, False]
+
+
+def hear_all(cluster: Cluster, node: Node) -> list[Subscriber]:
+    """Subscribe at `node` in every way."""
+    names = NEWS, EVENTS, pattern(b"a*b"), sharded(b"orders")
+    return [cluster.subscribe(node, name) for name in names]
+
+
+@pytest.mark.parametrize("end", [Cluster.crash, Cluster.stop])
+@pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.parametrize("is_publisher_cut_off", [True, False])
+@pytest.mark.parametrize("with_upgrade", [True, False])
+def test_a_node_that_ends_in_a_gap_disconnects_the_subscribers_once(
+    end, returns: bool, is_publisher_cut_off: bool, with_upgrade: bool
+) -> None:
+    cluster = subscribed()
+    node, publisher, other = cluster.nodes
+    subscribers = hear_all(cluster, node)
+    cluster.run(1)
+    absent = publisher if is_publisher_cut_off else node
+    cluster.begin_cut(absent)
+    end(cluster, publisher)
+    if with_upgrade:
+        cluster.upgrade(node)
+    if returns:
+        cluster.start(publisher)
+    cluster.heal(absent)
+    cluster.settle()
+    assert not any(subscriber.is_connected for subscriber in subscribers)
+    assert other.subscribers[0].is_connected != is_publisher_cut_off
+
+    again = hear_all(cluster, node)
+    if not returns:
+        cluster.start(publisher)
+    cluster.settle()
+    assert all(subscriber.is_connected for subscriber in again)
+
+
+@pytest.mark.parametrize("end", [Cluster.crash, Cluster.stop])
+@pytest.mark.parametrize("down_s", [0, 20, ABSENT_S_MAX + 20])
+def test_a_node_that_ends_with_working_links_disconnects_nobody(end, down_s: float) -> None:
+    cluster = subscribed()
+    node, publisher, _ = cluster.nodes
+    hear_all(cluster, node)
+    cluster.run(5)
+    cluster.settle()
+    cluster.publish(publisher)
+    end(cluster, publisher)
+    cluster.run(down_s)
+    if down_s:
+        cluster.upgrade(node)
+    cluster.start(publisher)
+    cluster.check()
+
+
+@pytest.mark.parametrize("end", [Cluster.crash, Cluster.stop])
+def test_a_node_that_ends_before_its_replay_is_over_disconnects_the_subscribers(end) -> None:
+    cluster = subscribed()
+    absent, publisher, _ = cluster.nodes
+    cluster.settle()
+    cluster.begin_cut(absent)
+    for _ in range(LATE_WINDOW):
+        cluster.publish(publisher)
+    cluster.run(5)
+    cluster.heal(absent)
+    cluster.run(3 * STEP_S)
+    end(cluster, publisher)
+    cluster.settle()
+    assert 0 < len(cluster.missed(absent.subscribers[0])) < LATE_WINDOW
+    assert are_connected(cluster) == [False, True]
+
+
+def test_a_node_that_closes_its_links_and_ends_later_disconnects_the_subscribers() -> None:
+    cluster = subscribed()
+    publisher = cluster.nodes[0]
+    cluster.close_links(publisher, LinkEnd.CLOSED_BY_PEER)
+    cluster.run(EXIT_NOTICE_S_MAX + 1)
+    cluster.restart(publisher)
+    cluster.settle()
+    assert are_connected(cluster) == [False, False]
+
+
+def test_a_stalled_node_does_not_take_a_closed_link_for_a_crash_with_working_links() -> None:
+    cluster = subscribed()
+    stalled, publisher, _ = cluster.nodes
+    stalled.is_stalled = True
+    cluster.run(10)
+    cluster.crash(publisher)
+    stalled.is_stalled = False
+    cluster.settle()
+    assert are_connected(cluster) == [False, True]
+
+
+@pytest.mark.parametrize("announces_its_end", [True, False])
+def test_only_of_an_older_node_is_it_enough_to_hear_that_it_has_left(announces_its_end) -> None:
+    """Releases up to 0.10.0 do not announce their last publication."""
+    cluster = subscribed()
+    node, publisher, _ = cluster.nodes
+    cluster.settle()
+    if not announces_its_end:
+        node.hub._receiver._sources[publisher.name].last = None
+    publisher.hub.announce_end = lambda: None
+    cluster.stop(publisher)
+    cluster.settle()
+    assert node.subscribers[0].is_connected != announces_its_end
+
+
+def test_a_node_that_never_returns_disconnects_the_subscribers_once_after_a_while() -> None:
+    cluster = subscribed()
+    node, absent, _ = cluster.nodes
+    cluster.settle()
+    cluster.begin_cut(absent)
+    cluster.run(ABSENT_S_MAX - 5)
+    assert all(are_connected(cluster))
+    cluster.run(10)
+    assert not any(are_connected(cluster))
+
+    again = cluster.subscribe(node)
+    cluster.upgrade(node)
+    cluster.run(5)
+    assert again.is_connected
+    cluster.publish(absent)
+    cluster.restart(absent)
+    cluster.heal(absent)
+    cluster.settle()
+    assert not again.is_connected
+
+
+def test_a_node_that_is_restored_from_a_snapshot_disconnects_the_subscribers() -> None:
+    cluster = subscribed()
+    publisher = cluster.nodes[0]
+    snapshot = publisher.hub._sender._log.pack()
+    cluster.run(5)
+    cluster.settle()
+    cluster.close_links(publisher)
+    publisher.hub._sender._log = ReplayLog()
+    publisher.hub._sender._log.restore(snapshot)
+    cluster.publish(publisher)
+    cluster.connect()
+    cluster.settle()
+    assert are_connected(cluster) == [True, False, False]
+
+
+@pytest.mark.parametrize("down_s", [1, ABSENT_S_MAX + 5])
+@pytest.mark.parametrize("cut_s", [30, KEEP_S_MAX + 20])
+def test_a_node_that_starts_in_a_cut_learns_of_what_it_has_lost_since(down_s, cut_s) -> None:
+    cluster = subscribed()
+    node, publisher, _ = cluster.nodes
+    cluster.settle()
+    cluster.stop(node)
+    cluster.run(down_s)
+    node.is_cut_off = True
+    cluster.start(node)
+    subscriber = cluster.subscribe(node)
+    cluster.run(1)
+    cluster.publish(publisher)
+    cluster.run(cut_s)
+    cluster.heal(node)
+    cluster.check_that_losses_are_told()
+    assert subscriber.is_connected == (cut_s < KEEP_S_MAX and down_s < ABSENT_S_MAX)
+
+
+@pytest.mark.parametrize("with_upgrade", [True, False])
+@pytest.mark.parametrize("is_written", [True, False])
+def test_a_subscription_to_events_that_is_made_in_a_gap_ends_if_an_event_was_skipped(
+    is_written: bool, with_upgrade: bool
+) -> None:
+    cluster = subscribed()
+    node, publisher, _ = cluster.nodes
+    known = cluster.subscribe(node, channel(b"__keyevent@0__:set"))
+    cluster.settle()
+    cluster.publish(publisher, EVENTS)  # This one is older than the subscriptions.
+    cluster.begin_cut(node)
+    new = [cluster.subscribe(node, name) for name in (EVENTS, pattern(b"*"))]
+    others = [cluster.subscribe(node, name) for name in (known.channel, pattern(b"room:*"))]
+    cluster.run(1)
+    if is_written:
+        cluster.publish(publisher, EVENTS)
+    if with_upgrade:
+        cluster.upgrade(publisher)
+    cluster.heal(node)
+    cluster.settle()
+    assert [subscriber.is_connected for subscriber in new] == [not is_written] * 2
+    assert all(subscriber.is_connected for subscriber in (known, *others))
+
+
+def test_events_that_are_no_longer_kept_for_an_absent_node_disconnect_its_subscribers() -> None:
+    cluster = subscribed()
+    node, publisher, _ = cluster.nodes
+    cluster.subscribe(node, EVENTS)
+    cluster.settle()
+    cluster.begin_cut(node)
+    cluster.run(ABSENT_S_MAX + 5)
+    again = cluster.subscribe(node, EVENTS)
+    cluster.run(1)
+    cluster.publish(publisher, EVENTS)
+    cluster.heal(node)
+    cluster.settle()
+    assert not again.is_connected
 
 
 def test_a_flood_during_its_own_upgrade_makes_a_node_disconnect_its_subscribers() -> None:
@@ -294,12 +505,11 @@ def test_a_dead_peer_costs_bounded_memory_and_in_the_end_none() -> None:
     cluster.publish(publisher)
     cluster.run(KEEP_S_MIN + 2)
     assert (kept_bytes(publisher), publisher.hub._sender.absent_since) == (0, {})
-    assert are_connected(cluster) == [True] * 3
 
     dead.is_stalled = False
     cluster.heal(dead)
     cluster.settle()
-    assert are_connected(cluster) == [False, True, True]
+    assert not dead.subscribers[0].is_connected
 
 
 def test_a_peer_whose_link_is_too_slow_loses_whole_messages_and_they_are_counted() -> None:
@@ -308,11 +518,9 @@ def test_a_peer_whose_link_is_too_slow_loses_whole_messages_and_they_are_counted
     for _ in range(40):
         cluster.publish(cluster.nodes[0], size=MEGABYTE)
     cluster.settle()
-    missed = [cluster.missed(subscriber) for subscriber in cluster.subscribers]
-    assert [len(each) for each in missed] == [0, 8, 8]
     assert cluster.nodes[0].hub.counters.missed == 16
     assert cluster.nodes[0].hub.limits_reached == {LogLimit.SIZE: 2}
-    assert are_connected(cluster) == [True] * 3
+    assert are_connected(cluster) == [True, False, False]
 
 
 def test_acknowledged_messages_are_not_kept() -> None:
@@ -337,9 +545,7 @@ def test_events_are_kept_only_for_an_absent_peer_that_subscribes_to_them() -> No
 def test_a_restarted_node_reaches_the_subscribers_of_a_peer_that_it_meets_later(seconds) -> None:
     cluster = subscribed()
     absent, restarted, _ = cluster.nodes
-    cluster.settle()
-    cluster.begin_cut(absent)
-    cluster.restart(restarted)
+    restart_into_cut(cluster, restarted, cut_off=absent)
     for _ in range(10):
         cluster.publish(restarted)
     cluster.run(seconds)
@@ -356,9 +562,7 @@ def test_a_restarted_node_reaches_the_subscribers_of_a_peer_that_it_meets_later(
 def test_an_upgraded_node_gets_what_a_restarted_peer_has_kept_for_it(cut_off, failures) -> None:
     cluster = subscribed()
     upgraded, restarted, _ = cluster.nodes
-    cluster.settle()
-    cluster.begin_cut(cluster.nodes[cut_off])
-    cluster.restart(restarted)
+    restart_into_cut(cluster, restarted, cut_off=cluster.nodes[cut_off])
     cluster.publish(restarted)
     cluster.run(1)
     for fails in failures:
@@ -415,7 +619,7 @@ def test_a_backlog_is_sent_only_as_fast_as_the_peer_delivers_it() -> None:
     cluster.heal(absent)
     for _ in range(15):
         cluster.run(STEP_S)
-        assert len(publisher.outgoing[absent.name]) <= LATE_WINDOW + 3
+        assert len(publisher.outgoing[absent.name]) <= LATE_WINDOW + 4
     assert cluster.missed(cluster.subscribers[0]) == [], "it waits for the upkeep"
 
 

@@ -38,6 +38,14 @@ ABILITIES: Final = ("redis", "subscribers", "redis_state", "messages")
 (`subscribers`), transactions and scripts (`redis_state`), and the published messages that wait for
 them (`messages`)."""
 
+FLUSH_S_MIN: Final = 0.2
+FLUSH_S_MAX: Final = 1.0
+"""How long a node that stops waits at most for its peers to get its last published messages.
+
+Within these bounds, that is the time that the drain has left. A peer that lacks a message
+afterwards disconnects its subscribers.
+"""
+
 
 class RedisService:
     """The Redis server of this node; if none is configured, the methods do nothing.
@@ -211,8 +219,13 @@ class RedisService:
     async def close(self, *, timeout_s: float) -> None:
         """Disconnect all clients and refuse new ones, so that they connect to another node."""
         if self._server is not None:
+            deadline = trio.current_time() + timeout_s
             await self._server.close(*self.ports, timeout_s=timeout_s)
             self._server.stop()
+            self._hub.announce_end()
+            left_s = deadline - trio.current_time()
+            with trio.move_on_after(min(max(left_s, FLUSH_S_MIN), FLUSH_S_MAX)):
+                await self._hub.flush()
 
     async def leave_addresses(self, hosts: Collection[str], *, timeout_s: float) -> None:
         """Disconnect the clients at these IP addresses, which another node is taking over."""

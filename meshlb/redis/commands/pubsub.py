@@ -2,15 +2,19 @@
 
 A command normally takes effect without yielding to other tasks, because a client that has seen
 another client subscribe may publish immediately. Only a command with very many channels or
-subscribers is spread over several time slices; its handler then returns an awaitable.
+subscribers is spread over several time slices; its handler then returns an awaitable. So does
+that of a subscription to keyspace events: other nodes send these only once they know of it, so its
+confirmation waits for them.
 
 `client.hub` holds the subscriptions of all clients of this node. Commands are registered with their
 minimum and maximum number of arguments. `for_subscribers` allows one even for a RESP2 client that
 has subscriptions, and `is_publish` lets other clients' earlier requests run first.
 """
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from typing import Final
+
+import trio
 
 from meshlb.errors import RedisLimit
 from meshlb.redis.clients.client import ClientState
@@ -20,14 +24,16 @@ from meshlb.redis.keys.keyspace import error_reply
 from meshlb.redis.protocol.patterns import compile_glob
 from meshlb.redis.protocol.replies import EncodedReply, ErrorReply, Reply
 from meshlb.redis.protocol.resp import Request
+from meshlb.redis.pubsub.event_demand import may_match_event
 from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX, Publication, make_publication
+from meshlb.redis.pubsub.replay_log import LOG_BYTES_MAX
 from meshlb.redis.pubsub.subscriptions import (
     NAME_BYTES_MAX,
     SUBSCRIPTIONS_BYTES_MAX,
     SubscribedName,
     SubscriptionKind,
 )
-from meshlb.redis.time_slices import STEPS_PER_SLICE, TaskPace
+from meshlb.redis.time_slices import STEPS_PER_SLICE, TaskPace, in_batches
 
 _SUBSCRIPTIONS_FULL: Final = ErrorReply(
     "ERR this node has no room for more subscriptions: their names may take"
@@ -42,7 +48,44 @@ _ABANDONED: Final = ErrorReply(
     "TRYAGAIN the request is late, and its client seems to have left; nothing was done"
 )
 
+_ALREADY_SENT: Final = EncodedReply(b"")
+
+CONFIRMATION_S_MAX: Final = 15.0
+"""How long a subscription to keyspace events waits for other nodes; then its client is cut off.
+
+That is longer than a silent link stays open.
+"""
+
 COMMANDS: Final = CommandTable()
+
+
+class _HeldOutput:
+    """Keeps back all that a client is sent, so that no message overtakes a late confirmation."""
+
+    def __init__(self, client: ClientState) -> None:
+        self._client = client
+        self._send = client.send
+        self._held = bytearray()
+        client.send = self.add
+
+    def add(self, encoded: bytes) -> None:
+        """Keep bytes for the client; disconnect it if more wait than for a node that is absent."""
+        if len(self._held) > LOG_BYTES_MAX:
+            self._client.disconnect()
+        else:
+            self._held += encoded
+
+    async def release_after_peers(self, reply: Reply = _ALREADY_SENT) -> Reply:
+        """Send the output once the other nodes know the subscriptions; then return `reply`."""
+        try:
+            with trio.move_on_after(CONFIRMATION_S_MAX):
+                await self._client.hub.wait_for_peers()
+                self._send(bytes(self._held))
+                return reply
+            self._client.disconnect()
+            return _ALREADY_SENT
+        finally:
+            self._client.send = self._send
 
 
 def _subscribe_handler(kind: SubscriptionKind) -> KeylessHandler:
@@ -53,12 +96,36 @@ def _subscribe_handler(kind: SubscriptionKind) -> KeylessHandler:
             return subscribe_in_slices(client, arguments)
         if max(map(len, arguments)) > NAME_BYTES_MAX:
             return _NAME_TOO_LONG
-        return reply_for(client.subscribe_now(kind, arguments))
+        confirmations = client.subscribe_now(kind, arguments)
+        if confirmations is not None and needs_peers(client, arguments):
+            output = _HeldOutput(client)
+            output.add(confirmations)
+            return output.release_after_peers()
+        return reply_for(confirmations)
 
     async def subscribe_in_slices(client: ClientState, arguments: Request) -> Reply:
         if max(map(len, arguments)) > NAME_BYTES_MAX:
             return _NAME_TOO_LONG
-        return reply_for(await client.subscribe(kind, arguments))
+        output = None
+        pace = TaskPace()
+        for batch in in_batches(arguments):
+            if needs_peers(client, batch):
+                output = _HeldOutput(client)
+                break
+            await pace.yield_if_due()
+
+        confirmations = await client.subscribe(kind, arguments)
+        if output is None:
+            return reply_for(confirmations)
+        output.add(confirmations or b"")
+        return await output.release_after_peers(
+            _SUBSCRIPTIONS_FULL if confirmations is None else _ALREADY_SENT
+        )
+
+    def needs_peers(client: ClientState, texts: Sequence[bytes]) -> bool:
+        """Return whether to wait for other nodes; the reply to EXEC cannot be split for that."""
+        wants_events = any(may_match_event(SubscribedName(kind, text)) for text in texts)
+        return wants_events and client.may_block and bool(client.hub.peers())
 
     def reply_for(confirmations: bytes | None) -> Reply:
         return _SUBSCRIPTIONS_FULL if confirmations is None else EncodedReply(confirmations)

@@ -2,10 +2,15 @@
 
 Nearly every write causes keyspace events, so they are only sent to other nodes if somebody
 subscribes to them. The subscriber counts of a node end with its link, but its events have to be
-kept while it is absent.
+kept while it is absent. A subscription that the node makes in that time, or that this node has
+never heard of, gets no events. So this node remembers when it has last skipped an event, and names
+such subscriptions to the node that returns.
+
+Spec: protocol/spec/broadcast.md, B143 and B153.
 """
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Generator, Iterator, Sequence
 from typing import Final
 
 from meshlb.model import NodeName
@@ -23,10 +28,24 @@ _ALL_EVENTS: Final = SubscribedName(SubscriptionKind.PATTERN, EVENT_PREFIX + b"*
 
 
 class EventDemand:
-    """The subscriptions of absent nodes that may match a keyspace event."""
+    """The subscriptions of absent nodes that may match a keyspace event.
+
+    Attributes:
+        has_skipped: whether an event was not sent to other nodes since `date_skipped_events`.
+            A flag costs a write less than reading the clock.
+        skipped_by: the latest time at which an event can have been skipped before that.
+    """
 
     def __init__(self) -> None:
         self._subscribers = RemoteSubscribers()
+        self.has_skipped = False
+        self.skipped_by = -math.inf
+
+    def date_skipped_events(self, now: float) -> None:
+        """Bring `skipped_by` up to date."""
+        if self.has_skipped:
+            self.has_skipped = False
+            self.skipped_by = now
 
     def __bool__(self) -> bool:
         """Return whether any absent node has such a subscription."""
@@ -35,9 +54,21 @@ class EventDemand:
     def add(self, node: NodeName, names: Sequence[SubscribedName]) -> Iterator[None]:
         """Remember those of a node's `names` that may match an event; yields now and then."""
         for batch in in_batches(names):
-            if matching := dict.fromkeys(filter(_may_match_event, batch), 1):
+            if matching := dict.fromkeys(filter(may_match_event, batch), 1):
                 self._subscribers.update(node, matching)
             yield
+
+    def find_unknown(
+        self, node: NodeName, names: Sequence[SubscribedName]
+    ) -> Generator[None, None, list[SubscribedName]]:
+        """Return those of a node's `names` for which no events were kept; yields now and then."""
+        known = set(self._subscribers.names_of(node))
+        unknown: list[SubscribedName] = []
+        if _ALL_EVENTS not in known:
+            for batch in in_batches(names):
+                unknown += (name for name in batch if name not in known and may_match_event(name))
+                yield
+        return unknown
 
     def forget(self, node: NodeName) -> Iterator[None]:
         """Drop the names of a node that has returned or was given up; yields after each name."""
@@ -63,7 +94,8 @@ class EventDemand:
             self._subscribers.update(node, counts)
 
 
-def _may_match_event(name: SubscribedName) -> bool:
+def may_match_event(name: SubscribedName) -> bool:
+    """Return whether a subscription to `name` can get keyspace events."""
     if name.kind is SubscriptionKind.PATTERN:
         return EVENT_PREFIX.startswith(literal_prefix(name.text)[: len(EVENT_PREFIX)])
     return name.kind is SubscriptionKind.CHANNEL and name.text.startswith(EVENT_PREFIX)

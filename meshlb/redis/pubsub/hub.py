@@ -4,6 +4,7 @@ The hub keeps the subscriptions of this node's clients, and the subscriber count
 members report for their clients. Every change of a count is sent immediately, on the same streams
 as published messages: a member that receives a client's message already knows that client's
 subscriptions. `sender` and `receiver` carry the messages, also across a gap in a link.
+A subscriber that may have missed a message even so is disconnected, as it would be by Redis.
 
 In an upgrade, the old process pauses its hub before it hands the subscribers over, and the new one
 resumes once it has them. In between they count as an absent peer, here and at the other nodes.
@@ -18,7 +19,7 @@ import math
 import re
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
 from itertools import chain, repeat
 from typing import Any, Final, Protocol
@@ -27,28 +28,32 @@ import structlog
 import trio
 
 from meshlb.counters import PubsubCounters
-from meshlb.logs.throttle import LogThrottle
 from meshlb.model import NodeName
 from meshlb.records import dataclass
 from meshlb.redis.protocol import resp
 from meshlb.redis.protocol.resp import ReplyDialect
+from meshlb.redis.pubsub.barrier import POLL_S, Barrier, RoundTrip, assume_arrival
 from meshlb.redis.pubsub.event_demand import EVENT_PREFIX, EventDemand
 from meshlb.redis.pubsub.lost_channels import MissedChannels
 from meshlb.redis.pubsub.payloads import (
     LATE_PER_ACKNOWLEDGEMENT,
+    NO_COUNTS,
+    SKIPPED_EVENTS,
     SUBSCRIPTIONS,
+    LastPublication,
     LatePart,
     Publication,
     PublicationPart,
     ReplayRequest,
     ReplayStart,
+    SkippedEvents,
     SubscriberCounts,
     count_payloads,
 )
 from meshlb.redis.pubsub.peer_links import PeerLinks
-from meshlb.redis.pubsub.receiver import Loss, PublicationReceiver
+from meshlb.redis.pubsub.receiver import Doubt, LinkEnd, Loss, PublicationReceiver
 from meshlb.redis.pubsub.replay_log import LogLimit
-from meshlb.redis.pubsub.sender import LOSS_LOG_EVERY_S, THIS_NODE, PublicationSender
+from meshlb.redis.pubsub.sender import THIS_NODE, PublicationSender
 from meshlb.redis.pubsub.subscriptions import (
     RemoteSubscribers,
     SubscribedName,
@@ -57,6 +62,7 @@ from meshlb.redis.pubsub.subscriptions import (
     subscription_bytes,
 )
 from meshlb.redis.time_slices import Job, JobQueue, TaskPace, in_batches
+from meshlb.wire.paging import paginate
 
 UPKEEP_EVERY_S: Final = 1.0
 """How often `Hub.upkeep` has to be called."""
@@ -120,7 +126,12 @@ class Hub:
     """
 
     def __init__(
-        self, links: PeerLinks, *, has_cluster: bool = True, now: Callable[[], float] = _since_boot
+        self,
+        links: PeerLinks,
+        *,
+        has_cluster: bool = True,
+        round_trip: RoundTrip = assume_arrival,
+        now: Callable[[], float] = _since_boot,
     ) -> None:
         """Start without clients or peers; a node without a cluster keeps no messages for any."""
         self._links = links
@@ -136,7 +147,8 @@ class Hub:
         self._sender = PublicationSender(links, self.counters, run_id=run_id, now=now)
         self._receiver = PublicationReceiver(links, now=now)
         self._upkeep_at = now()
-        self._loss_throttle = LogThrottle(LOSS_LOG_EVERY_S)
+        self._stalled_until = -math.inf
+        self._barrier = Barrier(links, round_trip, self.peers)
         self.clients: set[Subscriber] = set()
         """All clients that are connected to this node, with or without subscriptions."""
         self.jobs = JobQueue()
@@ -168,18 +180,24 @@ class Hub:
         self.jobs.submit(self._deliver(publication, delivery))
         return _wait_for_count(delivery) if delivery.receivers is None else delivery.receivers
 
-    @property
-    def has_subscribers(self) -> bool:
-        """Whether any client of any node is known to have a subscription."""
-        return bool(self.subscriptions.total or self._remote.counts() or self._event_demand)
+    def peers(self) -> set[NodeName]:
+        """Return the linked members that exchange messages with this node."""
+        return self._sender.receiving_peers | self._receiver.sending_peers
+
+    async def wait_for_peers(self) -> None:
+        """Return once all `peers` know the present subscriptions of this node."""
+        await self._barrier.wait()
+
+    def skips_event(self) -> bool:
+        """Return whether to skip a keyspace event, as no client of any node is known to listen."""
+        if self.subscriptions.total or self._remote.counts() or self._event_demand:
+            return False
+        self._event_demand.has_skipped = True
+        return True
 
     def publish_without_count(self, publication: Publication) -> None:
         """Publish a message for which no client awaits a count, such as a keyspace notification."""
-        # A peer may have a subscription that has not arrived here yet. Only keyspace events are too
-        # many to be sent on that chance.
-        is_event = publication.channel.text.startswith(EVENT_PREFIX)
-        is_wanted = self._has_cluster and not is_event
-        self.jobs.submit(self._publish_uncounted(publication, is_wanted=is_wanted))
+        self.jobs.submit(self._publish_uncounted(publication))
 
     def subscriber_count(self, name: SubscribedName) -> int:
         """Return how many clients of all nodes subscribe to exactly `name`."""
@@ -226,10 +244,13 @@ class Hub:
         self._keep_events_for(peer)  # The link may have replaced an open one.
         self.jobs.submit(self._request(peer))
 
-    def on_link_closed(self, peer: NodeName) -> None:
+    def on_link_closed(self, peer: NodeName, end: LinkEnd = LinkEnd.LOST) -> None:
         """Keep messages for `peer`, which cannot be reached any more, and drop its counts."""
+        self._notice_stall()  # After a stall, the links may be read before `upkeep` runs.
+        if self.now() < self._stalled_until + STALL_S:
+            end = LinkEnd.LOST  # The peer may have closed the link long ago, and gone on.
         self._sender.on_link_closed(peer)
-        self._receiver.on_link_closed(peer)
+        self._receiver.on_link_closed(peer, end)
         self._keep_events_for(peer)
         self.jobs.submit(self._forget_counts(peer))
 
@@ -273,14 +294,26 @@ class Hub:
 
     def on_replay_request(self, peer: NodeName, request: ReplayRequest) -> None:
         """Send `peer` the messages that it has missed; its subscriber counts have come before."""
-        self._sender.on_request(peer, request)
-        self.jobs.submit(self._event_demand.forget(peer))
+        if peer in self._sender.receiving_peers:
+            return  # The peer repeats its request until the answer arrives.
+        # The peer's counts may still wait in the queue of jobs.
+        has_subscribers = bool(self._remote.size_bytes(peer)) or not self.jobs.is_idle
+        self.jobs.submit(self._end_event_demand(peer))
+        self._sender.on_request(peer, request, has_subscribers=has_subscribers)
 
     def on_replay_start(self, peer: NodeName, start: ReplayStart) -> None:
-        """Note where the messages of `peer` continue, and whether it has dropped any."""
-        self._notice_stall()  # After a stall, the links may be read before `upkeep` runs.
-        if (loss := self._receiver.on_start(peer, start)) is not None:
+        """Note where the messages of `peer` continue, and whether any are lost."""
+        for loss in self._receiver.on_start(peer, start):
             self.jobs.submit(self._report_loss(peer, loss))
+
+    def on_last_publication(self, peer: NodeName, last: LastPublication) -> None:
+        """Note how many messages `peer` has published, and whether it is stopping."""
+        self._receiver.on_last(peer, last)
+
+    def on_skipped_events(self, peer: NodeName, skipped: SkippedEvents) -> None:
+        """Disconnect the subscribers for which `peer` has not kept its keyspace events."""
+        published_by = self.now() - skipped.age_ms / 1000
+        self.jobs.submit(self._report_skipped_events(peer, skipped.names, published_by))
 
     def on_acknowledged(self, peer: NodeName, number: int) -> None:
         """Note that `peer` has this node's messages through `number`."""
@@ -290,16 +323,20 @@ class Hub:
         """Receive the subscriber counts of another node."""
         self.jobs.submit(self._apply_counts(peer, report.by_name(), is_snapshot=report.is_snapshot))
 
-    def upkeep(self, *, is_in_majority: bool, member_count: int = 1) -> None:
+    def upkeep(
+        self, *, is_in_majority: bool, member_count: int = 1, ended: Collection[NodeName] = ()
+    ) -> None:
         """Acknowledge messages, and drop those that need not be kept; see `UPKEEP_EVERY_S`.
 
         Args:
             member_count: the size of the cluster, including this node and missing members.
+            ended: the members that have left the cluster, or whose process is known to have exited.
         """
         self._notice_stall()
-        if not is_in_majority or self._receiver.is_paused:
-            self._receiver.note_away(since=self._upkeep_at)
         self._upkeep_at = self.now()
+        self._event_demand.date_skipped_events(self._upkeep_at)
+        for peer, loss in self._receiver.review_absent_peers(ended).items():
+            self.jobs.submit(self._report_loss(peer, loss))
 
         self._receiver.acknowledge_all_if_due()
         for peer in self._receiver.linked_peers:
@@ -312,7 +349,20 @@ class Hub:
 
     def _notice_stall(self) -> None:
         if self.now() - self._upkeep_at > STALL_S:
-            self._receiver.note_away(since=self._upkeep_at)
+            self._stalled_until = self.now()
+
+    # Called when the node stops ----------------------------------------------------------
+
+    def announce_end(self) -> None:
+        """Tell the peers that nothing more is published here, once all clients are gone."""
+        self.jobs.finish_all()
+        self._sender.announce_end()
+
+    async def flush(self) -> None:
+        """Return once all `peers` have this node's messages and announcements."""
+        while self._sender.has_peers_behind:  # noqa: ASYNC110 - this happens once, and briefly.
+            await trio.sleep(POLL_S)
+        await self._barrier.wait()
 
     # Called in an upgrade ----------------------------------------------------------------
 
@@ -324,7 +374,6 @@ class Hub:
     def pause(self) -> None:
         """Keep further messages back, so that the subscribers can move to the next process."""
         self._receiver.is_paused = True
-        self._receiver.note_away(since=self.now())
         self._sender.keep_for_own_subscribers()
         self.jobs.submit(self._event_demand.add(THIS_NODE, self.subscriptions.names()))
 
@@ -333,12 +382,13 @@ class Hub:
         for peer in filter(self._sender.keeps_for, self._receiver.linked_peers):
             self.jobs.submit(self._note_event_demand(peer))
         self.jobs.finish_all()
-        self._receiver.note_away(since=self._upkeep_at)
+        self._event_demand.date_skipped_events(self.now())
         return {
             "sender": self._sender.pack(),
             "receiver": self._receiver.pack(),
             "receiving_since": self._receiver.receiving_since,
             "event_demand": self._event_demand.pack(),
+            "event_skipped_by": self._event_demand.skipped_by,
         }
 
     def restore(self, state: dict[str, Any] | None) -> None:
@@ -349,6 +399,8 @@ class Hub:
             if "receiving_since" in state:  # Builds before 0.9.0 may lack it.
                 self._receiver.receiving_since = state["receiving_since"]
             self._event_demand.restore(state["event_demand"])
+            # Releases up to 0.10.0 do not say when they have skipped an event.
+            self._event_demand.skipped_by = state.get("event_skipped_by", self.now())
         self.pause()
 
     def resume(self) -> None:
@@ -358,7 +410,6 @@ class Hub:
 
     def _resume(self) -> Job:
         self._receiver.is_paused = False
-        self._receiver.note_away(since=self._upkeep_at)
         publications, lost, lost_channels = self._sender.take_for_own_subscribers()
         for peer in self._receiver.linked_peers:
             yield from self._send_snapshot(peer)
@@ -366,7 +417,7 @@ class Hub:
         if lost:
             # Every subscription counts as older than these messages.
             channels = MissedChannels(lost_channels, log_began_by=math.inf, lost_at_ms=0)
-            yield from self._report_loss(THIS_NODE, Loss(lost, channels, was_away=True))
+            yield from self._report_loss(THIS_NODE, Loss(channels, lost))
         for publication in publications:
             yield from self._deliver(publication)
             yield
@@ -404,8 +455,28 @@ class Hub:
     def _note_event_demand(self, peer: NodeName) -> Job:
         yield from self._event_demand.add(peer, self._remote.names_of(peer))
 
+    def _end_event_demand(self, peer: NodeName) -> Job:
+        """Tell `peer`, which has returned, for which of its subscriptions events may be missing."""
+        demand = self._event_demand
+        demand.date_skipped_events(self.now())
+        if demand.skipped_by > -math.inf:
+            unknown = yield from demand.find_unknown(peer, self._remote.names_of(peer))
+            if unknown:
+                age_ms = max(0, math.floor((self.now() - demand.skipped_by) * 1000))
+                reports = (SkippedEvents(age_ms, page) for page in paginate(unknown))
+                self._links.post(SKIPPED_EVENTS, *reports, to=peer)
+        yield from demand.forget(peer)
+
+    def _report_skipped_events(
+        self, peer: NodeName, names: Iterable[SubscribedName], published_by: float
+    ) -> Job:
+        affected: set[Subscriber] = set()
+        for name in names:
+            yield from self._collect_subscribers(name, published_by, into=affected)
+        _disconnect(affected, peer, Doubt.EVENTS)
+
     def _report_loss(self, peer: NodeName, loss: Loss) -> Job:
-        """Log a loss; if it is due to this node, disconnect the subscribers that it affects."""
+        """Disconnect the subscribers that `loss` may affect."""
         affected: set[Subscriber] = set()
         for name in self.subscriptions.names():
             published_by = -math.inf
@@ -413,23 +484,17 @@ class Hub:
                 published_by = max(published_by, loss_time)
                 yield
             if published_by > -math.inf:
-                for client in self.subscriptions.clients_subscribed_by(name, published_by):
-                    if client is not None:
-                        affected.add(client)
-                    yield
+                yield from self._collect_subscribers(name, published_by, into=affected)
             yield
-        # A healthy node keeps its subscribers, or any peer's fault would disconnect them all.
-        disconnected = affected if loss.was_away else ()
-        for client in disconnected:
-            client.disconnect()
-        if affected and (disconnected or self._loss_throttle.due(self.now())):
-            log.warning(
-                "subscribers of this node have missed messages",
-                member=peer or None,
-                messages=loss.messages,
-                subscribers=len(affected),
-                disconnected=len(disconnected),
-            )
+        _disconnect(affected, peer, loss.messages)
+
+    def _collect_subscribers(
+        self, name: SubscribedName, subscribed_by: float, *, into: set[Subscriber]
+    ) -> Job:
+        for client in self.subscriptions.clients_subscribed_by(name, subscribed_by):
+            if client is not None:
+                into.add(client)
+            yield
 
     def _send_snapshot(self, peer: NodeName) -> Job:
         """Send all subscriber counts to `peer`; they replace all that it has from this node."""
@@ -443,7 +508,7 @@ class Hub:
 
     def _has_space(self, peer: NodeName) -> bool:
         """Return whether the link to `peer` takes more, by offering it counts that say nothing."""
-        return not self._links.offer(SUBSCRIPTIONS, SubscriberCounts(False, ()), (peer,))
+        return not self._links.offer(SUBSCRIPTIONS, NO_COUNTS, (peer,))
 
     def _send_counts(
         self, peer: NodeName, names: list[SubscribedName], *, is_snapshot: bool
@@ -474,9 +539,12 @@ class Hub:
         self._remote.update(peer, counts)
         yield from repeat(None, len(counts))  # Charge the time slice one step for each name.
 
-    def _publish_uncounted(self, publication: Publication, *, is_wanted: bool) -> Job:
-        """Deliver a message here; send it on if it `is_wanted`, or another node subscribes."""
+    def _publish_uncounted(self, publication: Publication) -> Job:
+        """Deliver a message here, and send it on unless it is an event that no other node wants."""
         channel = publication.channel
+        # A peer may have a subscription that has not arrived here yet. Only keyspace events are too
+        # many to be sent on that chance.
+        is_wanted = self._has_cluster and not channel.text.startswith(EVENT_PREFIX)
         # There is a count for each name that is compared with the channel; 0 if it does not match.
         counts = self._remote.receiver_counts(channel)
         if self._event_demand:
@@ -489,6 +557,8 @@ class Hub:
 
         if is_wanted or self._receiver.is_paused:
             self._sender.send(publication)
+        else:
+            self._event_demand.has_skipped = True
         if not self._receiver.is_paused:
             yield from self._deliver(publication)
 
@@ -539,6 +609,29 @@ class Hub:
                 delivery.receivers = count
                 if delivery.done is not None:
                     delivery.done.set()
+
+
+def _disconnect(clients: Collection[Subscriber], peer: NodeName, messages: int | Doubt) -> None:
+    """Disconnect and log the subscribers that lack `messages` of `peer`."""
+    if not clients:
+        return
+    for client in clients:
+        client.disconnect()
+    if isinstance(messages, Doubt):
+        log.warning(
+            "disconnected subscribers that may have missed messages",
+            member=peer,
+            reason=messages.value,
+            subscribers=len(clients),
+        )
+    else:
+        log.warning(
+            "subscribers of this node have missed messages",
+            member=peer or None,
+            messages=messages,
+            subscribers=len(clients),
+            disconnected=len(clients),
+        )
 
 
 async def _wait_for_count(delivery: _Delivery) -> int:

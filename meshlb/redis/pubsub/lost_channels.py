@@ -42,7 +42,7 @@ class DroppedChannels:
         """The number and time of the last dropped publication, by its channel's kind and name."""
         self._size_bytes = 0
         self._prefix_bytes = PREFIX_BYTES_MAX
-        self._unknown_through = 0
+        self.unknown_through = 0
         """The last dropped publication whose channel may be missing here."""
 
     def add(self, kind: int, text: bytes, number: int, published_at_s: float) -> None:
@@ -69,9 +69,9 @@ class DroppedChannels:
 
     def forget_through(self, number: int) -> None:
         """Do without the channels of the dropped publications up to and including `number`."""
-        if number <= self._unknown_through:
+        if number <= self.unknown_through:
             return
-        self._unknown_through = number
+        self.unknown_through = number
         if self._latest:
             self._keep_after(number)
         if not self._latest:
@@ -79,7 +79,7 @@ class DroppedChannels:
 
     def after(self, number: int) -> LostChannels:
         """Return the report for a peer that lacks all dropped publications after `number`."""
-        if number < self._unknown_through:
+        if number < self.unknown_through:
             return UNKNOWN_CHANNELS
         channels = tuple(
             LostChannel(SubscriptionKind(kind), text, math.ceil(published_at_s * 1000))
@@ -91,14 +91,14 @@ class DroppedChannels:
     def pack(self) -> dict[str, Any]:
         """Return the state for the node's next process."""
         return {
-            "unknown_through": self._unknown_through,
+            "unknown_through": self.unknown_through,
             "prefix_bytes": self._prefix_bytes,
             "latest": [(*channel, *latest) for channel, latest in self._latest.items()],
         }
 
     def restore(self, state: dict[str, Any]) -> None:
         """Continue, while still empty, with the state of the previous process."""
-        self._unknown_through = state["unknown_through"]
+        self.unknown_through = state["unknown_through"]
         self._prefix_bytes = state["prefix_bytes"]
         for kind, text, number, published_at_s in state["latest"]:
             self._put(kind, text, (number, published_at_s))

@@ -201,12 +201,21 @@ class LatePart(NamedTuple):
     part: PublicationPart
 
 
+class LastPublication(NamedTuple):
+    """Says how far the sender's log goes, so that the receiver knows if it ever lacks the end."""
+
+    number: int
+    is_final: bool
+    """Whether the sender is stopping, and publishes nothing more."""
+
+
 LATE_PER_ACKNOWLEDGEMENT: Final = 250
 """How many late publications a node delivers before it acknowledges them, and so gets more."""
 
 REPLAY_REQUESTS: Final = Topic("publications-wanted", ReplayRequest, in_lockdown=True)
 REPLAY_STARTS: Final = Topic("publications-start", ReplayStart, in_lockdown=True)
 LATE_PUBLICATIONS: Final = Topic("publications-late", LatePart, in_lockdown=True)
+LAST_PUBLICATIONS: Final = Topic("publications-last", LastPublication, in_lockdown=True)
 ACKNOWLEDGEMENTS: Final = Topic("publications-received", int, in_lockdown=True)
 """The broadcasts with the number of the last publication that has arrived."""
 
@@ -244,6 +253,20 @@ class SubscriberCounts(NamedTuple):
 
 
 SUBSCRIPTIONS: Final = Topic("subscriptions", SubscriberCounts, in_lockdown=True)
+
+NO_COUNTS: Final = SubscriberCounts(False, ())
+"""The payload that changes no count; it only tests a link."""
+
+
+class SkippedEvents(NamedTuple):
+    """Says that the sender has made keyspace events without knowing of these subscriptions."""
+
+    age_ms: int
+    """How long ago it has made the last event that it did not send."""
+    names: tuple[SubscribedName, ...]
+
+
+SKIPPED_EVENTS: Final = Topic("events-skipped", SkippedEvents, in_lockdown=True)
 
 
 def count_payloads(

@@ -8,12 +8,18 @@ machines cannot be compared, so the peer says how old its log is. The log began 
 before the message arrived. This gives the latest time, on this machine's clock, at which each of
 the log's publications can have been made.
 
-Spec: protocol/spec/broadcast.md, B144 to B149.
+A peer's log is lost when its node ends. Subscribers have then missed nothing only if the link
+worked until that moment: the peer has announced its last publication, or its machine has closed the
+link because the process has exited. After any other end, nobody knows what the peer had published,
+so that counts as a loss on all channels.
+
+Spec: protocol/spec/broadcast.md, B144 to B149, B151 and B152.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import field
+from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
 from meshlb.bounded import keep_newest
@@ -24,6 +30,8 @@ from meshlb.redis.pubsub.payloads import (
     ACKNOWLEDGEMENTS,
     NO_POSITION,
     REPLAY_REQUESTS,
+    UNKNOWN_CHANNELS,
+    LastPublication,
     Position,
     Publication,
     PublicationJoiner,
@@ -33,6 +41,7 @@ from meshlb.redis.pubsub.payloads import (
 )
 from meshlb.redis.pubsub.peer_links import PeerLinks
 from meshlb.redis.pubsub.replay_log import ENTRY_OVERHEAD_BYTES, KEEP_S_MAX
+from meshlb.redis.pubsub.sender import ABSENT_S_MAX
 
 SOURCES_MAX: Final = 1_024
 """The most peers whose position is remembered; beyond it, the one that connected longest ago goes.
@@ -58,28 +67,44 @@ REQUEST_AGAIN_S: Final = 30.0
 Members without a Redis port, such as witnesses, never answer.
 """
 
-NOTICE_S_MAX: Final = 15.0
-"""How long after losing its links a node may notice that it is in a minority.
+EXIT_NOTICE_S_MAX: Final = 5.0
+"""How soon after a peer has closed its link it must be known to have ended, to count as one event.
 
-A link that closed earlier than that has closed for another reason.
+That takes a dial and an upkeep. A peer that ends later may have published without a link.
 """
 
-RETURN_S_MIN: Final = 5.0
-RETURN_S_MAX: Final = 30.0
-"""How long a node may take to reach all peers again after a minority, a stall or an upgrade.
 
-Within these bounds, it may take as long as it was away. A peer that reports a loss later than that
-was absent itself.
-"""
+class LinkEnd(Enum):
+    """How the link to a peer has ended."""
+
+    LOST = auto()
+    """The link has failed, or the peer was not answering."""
+    CLOSED_BY_PEER = auto()
+    """The peer's machine has closed a working link, as it does when the process exits."""
+    PEER_LEFT = auto()
+    """This node has closed the link, because it has learned that the peer has left the cluster."""
+
+
+class Doubt(Enum):
+    """Why nobody can tell whether subscribers have missed messages; the values are for the log."""
+
+    ENDED = "the member has ended without a working link to this node"
+    ABSENT = "the member has been absent for too long"
+    RESTORED = "the member was restored from a snapshot"
+    EVENTS = "the member has made keyspace events before it knew of the subscription"
 
 
 class Loss(NamedTuple):
-    """Publications of a peer that were dropped before they reached this node."""
+    """Publications of a peer that will never reach this node."""
 
-    messages: int
     channels: MissedChannels
-    was_away: bool
-    """Whether this node was in a minority, stalled or being upgraded, rather than the peer."""
+    messages: int | Doubt
+    """How many they are, or why there may be any."""
+
+    @classmethod
+    def possible(cls, doubt: Doubt, *, published_by: float) -> "Loss":
+        """Return the loss of whatever a peer may have published, on any channel, by that time."""
+        return cls(MissedChannels(UNKNOWN_CHANNELS, log_began_by=published_by, lost_at_ms=0), doubt)
 
 
 @dataclass(slots=True)
@@ -102,16 +127,57 @@ class _Source:
     """When the publications began on the present link."""
     interrupted_at: float | None = None
     """When the last link ended; None while the peer sends its publications."""
-    own_fault_until: float = -math.inf
-    """Until when a loss that the peer reports is put down to this node's own absence."""
+    last: LastPublication | None = None
+    """The peer's latest announcement; releases up to 0.10.0 make none."""
+    may_exit_until: float = -math.inf
+    """Until when the end of the peer's process explains the end of its link."""
+    is_open: bool = False
+    """Whether the log has begun, and is not known to have ended."""
+    is_absence_reported: bool = False
 
-    def interrupt(self, now: float) -> None:
+    def interrupt(self, now: float, end: LinkEnd = LinkEnd.LOST) -> None:
         """Note that the peer's link has ended, unless it had not started."""
         if self.interrupted_at is not None:
             return
         self.interrupted_at = now
         if now - self.started_at > KEEP_S_MAX:  # No kept publication is as old as an earlier link.
             self.log_began_by = self.log_began_by_last_link
+
+        if self.last is not None and self.number < self.last.number:
+            return  # Some publications were still to come.
+        if self.last is not None and self.last.is_final:
+            self.is_open = False
+        # The news that a peer has left also travels around a broken link, so it is only trusted of
+        # releases up to 0.10.0, which cannot do better.
+        elif end is LinkEnd.CLOSED_BY_PEER or (end is LinkEnd.PEER_LEFT and self.last is None):
+            self.may_exit_until = now + EXIT_NOTICE_S_MAX
+
+    def close_log(self, ended_by: float) -> Loss | None:
+        """Note that the peer's log has ended by that time; return what may be lost with it."""
+        may_have_lost = self.is_open and ended_by > self.may_exit_until
+        self.is_open = False
+        return Loss.possible(Doubt.ENDED, published_by=ended_by) if may_have_lost else None
+
+    def restart(self, start: ReplayStart, now: float) -> Loss | None:
+        """Follow the peer on a new link; return what may be lost if its log is not the same."""
+        began_by = now - start.log_age_ms / 1000
+        loss = None
+        if start.position.log_id != self.position.log_id:
+            loss = self.close_log(began_by)
+            self.log_began_by = -math.inf
+        elif start.position.run_id == self.position.run_id and start.position.number < self.number:
+            # The peer has used numbers again, and does not send what it thinks has arrived.
+            loss = Loss.possible(Doubt.RESTORED, published_by=now)
+
+        self.log_began_by = max(self.log_began_by, began_by)
+        self.log_began_by_last_link = began_by
+        self.started_at = now
+        self.interrupted_at = None
+        self.last = None
+        self.may_exit_until = -math.inf
+        self.is_open = True
+        self.is_absence_reported = False
+        return loss
 
 
 @dataclass(slots=True)
@@ -143,8 +209,6 @@ class PublicationReceiver:
         self._sources: dict[NodeName, _Source] = {}
         self._links: dict[NodeName, _Link] = {}
         self._acknowledged_at = -math.inf
-        self._away_since = self._away_until = -math.inf
-        """The present or last time in a minority, a stall or an upgrade."""
         self.is_paused = False
 
     def on_link_opened(self, peer: NodeName, *, has_replay: bool) -> None:
@@ -156,16 +220,21 @@ class PublicationReceiver:
             keep_newest(self._sources, peer, source, SOURCES_MAX)
         self._links[peer] = _Link(source)
 
-    def on_link_closed(self, peer: NodeName) -> None:
+    def on_link_closed(self, peer: NodeName, end: LinkEnd = LinkEnd.LOST) -> None:
         """Drop a publication of `peer` that has arrived only in part."""
         link = self._links.pop(peer, None)
         if link is not None and link.source is not None:
-            link.source.interrupt(self._now())
+            link.source.interrupt(self._now(), end)
 
     @property
     def linked_peers(self) -> list[NodeName]:
         """The peers to which there is a link."""
         return list(self._links)
+
+    @property
+    def sending_peers(self) -> set[NodeName]:
+        """The linked peers that have answered a `request`."""
+        return {peer for peer, source in self._sources.items() if source.interrupted_at is None}
 
     @property
     def has_peers_without_replay(self) -> bool:
@@ -217,32 +286,52 @@ class PublicationReceiver:
             source.acknowledged = 0
             self._acknowledged_at = -math.inf  # A replay may be waiting for it.
 
-    def on_start(self, peer: NodeName, start: ReplayStart) -> Loss | None:
-        """Continue at the position in `start`; return what `peer` has dropped before it, if any."""
+    def on_start(self, peer: NodeName, start: ReplayStart) -> list[Loss]:
+        """Continue at the position in `start`; return what is lost before it."""
         link = self._links.get(peer)
         if link is None or (source := link.source) is None or self.is_paused:
-            return None
+            return []
         now = self._now()
-        began_by = now - start.log_age_ms / 1000
-        if source.interrupted_at is not None:
-            if start.position.log_id != source.position.log_id:
-                source.log_began_by = -math.inf
-            source.log_began_by = max(source.log_began_by, began_by)
-            source.log_began_by_last_link = began_by
-            source.started_at = now
-            source.interrupted_at = None
+        losses = []
+        if source.interrupted_at is not None and (loss := source.restart(start, now)):
+            losses.append(loss)
         source.position = start.position
         source.number = source.acknowledged = start.position.number
-        if not start.lost:
-            return None
 
-        # If this link has lasted for days, the clocks may have drifted since it opened.
-        channels = MissedChannels(
-            start.lost_channels,
-            log_began_by=max(began_by, source.log_began_by) + CLOCK_DRIFT_S,
-            lost_at_ms=start.lost_at_ms,
-        )
-        return Loss(start.lost, channels, was_away=now <= source.own_fault_until)
+        if start.lost:
+            # If this link has lasted for days, the clocks may have drifted since it opened.
+            began_by = max(now - start.log_age_ms / 1000, source.log_began_by)
+            channels = MissedChannels(
+                start.lost_channels,
+                log_began_by=began_by + CLOCK_DRIFT_S,
+                lost_at_ms=start.lost_at_ms,
+            )
+            losses.append(Loss(channels, start.lost))
+        return losses
+
+    def on_last(self, peer: NodeName, last: LastPublication) -> None:
+        """Note how far the log of `peer` goes."""
+        source = self._sources.get(peer)
+        if source is not None and source.interrupted_at is None:
+            source.last = last
+
+    def review_absent_peers(self, ended: Collection[NodeName]) -> dict[NodeName, Loss]:
+        """Return, once, what may be lost with the peers that have `ended` or are long absent."""
+        if self.is_paused:  # Some subscribers may be between two processes.
+            return {}
+        now = self._now()
+        losses = {}
+        for peer, source in self._sources.items():
+            if not source.is_open or source.interrupted_at is None:
+                continue
+            if peer in ended and peer not in self._links:
+                if loss := source.close_log(now):
+                    losses[peer] = loss
+            elif now - source.interrupted_at > ABSENT_S_MAX and not source.is_absence_reported:
+                # The log stays open, as the peer may still be publishing behind a partition.
+                source.is_absence_reported = True
+                losses[peer] = Loss.possible(Doubt.ABSENT, published_by=now)
+        return losses
 
     def on_late_part(self, peer: NodeName, part: PublicationPart) -> Publication | None:
         """Do as `on_part` in a replay, which the caller acknowledges at the pace of delivery."""
@@ -279,21 +368,6 @@ class PublicationReceiver:
             return math.inf
         return source.log_began_by + published_at_ms / 1000 + CLOCK_DRIFT_S
 
-    def note_away(self, since: float) -> None:
-        """Note that this node has been in a minority, stalled or paused from `since` until now."""
-        now = self._now()
-        if since > self._away_until + RETURN_S_MIN:
-            self._away_since = since
-        self._away_until = now
-        return_s = min(max(now - self._away_since, RETURN_S_MIN), RETURN_S_MAX)
-        for source in self._sources.values():
-            was_following = (
-                source.interrupted_at is None or source.interrupted_at >= since - NOTICE_S_MAX
-            )
-            # An absence that is already put down to this node stays so while the node is away.
-            if was_following or source.own_fault_until >= since:
-                source.own_fault_until = max(source.own_fault_until, now + return_s)
-
     def pack(self) -> list[tuple[Any, ...]]:
         """Return the positions for the node's next process."""
         now = self._now()
@@ -305,20 +379,23 @@ class PublicationReceiver:
                 (source.position.log_id, source.position.run_id, source.number),
                 source.log_began_by,
                 source.interrupted_at,
-                source.own_fault_until >= now,
+                source.is_open,
+                source.is_absence_reported,
             )
             for peer, source in self._sources.items()
         ]
 
     def restore(self, state: list[tuple[Any, ...]]) -> None:
         """Continue with the positions of the previous process, before any link has opened."""
-        # A later release may add fields.
-        for peer, packed_position, log_began_by, interrupted_at, is_own_fault, *_ in state:
+        # A later release may add fields. Releases up to 0.10.0 lack the last one, and set `is_open`
+        # only for the peers that had a link until shortly before the upgrade.
+        for peer, packed_position, log_began_by, interrupted_at, is_open, *rest in state:
             position = Position(*packed_position)
             self._sources[peer] = _Source(
                 position,
                 position.number,
                 log_began_by=log_began_by,
                 interrupted_at=interrupted_at,
-                own_fault_until=self._now() + RETURN_S_MIN if is_own_fault else -math.inf,
+                is_open=is_open and position != NO_POSITION,
+                is_absence_reported=bool(rest and rest[0]),
             )

@@ -12,7 +12,7 @@ A full link puts it behind again, so a slow peer needs no queue of its own.
 A peer of a release up to 0.8.1 has none of these states. It gets what is published while it has a
 link, and nothing is kept for it.
 
-Spec: protocol/spec/broadcast.md, B143 to B147, and B149.
+Spec: protocol/spec/broadcast.md, B143 to B147, B149 and B151.
 """
 
 import math
@@ -27,11 +27,13 @@ from meshlb.logs.throttle import LogThrottle
 from meshlb.model import NodeName
 from meshlb.records import dataclass
 from meshlb.redis.pubsub.payloads import (
+    LAST_PUBLICATIONS,
     LATE_PER_ACKNOWLEDGEMENT,
     LATE_PUBLICATIONS,
     PUBLICATIONS,
     REPLAY_STARTS,
     UNKNOWN_CHANNELS,
+    LastPublication,
     LatePart,
     LostChannels,
     Position,
@@ -129,6 +131,8 @@ class PublicationSender:
         """When the link to each linked peer has opened."""
         self._has_met_all = False
         """Whether no member is missing that `UNKNOWN_PEERS` could stand for."""
+        self._has_ended = False
+        """Whether this node is stopping, and publishes nothing more."""
         self._loss_throttle = LogThrottle(LOSS_LOG_EVERY_S)
         self.limits_reached: Counter[LogLimit] = Counter()
         """How many losses each limit has caused, as reported by this process."""
@@ -180,15 +184,48 @@ class PublicationSender:
         """Return whether publications are kept for `peer` while it is absent."""
         return peer in self._acknowledged
 
-    def on_request(self, peer: NodeName, request: ReplayRequest) -> None:
-        """Send `peer` all publications after its position, and then each new one."""
-        if peer in self._current or peer in self._behind:
-            return  # The peer repeats its request until the answer arrives.
+    @property
+    def receiving_peers(self) -> set[NodeName]:
+        """The peers that are current or behind."""
+        return self._current | self._behind.keys()
+
+    @property
+    def has_peers_behind(self) -> bool:
+        """Whether a linked peer has yet to be sent some publications."""
+        return bool(self._behind)
+
+    def on_request(self, peer: NodeName, request: ReplayRequest, *, has_subscribers: bool) -> None:
+        """Send `peer`, which is absent, all publications after its position, and each new one."""
         received = self._last_received(request)
+        if has_subscribers and self._has_dropped_since_start(request):
+            received = self._last_before_loss(peer)
         self._acknowledged[peer] = received
         self.absent_since.pop(peer, None)
         self._behind[peer] = _Replay(received + 1, late_through=self._log.last, is_start_due=True)
         self._catch_up(peer)
+
+    def announce_end(self) -> None:
+        """Tell the linked peers that this node is stopping, and which publication is its last."""
+        self._has_ended = True
+        for peer in self.receiving_peers:
+            self._links.post(LAST_PUBLICATIONS, LastPublication(self._log.last, True), to=peer)
+
+    def _started_at_s(self, request: ReplayRequest) -> float:
+        """Return when the sender of `request` has started, as a time of the log."""
+        return self._now() - self._began_at - request.running_ms / 1000
+
+    def _has_dropped_since_start(self, request: ReplayRequest) -> bool:
+        """Return whether a peer that is younger than the log, and new to it, comes too late."""
+        is_new = request.position.log_id != self._log_id
+        return is_new and 0 < self._started_at_s(request) <= self._log.dropped_at_s
+
+    def _last_before_loss(self, peer: NodeName) -> int:
+        """Return a number from which a report covers all that the restarted `peer` has lost.
+
+        The log no longer knows which of the dropped publications was the first after that start.
+        """
+        unknown = max(0, self._log.dropped_channels.unknown_through - 1)
+        return min(self._acknowledged.get(peer, unknown), self._log.first - 2)
 
     def _last_received(self, request: ReplayRequest) -> int:
         """Return the last publication that the sender of `request` has, or has no use for."""
@@ -196,7 +233,7 @@ class PublicationSender:
         if position.log_id != self._log_id:
             # The peer does not know this log. Its subscribers may have got earlier publications
             # from a process of a release up to 0.8.1.
-            started_at_s = self._now() - self._began_at - request.running_ms / 1000
+            started_at_s = self._started_at_s(request)
             return self._log.last_before(started_at_s) if started_at_s > 0 else 0
         if position.run_id != self._run_id:
             # Any higher numbers were given out by a process whose upgrade has failed.
@@ -252,6 +289,9 @@ class PublicationSender:
         )
         if self._links.offer(REPLAY_STARTS, start, (peer,)):
             return False
+        self._links.post(
+            LAST_PUBLICATIONS, LastPublication(self._log.last, self._has_ended), to=peer
+        )
         if replay.lost:
             self._acknowledged[peer] = replay.number - 1
             self._count_loss(received, replay.lost)

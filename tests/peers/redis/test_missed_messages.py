@@ -1,4 +1,4 @@
-"""Subscribers that stay connected while their node is upgraded, cut off or stopped."""
+"""Subscribers get each message or are disconnected, through upgrades, cuts, stops and crashes."""
 
 import operator
 import signal
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from redis import Redis, RedisError, ResponseError
 
-from meshlb.redis.pubsub.receiver import RETURN_S_MIN
+from meshlb.redis.pubsub.receiver import EXIT_NOTICE_S_MAX
 from tests.peers.harness import backends, socketio
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, Child, wait_until
 from tests.peers.harness.history import RELEASES, compiled, needs_modern_build
@@ -33,10 +33,10 @@ def network() -> Iterator[Network]:
         yield made
 
 
-def mesh_on(network: Network, folder: Path, **options: object) -> Mesh:
-    """Three nodes on machines of their own, not started yet."""
+def mesh_on(network: Network, folder: Path, size: int = 3, **options: object) -> Mesh:
+    """Nodes on machines of their own, not started yet."""
     plan = Plan(tables=lambda _: "", redis_port=PORT, secret=new_secret(), **options)
-    return Mesh(folder, plan, places=[network.host() for _ in range(3)])
+    return Mesh(folder, plan, places=[network.host() for _ in range(size)])
 
 
 @pytest.fixture
@@ -57,12 +57,12 @@ def client(node: Node) -> Redis:
 class Subscriber(threading.Thread):
     """Listens until its connection ends, and never reconnects."""
 
-    def __init__(self, node: Node, *channels: str) -> None:
+    def __init__(self, node: Node, *channels: str, command: str = "SUBSCRIBE") -> None:
         super().__init__(daemon=True)
         self.got: list[tuple[str, str]] = []
         self._redis = client(node)
         self._connection = self._redis.connection
-        self._connection.send_command("SUBSCRIBE", *channels)
+        self._connection.send_command(command, *channels)
         for _ in channels:
             self._connection.read_response(push_request=True)
         self._connection._sock.settimeout(None)
@@ -71,7 +71,7 @@ class Subscriber(threading.Thread):
     def run(self) -> None:
         with suppress(RedisError, OSError, ValueError):
             while True:
-                _, channel, message = self._connection.read_response(push_request=True)
+                *_, channel, message = self._connection.read_response(push_request=True)
                 self.got.append((channel, message[:40]))
 
     def leave(self) -> None:
@@ -243,7 +243,7 @@ def test_what_is_kept_for_an_absent_node_outlasts_the_publishers_upgrade(
     assert late.got == [("news", f"{here.name}:last")]
 
 
-def test_past_the_limit_only_the_node_that_was_cut_off_disconnects_its_subscribers(
+def test_past_the_limit_both_sides_disconnect_the_subscribers_of_the_lost_channels(
     network: Network, mesh: Mesh
 ) -> None:
     here, other, absent = mesh.nodes
@@ -253,23 +253,206 @@ def test_past_the_limit_only_the_node_that_was_cut_off_disconnects_its_subscribe
     counted(mesh, "news", 3)
     network.cut([absent.place], [here.place, other.place])
     wait_until(lambda: alive(absent) == {absent.name}, "the node is alone")
-    time.sleep(RETURN_S_MIN)  # All nodes have just started, and so been away.
     for node in (here, absent):  # Both sides drop messages.
         with client(node) as redis:
             for _ in range(40):
                 redis.publish("others", "x" * MEGABYTE)
     network.heal()
 
-    wait_until(lambda: not affected[1].is_alive(), "its subscriber is disconnected")
-    wait_until(lambda: "have missed messages" in other.output(), "a healthy node logs the loss")
+    are_disconnected(affected)
+    wait_until(lambda: "have missed messages" in other.output(), "the node logs the loss")
     assert here.metric("meshlb_pubsub_messages_total", kind="missed") == 9
     assert "its subscribers miss messages" in here.output()
     wait_until(lambda: "bytes of published" in str(here.status()), "the status has the limit")
     assert "seconds that published" not in str(here.status())
-    assert affected[0].is_alive()
     assert idle.publish("news", f"{absent.name}:after") >= 0
     for subscriber in subscribers:
         has_all(subscriber, absent, "news", [f"{absent.name}:after"])
+
+
+def are_disconnected(subscribers: list[Subscriber]) -> None:
+    wait_until(lambda: not any(each.is_alive() for each in subscribers), "all are disconnected")
+
+
+def listens(node: Node) -> bool:
+    with suppress(OSError):
+        return node.ask("/healthz")[0] == 200
+    return False
+
+
+def still_hear(subscribers: list[Subscriber], node: Node) -> None:
+    """Check that a new message arrives; a node would have disconnected a subscriber before it."""
+    text = f"{node.name}:{time.monotonic_ns()}"
+    with client(node) as redis:
+        redis.publish("news", text)
+    for subscriber in subscribers:
+        has_all(subscriber, node, "news", [text])
+
+
+@pytest.mark.parametrize(
+    ("size", "end", "afterwards"),
+    [
+        (3, Node.kill, "restart"),
+        (3, Node.terminate, "restart"),
+        (3, Node.kill, "heal"),
+        (3, Node.kill, "forget"),
+        (2, Node.kill, "restart"),
+    ],
+)
+def test_a_node_that_ends_while_it_is_cut_off_disconnects_the_subscribers_of_the_others(
+    network: Network, tmp_path: Path, size: int, end: Callable[[Node], object], afterwards: str
+) -> None:
+    mesh = mesh_on(network, tmp_path, size)
+    mesh.start_voting()
+    *others, publisher = mesh.nodes
+    here = others[0]
+    subscribers = [
+        Subscriber(here, "news"),
+        Subscriber(here, "n*", command="PSUBSCRIBE"),
+        Subscriber(here, "orders", command="SSUBSCRIBE"),
+        Subscriber(here, EVENTS),
+    ]
+    idle = client(here)
+    still_hear(subscribers[:2], publisher)
+
+    network.cut([publisher.place], [node.place for node in others])
+    client(publisher).publish("news", "lost")
+    end(publisher)
+    wait_until(lambda: here.members()[publisher.name] == "dead", "the node is missed")
+    assert all(subscriber.is_alive() for subscriber in subscribers), "it may only be cut off"
+    if afterwards == "forget":
+        assert here.ask(f"/v1/members/{publisher.name}", method="DELETE")[0] < 300
+    else:
+        if afterwards == "restart":
+            publisher.start()
+            wait_until(lambda: listens(publisher), "it listens again")
+        network.heal()
+    are_disconnected(subscribers)
+    assert "may have missed messages" in here.output()
+    assert idle.ping()
+
+
+def test_a_node_that_stops_behind_one_cut_link_disconnects_only_the_subscribers_behind_it(
+    network: Network, mesh: Mesh
+) -> None:
+    here, other, publisher = mesh.nodes
+    behind, reached = Subscriber(here, "news"), Subscriber(other, "news")
+    still_hear([behind, reached], publisher)
+    network.cut([publisher.place], [here.place])
+    client(publisher).publish("news", "lost")
+    publisher.terminate()
+    are_disconnected([behind])
+    network.heal()
+    mesh.start_again([publisher])
+    still_hear([reached], publisher)
+
+
+def test_a_node_that_stood_still_while_a_publishers_node_crashed_disconnects_its_subscribers(
+    mesh: Mesh,
+) -> None:
+    stalled, other, publisher = mesh.nodes
+    behind, reached = Subscriber(stalled, "news"), Subscriber(other, "news")
+    still_hear([behind, reached], publisher)
+    stalled.signal(signal.SIGSTOP)
+    wait_until(lambda: publisher.members()[stalled.name] == "dead", "the node is missed")
+    still_hear([reached], publisher)
+    publisher.kill()
+    stalled.signal(signal.SIGCONT)
+    are_disconnected([behind])
+    mesh.start_again([publisher])
+    still_hear([reached], publisher)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_restart_with_working_links_disconnects_nobody(
+    network: Network, tmp_path: Path, size: int
+) -> None:
+    mesh = mesh_on(network, tmp_path, size)
+    mesh.start_voting()
+    *others, publisher = mesh.nodes
+    subscribers = [Subscriber(node, "news", EVENTS) for node in others]
+    for end in Node.terminate, Node.kill:
+        for down_s in 0, EXIT_NOTICE_S_MAX + 2:
+            still_hear(subscribers, publisher)
+            end(publisher)
+            time.sleep(down_s)
+            mesh.start_again([publisher])
+    still_hear(subscribers, publisher)
+
+
+def test_a_node_that_stops_right_after_a_flood_first_delivers_it(mesh: Mesh) -> None:
+    here, _, publisher = mesh.nodes
+    subscriber = Subscriber(here, "news")
+    sent = [f"{publisher.name}:{number}".ljust(40) for number in range(4)]
+    here.signal(signal.SIGSTOP)
+    with client(publisher) as redis:
+        for text in sent:
+            redis.publish("news", text + "x" * 2 * MEGABYTE)
+    publisher.signal(signal.SIGTERM)
+    here.signal(signal.SIGCONT)
+    publisher.wait()
+    # On a busy machine the node may run out of time, which the subscriber has to learn.
+    wait_until(
+        lambda: subscriber.from_node(publisher, "news") == sent or not subscriber.is_alive(),
+        "the subscriber has all messages, or is disconnected",
+    )
+
+
+def test_a_subscription_to_events_is_confirmed_once_all_linked_nodes_know_it(
+    network: Network, tmp_path: Path
+) -> None:
+    mesh = mesh_on(network, tmp_path, 4, witness="lb-4")
+    mesh.start_voting()
+    here, _, writer, _ = mesh.nodes
+    still_hear([Subscriber(here, "news")], writer)
+    redis, subscriber = client(writer), client(here)
+    connection = subscriber.connection
+    network.cut([here.place], [writer.place])
+    connection.send_command("SUBSCRIBE", EVENTS)
+    client(here).set(f"{here.name}:early", 1)
+    assert not connection.can_read(timeout=0)
+    network.heal()
+    assert connection.read_response(push_request=True) == ["subscribe", EVENTS, 1]
+
+    assert redis.pubsub_numsub(EVENTS) == [(EVENTS, 1)]
+    redis.set(f"{writer.name}:late", 1)
+    keys = [connection.read_response(push_request=True)[-1] for _ in range(2)]
+    assert keys == [f"{here.name}:early", f"{writer.name}:late"]
+
+
+def test_a_subscription_to_events_that_was_made_in_a_cut_ends_if_it_has_missed_one(
+    network: Network, mesh: Mesh
+) -> None:
+    here, other, absent = mesh.nodes
+    network.cut([absent.place], [here.place, other.place])
+    wait_until(lambda: alive(absent) == {absent.name}, "the node is alone")
+    events, news = Subscriber(absent, EVENTS), Subscriber(absent, "news")
+    client(here).set("key", 1)
+    network.heal()
+    are_disconnected([events])
+    still_hear([news], here)
+
+
+@needs_modern_build
+def test_next_to_a_node_of_0_10_0_only_an_end_in_a_cut_disconnects_subscribers(
+    network: Network, tmp_path: Path
+) -> None:
+    mesh = mesh_on(network, tmp_path)
+    here, other, older = mesh.nodes
+    older.cwd = compiled(RELEASES["0.10.0"])
+    mesh.start_voting()
+    subscriber = Subscriber(here, "news", EVENTS)
+    for end in Node.terminate, Node.kill:
+        still_hear([subscriber], older)
+        end(older)
+        mesh.start_again([older])
+    still_hear([subscriber], older)
+
+    network.cut([older.place], [here.place, other.place])
+    wait_until(lambda: here.members()[older.name] == "dead", "the node is missed")
+    older.kill()
+    network.heal()
+    are_disconnected([subscriber])
 
 
 def test_a_killed_node_disconnects_no_subscriber_of_another(mesh: Mesh) -> None:
