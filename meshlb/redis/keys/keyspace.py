@@ -583,7 +583,7 @@ class Keyspace:
                     self.count_script_output(event.channel.text + event.message)
                 self._publish(event)
                 continue
-            if not self._hub.has_subscribers:
+            if self._hub.skips_event():
                 continue
             event_name = event.encode()
             for channel, message in (
