@@ -392,7 +392,7 @@ def _missed_messages_usage(parts: LimitedParts) -> Iterator[LimitUsage]:
         LogLimit.SPARE: ("bytes of published messages for unexpected members", SPARE_BYTES_MAX),
     }
     beyond = (
-        "the oldest are dropped, so their subscribers at that member miss them; the log names the"
+        "the oldest are dropped, so that member disconnects their subscribers; the log names the"
         " member"
     )
     for limit, times in reached.items():
