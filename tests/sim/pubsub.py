@@ -273,8 +273,7 @@ class Cluster:
             numbers = [number for number in subscriber.got if self.sent[number].node == node.name]
             assert numbers == sorted(set(numbers)), f"repeated or reordered: {numbers}"
         travel_s = self.delay_s + 2 * STEP_S
-        # A node seems younger to its peers by the time for which its first request travels.
-        known_at = max(subscriber.since, travel_s)
+        known_at = subscriber.since
         if subscriber.channel == EVENTS:  # An event only goes where a subscription is known.
             known_at = subscriber.since + travel_s
         got = set(subscriber.got)

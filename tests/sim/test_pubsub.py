@@ -59,8 +59,9 @@ def test_subscribers_get_each_message_once_and_in_order_through_short_gaps(seed:
     assert all(subscriber.got for subscriber in cluster.subscribers)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(20), 145])
 def test_a_subscriber_that_has_missed_a_message_is_disconnected(seed: int) -> None:
+    """In 145, a client subscribes in the moment in which its node starts."""
     run_losses(seed)
 
 

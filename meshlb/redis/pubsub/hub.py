@@ -393,6 +393,8 @@ class Hub:
 
     def restore(self, state: dict[str, Any] | None) -> None:
         """Start paused, before any link has opened; releases up to 0.8.1 leave no `state`."""
+        # Without a state, the subscribers may already have any message from before this moment.
+        self._receiver.receiving_since = self.now()
         if state is not None:
             self._sender.restore(state["sender"])
             self._receiver.restore(state["receiver"])

@@ -67,6 +67,12 @@ REQUEST_AGAIN_S: Final = 30.0
 Members without a Redis port, such as witnesses, never answer.
 """
 
+REQUEST_TRAVEL_S_MAX: Final = 1.0
+"""How much older than it is a new node says it is, so that its first subscribers miss nothing.
+
+To its peers, it seems younger by the time for which its request travels.
+"""
+
 EXIT_NOTICE_S_MAX: Final = 5.0
 """How soon after a peer has closed its link it must be known to have ended, to count as one event.
 
@@ -205,7 +211,7 @@ class PublicationReceiver:
         """Start without peers; `now` reads the machine's monotonic clock."""
         self._peer_links = links
         self._now = now
-        self.receiving_since = now()
+        self.receiving_since = now() - REQUEST_TRAVEL_S_MAX
         self._sources: dict[NodeName, _Source] = {}
         self._links: dict[NodeName, _Link] = {}
         self._acknowledged_at = -math.inf
