@@ -91,7 +91,10 @@ def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
     }
     help_text = "Proceed at a node in a minority."
     function = click.option("--force", is_flag=True, help=help_text)(admin_options(function))
-    help_text = "Copy changes and deletions even if a side seems emptied or replaced."
+    help_text = (
+        "Copy changes and deletions even if a side seems emptied or replaced, and keys that an"
+        " interrupted pass has left in doubt."
+    )
     function = click.option("--trust-state", is_flag=True, help=help_text)(function)
     help_text = "For Redis: copy only keys like 'session:*'. Repeat it for several patterns."
     function = click.option("--match", metavar="PATTERN", multiple=True, help=help_text)(function)
@@ -458,7 +461,9 @@ def _copy_redis(
             state = stack.enter_context(
                 closing(CopyState(options.state, redis.database, options.match))
             )
-            copy_pass = CopyPass(source, target, state, cluster.now_ms)
+            copy_pass = CopyPass(
+                source, target, state, cluster.now_ms, copies_in_doubt=options.trust_state
+            )
 
             # The state file is only valid for the same two sides as in the previous pass.
             previous_server = state.record_redis(server)

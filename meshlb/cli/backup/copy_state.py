@@ -35,6 +35,7 @@ CREATE TABLE IF NOT EXISTS copied (key PRIMARY KEY, digest, expires_at_ms, is_de
 CREATE TABLE IF NOT EXISTS conflicts (key, digest, expires_at_ms, store, PRIMARY KEY (key, store))
     WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS pending (key, digest, expires_at_ms, target);
+CREATE TABLE IF NOT EXISTS in_doubt (key PRIMARY KEY, target) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS server (run_id, ahead_ms);
 CREATE TABLE IF NOT EXISTS cluster (digest);
 CREATE TEMPORARY TABLE seen (key PRIMARY KEY) WITHOUT ROWID;
@@ -43,6 +44,7 @@ COMMIT;
 """The tables of the file.
 
 `copied` has the version of each key at its last copy, and `pending` the writes that are under way.
+`in_doubt` has the keys that an interrupted pass may have written, and that its target lacks.
 `conflicts` has the version on each side of the keys whose contents differed before the first pass.
 `server` and `cluster` identify the two sides of the last pass. `seen` has the keys that the source
 has listed in this pass.
@@ -165,6 +167,7 @@ class CopyState:
     def put(self, key: bytes, version: KeyVersion) -> None:
         """Remember `version` for `key`. A version with an empty digest forgets the key."""
         self._db.execute("DELETE FROM conflicts WHERE key = ?", (key,))
+        self._db.execute("DELETE FROM in_doubt WHERE key = ?", (key,))
         if version.digest:
             row = key, version.digest, _clamp_to_int64(version.expires_at_ms), version.is_deleted
             self._db.execute("REPLACE INTO copied VALUES (?, ?, ?, ?)", row)
@@ -205,6 +208,15 @@ class CopyState:
         """Return the writes that an interrupted copy may or may not have made at `target`."""
         rows = self._db.execute("SELECT * FROM pending WHERE target = ?", (target,))
         return {row[0]: KeyVersion(*row[1:3]) for row in rows}
+
+    def put_in_doubt(self, key: bytes, target: str) -> None:
+        """Remember that `key` may have been copied to `target` and deleted there, until a `put`."""
+        self._db.execute("REPLACE INTO in_doubt VALUES (?, ?)", (key, target))
+
+    def is_in_doubt(self, key: bytes, target: str) -> bool:
+        """Return whether `put_in_doubt` has recorded this."""
+        query = "SELECT 1 FROM in_doubt WHERE key = ? AND target = ?"
+        return self._db.execute(query, (key, target)).fetchone() is not None
 
     def mark_seen(self, keys: Iterable[bytes]) -> None:
         """Record that the source has listed `keys` in this pass."""

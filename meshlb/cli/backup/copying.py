@@ -10,10 +10,12 @@ A key that the first pass finds with other content at the target is a conflict: 
 side is out of date. Each side then has its own base, and keeps its content until a client changes
 or deletes the key on one side, or it expires there.
 
-A key that was renewed at the source, and has expired at the target, is copied again. If a pass is
-killed or loses its connection, the next pass may undo a logout among its last thousand keys. Keys
-that Redis has evicted count as deleted, and so do the stream entries that meshlb removes after a
-day. Lifetimes of single hash fields are not copied.
+A key that was renewed at the source, and has expired at the target, is copied again. Keys that
+Redis has evicted count as deleted.
+
+If a pass is killed or loses its connection, nothing shows whether its last writes have arrived. A
+key among them that the target lacks may have been deleted there since. It is named and left out,
+until the operator decides.
 """
 
 import math
@@ -44,6 +46,12 @@ After a larger jump, expired keys may look like deleted ones.
 
 FREE_SHARE_MAX: Final = 0.9
 """The share of the cluster's free space that a pass may take; clients need the rest."""
+
+IN_DOUBT: Final = (
+    "an interrupted pass may have copied it, and a client may have deleted it since; to copy it"
+    " anyway, add --trust-state"
+)
+"""The reason why a key is left out."""
 
 
 class ValueStore(Protocol):
@@ -146,8 +154,16 @@ class CopyPass:
     """One pass, which copies to `target` what has changed at `source` since the previous pass."""
 
     def __init__(
-        self, source: ValueStore, target: ValueStore, state: CopyState, now_ms: Callable[[], int]
+        self,
+        source: ValueStore,
+        target: ValueStore,
+        state: CopyState,
+        now_ms: Callable[[], int],
+        *,
+        copies_in_doubt: bool = False,
     ) -> None:
+        self._copies_in_doubt = copies_in_doubt
+        """Whether to copy keys that a client may have deleted after an interrupted pass."""
         self._source = source
         self._target = target
         self._state = state
@@ -221,6 +237,8 @@ class CopyPass:
             for value in _read_values(store, [*pending]):
                 if not value.fault and _is_same(KeyVersion.of(value), pending[value.key]):
                     state.put(value.key, pending[value.key])
+                elif pending[value.key].digest and not value.content:
+                    state.put_in_doubt(value.key, store.name)
         state.commit()
 
         for listed in self._source.scan():
@@ -281,6 +299,7 @@ class CopyPass:
                 # The write succeeds only if the target still has the digest that was just read.
                 writes.append(ValueWrite(value, target.digest))
 
+        writes = self._without_doubtful(writes, tally)
         if writes:
             # Record the writes as pending first, in case this process is killed.
             self._state.commit((write.value for write in writes), self._target.name)
@@ -297,6 +316,21 @@ class CopyPass:
             self._note_present_keys(already_present)
         if changed:
             self._state.commit()
+
+    def _without_doubtful(self, writes: Sequence[ValueWrite], tally: Tally) -> list[ValueWrite]:
+        """Return `writes` without those that may undo a deletion, which are counted as failed."""
+        if self._copies_in_doubt:
+            return [*writes]
+        doubtful_keys = [
+            value.key
+            for value, expected in writes
+            if not expected and self._state.is_in_doubt(value.key, self._target.name)
+        ]
+        # A key that a client has created again since is safe from a conditional write.
+        left_out = {it.key for it in _read_values(self._target, doubtful_keys) if not it.content}
+        for key in sorted(left_out):
+            tally.add_value(key, IN_DOUBT)
+        return [write for write in writes if write.value.key not in left_out]
 
     def _note_present_keys(self, keys: Sequence[bytes]) -> None:
         """Correct the bases of new keys that the target already had, as from an earlier move.

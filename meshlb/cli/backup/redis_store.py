@@ -5,7 +5,7 @@ The first byte of each key is the number of its database, so `key[1:]` is the na
 """
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain, groupby
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
@@ -91,6 +91,8 @@ class RedisStore:
         connection_class: Any = SSLConnection if parts.scheme == "rediss" else Connection
         self._connection = connection_class(**options)
         self._now_ms = now_ms
+        self._has_field_lifetimes = True
+        """Whether fields may expire, as from Redis 7.4 on; False once HPTTL proves unknown."""
         self.database = None if database_match[1] is None else int(database_match[1])
         """The database that the URL names; None for all of them."""
         self.key_counts: dict[int, int] = {}
@@ -192,10 +194,13 @@ class RedisStore:
         replies = iter(self._execute_unchecked(commands))
 
         page = []
+        fields_by_key: dict[bytes, Sequence[bytes]] = {}
         for key, key_type in zip(keys, key_types, strict=True):
             if key_type in _READ_COMMANDS:
                 body = next(replies)
                 ttl_ms = next(replies)
+                if key_type == "hash" and isinstance(body, list):
+                    fields_by_key[key] = body[::2]
                 page.append(self._to_saved_value(key, key_type, body, ttl_ms, now_ms))
             elif isinstance(key_type, ResponseError):
                 page.append(SavedValue(key, fault=str(key_type)))
@@ -203,7 +208,30 @@ class RedisStore:
                 # The type of a key that does not exist is "none".
                 fault = "" if key_type == "none" else f"meshlb lacks the type {key_type}"
                 page.append(SavedValue(key, fault=fault))
-        return page
+
+        faults = self._field_lifetime_faults(fields_by_key) if self._has_field_lifetimes else {}
+        return [SavedValue(it.key, fault=faults[it.key]) if it.key in faults else it for it in page]
+
+    def _field_lifetime_faults(
+        self, fields_by_key: Mapping[bytes, Sequence[bytes]]
+    ) -> dict[bytes, str]:
+        """Return a fault for each hash with a field that expires, which a copy would keep."""
+        batches = [
+            (key, fields[start : start + ARGUMENTS_MAX])
+            for key, fields in fields_by_key.items()
+            for start in range(0, len(fields), ARGUMENTS_MAX)
+        ]
+        commands = [("HPTTL", key[1:], "FIELDS", len(fields), *fields) for key, fields in batches]
+        faults: dict[bytes, str] = {}
+        for (key, _), reply in zip(batches, self._execute_unchecked(commands), strict=True):
+            if not isinstance(reply, ResponseError):
+                if any(ttl_ms >= 0 for ttl_ms in reply or ()):
+                    faults[key] = "meshlb has no lifetimes of single fields"
+            elif str(reply).startswith("unknown command"):
+                self._has_field_lifetimes = False
+            else:
+                faults[key] = str(reply)
+        return faults
 
     def _to_saved_value(
         self, key: bytes, key_type: str, body: Any, ttl_ms: Any, now_ms: int

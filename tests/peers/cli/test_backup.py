@@ -404,6 +404,35 @@ def test_an_interrupted_copy_is_continued(start_values: StartMesh, tmp_path: Pat
     assert new.mget(keys) == [None if key == logout else "second" for key in keys]
 
 
+def test_a_hash_with_a_field_that_expires_is_left_out(tmp_path: Path) -> None:
+    port = start_redis(tmp_path)
+    redis = client(port)
+    for key in ("expiring", "lasting"):
+        redis.hset(key, mapping=dict.fromkeys(range(1_500), "x"))
+    has_lifetimes = "hpttl" in redis.command()
+    if has_lifetimes:
+        redis.hexpire("expiring", 3_600, 1_499)
+
+    class WithLifetimes(RedisStore):
+        """Answers HPTTL as Redis does from 7.4 on."""
+
+        def _execute_unchecked(self, commands: Sequence[Any]) -> list[Any]:
+            if not commands or commands[0][0] != "HPTTL":
+                return super()._execute_unchecked(commands)
+            return [
+                [3_600_000 if (key, field) == (b"expiring", b"1499") else -1 for field in fields]
+                for _, key, _, _, *fields in commands
+            ]
+
+    for kind, is_refused in (RedisStore, has_lifetimes), (WithLifetimes, True):
+        with closing(kind(f"redis://127.0.0.1:{port}", None, ClientTls(), lambda: 1)) as store:
+            store.connect()
+            ((expiring, lasting),) = store.read([b"\0expiring", b"\0lasting"])
+        assert lasting.content
+        assert bool(expiring.content) != is_refused
+        assert expiring.fault == ("meshlb has no lifetimes of single fields" if is_refused else "")
+
+
 def test_a_write_to_redis_during_the_copy_is_not_overwritten(tmp_path: Path) -> None:
     port = start_redis(tmp_path)
 

@@ -12,9 +12,9 @@ import click
 import pytest
 
 from meshlb.cli.backup.copy_state import CopyState
-from meshlb.cli.backup.copying import CopyPass
+from meshlb.cli.backup.copying import IN_DOUBT, CopyPass
 from meshlb.cli.backup.tally import Tally
-from meshlb.cli.exit_codes import CommandUsageError
+from meshlb.cli.exit_codes import CommandUsageError, IncompleteChangeError
 from meshlb.wire.backup import WRITING_OUTCOMES, SavedValue, ValueWrite, decide_write
 
 
@@ -99,7 +99,41 @@ def test_a_write_without_an_answer_is_not_taken_for_that_of_a_client(
     with pytest.raises(ConnectionError):
         copy(old, new, tmp_path)
     old.value = later
-    assert copy(old, new, tmp_path) == later
+    with closing(CopyState(tmp_path / "state", None)) as state:
+        CopyPass(old, new, state, lambda: 1, copies_in_doubt=fails == "before").run(Tally())
+    assert new.value == later
+
+
+@pytest.mark.parametrize("is_renewal", [False, True])
+def test_a_logout_after_an_interrupted_pass_is_not_undone_and_the_key_is_named(
+    tmp_path: Path, is_renewal: bool
+) -> None:
+    old, new = OneKey("old", FIRST), OneKey("new")
+    if is_renewal:
+        copy(old, new, tmp_path)
+    old.value = FIRST._replace(expires_at_ms=4 * HOUR_MS)
+    new.fails = "after"
+    with pytest.raises(ConnectionError):
+        copy(old, new, tmp_path)
+    new.value = GONE
+    for _ in range(2):
+        tally = Tally()
+        with closing(CopyState(tmp_path / "state", None)) as state:
+            CopyPass(old, new, state, lambda: 2 * HOUR_MS).run(tally)
+        assert new.value == GONE
+        with pytest.raises(IncompleteChangeError, match=IN_DOUBT):
+            tally.report(as_json=False)
+
+
+def test_a_key_in_doubt_that_a_client_writes_at_the_target_goes_back(tmp_path: Path) -> None:
+    old, new = OneKey("old", FIRST), OneKey("new")
+    new.fails = "before"
+    with pytest.raises(ConnectionError):
+        copy(old, new, tmp_path)
+    assert copy(old, new, tmp_path) == GONE
+    written = new.value = FIRST._replace(content=b"second")
+    assert copy(old, new, tmp_path) == written
+    assert copy(new, old, tmp_path) == written
 
 
 class ManyKeys:
