@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.redis.clients.pipeline import (
-    COMBINED_WRITES_MIN,
+    COMBINED_MIN,
     READS_IN_FLIGHT_MAX,
     REQUESTS_MAX,
     PendingReply,
@@ -39,8 +39,7 @@ def test_replies_have_the_order_of_requests_and_changes_that_of_their_client(
             assert [place.plan for place in places] == plans[begun : begun + len(places)]
             open_groups.append(list(enumerate(places, begun)))
             begun += len(places)
-            reads = [place.plan.may_run_concurrently for group in open_groups for _, place in group]
-            assert len(open_groups) == 1 or (all(reads) and len(reads) <= READS_IN_FLIGHT_MAX)
+            assert len(open_groups) == 1
         assert 0 < len(pipeline) <= REQUESTS_MAX
         for number, place in open_groups.pop(data.draw(st.integers(0, len(open_groups) - 1))):
             pipeline.set_reply(place, bytes([number]))
@@ -67,11 +66,14 @@ def plan(word: str) -> CommandPlan:
         ("AaABb", 3),
         ("ABC", 3),
         ("AbAbA", 5),
-        ("ABCabc", 3),  # Reads do not wait for each other.
+        ("ABCabc", 3),  # Reads need no commit.
         ("ABaCabc", 4),
+        ("abC", 1),
+        ("abcA", 3),
+        ("a" * (READS_IN_FLIGHT_MAX + 1), READS_IN_FLIGHT_MAX),
     ],
 )
-def test_changes_that_would_wait_for_each_other_are_one(requests: str, together: int) -> None:
+def test_requests_that_would_wait_for_each_other_are_one(requests: str, together: int) -> None:
     pipeline = Pipeline()
     for word in requests:
         pipeline.add(plan(word))
@@ -96,5 +98,5 @@ def test_what_a_task_has_to_do_is_done_before_anything_else_begins() -> None:
 def test_a_client_has_so_many_requests_under_way_and_no_more() -> None:
     pipeline = Pipeline()
     while pipeline.has_capacity:
-        pipeline.add(plan("ABC"[len(pipeline) % COMBINED_WRITES_MIN]))
+        pipeline.add(plan("ABC"[len(pipeline) % COMBINED_MIN]))
     assert len(pipeline) == len(pipeline.start_next()) == REQUESTS_MAX

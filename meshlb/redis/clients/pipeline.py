@@ -1,11 +1,13 @@
-"""Decides which pipelined requests of a client run concurrently, and keeps the replies in order.
+"""Decides which pipelined requests of a client run together, and keeps the replies in order.
 
-Clients in Node.js send the requests of all their users over one connection, without waiting for
-replies, so reads do not wait for each other. A request that changes at most a key's expiry counts
-as a read here. Each request comes as a `CommandPlan`, whose only step names its key, and whose
-`may_run_concurrently` says whether it is a read. Only reads that use the expiry of the same key,
-such as EXPIRE and TTL, wait for each other: one that meets a commit in progress is repeated later,
-so the other could overtake it.
+Each request comes as a `CommandPlan`, whose only step names its key, and whose
+`may_run_concurrently` says whether it is a read. A request that changes at most a key's expiry
+counts as a read here.
+
+A read must not see an earlier state than a read before it: a client that finds a flag has to find
+the data that was written before the flag. But clients in Node.js send the requests of all their
+users over one connection, so reads cannot each wait for a round trip through the cluster. The reads
+that have arrived in the meantime are therefore answered together, from the values of one moment.
 
 A write starts once all requests before it are done, and the requests after it wait for it. If a
 client sends a write and then releases a lock, the write is therefore complete before anybody else
@@ -15,14 +17,14 @@ several, so that thousands of them do not cost a round trip through the cluster 
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from itertools import groupby, takewhile
+from itertools import groupby, islice, takewhile
 from operator import attrgetter
 from typing import Final
 
 from meshlb.redis.keys.changes import CommandPlan
 
 READS_IN_FLIGHT_MAX: Final = 64
-"""The most reads of one client that run at the same time. Further reads wait."""
+"""The most reads of one client that are answered together. Further reads wait."""
 
 REQUESTS_MAX: Final = 512
 """The most unanswered requests of a client; further requests are not read yet.
@@ -30,10 +32,10 @@ REQUESTS_MAX: Final = 512
 This also limits how many requests are combined into one change.
 """
 
-COMBINED_WRITES_MIN: Final = 3
-"""Writes to different keys are combined only if at least this many would run in sequence.
+COMBINED_MIN: Final = 3
+"""Reads or writes of different keys are combined only if at least this many would run in sequence.
 
-Fewer are made one after the other, because changing several keys atomically takes two round trips.
+Fewer run one after the other, because using several keys atomically takes two round trips.
 """
 
 Work = Callable[[], Awaitable[bytes]]
@@ -59,14 +61,7 @@ class PendingReply:
 class Pipeline:
     """The requests on keys of one connection; `len` counts those whose reply has not been sent."""
 
-    __slots__ = (
-        "_awaits_task",
-        "_expiry_keys",
-        "_in_flight",
-        "_is_write_in_flight",
-        "_requests",
-        "_waiting",
-    )
+    __slots__ = ("_awaits_task", "_in_flight", "_requests", "_waiting")
 
     def __init__(self) -> None:
         self._requests: deque[PendingReply] = deque()
@@ -75,10 +70,6 @@ class Pipeline:
         """The requests that have not started yet, which are the last ones in `_requests`."""
         self._in_flight = 0
         """The number of requests that have started, and have no reply yet."""
-        self._is_write_in_flight = False
-        """Whether the requests that are in flight include a write."""
-        self._expiry_keys: set[bytes] = set()
-        """The keys whose expiry a read in flight uses."""
         self._awaits_task = False
         """Whether a reply is `Work` for the task, which `pop_ready` has yet to return.
 
@@ -109,38 +100,33 @@ class Pipeline:
 
         The result is empty if there are none, or if they have to wait for earlier requests.
         """
-        if not self._waiting or self._awaits_task:
+        if not self._waiting or self._awaits_task or self._in_flight:
             return ()
-        first = self._waiting[0]
-        if first.plan.may_run_concurrently:  # A read may overlap other reads.
-            if self._is_write_in_flight or self._in_flight >= READS_IN_FLIGHT_MAX:
-                return ()
-            if first.plan.uses_expiry:
-                if first.key in self._expiry_keys:
-                    return ()
-                self._expiry_keys.add(first.key)
+        if len(self._waiting) == 1:
             count = 1
-        elif self._in_flight:  # A write waits for all requests before it.
-            return ()
+        elif self._waiting[0].plan.may_run_concurrently:
+            count = self._count_reads()
         else:
-            self._is_write_in_flight = True
             count = self._count_to_combine()
         self._in_flight += count
         if count == 1:
             return [self._waiting.popleft()]
         return [self._waiting.popleft() for _ in range(count)]
 
+    def _count_reads(self) -> int:
+        """Return how many waiting requests to answer together; the first is a read."""
+        candidates = islice(self._waiting, READS_IN_FLIGHT_MAX)
+        count = sum(1 for _ in takewhile(lambda it: it.plan.may_run_concurrently, candidates))
+        return count if count >= COMBINED_MIN else 1
+
     def _count_to_combine(self) -> int:
         """Return how many waiting requests to combine into one change; the first is a write."""
-        if len(self._waiting) == 1:
-            return 1
-
         # Consecutive requests on the same key make one change. Count such runs that have a write.
         same_key_runs = [[*run] for _, run in groupby(self._waiting, attrgetter("key"))]
         writing_runs = sum(
             not all(request.plan.may_run_concurrently for request in run) for run in same_key_runs
         )
-        if writing_runs < COMBINED_WRITES_MIN:
+        if writing_runs < COMBINED_MIN:
             return len(same_key_runs[0])
 
         # Combine everything up to the last write.
@@ -152,11 +138,8 @@ class Pipeline:
     def set_reply(self, request: PendingReply, reply: bytes | Work) -> None:
         """Record the reply to a request that was in flight, or the `Work` that will produce it."""
         request.reply = reply
-        if request.plan.uses_expiry:
-            self._expiry_keys.discard(request.key)
         self._awaits_task = self._awaits_task or not isinstance(reply, bytes)
         self._in_flight -= 1
-        self._is_write_in_flight = self._is_write_in_flight and self._in_flight > 0
 
     def pop_ready(self) -> tuple[bytes, Work | None]:
         """Remove the requests that are next in order and have a reply.

@@ -7,7 +7,8 @@ a `CommandPlan`. That plan consists of steps, each a pure function of what one k
 `keys.changes`). There are four decorators:
 
 - `command`: a command that uses no keys, such as PING.
-- `plan`: a planner whose steps are independent of each other, as for GET and DEL.
+- `plan`: a planner with one step, as for GET; or with steps that all read or all delete, as for
+  MGET and DEL.
 - `atomic_plan`: a planner whose steps have to run in order and atomically, as for RENAME.
 - `task`: an async function, for a command that has to await something, such as BLPOP.
 """

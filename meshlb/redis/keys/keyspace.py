@@ -6,8 +6,9 @@ blocked clients and publishes keyspace notifications when keys change.
 A command arrives as a `CommandPlan` (see `changes`), which has one step for each key. The main ways
 to run steps are:
 
-- `Keyspace.change` runs one step, and `Keyspace.execute` a whole plan, in the calling task. Each
-  step is atomic on its own.
+- `Keyspace.change` runs one step, and `Keyspace.execute` a whole plan, atomically and in the
+  calling task.
+- `Keyspace.read_together` runs reads on several keys as they all were at one moment.
 - `Keyspace.change_soon` runs one step with a callback instead of a task.
 - `Keyspace.try_local_read` answers one read immediately, from this node's copy of the value.
 - `Keyspace.change_atomically` applies independent changes of several keys atomically.
@@ -24,14 +25,14 @@ consensus, and answers `NeedsTask` if the step has to wait or takes long.
 from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
 
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, Self, cast
 
 import trio
 
 from meshlb.core.consensus.value import KEY_BYTES_MAX, Change, Value
 from meshlb.errors import MeshlbError, RedisLimit, ValuesError
-from meshlb.redis.keys.attempts import ChangeAttempt, NeedsTask, decode_undivided
+from meshlb.redis.keys.attempts import FETCH_TRIES_MAX, ChangeAttempt, NeedsTask, decode_undivided
 from meshlb.redis.keys.changes import (
     DELETED_BY_NAME,
     CombinedChange,
@@ -54,6 +55,12 @@ from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.redis.time_slices import TaskPace, for_each_concurrently
 from meshlb.redis.transactions.multi_key_commit import Commits
+from meshlb.redis.transactions.point_in_time import (
+    ValuesByKey,
+    in_atomic_batches,
+    read_at_one_moment,
+    read_without_locks,
+)
 from meshlb.redis.transactions.queue import TransactionQueue
 from meshlb.redis.transactions.snapshot import KeyVersion, TransactionSnapshot
 from meshlb.redis.transactions.transaction import WatchedKeys
@@ -376,15 +383,108 @@ class Keyspace:
         return KeyVersion.of(await self.values.fetch(self._stored_key(key)))
 
     async def execute(self, plan: CommandPlan) -> Reply:
-        """Execute all steps of `plan`, each of them atomically, and return the reply.
+        """Execute all steps of `plan` atomically, and return the reply.
+
+        Outside a transaction, several steps must all read, as for MGET, or all delete, as for DEL.
+        Neither fails for conflicts; see `in_atomic_batches` for calls that are too large.
 
         Raises:
-            CommandError, ValuesError: the only step failed. If there are several, the reply is the
-                first error instead, and other steps may have been executed.
+            CommandError, ValuesError: a step has failed. Within a transaction, the reply to several
+                steps is the first error instead, and other steps may have been executed.
         """
         if len(plan.steps) == 1:
             return plan.combine_replies([await self.change(*plan.steps[0])])
-        return plan_reply(plan, await self.change_all(plan.steps))
+        if self.is_within_transaction or not plan.steps:
+            return plan_reply(plan, await self.change_all(plan.steps))
+        if plan.may_run_concurrently:
+            if len(plan.keys) == 1:
+                return (await self.execute_grouped_by_key([plan]))[0]
+            return await self.read_together(plan.keys, lambda it: it.execute_all_or_nothing(plan))
+        return plan.combine_replies(await self._delete_together(dict(plan.steps)))
+
+    async def read_together(
+        self, keys: Collection[bytes], read: Callable[[Keyspace], Awaitable[Reply]]
+    ) -> Reply:
+        """Return the reply of `read`, which gets this database with the distinct `keys` frozen.
+
+        The keys are as they all were at one moment. `read` must change nothing, and may be called
+        several times. A single key is not frozen, because one step on it is atomic anyway.
+        """
+        if isinstance(self.values, TransactionSnapshot) or len(keys) == 1:
+            return await read(self)
+        stored_keys = [self._stored_key(key) for key in keys]
+        tries_left = FETCH_TRIES_MAX
+        while True:
+            snapshot = self._with(await read_at_one_moment(self.values, self.queue, stored_keys))
+            assert isinstance(snapshot.values, TransactionSnapshot)
+            try:
+                return await read(snapshot)
+            except CommandError:
+                # The snapshot notes a part that is gone, because its key has changed since.
+                tries_left -= 1
+                if len(snapshot.values.read_set) == len(stored_keys) or not tries_left:
+                    raise
+
+    async def try_snapshot(self, keys: Iterable[bytes], checks_max: int) -> Keyspace | None:
+        """Return this database with `keys` as of one moment; None if others keep changing them.
+
+        Changes that are made to the result are never committed.
+        """
+        assert isinstance(self.values, Commits)
+        stored_keys = [self._stored_key(key) for key in dict.fromkeys(keys)]
+        values = await read_without_locks(self.values, stored_keys, checks_max)
+        return None if values is None else self._with(values)
+
+    def _with(self, values: ValuesByKey) -> Keyspace:
+        snapshot = self.begin()
+        assert isinstance(snapshot.values, TransactionSnapshot)
+        snapshot.values.preload(values)
+        return snapshot
+
+    def seems_to_exist(self, key: bytes) -> bool:
+        """Return whether this node's own record of `key`, which may be outdated, has a value."""
+        return bool(self.values.peek(self._key_prefix + key))
+
+    def has_changed(self, key: bytes) -> bool:
+        """Return whether this transaction has changed `key`."""
+        assert isinstance(self.values, TransactionSnapshot)
+        return self._key_prefix + key in self.values.write_set
+
+    async def _delete_together(self, deletions: Mapping[bytes, KeyChange]) -> list[Reply]:
+        """Apply changes that each delete their key, atomically; return their replies in order."""
+        replies: dict[bytes, Reply] = {}
+
+        async def try_commit(keys: Sequence[bytes], *, with_locks: bool) -> bool:
+            snapshot = self.begin()
+            assert isinstance(snapshot.values, TransactionSnapshot)
+            read = snapshot.values.lock_for_deletion if with_locks else snapshot.values.read
+            pace = TaskPace()
+            try:
+                await read(self.stored_keys(keys))
+                for key in keys:
+                    replies[key] = await snapshot.change(key, deletions[key])
+                    await pace.yield_if_due()
+            except BaseException:
+                snapshot.abort()
+                raise
+            return await snapshot.commit()
+
+        async def delete_batch(keys: Sequence[bytes]) -> bool:
+            if len(keys) == 1:
+                replies[keys[0]] = await self.change(keys[0], deletions[keys[0]])
+                return True
+            # A lock is the first phase of a deletion, but would be a needless write for a missing
+            # key. So read first, unless this node has a value for each key.
+            seem_to_exist = len(keys) <= KEYS_PER_PAGE and all(map(self.seems_to_exist, keys))
+            if not seem_to_exist and await try_commit(keys, with_locks=False):
+                return True
+            async with self.queue.hold([(self.number, key) for key in keys]):
+                return await try_commit(keys, with_locks=True)
+
+        for key in deletions:
+            self._stored_key(key)  # A key that is too long fails the command before any batch.
+        await in_atomic_batches([*deletions], delete_batch)
+        return [replies[key] for key in deletions]
 
     async def execute_grouped_by_key(self, plans: Sequence[CommandPlan]) -> list[Reply]:
         """Execute all `plans`, and return their replies.
@@ -396,10 +496,9 @@ class Keyspace:
         step_positions: list[list[tuple[bytes, int]]] = []
         pace = TaskPace()
         for plan in plans:
-            step_positions.append(
-                [(key, len(changes_by_key.setdefault(key, []))) for key, _ in plan.steps]
-            )
+            step_positions.append([])
             for key, change in plan.steps:
+                step_positions[-1].append((key, len(changes_by_key.setdefault(key, []))))
                 changes_by_key[key].append(change)
             await pace.yield_if_due()
 

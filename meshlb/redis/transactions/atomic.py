@@ -19,11 +19,12 @@ import trio
 
 from meshlb.core.consensus.value import is_client_waiting
 from meshlb.errors import RedisLimit, ValuesError
-from meshlb.redis.keys.attempts import SLOW_ATTEMPT_S
+from meshlb.redis.keys.attempts import SLOW_ATTEMPT_S, NeedsTask
 from meshlb.redis.keys.changes import (
     CombinedChange,
     CommandError,
     CommandPlan,
+    KeyOutcome,
     NeedsLockError,
     SeveralKeysError,
     is_script,
@@ -32,6 +33,7 @@ from meshlb.redis.keys.changes import (
 from meshlb.redis.keys.keyspace import Keyspace, error_reply, plan_reply
 from meshlb.redis.protocol.replies import Reply
 from meshlb.redis.time_slices import TaskPace
+from meshlb.redis.transactions.point_in_time import SIZE_LIMITS
 from meshlb.redis.transactions.snapshot import HELD_LOCKS_MAX
 from meshlb.redis.transactions.transaction import WatchedKeys
 
@@ -39,7 +41,7 @@ ATTEMPTS_MAX: Final = 12
 """The most attempts of a transaction that keeps meeting conflicts; then the reply is TRYAGAIN."""
 
 OPTIMISTIC_ATTEMPTS_MAX: Final = 6
-"""The number of attempts before a transaction locks its keys, which takes a round trip per key."""
+"""The number of attempts before a transaction locks its keys, which makes other clients wait."""
 
 COMBINED_ATTEMPTS_MAX: Final = 2
 """The number of attempts for pipelined requests that are combined only for speed."""
@@ -60,14 +62,14 @@ COMBINED_TRANSACTIONS_MAX: Final = 32
 Other transactions on the same keys have to wait for all of them.
 """
 
+PIPELINED_CHECKS_MAX: Final = 2
+"""How often pipelined reads may find their keys changed, before they are read in two halves."""
+
 READ_BATCH_MAX: Final = 64
 """How many keys are read between two checks of `COMBINED_BYTES_MAX`."""
 
 _REFUSAL_CODES: Final = frozenset({"BUSY", "ERR", "OOM", "TRYAGAIN"})
 """The codes of a `ValuesError` after which it is certain that nothing was changed."""
-
-_SIZE_LIMITS: Final = frozenset({RedisLimit.VALUE, RedisLimit.ATOMIC_VALUE, RedisLimit.STORE})
-"""The limits on the size of values. A lock may exceed them, as it holds its key's value twice."""
 
 SendReplies: TypeAlias = Callable[[Sequence[Reply]], Awaitable[None]]
 """Sends replies to the client, and waits if the client has too much left to read."""
@@ -124,7 +126,7 @@ async def run_transaction(
                     return result
                 has_lost_slowly = is_slow
             except ValuesError as error:
-                if not (locks_early and error.limit in _SIZE_LIMITS):
+                if not (locks_early and error.limit in SIZE_LIMITS):
                     raise
             await trio.sleep(random.uniform(0, FIRST_BACKOFF_S * 2**attempt))
     raise ValuesError(
@@ -169,6 +171,10 @@ async def execute_pipelined(
             await _execute_as_transactions(keyspace, batch, send_replies)
         return
 
+    if all(plan.may_run_concurrently for plan in plans):
+        await _read_in_order(keyspace, plans, send_replies)
+        return
+
     same_key_runs = [[*run] for _, run in groupby(plans, lambda plan: plan.steps[0].key)]
     # `may_divide` says that all members' releases can read a key that is spread over several
     # values.
@@ -186,6 +192,72 @@ async def execute_pipelined(
         await _execute_on_one_key(keyspace, run, send_replies)
 
 
+async def _read_in_order(
+    keyspace: Keyspace, plans: Sequence[CommandPlan], send_replies: SendReplies
+) -> None:
+    """Execute reads and renewals so that none sees an earlier state than one before it."""
+    if len(plans) <= 2:  # Two reads in a row take as many round trips as a snapshot.
+        await _execute_one_by_one(keyspace, plans, send_replies)
+        return
+    try:
+        keys = (plan.steps[0].key for plan in plans)
+        snapshot = await keyspace.try_snapshot(keys, PIPELINED_CHECKS_MAX)
+    except (CommandError, ValuesError) as error:
+        if _may_take_effect(error):  # The cluster refuses, so do not wait for it once per plan.
+            await send_replies([error_reply(error)] * len(plans))
+        else:
+            await _execute_one_by_one(keyspace, plans, send_replies)
+        return
+    if snapshot is None:
+        half = len(plans) // 2
+        await _read_in_order(keyspace, plans[:half], send_replies)
+        await _read_in_order(keyspace, plans[half:], send_replies)
+        return
+
+    replies, renewals = await _read_snapshot(keyspace, snapshot, plans)
+    renewed = await keyspace.execute_grouped_by_key([plans[index] for index in renewals])
+    renewal_replies = dict(zip(renewals, renewed, strict=True))
+    # If a renewal has found its key changed, the snapshot is too old for the reads behind it.
+    changed = (index for index, reply in renewal_replies.items() if reply != replies[index])
+    valid_count = next(changed, len(replies))
+    await send_replies(replies[:valid_count])
+    for index in range(valid_count, len(plans)):
+        if index in renewal_replies:
+            await send_replies([renewal_replies[index]])
+        else:
+            await _execute_one_by_one(keyspace, [plans[index]], send_replies)
+
+
+async def _read_snapshot(
+    keyspace: Keyspace, snapshot: Keyspace, plans: Sequence[CommandPlan]
+) -> tuple[list[Reply], list[int]]:
+    """Execute `plans` on `snapshot`, up to the first one that has to load parts or takes long.
+
+    Returns:
+        Their replies, and the indexes of the plans that still have to change an expiry.
+    """
+    replies: list[Reply] = []
+    renewals: list[int] = []
+    answers: list[KeyOutcome | NeedsTask | Exception] = []
+    pace = TaskPace()
+    for index, plan in enumerate(plans):
+        (step,) = plan.steps
+        snapshot.change_soon(step, answers.append)  # A snapshot answers at once.
+        answer = answers.pop()
+        if isinstance(answer, CommandError):
+            replies.append(error_reply(answer))
+        elif not isinstance(answer, KeyOutcome):
+            break
+        else:
+            replies.append(plan_reply(plan, [answer.reply]))
+            if plan.uses_expiry and snapshot.has_changed(step.key):
+                renewals.append(index)
+            elif answer.events:
+                keyspace.publish_events(step.key, answer.events)
+        await pace.yield_if_due()
+    return replies, renewals
+
+
 def _may_take_effect(error: CommandError | ValuesError) -> bool:
     """Return whether a change may take effect despite `error`, so that it must not run again."""
     return isinstance(error, ValuesError) and error.code not in _REFUSAL_CODES
@@ -193,7 +265,7 @@ def _may_take_effect(error: CommandError | ValuesError) -> bool:
 
 def may_succeed_separately(outcome: object) -> bool:
     """Return whether a combined change was refused for a reason that may concern only a part."""
-    is_too_large = isinstance(outcome, ValuesError) and outcome.limit in _SIZE_LIMITS
+    is_too_large = isinstance(outcome, ValuesError) and outcome.limit in SIZE_LIMITS
     return is_too_large or isinstance(outcome, CommandError)
 
 

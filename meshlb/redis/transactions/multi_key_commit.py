@@ -419,13 +419,33 @@ class Commits(ValueLayer[SharedValues]):
 
     # Several values ----------------------------------------------------------------------
 
+    async def changed_keys(self, read_set: _ReadSet) -> list[bytes]:
+        """Return the keys that have changed, or got a write intent, since `fetch` read them."""
+
+        def check(key: bytes, on_done: _Callback) -> None:
+            value, version = read_set[key]
+
+            def on_answer(answer: Any) -> None:
+                is_error = isinstance(answer, Exception) and not isinstance(answer, ChangedError)
+                on_done(answer if is_error else None if answer is True else key)
+
+            # A value that has expired may still have its version.
+            self._values.change_soon(key, lambda it: (it, it == value), on_answer, since=version)
+
+        answers = await self._run_all([partial(check, key) for key in read_set])
+        assert answers is not None, "no answer is a conflict"
+        return [key for key in answers if key is not None]
+
     async def lock_and_read(
-        self, commit_id: bytes, keys: Iterable[bytes]
+        self, commit_id: bytes, keys: Iterable[bytes], *, as_deletions: bool = False
     ) -> dict[bytes, VersionedAnswer[Value | None]]:
         """Lock and read `keys` for a commit, after any changes that are in progress.
 
         The lock is a write intent that changes nothing. It keeps a transaction from starving when
         quicker writers keep changing its keys.
+
+        With `as_deletions`, it is the intent to delete the key, which holds the value only once.
+        The caller ends such locks with `commit_deletions`, or releases them as aborted.
 
         Returns:
             The value of each key, with the version None, which marks the key as locked.
@@ -434,19 +454,64 @@ class Commits(ValueLayer[SharedValues]):
             ValuesError: locking has failed; the keys are being unlocked again.
         """
 
-        def lock(current: Value | None) -> tuple[Value | None, Value | None]:
-            return _pack_intent(_WriteIntent(commit_id, current, current)), current
+        def lock(current: Value | None) -> tuple[Value | None, VersionedAnswer[Value | None]]:
+            intent = _WriteIntent(commit_id, current, None if as_deletions else current)
+            return _pack_intent(intent), VersionedAnswer(current, None)
 
-        # All commits lock their keys in the same order, so they cannot deadlock.
+        # A commit waits for a key only while it holds no later one, so commits cannot deadlock.
         keys = sorted(keys)
+        locked: list[VersionedAnswer[Value | None]] = []
+        batch_size = BATCH_MAX
         try:
-            return {
-                key: VersionedAnswer(await self.change(key, _CommitChange(lock)), None)
-                for key in keys
-            }
+            while batch := keys[len(locked) : len(locked) + batch_size]:
+                answers = await self._lock_until_conflict(commit_id, batch, lock)
+                locked += answers
+                if len(answers) < len(batch):
+                    locked.append(await self.change(batch[len(answers)], _CommitChange(lock)))
+                # Locks behind a conflict are wasted, so risk only about as many as have succeeded.
+                batch_size = min(BATCH_MAX, 2 * len(answers) + 1)
         except ValuesError:
             self.release_intents_soon(commit_id, keys, is_committed=False)
             raise
+        return dict(zip(keys, locked, strict=True))
+
+    async def _lock_until_conflict(
+        self, commit_id: bytes, keys: Sequence[bytes], lock: Change[T]
+    ) -> list[T]:
+        """Lock `keys` without waiting, up to one that another commit holds; return the answers."""
+
+        def try_lock(key: bytes, on_done: _Callback) -> None:
+            def on_answer(answer: Any) -> None:
+                on_done(None if isinstance(answer, _UndecidedError) else answer)
+
+            if key in self._waiting:  # Do not overtake changes that wait for a decision.
+                on_done(None)
+            else:
+                self._values.change_soon(key, _CommitChange(lock), on_answer, resolve=self._resolve)
+
+        answers = await self._run_all([partial(try_lock, key) for key in keys])
+        assert answers is not None, "no answer is a conflict"
+        if None not in answers:
+            return answers
+        count = answers.index(None)
+        unlock = partial(_release, commit_id, False)
+        later_keys = [key for key, it in zip(keys[count:], answers[count:], strict=True) if it]
+        await self._run_all([partial(self._values.change_soon, key, unlock) for key in later_keys])
+        return answers[:count]
+
+    async def is_aborted(self, commit_id: bytes) -> bool:
+        """Return whether a node that waited has aborted this node's undecided commit."""
+        return await self._values.change(DECISION_PREFIX + commit_id, _read) is not None
+
+    async def commit_deletions(self, commit_id: bytes, keys: Sequence[bytes]) -> bool:
+        """Delete the `keys` that were locked `as_deletions`; return False if the locks are broken.
+
+        Raises:
+            ValuesError: nothing was changed, or the outcome is unknown (the error says so).
+        """
+        is_committed = await self._record_success(commit_id)
+        self.release_intents_soon(commit_id, keys, is_committed=is_committed)
+        return is_committed
 
     async def renew_locks(self, commit_id: bytes, keys: Sequence[bytes]) -> bytes | None:
         """Renew a commit's locks on `keys`; return its new id, or None if it has lost them.
@@ -723,14 +788,7 @@ class Commits(ValueLayer[SharedValues]):
         self, commit_id: bytes, keys: Sequence[bytes], is_committed: bool, released: trio.Event
     ) -> None:
         """Replace write intents with values, and then delete the decision if it was a success."""
-
-        def release(current: Value | None) -> tuple[Value | None, bool]:
-            if current is not None and current.data.startswith(_INTENT_PREFIX):
-                intent = _unpack_intent(current)
-                if intent.commit_id == commit_id:
-                    return intent.after if is_committed else intent.before, True
-            return current, True
-
+        release = partial(_release, commit_id, is_committed)
         try:
             await self._run_all([partial(self._values.change_soon, key, release) for key in keys])
             # The decision to abort is not deleted here; it expires after `ABORTED_TTL_S`.
@@ -759,6 +817,17 @@ def client_value_bytes(stored: Value) -> int:
 def _read(current: Value | None) -> tuple[Value | None, Value | None]:
     """Answer with the value and leave it unchanged; this is the `Change` of a plain read."""
     return current, current
+
+
+def _release(
+    commit_id: bytes, is_committed: bool, current: Value | None
+) -> tuple[Value | None, bool]:
+    """Replace a write intent of this commit with its new or its old value, as a `Change`."""
+    if current is not None and current.data.startswith(_INTENT_PREFIX):
+        intent = _unpack_intent(current)
+        if intent.commit_id == commit_id:
+            return intent.after if is_committed else intent.before, True
+    return current, True
 
 
 def _put(value: Value, current: Value | None) -> tuple[Value | None, None]:

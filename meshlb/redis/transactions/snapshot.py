@@ -10,7 +10,7 @@ before the commit's decision, and replaced ones are deleted after it.
 """
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, Final, NamedTuple, Self
 
@@ -186,6 +186,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
         self._with_new_data: set[bytes] = set()
         """The keys in `write_set` and `new_parts` to which commands have added data."""
         self._has_refused_write = False
+        self._has_deletion_locks = False
         self._renewal: _LockRenewal | None = None
         self.read_set: dict[bytes, VersionedAnswer[Value | None]] = {}
         self.write_set: dict[bytes, Value | None] = {}
@@ -216,13 +217,19 @@ class TransactionSnapshot(ValueLayer[Commits]):
             self._apply_change(key, change)
 
         with client_check(None if outlives_client else IS_CLIENT_WAITING.get()):
-            is_committed = await self._values.commit(
-                self._commit_id, self.read_set, self.write_set, self.new_parts, self.adds_no_data
-            )
+            is_committed = await self._commit_writes()
         if is_committed:
             for key in self._deleted:
                 self._values.delete_hidden(key)
         return is_committed
+
+    async def _commit_writes(self) -> bool:
+        if self._has_deletion_locks:
+            assert all(self.read_locally(key) is None for key in self.read_set)
+            return await self._values.commit_deletions(self._commit_id, [*self.read_set])
+        return await self._values.commit(
+            self._commit_id, self.read_set, self.write_set, self.new_parts, self.adds_no_data
+        )
 
     def outlive_client(self) -> None:
         """Commit even if the client leaves, for a script that has begun while the client waited.
@@ -329,6 +336,15 @@ class TransactionSnapshot(ValueLayer[Commits]):
         self.read_set.update(await self._values.lock_and_read(self._commit_id, unread_keys))
         if 0 < len(unread_keys) <= HELD_LOCKS_MAX:
             self._renewal = _LockRenewal(self._values, self._commit_id, [*unread_keys])
+
+    async def lock_for_deletion(self, keys: Iterable[bytes]) -> None:
+        """Read and lock `keys` for a transaction that deletes them all, and does nothing else."""
+        self.read_set = await self._values.lock_and_read(self._commit_id, keys, as_deletions=True)
+        self._has_deletion_locks = True
+
+    def preload(self, values: Mapping[bytes, Value | None]) -> None:
+        """Take `values` as read, for a snapshot that is neither committed nor aborted."""
+        self.read_set = {key: VersionedAnswer(value, ZERO) for key, value in values.items()}
 
     def abort(self) -> None:
         """End the transaction without changing anything, and unlock the keys that it has locked."""

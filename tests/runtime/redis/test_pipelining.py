@@ -65,29 +65,24 @@ async def send(client: Client, *requests: str) -> None:
     await client.stream.send_all(b"".join(request(*each.split()) for each in requests))
 
 
-async def test_reads_do_not_wait_for_each_other_and_are_answered_in_their_order() -> None:
+async def test_reads_are_checked_together_and_answered_in_their_order() -> None:
     values = SlowValues()
     async with serving(values=values) as address, connected(address) as client:
         await send(client, "SET a 1", "SET b 2")
         await values.answer(b"a", b"b")
-        await send(client, "GET a", "EXPIRE b 100", "GET c", "STRLEN b")
-        await values.are_asked(b"a", b"b", b"c", b"b")
-        await values.answer(b"c", b"b", b"b", b"a")
-        await client.read_until(b"+OK\r\n+OK\r\n$1\r\n1\r\n:1\r\n$-1\r\n:1\r\n")
+        await send(client, "GET a", "EXPIRE b 100", "GET c", "STRLEN b", "HLEN a")
+        await until(lambda: len(values.asked) == 3)
+        await values.answer(b"c", b"b", b"a")
+        await values.answer(b"b")  # This is the renewal.
+        await client.read_until(b"+OK\r\n+OK\r\n$1\r\n1\r\n:1\r\n$-1\r\n:1\r\n-WRONGTYPE")
 
 
-async def test_requests_on_the_expiry_of_one_key_wait_for_each_other() -> None:
-    values = SlowValues()
-    async with serving(values=values) as address, connected(address) as client:
-        await send(client, "SET a 1")
-        await values.answer(b"a")
-        await send(client, "EXPIRE a 500", "TTL b", "GETEX a EX 900", "TTL a")
-        await values.are_asked(b"a", b"b")
-        await values.answer(b"b", b"a")
-        for _ in range(2):
-            await values.are_asked(b"a")
-            await values.answer(b"a")
-        await client.read_until(b"+OK\r\n:1\r\n:-2\r\n$1\r\n1\r\n:")
+async def test_requests_on_the_expiry_of_one_key_take_effect_in_their_order() -> None:
+    async with serving(values=ValuesWithClock()) as address, connected(address) as client:
+        await client.ask("SET", "a", "1")
+        await send(client, "EXPIRE a 500", "TTL b", "TTL a", "GETEX a EX 900", "TTL a")
+        await client.read_until(b":1\r\n:-2\r\n:500\r\n$1\r\n1\r\n:900\r\n")
+        assert await client.ask("TTL", "a") == b":900\r\n"
 
 
 async def test_a_change_waits_for_all_before_it_and_what_follows_waits_for_the_change() -> None:
@@ -136,7 +131,7 @@ async def test_earlier_requests_are_answered_after_a_half_close_or_a_malformed_o
         async with serving(values=values) as address, connected(address) as client:
             await client.stream.send_all(request("GET", "a") + request("GET", "b") + rest)
             await client.stream.send_eof()
-            await values.answer(b"b", b"a")
+            await values.answer(b"a", b"b")
             assert (await client.read_to_the_end()).startswith(b"$-1\r\n$-1\r\n" + end)
 
 
@@ -166,7 +161,8 @@ async def test_what_is_refused_at_once_is_told_in_its_turn() -> None:
     values.refuses = {b"no"}
     async with serving(values=values) as address, connected(address) as client:
         await send(client, "GET no", "GET a", "GET no", "GET b")
-        await values.answer(b"b", b"a")
+        await values.answer(b"a", b"b")  # They are checked in vain, and then read separately.
+        await values.answer(b"a", b"b")
         refusal = b"-BUSY try again\r\n"
         await client.read_until(refusal + b"$-1\r\n" + refusal + b"$-1\r\n")
 
@@ -176,9 +172,9 @@ async def test_nothing_is_written_to_a_client_that_is_gone() -> None:
     async with serving(values=values) as address:
         async with connected(address) as client:
             await send(client, "GET a", "GET b")
-            await values.are_asked(b"a", b"b")
+            await values.are_asked(b"a")
         async with connected(address) as other:  # It may have the descriptor of the first one.
-            await values.answer(b"a", b"b")
+            await values.answer(b"a")
             await send(other, "GET c")
             await values.answer(b"c")
             assert await other.read_until(b"$-1\r\n") == b"$-1\r\n"

@@ -79,7 +79,7 @@ class _SourceReader:
     def __init__(
         self, keys: Sequence[bytes], set_operation: _SetOperation, allowed_types: tuple[type, ...]
     ) -> None:
-        self._keys = keys
+        self.keys = keys
         self._operation = set_operation
         self._allowed_types = allowed_types
         self._elements_or_size: dict[bytes, _ElementMap | int] = dict.fromkeys(keys, 0)
@@ -122,7 +122,7 @@ class _SourceReader:
     def sources(self) -> list[_ElementMap]:
         """Return the elements that were read of each key, in the order of the command's keys."""
         return [
-            entry for key in self._keys if isinstance(entry := self._elements_or_size[key], dict)
+            entry for key in self.keys if isinstance(entry := self._elements_or_size[key], dict)
         ]
 
     def _is_unread(self, key: bytes) -> bool:
@@ -153,7 +153,7 @@ class _SourceReader:
         """Return whether all elements of a large key are needed."""
         if self._operation is not _intersection:
             # A union needs every key completely, and a difference needs its first key.
-            return self._operation is _union or key == self._keys[0]
+            return self._operation is _union or key == self.keys[0]
         # An intersection needs one complete key. If no key is small, that is the smallest one.
         sizes = [entry for entry in self._elements_or_size.values() if isinstance(entry, int)]
         are_all_large = len(sizes) == len(self._elements_or_size) and all(sizes)
@@ -162,7 +162,7 @@ class _SourceReader:
     def _candidates(self, key: bytes) -> _ElementMap | None:
         """Return the candidates to look up in a large key; None if no other key limits them yet."""
         # An intersection is a subset of every key; a difference is a subset of the first key.
-        limiting_keys = self._keys if self._operation is _intersection else self._keys[:1]
+        limiting_keys = self.keys if self._operation is _intersection else self.keys[:1]
         supersets = [
             entry
             for limiting_key in limiting_keys
@@ -207,12 +207,16 @@ def _declare_read_command(name: str, arguments_min: int, parse: _Parser) -> None
 
     @COMMANDS.task(name, arguments_min, MANY, script_planner=plan_for_script)
     async def run(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
-        (reader, combine), make_reply = parse(arguments)
-        while steps := reader.pending_steps():
-            for reply in await keyspace.change_all(steps):
-                if isinstance(reply, ErrorReply):
-                    return reply
-        return make_reply(combine())
+        async def read(snapshot: Keyspace) -> Reply:
+            (reader, combine), make_reply = parse(arguments)
+            while steps := reader.pending_steps():
+                for reply in await snapshot.change_all(steps):
+                    if isinstance(reply, ErrorReply):
+                        raise CommandError(reply, limit=reply.limit)
+            return make_reply(combine())
+
+        query, _ = parse(arguments)
+        return await keyspace.read_together(dict.fromkeys(query.reader.keys), read)
 
 
 # Sets --------------------------------------------------------------------------------------

@@ -8,9 +8,11 @@ A planner parses a command's arguments into a plan of steps. Each step gets the 
 key holds, and returns the new document and a reply; the same document means that nothing changed.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeAlias
 
+from meshlb.errors import ValuesError
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.blocking import UndoPop, block_until_reply, first_reply_from
 from meshlb.redis.commands.running import Call, run
@@ -22,12 +24,21 @@ from meshlb.redis.keys.changes import (
     KeyOutcome,
     KeyStep,
     PutBackChange,
+    SeveralKeysError,
 )
 from meshlb.redis.keys.document import Document
-from meshlb.redis.keys.keyspace import Keyspace
+from meshlb.redis.keys.keyspace import Keyspace, error_reply
 from meshlb.redis.protocol.numbers import INTEGER_MAX, decimal, integer
 from meshlb.redis.protocol.replies import NULL_ARRAY, MapReply, Reply
 from meshlb.redis.protocol.resp import Request
+from meshlb.redis.transactions.atomic import run_transaction
+from meshlb.redis.transactions.point_in_time import SIZE_LIMITS
+
+PREVIEWED_MAX: Final = 64
+"""How many elements other clients may pop during a blocking pop from a later one of its keys.
+
+If they pop more, it needs a transaction; see `_FirstKeyPop`.
+"""
 
 _BAD_NUMKEYS: Final = "ERR numkeys should be greater than 0"
 _BAD_COUNT: Final = "ERR count should be greater than 0"
@@ -111,32 +122,128 @@ def _undo_pop_with(keyspace: Keyspace, put_back: PutBack) -> UndoPop:
     return undo_pop
 
 
+class _FirstKeyPop(NamedTuple):
+    """Pops from the first of several keys that is not empty; job queues list them by priority.
+
+    A transaction would make the workers of a queue take turns. So an element of a later key is
+    usually popped by a plain change, on condition that it was there before the earlier keys were
+    found empty, and that this node has heard of no push to them since. It then overtakes nothing
+    that was pushed before it, or together with it.
+    """
+
+    keyspace: Keyspace
+    keys: Sequence[bytes]
+    plan: Callable[[bytes], CommandPlan]
+    """Plans the pop from one key; its reply is None or `NULL_ARRAY` if that is empty."""
+    preview_plan: Callable[[bytes], CommandPlan]
+    """Plans a pop of `PREVIEWED_MAX` further elements, which is computed but never made."""
+
+    async def attempt(self, has_waited: bool) -> Reply:
+        """Pop once, or return None if all keys are empty; this is a `TryOnce`."""
+        if self.keyspace.is_within_transaction:
+            return await self._pop(self.keys, has_waited, self.keyspace)
+        reply = await self._pop(self.keys[:1], has_waited, self.keyspace)
+        for index in range(1, len(self.keys)):
+            if reply is not None:
+                break
+            # A client blocks only if all keys were empty at one moment; later changes wake it.
+            is_last_check = index == len(self.keys) - 1 and not has_waited
+            try:
+                reply = await self._pop_if_previewed(index)
+                needs_transaction = reply is None and is_last_check
+            except CommandError:
+                needs_transaction = True
+            if needs_transaction:
+                reply = await self._pop_in_transaction(self.keys[: index + 1], has_waited)
+        return reply
+
+    async def _pop(self, keys: Sequence[bytes], has_waited: bool, view: Keyspace) -> Reply:
+        """Try one key after the other; return an error as the reply."""
+        try:
+            if has_waited:
+                return await first_reply_from(keys, lambda key: view.execute(self.plan(key)))
+            for key in keys:
+                if (reply := await view.execute(self.plan(key))) not in (None, NULL_ARRAY):
+                    return reply
+        except CommandError as error:
+            return error_reply(error)
+        return None
+
+    async def _pop_if_previewed(self, index: int) -> Reply:
+        """Pop from the key with this `index` without a transaction; return None if it is empty.
+
+        Raises:
+            CommandError: nothing was changed, and a transaction has to decide.
+        """
+        key = self.keys[index]
+        plan = self.plan(key)
+        ((_, pop_many),) = self.preview_plan(key).steps
+
+        def preview(document: Document | None, now_ms: int) -> KeyOutcome:
+            return KeyOutcome(document, pop_many(document, now_ms).reply)
+
+        def pop(document: Document | None, now_ms: int) -> KeyOutcome:
+            outcome = plan.steps[0].change(document, now_ms)
+            has_rival = any(map(self.keyspace.seems_to_exist, self.keys[:index]))
+            if has_rival or not previewed.issuperset(_elements_in(outcome.reply)):
+                raise SeveralKeysError
+            return outcome
+
+        previewed = {*_elements_in(await self.keyspace.change(key, preview))}
+        if not previewed:
+            return None
+        for earlier_key in self.keys[:index]:
+            if await self.keyspace.read(earlier_key) is not None:
+                raise SeveralKeysError
+        reply = plan.combine_replies([await self.keyspace.change(key, pop)])
+        return None if reply is NULL_ARRAY else reply
+
+    async def _pop_in_transaction(self, keys: Sequence[bytes], has_waited: bool) -> Reply:
+        work = partial(self._pop, keys, has_waited)
+        try:
+            return await run_transaction(
+                self.keyspace, work, [(self.keyspace.number, key) for key in keys]
+            )
+        except ValuesError as error:
+            if error.limit not in SIZE_LIMITS:
+                raise
+            return await work(self.keyspace)  # An element is too large for a transaction.
+
+
+def _elements_in(reply: Reply) -> Iterator[bytes | float]:
+    """Yield the items, members and scores in the reply of a pop."""
+    if isinstance(reply, bytes | float):
+        yield reply
+    elif isinstance(reply, list | tuple):
+        for part in reply:
+            yield from _elements_in(part)
+
+
 def blocking_pop_handler(pop: Planner, put_back: PutBack) -> AsyncHandler:
     """Return the handler of a command such as BLPOP or BZPOPMIN: `key [key ...] timeout`.
 
     `pop` plans the non-blocking pop from one key. `put_back` undoes it if the client has left.
     """
 
-    async def handle(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
-        *keys, timeout = arguments
-        timeout_s = _parse_timeout_s(timeout)
+    def plan(key: bytes) -> CommandPlan:
+        plain = pop([key])
 
-        async def pop_from(key: bytes) -> Reply:
-            popped = await keyspace.execute(pop([key]))
+        def add_key(replies: Sequence[Reply]) -> Reply:
+            popped = plain.combine_replies(replies)
             if popped is None or popped == []:  # The replies of LPOP and ZPOPMIN for a missing key.
                 return None
             # A list yields one item, and a sorted set yields [member, score].
             return [key, *(popped if isinstance(popped, list) else [popped])]
 
-        async def attempt(has_waited: bool) -> Reply:
-            if has_waited:
-                return await first_reply_from(keys, pop_from)
-            # In the first attempt, a key of the wrong type is an error instead of being skipped.
-            for key in keys:
-                if (reply := await pop_from(key)) is not None:
-                    return reply
-            return None
+        return CommandPlan(plain.steps, add_key)
 
+    def preview_plan(key: bytes) -> CommandPlan:
+        return pop([key, b"%d" % (1 + PREVIEWED_MAX)])
+
+    async def handle(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+        *keys, timeout = arguments
+        timeout_s = _parse_timeout_s(timeout)
+        attempt = _FirstKeyPop(keyspace, [*dict.fromkeys(keys)], plan, preview_plan).attempt
         undo_pop = _undo_pop_with(keyspace, put_back)
         reply = await block_until_reply(client, keyspace, keys, attempt, timeout_s, undo_pop)
         return NULL_ARRAY if reply is None else reply
@@ -183,23 +290,28 @@ def blocking_multi_pop_handler(command: Command, put_back: Mapping[bytes, PutBac
 
     async def handle(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
         timeout, *pop_arguments = arguments
-        assert command.script_planner is not None
+        planner = command.script_planner
+        assert planner is not None
         # Planning the non-blocking command validates the arguments, and yields the distinct keys.
         # `script_planner` gives a step for each key, whereas `plan` would wrap them in a
         # transaction.
-        keys = [key for key, _ in command.script_planner(pop_arguments).steps]
+        keys = [key for key, _ in planner(pop_arguments).steps]
         # Skip `numkeys` arguments, not `len(keys)`: the client may have repeated a key.
         options = pop_arguments[1 + integer(pop_arguments[0]) :]
         direction = options[0].upper()
         # The reply is `[key, [elements]]`, so the elements are nested one level deeper than usual.
         undo_pop = _undo_pop_with(keyspace, lambda key, popped: put_back[direction](key, popped[0]))
 
-        async def pop_from(key: bytes) -> Reply:
-            assert command.plan is not None
-            return await keyspace.execute(command.plan([b"1", key, *options]))
-
-        call = Call(command, pop_arguments)
-        reply = await block_on_call(client, keyspace, call, keys, timeout, undo_pop, pop_from)
+        count = integer(options[2]) if len(options) == 3 else 1
+        preview_options = [direction, b"COUNT", b"%d" % min(count + PREVIEWED_MAX, INTEGER_MAX)]
+        attempt = _FirstKeyPop(
+            keyspace,
+            keys,
+            plan=lambda key: planner([b"1", key, *options]),
+            preview_plan=lambda key: planner([b"1", key, *preview_options]),
+        ).attempt
+        timeout_s = _parse_timeout_s(timeout)
+        reply = await block_until_reply(client, keyspace, keys, attempt, timeout_s, undo_pop)
         return NULL_ARRAY if reply is None else reply  # Unlike BLMOVE, also in a transaction.
 
     return handle

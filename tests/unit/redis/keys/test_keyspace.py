@@ -2,8 +2,8 @@ import pytest
 
 from meshlb.core.consensus.value import Ballot, Change, T
 from meshlb.errors import NoMajorityError
-from meshlb.redis.keys.keyspace import CONCURRENT_STEPS
 from meshlb.redis.pubsub.subscriptions import SubscriptionKind
+from meshlb.redis.transactions.multi_key_commit import BATCH_MAX
 from tests.fakes.redis_client import RedisClient, nobody
 from tests.fakes.values import ValuesInMemory
 
@@ -36,7 +36,7 @@ async def test_a_refusal_of_the_cluster_is_a_noreplicas_error() -> None:
 async def test_once_the_cluster_refuses_one_key_the_others_are_not_tried() -> None:
     values = Refusing()
     await RedisClient(values).ask("DEL", *range(5_000))
-    assert values.asked <= CONCURRENT_STEPS
+    assert values.asked <= BATCH_MAX
 
 
 @pytest.mark.parametrize("database", [0, 3])
