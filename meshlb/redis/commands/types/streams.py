@@ -361,16 +361,17 @@ async def _read(client: ClientState, keyspace: Keyspace, arguments: Request) -> 
     for key, id_text in options.last_seen_ids:
         id_by_key.setdefault(key, id_text)  # Redis, too, waits with the first id of a repeated key.
 
-    async def read_one_stream(key: bytes) -> Reply:
-        return await keyspace.execute(
-            _xread_plan(options._replace(last_seen_ids=[(key, id_by_key[key])]))
-        )
+    async def read_first_stream(view: Keyspace) -> Reply:
+        def plan(key: bytes) -> CommandPlan:
+            return _xread_plan(options._replace(last_seen_ids=[(key, id_by_key[key])]))
+
+        return await first_reply_from(id_by_key, lambda key: view.execute(plan(key)))
 
     async def attempt(has_waited: bool) -> Reply:
         if has_waited:
             # Once the client has blocked, keys of the wrong type are skipped instead of causing an
             # error.
-            return await first_reply_from(id_by_key, read_one_stream)
+            return await keyspace.read_together(id_by_key, read_first_stream)
         reply = await keyspace.execute(_xread_plan(options))
         return None if reply is NULL_ARRAY else reply
 
