@@ -339,12 +339,13 @@ class TransactionSnapshot(ValueLayer[Commits]):
 
     async def lock_for_deletion(self, keys: Iterable[bytes]) -> None:
         """Read and lock `keys` for a transaction that deletes them all, and does nothing else."""
-        self.read_set = await self._values.lock_and_read(self._commit_id, keys, as_deletions=True)
+        locked = await self._values.lock_and_read(self._commit_id, keys, as_deletions=True)
+        self.read_set.update(locked)
         self._has_deletion_locks = True
 
     def preload(self, values: Mapping[bytes, Value | None]) -> None:
         """Take `values` as read, for a snapshot that is neither committed nor aborted."""
-        self.read_set = {key: VersionedAnswer(value, ZERO) for key, value in values.items()}
+        self.read_set.update((key, VersionedAnswer(value, ZERO)) for key, value in values.items())
 
     def abort(self) -> None:
         """End the transaction without changing anything, and unlock the keys that it has locked."""
