@@ -49,6 +49,11 @@ class NoReplyError(MeshlbError):
     """
 
 
+def deadline_of(client: ClientState, timeout_s: float) -> float:
+    """Return when the blocking command that `client` begins or resumes now times out."""
+    return trio.current_time() - client.blocked_s + (timeout_s or math.inf)
+
+
 async def block_until_reply(
     client: ClientState,
     keyspace: Keyspace,
@@ -80,7 +85,7 @@ async def block_until_reply(
     client.has_blocked = True  # This affects when the node disconnects the client gracefully.
     # If the client was handed over in a hot upgrade, part of its timeout has already passed.
     blocked_since = trio.current_time() - client.blocked_s
-    deadline = blocked_since + (timeout_s or math.inf)
+    deadline = deadline_of(client, timeout_s)
     # This context variable keeps values visible that expire while the client is blocked.
     since_ms = keyspace.clock_ms() - int(client.blocked_s * 1_000)
     context_token = WAITS_SINCE_MS.set(dict.fromkeys(keyspace.stored_keys(keys), since_ms))

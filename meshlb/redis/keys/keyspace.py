@@ -435,6 +435,14 @@ class Keyspace:
         values = await read_without_locks(self.values, stored_keys, checks_max)
         return None if values is None else self._with(values)
 
+    def own_copy(self, keys: Iterable[bytes]) -> Keyspace:
+        """Return this database with `keys` as this node has them now, perhaps outdated.
+
+        A key that a commit is changing counts as missing. Changes are never committed.
+        """
+        assert isinstance(self.values, Commits)
+        return self._with({key: self.values.peek_plain(key) for key in map(self._stored_key, keys)})
+
     def _with(self, values: ValuesByKey) -> Keyspace:
         snapshot = self.begin()
         assert isinstance(snapshot.values, TransactionSnapshot)

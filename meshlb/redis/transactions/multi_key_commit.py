@@ -295,6 +295,11 @@ class Commits(ValueLayer[SharedValues]):
         """Return the value in this node's record of `key`, or both values of a write intent."""
         return _possible_values(self._values.peek(key))
 
+    def peek_plain(self, key: bytes) -> Value | None:
+        """Return the value in this node's record of `key`, unless that is a write intent."""
+        plain = (it for it in self._values.peek(key) if not it.data.startswith(_INTENT_PREFIX))
+        return next(plain, None)
+
     async def peek_with_peers(self, key: bytes) -> Sequence[Value] | None:
         """Return the values on which a connected voter may build, with both of a write intent."""
         stored = await self._values.peek_with_peers(key)

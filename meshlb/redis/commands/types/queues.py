@@ -9,12 +9,15 @@ key holds, and returns the new document and a reply; the same document means tha
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from trio import current_time
+
 from meshlb.errors import ValuesError
 from meshlb.redis.clients.client import ClientState
-from meshlb.redis.commands.blocking import UndoPop, block_until_reply, first_reply_from
+from meshlb.redis.commands.blocking import UndoPop, block_until_reply, deadline_of, first_reply_from
 from meshlb.redis.commands.running import Call, run
 from meshlb.redis.commands.table import AsyncHandler, Command, Planner
 from meshlb.redis.keys.changes import (
@@ -37,8 +40,11 @@ from meshlb.redis.transactions.point_in_time import SIZE_LIMITS
 PREVIEWED_MAX: Final = 64
 """How many elements other clients may pop during a blocking pop from a later one of its keys.
 
-If they pop more, it needs a transaction; see `_FirstKeyPop`.
+If they pop more, it starts again; see `_FirstKeyPop`.
 """
+
+PREVIEWS_MAX: Final = 4
+"""How often such a pop finds other elements than it has previewed, before it uses a transaction."""
 
 _BAD_NUMKEYS: Final = "ERR numkeys should be greater than 0"
 _BAD_COUNT: Final = "ERR count should be greater than 0"
@@ -137,20 +143,22 @@ class _FirstKeyPop(NamedTuple):
     """Plans the pop from one key; its reply is None or `NULL_ARRAY` if that is empty."""
     preview_plan: Callable[[bytes], CommandPlan]
     """Plans a pop of `PREVIEWED_MAX` further elements, which is computed but never made."""
+    deadline: float
 
     async def attempt(self, has_waited: bool) -> Reply:
         """Pop once, or return None if all keys are empty; this is a `TryOnce`."""
-        if self.keyspace.is_within_transaction:
+        if self.keyspace.is_within_transaction or len(self.keys) == 1:
             return await self._pop(self.keys, has_waited, self.keyspace)
+        own_copy = self.keyspace.own_copy(self.keys[1:])
         reply = await self._pop(self.keys[:1], has_waited, self.keyspace)
         for index in range(1, len(self.keys)):
             if reply is not None:
                 break
-            # A client blocks only if all keys were empty at one moment; later changes wake it.
-            is_last_check = index == len(self.keys) - 1 and not has_waited
             try:
-                reply = await self._pop_if_previewed(index)
-                needs_transaction = reply is None and is_last_check
+                reply = await self._pop_if_previewed(index, own_copy)
+                # A client gets the null reply only if all keys were empty at one moment.
+                is_last_chance = index == len(self.keys) - 1 and current_time() >= self.deadline
+                needs_transaction = reply is None and is_last_chance
             except CommandError:
                 needs_transaction = True
             if needs_transaction:
@@ -169,8 +177,10 @@ class _FirstKeyPop(NamedTuple):
             return error_reply(error)
         return None
 
-    async def _pop_if_previewed(self, index: int) -> Reply:
+    async def _pop_if_previewed(self, index: int, own_copy: Keyspace) -> Reply:
         """Pop from the key with this `index` without a transaction; return None if it is empty.
+
+        `own_copy` has the key from before the earlier keys were tried.
 
         Raises:
             CommandError: nothing was changed, and a transaction has to decide.
@@ -189,14 +199,23 @@ class _FirstKeyPop(NamedTuple):
                 raise SeveralKeysError
             return outcome
 
-        previewed = {*_elements_in(await self.keyspace.change(key, preview))}
-        if not previewed:
-            return None
-        for earlier_key in self.keys[:index]:
-            if await self.keyspace.read(earlier_key) is not None:
-                raise SeveralKeysError
-        reply = plan.combine_replies([await self.keyspace.change(key, pop)])
-        return None if reply is NULL_ARRAY else reply
+        async def pop_previewed() -> Reply:
+            reply = plan.combine_replies([await self.keyspace.change(key, pop)])
+            return None if reply is NULL_ARRAY else reply
+
+        # This node's copy saves two round trips, unless it is outdated.
+        with suppress(CommandError):
+            if previewed := {*_elements_in(await own_copy.change(key, preview))}:
+                return await pop_previewed()
+        for _ in range(PREVIEWS_MAX):
+            if not (previewed := {*_elements_in(await self.keyspace.change(key, preview))}):
+                return None
+            for earlier_key in self.keys[:index]:
+                if await self.keyspace.read(earlier_key) is not None:
+                    raise SeveralKeysError
+            with suppress(SeveralKeysError):
+                return await pop_previewed()
+        raise SeveralKeysError
 
     async def _pop_in_transaction(self, keys: Sequence[bytes], has_waited: bool) -> Reply:
         work = partial(self._pop, keys, has_waited)
@@ -243,7 +262,9 @@ def blocking_pop_handler(pop: Planner, put_back: PutBack) -> AsyncHandler:
     async def handle(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
         *keys, timeout = arguments
         timeout_s = _parse_timeout_s(timeout)
-        attempt = _FirstKeyPop(keyspace, [*dict.fromkeys(keys)], plan, preview_plan).attempt
+        keys = [*dict.fromkeys(keys)]
+        deadline = deadline_of(client, timeout_s)
+        attempt = _FirstKeyPop(keyspace, keys, plan, preview_plan, deadline).attempt
         undo_pop = _undo_pop_with(keyspace, put_back)
         reply = await block_until_reply(client, keyspace, keys, attempt, timeout_s, undo_pop)
         return NULL_ARRAY if reply is None else reply
@@ -304,13 +325,14 @@ def blocking_multi_pop_handler(command: Command, put_back: Mapping[bytes, PutBac
 
         count = integer(options[2]) if len(options) == 3 else 1
         preview_options = [direction, b"COUNT", b"%d" % min(count + PREVIEWED_MAX, INTEGER_MAX)]
+        timeout_s = _parse_timeout_s(timeout)
         attempt = _FirstKeyPop(
             keyspace,
             keys,
             plan=lambda key: planner([b"1", key, *options]),
             preview_plan=lambda key: planner([b"1", key, *preview_options]),
+            deadline=deadline_of(client, timeout_s),
         ).attempt
-        timeout_s = _parse_timeout_s(timeout)
         reply = await block_until_reply(client, keyspace, keys, attempt, timeout_s, undo_pop)
         return NULL_ARRAY if reply is None else reply  # Unlike BLMOVE, also in a transaction.
 
