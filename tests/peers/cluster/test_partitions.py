@@ -23,7 +23,7 @@ StartSite = Callable[..., NetworkedMesh]
 
 @pytest.fixture
 def start_site(tmp_path: Path) -> Iterator[StartSite]:
-    """`start_site(size=3, mode="available")`: a ready mesh on a network of its own."""
+    """`start_site(size=3)`: a ready mesh on a network of its own."""
     with Network() as network:
         yield lambda **options: NetworkedMesh.build(network, tmp_path, **options)
 

@@ -32,7 +32,7 @@ class NetworkedMesh:
 
     @classmethod
     def build(
-        cls, network: Network, folder: Path, *, size: int, mode: str = "available"
+        cls, network: Network, folder: Path, *, size: int, mode: str = ""
     ) -> "NetworkedMesh":
         """Three nginx and `size` nodes, started and ready."""
         started = [backends.nginx(f"s{number}", folder, network.host()) for number in range(1, 4)]

@@ -88,7 +88,7 @@ def name_of(member: str) -> str:
 
 def start_strict_cluster(network: Network, folder: Path) -> Mesh:
     tables = '[redis]\nbind = "0.0.0.0:6379"\npassword_file = "redis-password"'
-    plan = Plan(secret=new_secret(), mode="strict", tables=lambda _: tables)
+    plan = Plan(secret=new_secret(), tables=lambda _: tables)
     mesh = Mesh(folder, plan, places=[network.host() for _ in range(3)])
     for node in mesh.nodes:
         (node.folder / "redis-password").touch(mode=0o600)

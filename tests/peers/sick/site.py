@@ -60,7 +60,7 @@ class Setup:
     """Whether the clients are behind the gateway."""
     has_tool: bool = False
     rests_backends: bool = False
-    mode: str = "available"
+    mode: str = ""
     workers: int = WORKERS
     tables: str = ""
     """More listeners and pools."""

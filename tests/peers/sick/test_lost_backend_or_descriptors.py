@@ -19,7 +19,7 @@ def wait_unfit(node: Node) -> None:
 
 
 @pytest.mark.parametrize(
-    ("mode", "workers", "meanwhile"), [("available", 2, "s2"), ("strict", 0, 503)]
+    ("mode", "workers", "meanwhile"), [("safe", 2, "s2"), ("strict", 0, 503)]
 )
 def test_a_session_stays_at_a_backend_that_another_node_reaches(site, mode, workers, meanwhile):
     sick, healthy = site.start(mode=mode, workers=workers)
