@@ -55,7 +55,14 @@ class Operation:
 def fault_in(operations: list[Operation]) -> str | None:
     """None where an order exists; else what stands in its way."""
     answered = sorted((o for o in operations if o.answer is not None), key=lambda o: o.began)
-    open_ended = [o for o in operations if o.answer is None and o.kind != "read"]
+    observed = {o.answer[at : at + 2] for o in answered for at in range(0, len(o.answer), 2)}
+    # An append that nobody has seen explains nothing, unless it has made the value expire.
+    open_ended = [
+        o
+        for o in operations
+        if o.answer is None
+        and (o.kind == "delete" or o.addition in observed or o.expires_at < math.inf)
+    ]
     everything = answered + open_ended
     by_end = sorted(range(len(answered)), key=lambda place: answered[place].ended)
     all_answered = (1 << len(answered)) - 1
