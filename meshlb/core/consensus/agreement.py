@@ -149,6 +149,7 @@ class Agreement:
         mode: Literal["available", "strict"] = "available",
         is_flushed_late: bool = False,
         is_behind: bool = False,
+        is_standalone: bool = False,
     ) -> None:
         """Start from two stores, which the caller commits before any effect is carried out.
 
@@ -158,10 +159,11 @@ class Agreement:
             is_flushed_late: whether a power cut may undo commits; see `before_flush`.
             is_behind: whether this disk may lack acknowledged changes, according to the last
                 `DiskBehind` before the restart.
+            is_standalone: whether the node has no cluster, and so will never meet another member.
         """
         self._name = name
         self._is_strict = mode == "strict"
-        self._member = member = LocalMember(state, rng, name)
+        self._member = member = LocalMember(state, rng, name, is_standalone=is_standalone)
         self.is_disk_behind = member.is_behind = is_behind
         self._ballots = BallotGenerator(member.state.store, member.state.reserved)
         self._clock = WallClockEstimate()

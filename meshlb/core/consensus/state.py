@@ -233,7 +233,9 @@ class LocalMember:
             records with a majority.
     """
 
-    def __init__(self, store: StateStore, rng: random.Random, name: NodeName) -> None:
+    def __init__(
+        self, store: StateStore, rng: random.Random, name: NodeName, *, is_standalone: bool = False
+    ) -> None:
         """Load the state, or create it with a new store id if the store is empty.
 
         The id is on disk before any message leaves. A copy of another member's store also gets a
@@ -264,6 +266,9 @@ class LocalMember:
         disk.
         """
 
+        if is_standalone and [voter.store for voter in self.state.voters] == [self.state.store]:
+            # Without a cluster no other member has this store, so a new name changes nothing else.
+            self.state.voters = (Voter(name, self.state.store),)
         self._detect_rename(new_store_id)
         if self.state.history.name != name:  # Peers remember this member's progress by its name.
             self.state.history = StoreHistory(name, series=new_store_id)
