@@ -10,7 +10,7 @@ import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 import structlog
 import trio
@@ -20,7 +20,6 @@ from meshlb.cluster.mesh import Mesh, wall_ms
 from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
 from meshlb.cluster.values.shared_clock import SharedClock
 from meshlb.config import Settings
-from meshlb.config.schema.node import NodeSettings
 from meshlb.core.clock.cluster_clock import ClockPeers
 from meshlb.core.clock.expiries import ClockStep, StoredTime, TimeFrame
 from meshlb.core.clock.restart import DRIFT_MS
@@ -52,11 +51,6 @@ NO_QUOTA: Final = ValueSizeLimits(0, 0)
 log = structlog.get_logger("meshlb.values")
 
 
-def flush_policy_of(node: NodeSettings) -> Literal["always", "second"] | None:
-    """Return when values are flushed; None (never) without `data_dir`, as no start reads them."""
-    return None if node.data_dir is None else node.flush
-
-
 def _last_write_ms(folder: Path) -> int:
     """Return when a file in `folder` was last written, by the wall clock then; 0 if unknown."""
     try:
@@ -81,6 +75,7 @@ class NodeValues:
         *,
         keyring: Keyring,
         on_clock: Callable[[float], None],
+        is_temporary: bool,
     ) -> None:
         """Open the store in `directory` with the `keyring`; `run` starts to take part.
 
@@ -89,6 +84,7 @@ class NodeValues:
         Args:
             on_clock: called with the seconds by which the cluster's clock is ahead of the stick
                 table's clock.
+            is_temporary: whether `directory` ends with the node, so that flushes would be useless.
 
         Raises:
             StoreError: the store cannot be opened; the message says what to do.
@@ -96,7 +92,7 @@ class NodeValues:
         self._mesh = mesh
         cluster = settings.cluster
         redis_settings = settings.redis
-        flush = flush_policy_of(settings.node)
+        flush = None if is_temporary else settings.node.flush
         # Read this first, because opening the store may change the files.
         last_write_ms = _last_write_ms(directory / VALUES_FOLDER)
         self._is_flushed_late = flush == "second"
@@ -176,6 +172,7 @@ class NodeValues:
             mode="strict" if settings.cluster is None else settings.cluster.mode,
             is_flushed_late=self._is_flushed_late,
             is_behind=is_marked_behind(directory / VALUES_FOLDER),
+            is_standalone=settings.cluster is None,
         )
         agreement.has_minority_changes = (directory / VALUES_FOLDER / AHEAD_FILE).exists()
         return agreement
