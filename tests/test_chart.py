@@ -197,6 +197,31 @@ def test_further_lines_give_a_valid_file(tmp_path: Path) -> None:
     parse(text.replace("/run/secrets/meshlb/", ""), directory=tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("node", "tables", "has_volumes", "is_accepted"),
+    [
+        ("", "[redis]", False, False),
+        ("", '[webhook]\n  [ "redis" ] # sessions', False, False),
+        ("# ephemeral = true", "[redis]\n# sessions = false", False, False),
+        ("ephemeral = false", "[redis]", False, False),
+        ("", "[redis]", True, True),
+        ("workers = 2\nephemeral = true", "[redis]", False, True),
+        ("", "[redis]\nsessions = false", False, True),
+        ("", "# [redis]\n[pool.redis]", False, True),
+    ],
+)
+def test_redis_data_needs_volumes_or_the_choice_to_lose_it(
+    node: str, tables: str, has_volumes: bool, is_accepted: bool
+) -> None:
+    values = {
+        "extraToml": {"node": node, "tables": tables},
+        "persistence": {"enabled": has_volumes},
+    }
+    done = template(json.dumps({"controller": values}))
+    assert (done.returncode == 0) == is_accepted, done.stderr
+    assert is_accepted or "set controller.persistence.enabled" in done.stderr
+
+
 def test_the_monitor_leads_to_the_admin_port_and_the_rules_are_those_of_the_manual() -> None:
     metrics = {each: {"enabled": True} for each in ("serviceMonitor", "prometheusRule")}
     objects = render(json.dumps({"controller": {"metrics": metrics}}))

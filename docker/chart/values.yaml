@@ -47,6 +47,7 @@ controller:
 
   # A new pod gets the pins from the other nodes. With a volume for each pod, sessions also outlast
   # the loss of all pods, or of the only one. Kubernetes cannot change this after the installation.
+  # `[redis]` needs it, unless `extraToml.node` has `ephemeral = true`.
   persistence:
     enabled: false
     storageClassName: ""

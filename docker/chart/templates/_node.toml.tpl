@@ -4,6 +4,13 @@
 {{- $shutdown := sub $controller.terminationGracePeriodSeconds (add $controller.preStopSeconds 10) }}
 {{- if lt $shutdown 1 }}
 {{- fail "expected controller.terminationGracePeriodSeconds to exceed controller.preStopSeconds by more than 10; raise it" }}
+{{- end }}
+{{- $extra := values $controller.extraToml | join "\n" }}
+{{- $hasRedis := regexMatch `(?m)^\s*\[\s*["']?redis["']?\s*\]` $extra }}
+{{- $storesNothing := regexMatch `(?m)^\s*["']?sessions["']?\s*=\s*false\b` $extra }}
+{{- $isEphemeral := regexMatch `(?m)^\s*["']?ephemeral["']?\s*=\s*true\b` $extra }}
+{{- if and $hasRedis (not (or $controller.persistence.enabled $storesNothing $isEphemeral)) }}
+{{- fail "[redis] needs a volume for each pod, or its data ends with the pods: set controller.persistence.enabled (only possible at the installation), or accept that loss with `ephemeral = true` in controller.extraToml.node" }}
 {{- end -}}
 # The entry point of the image fills in ${NODE_NAME} and ${NODE_ADDRESS}.
 
