@@ -336,9 +336,8 @@ def ensure_first_node(
     has_explicit_admin_options = ParameterSource.COMMANDLINE in sources
     # A set-up whose service is not running is resumed. But if the service has a database, it has
     # run before, and so was stopped on purpose.
-    may_resume_setup = not (
-        has_explicit_admin_options or files is None or os.path.exists("/var/lib/meshlb/data.mdb")
-    )
+    has_run = bool(glob("/var/lib/meshlb/data.mdb") or glob("/var/lib/meshlb/*/data.mdb"))
+    may_resume_setup = not (has_explicit_admin_options or files is None or has_run)
     if has_node(folder) or (not may_resume_setup and os.path.exists(folder / CONFIG_FILE)):
         if files is not None:
             _warn_if_floating_differs(files, folder)
