@@ -39,7 +39,8 @@ RUN --mount=type=bind,from=package,source=/build/dist,target=/tmp/dist \
         > /usr/share/meshlb/image.cdx.json \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log
 COPY docker/entrypoint.sh /usr/local/bin/entrypoint
-ENV PYTHONUNBUFFERED=1 MESHLB_ADMIN=http://localhost:7900
+# A file without `data_dir` gets a folder in STATE_DIRECTORY.
+ENV PYTHONUNBUFFERED=1 MESHLB_ADMIN=http://localhost:7900 STATE_DIRECTORY=/var/lib/meshlb
 USER meshlb
 VOLUME /var/lib/meshlb
 # 8080 clients; 7946 members, both UDP and TCP. The admin API stays inside the container.

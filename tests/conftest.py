@@ -1,8 +1,12 @@
 """Settings of all tests."""
 
 import gc
+import os
+import shutil
 import stat
 import sys
+import tempfile
+import uuid
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
@@ -66,8 +70,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     allow_descriptors()
+    # No node may find the state folders of the user, or of a service that runs the tests.
+    for name in ("STATE_DIRECTORY", "RUNTIME_DIRECTORY"):
+        os.environ.pop(name, None)
+    folder = tempfile.TemporaryDirectory(prefix="state-homes-", ignore_cleanup_errors=True)
+    config.add_cleanup(folder.cleanup)
+    os.environ["XDG_STATE_HOME"] = folder.name
     # With rich, each logged traceback takes half a second.
     ConsoleRenderer.get_active().exception_formatter = plain_traceback
 
@@ -220,6 +230,17 @@ def _no_contained_bugs(request: pytest.FixtureRequest) -> Iterator[None]:
     yield
     if (found := contained_bugs.take()) and not request.node.get_closest_marker("plants_bug"):
         pytest.fail("\n".join(["meshlb has contained a bug", *found]), pytrace=False)
+
+
+@pytest.fixture(autouse=True)
+def state_home() -> Iterator[Path]:
+    """Give the nodes of each test their own place for state folders; it does not exist yet."""
+    of_all_tests = os.environ["XDG_STATE_HOME"]
+    folder = Path(of_all_tests, uuid.uuid4().hex)
+    os.environ["XDG_STATE_HOME"] = str(folder)
+    yield folder
+    os.environ["XDG_STATE_HOME"] = of_all_tests
+    shutil.rmtree(folder, ignore_errors=True)
 
 
 def _files_being_read(folder: Path) -> list[str]:

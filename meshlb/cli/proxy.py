@@ -1,7 +1,7 @@
 """`meshlb proxy`: a sticky proxy in front of the user's own servers, with no configuration file.
 
-It runs an ordinary node, with its configuration in memory and its stick table in a temporary
-directory.
+It runs an ordinary node, with its configuration in memory. Its state folder belongs to the address
+at which it listens, so clients keep their servers when it is restarted there.
 """
 
 import contextlib
@@ -24,6 +24,7 @@ from meshlb.text.terminal import legible
 
 if TYPE_CHECKING:
     from meshlb.admin.parts import AdminParts
+    from meshlb.config import Settings
     from meshlb.monitoring.monitor import Monitor
 
 DEFAULT_LISTEN_PORT: Final = 8080
@@ -181,6 +182,7 @@ def _serve(
     # Record these settings as the ones in force.
     file.mark_applied()
     _check_can_listen(listen_at)
+    _forget_overrides(settings, file.path)
 
     ignores_sighup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN  # As under nohup(1).
 
@@ -201,6 +203,16 @@ def _serve(
     # Log only errors during the start; the level is changed after the welcome text.
     log_output.configure(level="error", form="text")
     run_node(settings, file, on_ready)
+
+
+def _forget_overrides(settings: "Settings", config: Path) -> None:
+    """Put all servers in service: those that an earlier run has drained may have been others."""
+    from meshlb.lifecycle.directory_choice import directory_of_last_run
+    from meshlb.store.files import OVERRIDES_FILE
+
+    if (folder := directory_of_last_run(settings, config)) is not None:
+        with contextlib.suppress(OSError):
+            (folder / OVERRIDES_FILE).unlink()
 
 
 def _welcome_lines(

@@ -125,6 +125,7 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
     from meshlb.config.certificates.dates import utc_now
     from meshlb.config.checkout import Checkout
     from meshlb.config.loader import read_content
+    from meshlb.config.state_folder import with_state_folder
     from meshlb.proxy.traces.variables import ignored_variables
 
     try:
@@ -151,7 +152,8 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
         *advice.warnings(settings),
         *advice.weak_udp_health_checks(settings),
         *advice.exposed_secrets(settings, config),
-        *advice.revoked_credentials(settings),
+        *advice.revoked_credentials(with_state_folder(settings, path)),
+        *_state_folder_warnings(settings, path),
         *advice.refused_certificates(settings, with_guesses=True),
         *advice.certificate_expiry_warnings(settings, utc_now()),
         *(f"{warning}; {remedy}" for warning, remedy in address_warnings(settings)),
@@ -159,6 +161,25 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
     ):
         echo(f"meshlb: warning: {warning}", err=True)
     click.echo(f"{config}: good")
+
+
+def _state_folder_warnings(settings: "Settings", config: Path) -> Iterator[str]:
+    """Yield a warning if the node would refuse to start for lack of a state folder.
+
+    It is not an error, because the node may run as another user than this command.
+    """
+    from meshlb.config import state_folder
+
+    if (
+        state_folder.uses_state_folder(settings)
+        and state_folder.stores_redis_data(settings)
+        and state_folder.with_state_folder(settings, config).node.data_dir is None
+        and not state_folder.may_create_folder()
+    ):
+        yield (
+            "[redis] needs a folder that survives a restart, but this user cannot create a state"
+            f" folder: {state_folder.REMEDY}"
+        )
 
 
 def address_warnings(settings: "Settings") -> Iterator[tuple[str, str]]:

@@ -188,12 +188,12 @@ def pack_revoked(revoked: Iterable[tuple[str, bytes]]) -> bytes:
     return "".join(f"{kind} {digest.hex()}\n" for kind, digest in sorted(revoked)).encode()
 
 
-def saved_revoked(settings: Settings) -> frozenset[tuple[str, bytes]]:
+def saved_revoked(data_dir: Path | None) -> frozenset[tuple[str, bytes]]:
     """Return the (kind, digest) pairs in `REVOKED_FILE`, as far as it can be read."""
     text = ""
-    if settings.node.data_dir is not None:
+    if data_dir is not None:
         with suppress(ValueError):
-            path = settings.node.data_dir / REVOKED_FILE
+            path = data_dir / REVOKED_FILE
             text = read_content(path, open_to_read).decode(errors="replace")
     found = re.findall(r"(?m)^(\S+) ([0-9a-f]{64})$", text)
     return frozenset((kind, bytes.fromhex(digest)) for kind, digest in found)
@@ -208,7 +208,7 @@ def known_revoked(settings: Settings) -> frozenset[tuple[str, bytes]]:
     for label_and_path in credential_paths(settings):
         with suppress(ValueError):
             files.append(CredentialFile.read(*label_and_path))
-    return read_revoked(files) | saved_revoked(settings)
+    return read_revoked(files) | saved_revoked(settings.node.data_dir)
 
 
 def why_refused(file: CredentialFile) -> str:

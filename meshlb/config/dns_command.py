@@ -17,6 +17,7 @@ from typing import Any, Final
 from meshlb.config import paths
 from meshlb.config.drafts import TEMPORARY_SUFFIXES
 from meshlb.config.schema import Settings
+from meshlb.config.state_folder import roots
 from meshlb.errors import ConfigError
 from meshlb.text.saved_files import text_of
 
@@ -139,7 +140,8 @@ def _refuse_overwriting_other_files(
 
     # Keep pushes out of the data directory and the secrets file. The exceptions are logs with a
     # log's ending, and a data directory that contains the configuration's folder.
-    protected_paths = before.node.data_dir, before.cluster.secrets_file if before.cluster else None
+    data_dirs = roots() if before.node.data_dir is None else [before.node.data_dir]
+    protected_paths = *data_dirs, before.cluster.secrets_file if before.cluster else None
     for path in sorted(
         pushed_files | {log for log in new_logs if not log.name.endswith(LOG_ENDINGS)}
     ):

@@ -23,6 +23,11 @@ from meshlb.config.file import ConfigFile
 from meshlb.config.kept_files import with_snapshots_if_needed
 from meshlb.errors import ConfigError, HandOverError, UpgradeError, first_of
 from meshlb.files import kept_program
+from meshlb.lifecycle.directory_choice import (
+    directory_of_last_run,
+    open_directory,
+    refuse_upgrade_without_folder,
+)
 from meshlb.lifecycle.phases import Phases
 from meshlb.lifecycle.startup import (
     ADMIN_API_MODULES,
@@ -58,7 +63,6 @@ from meshlb.node.upgrade.upgrading import (
 )
 from meshlb.records import generate_constructors
 from meshlb.store import Owner, open_pins
-from meshlb.store.directory import StoreDirectory
 from meshlb.workers.worker_process import WorkerSpawner
 
 if TYPE_CHECKING:
@@ -142,18 +146,20 @@ async def _run(
         kubernetes = NodeKubernetes(settings)
         if handoff is not None:
             await run_once("Kubernetes", kubernetes.prepare)
-            await _prepare_takeover(settings, spawner)
+            await _prepare_takeover(settings, config, spawner)
             # Report that this process is ready, and wait until the old one has paused.
             inherited = await handoff.request_sockets(settings)
             settings = _reread_if_changed(settings, config, NodeState.of(inherited))
             recent.inherit(NodeState.of(inherited).events)
-        elif not await _wait_for_usable_stores(settings):
+        elif not await _wait_for_usable_stores(settings, config):
             return
 
-        directory = StoreDirectory(settings.node.data_dir, inherited=directory_in(inherited))
-        stack.callback(directory.close)
+        # The ports come first, and are closed last. So a process that starts while this node is
+        # still stopping fails there, instead of taking itself for a second node without a folder.
         listening = ListeningSockets(settings, inherited)
         stack.callback(listening.close)
+        directory = open_directory(settings, config.path, directory_in(inherited))
+        stack.callback(directory.close)
         reactor = stack.enter_context(contextlib.closing(Reactor()))
         with trio.open_signal_receiver(*SIGNALS) as signals:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, BLOCKED_AT_START)
@@ -202,23 +208,26 @@ def _is_handing_over(parts: ProcessParts) -> bool:
     return is_paused or parts.upgrader.successor is not None
 
 
-async def _wait_for_usable_stores(settings: Settings) -> bool:
+async def _wait_for_usable_stores(settings: Settings, config: ConfigFile) -> bool:
     """Replace damaged stores if the cluster can restore them; return False if told to stop."""
     node = settings.node
     # If the node has to wait for its peers, it uses the time to copy its program files.
     on_wait = partial(try_to_copy_program, kept_program.complete)
-    if settings.cluster is None or node.data_dir is None or node.on_unusable_store is not None:
+    if settings.cluster is None or node.on_unusable_store is not None:
+        return True
+    if (directory := directory_of_last_run(settings, config.path)) is None:
         return True
     from meshlb.node.disk.damaged_stores import replace_damaged_stores
 
     cluster = ClusterOptions.of(settings.cluster)
-    return await replace_damaged_stores(node.name, cluster, node.data_dir, on_wait)
+    return await replace_damaged_stores(node.name, cluster, directory, on_wait)
 
 
-async def _prepare_takeover(settings: Settings, spawner: WorkerSpawner) -> None:
+async def _prepare_takeover(settings: Settings, config: ConfigFile, spawner: WorkerSpawner) -> None:
     """Do the slow parts of a start while the previous process still serves."""
     from meshlb.workers.upgrade.warm_up import warm_up
 
+    refuse_upgrade_without_folder(settings, config.path)
     if workers_wanted(settings):
         await spawner.load()
     _preload_modules(settings)

@@ -263,6 +263,7 @@ class Node:
                 self.serving.plane, self.certificates, self.parts.kubernetes.lifetimes
             ).facts,
             revoked=frozenset((kind, digest) for kind, digest in self.parts.state.revoked),
+            data_dir=None if self.parts.directory.is_temporary else self.parts.directory.path,
         )
         reloader.on_change.subscribe(self._on_settings_changed)
         reloader.loaded_at = self.parts.loaded_at
@@ -354,6 +355,7 @@ class Node:
             reactor,
             keyring=self._keyring(),
             on_clock=self.serving.set_cookie_clock,
+            is_temporary=self.parts.directory.is_temporary,
         )
 
     def _new_certificates(self, values: "NodeValues | None") -> NodeCertificates:

@@ -45,6 +45,7 @@ ROUTINE_EVENTS: Final = frozenset(
         "node ready",
         "this node is in sync with the cluster",
         "upgrade: the new process is serving",
+        "using a state folder",
     }
 )
 """The log events that are not kept."""

@@ -1,7 +1,7 @@
 """Manages a node's data directory, and opens its stores when the node starts.
 
-A node without the option `data_dir` gets a temporary directory. In a hot upgrade the old process
-leaves that directory to the new one, and the last process of the node removes it.
+That directory is the `data_dir`, a state folder, or a temporary directory. In a hot upgrade the old
+process leaves a temporary directory to the new one, and the last process of the node removes it.
 
 A store is unusable if, for example, it is damaged or belongs to another cluster. It then either
 stops the node with an error, or is set aside (renamed) and replaced by an empty one.
@@ -13,7 +13,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 import structlog
 
@@ -24,30 +24,42 @@ from meshlb.store.integrity import DATA_FILE, PINS, Owner, set_aside, set_aside_
 from meshlb.store.journal import JOURNAL_FILE, JOURNAL_FILES
 from meshlb.store.pins.lmdb_pins import LmdbPins
 
+if TYPE_CHECKING:
+    from meshlb.store.state_folders import StateFolder
+
 
 class StoreDirectory:
     """The data directory of one process.
 
     Attributes:
-        path: the configured directory, or a temporary one.
+        path: the configured directory, a state folder, or a temporary directory.
         is_temporary: whether the directory is removed when the node ends.
+        state_folder: the state folder at `path`; None for the other kinds of directory.
         unusable_stores: the damaged stores that were set aside, and that nobody has deleted yet.
     """
 
-    def __init__(self, configured: Path | None, *, inherited: Path | None = None) -> None:
-        """Use the configured directory, or create a temporary one.
+    def __init__(
+        self, lasting: "Path | StateFolder | None", *, inherited: Path | None = None
+    ) -> None:
+        """Use the `lasting` directory, or else a temporary one.
 
         Args:
-            configured: `node.data_dir`; None for a temporary directory.
-            inherited: in a hot upgrade, the directory of the old process. That process remains
+            lasting: `node.data_dir`, or a state folder, which `close` then unlocks.
+            inherited: in a hot upgrade, the path that the old process uses. That process remains
                 its owner until `take_ownership` is called.
 
         Raises:
             StoreError: a temporary directory cannot be created.
         """
-        self.is_temporary = configured is None
+        self.is_temporary = lasting is None
         self._owns_directory = inherited is None
-        self.path = configured or inherited or _create_temporary_directory()
+        self.state_folder: StateFolder | None = None
+        if lasting is None or isinstance(lasting, Path):
+            self.path = lasting or inherited or _create_temporary_directory()
+        else:
+            self.state_folder = lasting
+            self.path = lasting.path
+        self._inherited = inherited
         self.unusable_stores: Sequence[Path] = ()
 
     def touch(self) -> None:
@@ -63,12 +75,28 @@ class StoreDirectory:
 
     def hand_over(self) -> None:
         """Leave the directory to the new process of a hot upgrade; `close` will not remove it."""
+        self._remove_inherited_link()
         self._owns_directory = False
+        if self.state_folder is not None:
+            self.state_folder.close()  # This process may linger for longer than the node runs.
 
     def close(self) -> None:
-        """Remove a temporary directory that this process owns."""
-        if self.is_temporary and self._owns_directory:
+        """Unlock a state folder, or remove a temporary directory that this process owns."""
+        self._remove_inherited_link()
+        if self.state_folder is not None:
+            if self._owns_directory:
+                self.state_folder.record_origin()
+            self.state_folder.close()
+        elif self.is_temporary and self._owns_directory:
             shutil.rmtree(self.path, ignore_errors=True)
+
+    def _remove_inherited_link(self) -> None:
+        """Remove the link by which the old process would have resumed in the state folder."""
+        link = self._inherited
+        if self.state_folder is not None and self._owns_directory and link is not None:
+            with contextlib.suppress(OSError):
+                if link.is_symlink():
+                    link.unlink()
 
 
 def _create_temporary_directory() -> Path:

@@ -123,7 +123,7 @@ async def _events(call: Call) -> EventsView:
     """List the recent events of this node or of all, oldest first.
 
     They include those of workers at any `--log-level`, and none about single clients. A node's list
-    survives an upgrade, and with a `data_dir` a restart. A kill loses its last second, or some more
+    survives an upgrade and a restart. A kill loses its last second, or some more
     during a long flood of events. Beyond 1,000 events, the oldest of the most frequent kind is
     forgotten, so a flapping backend does not displace a push. Moves of sessions are kept apart, as
     5,000 sums of a minute each. Releases up to 0.9.1 list only their own events, at any time.

@@ -27,6 +27,7 @@ from meshlb.config import Settings, advice
 from meshlb.config.certificates import register
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import trust_warnings
+from meshlb.config.state_folder import SERVICE_ROOT, uses_state_folder, with_state_folder
 from meshlb.config.values.kinds import DnsSeed
 from meshlb.files.mounts import mounts_in
 from meshlb.model import Address
@@ -39,6 +40,8 @@ from meshlb.monitoring.rules.members import clock_findings
 from meshlb.monitoring.rules.outlook import near_limit_finding, with_doctor_margin
 from meshlb.net.sockets.tcp import describe
 from meshlb.net.tls import openssl
+from meshlb.store.integrity import DATA_FILE
+from meshlb.store.state_folders import IN_USE_FILE, idle_folders
 from meshlb.text.host_port import split_port
 from meshlb.text.name_lists import shortened_list
 from meshlb.views import KeyView, MemberView, StatusView
@@ -92,6 +95,10 @@ class NodeResponses(NamedTuple):
 def run_all_checks(settings: Settings, config: Path, responses: NodeResponses) -> Iterator[Finding]:
     """Yield the findings of all checks."""
     yield from findings_from_node(responses)
+    if uses_state_folder(settings):
+        settings = with_state_folder(settings, config)
+        yield from check_temporary_directory(responses.status.pid)
+        yield from check_abandoned_folders(settings)
     yield from check_monitoring_rules(settings, responses)
     yield from check_c_extension(responses.status)
     yield from check_openssl_access(settings, responses.status)
@@ -105,7 +112,7 @@ def run_all_checks(settings: Settings, config: Path, responses: NodeResponses) -
     if responses.status.pid or not has_systemd_unit(config):
         yield from check_open_file_limit(settings, responses.status.pid or None)
     if settings.node.data_dir is not None:
-        yield from check_disk(settings.node.data_dir)
+        yield from check_disk(settings.node.data_dir, may_be_volatile=settings.node.ephemeral)
     yield from check_clock()
     yield from check_rotated_secret(settings, config, responses.keys)
 
@@ -284,11 +291,41 @@ def check_open_file_limit(
         )
 
 
-def check_disk(folder: Path, mounts: Path = Path("/proc/mounts")) -> Iterator[Finding]:
+def check_temporary_directory(pid: int) -> Iterator[Finding]:
+    """Report if the node `pid` has no state folder, as far as this user may see its open files."""
+    names = set()
+    with contextlib.suppress(OSError):
+        for link in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):  # It has been closed meanwhile.
+                names.add(link.readlink().name)
+    if DATA_FILE in names and IN_USE_FILE not in names:
+        yield doctor_finding(
+            "the node has no state folder, so a restart loses its data; its log says why",
+            "let the node write to its state directory, then run `meshlb upgrade`",
+        )
+
+
+def check_abandoned_folders(settings: Settings) -> Iterator[Finding]:
+    """Report state folders with data of a former node of this name, which nothing removes."""
+    folders = [
+        str(folder.path)
+        for folder in idle_folders(SERVICE_ROOT)
+        if folder.origin.node == settings.node.name and folder.has_values and folder.is_abandoned
+    ]
+    if folders:
+        yield doctor_finding(
+            f"no node uses the state folders {shortened_list(folders)}, which may have Redis data",
+            "delete them if you do not need that data",
+        )
+
+
+def check_disk(
+    folder: Path, mounts: Path = Path("/proc/mounts"), *, may_be_volatile: bool = False
+) -> Iterator[Finding]:
     """Report a data directory that is volatile, remote or slow."""
     existing_folder = _nearest_existing_folder(folder)
     fs_type = file_system_type(existing_folder, mounts)
-    if fs_type in MEMORY_FILE_SYSTEMS:
+    if fs_type in MEMORY_FILE_SYSTEMS and not may_be_volatile:
         yield doctor_finding(
             f"{folder} is in memory ({fs_type}): a restart of the machine loses it",
             "put `data_dir` on a disk",

@@ -705,6 +705,7 @@ def _make_join_token(config: Path, settings: "Settings") -> str:
     """Return a token for `meshlb join`, which names the admin API of the node with `settings`."""
     from meshlb.admin.commands.invitations import invite, inviting_secret, secret_in_use
     from meshlb.config.credential_files import known_revoked
+    from meshlb.config.state_folder import with_state_folder
     from meshlb.model import Address
 
     cluster = settings.cluster
@@ -724,6 +725,7 @@ def _make_join_token(config: Path, settings: "Settings") -> str:
         raise NodeRefusedError(
             f"{config}: admin.bind has to be an address that the next machine can reach"
         )
+    settings = with_state_folder(settings, config)
     try:
         # The token is derived from the cluster secret, and from any admin token and cluster TLS
         # key. The files reveal these, so only somebody who already has them can invite.

@@ -21,6 +21,7 @@ from meshlb.config.drafts import DraftPath
 from meshlb.config.file import ConfigFile
 from meshlb.config.loader import read_content
 from meshlb.config.schema import binds_of
+from meshlb.config.state_folder import with_state_folder
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import Address
@@ -53,9 +54,10 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
         echo(
             f"meshlb: warning: {config} still names {', '.join(stale)}; edit and push it", err=True
         )
-    # Without a `data_dir`, a node forgets who the voters are when it restarts, and takes the size
-    # of the cluster from the number of addresses in `join`.
-    if after.node.data_dir is None:
+    # With a temporary directory, a node forgets who the voters are when it restarts, and takes the
+    # size of the cluster from the number of addresses in `join`.
+    is_temporary = with_state_folder(after, config).node.data_dir is None
+    if is_temporary:
         echo("meshlb: warning: list only present nodes in `join`, or set `cluster.size`", err=True)
 
     name = after.node.name
@@ -72,7 +74,7 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
                 echo(f"{name} stays at {host}, and now uses the new addresses")
                 return
         echo(f"{name} stays at {host}; run `meshlb reload`, so that it finds the others")
-    elif after.node.data_dir is None:
+    elif is_temporary:
         echo(f"{name} is now at {host}; run `meshlb upgrade`, as a restart would lose its sessions")
     elif has_systemd_unit(config):
         run_systemctl(config, "restart")

@@ -29,6 +29,7 @@ from meshlb.config.credential_files import credential_paths
 from meshlb.config.drafts import NewFile, drafts, recover
 from meshlb.config.schema import ClusterSettings, Table
 from meshlb.config.secrets_file import Theft, theft_note_in, with_secrets
+from meshlb.config.state_folder import with_state_folder
 from meshlb.core.affinity.cookies.cookie import cookie_key_of
 from meshlb.errors import ConfigError, ListenError
 from meshlb.model import CLUSTER_SECRET_BYTES, Address
@@ -291,7 +292,7 @@ def _load_settings(config: Path) -> tuple[Settings, ClusterSettings, Path]:
     try:
         # Complete any replacement of the files that a crash has interrupted.
         recover(config)
-        settings = load(config, guard_foreign_paths=True)
+        settings = with_state_folder(load(config, guard_foreign_paths=True), config)
     except OSError as error:
         raise NodeRefusedError(f"{config}: {error.strerror}; run this as root") from None
     except ConfigError as error:

@@ -248,8 +248,8 @@ def _acme_faults(document: Document, directory: Path) -> Iterator[str]:
         names = acme.get("names")
         if not has_data_dir:
             yield (
-                f"{acme_path}: requires `node.data_dir`: without it every start would order new"
-                " certificates, and soon hit the CA's rate limit"
+                f"{acme_path}: requires `node.data_dir`: a node that lost its certificates at every"
+                " start would soon hit the CA's rate limit"
             )
         if isinstance(names, list) and not 1 <= len(names) <= ACME_NAMES_MAX:
             yield f"{acme_path}.names: expected 1 to {ACME_NAMES_MAX} names, but found {len(names)}"

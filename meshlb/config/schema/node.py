@@ -77,10 +77,16 @@ class NodeSettings(Table):
     zone](backends.md#zones-and-backups) for new sessions. Set it in the `own_file`. A change
     needs an upgrade or a restart."""
 
-    data_dir: Annotated[Path, FILE_PATH] | None = None
-    """The directory in which pins are stored, so that they survive a restart, even of all nodes at
-    once. It is created if it is missing. If it is not set, pins are kept in a temporary directory:
-    they survive an upgrade, but after a restart only the other nodes still hold them."""
+    data_dir: Annotated[Path, FILE_PATH] | None = if_unset("a state folder of the node's own")
+    """The directory in which pins and Redis data are stored, so that they survive a restart, even
+    of all nodes at once. It is created if it is missing. If it is not set, the node uses [a folder
+    in the state directory of systemd or XDG](disks.md#the-state-folder)."""
+
+    ephemeral: Annotated[bool, FLAG] = False
+    """Accept that a restart loses this node's pins and Redis data. The node then uses a temporary
+    directory instead of a state folder: its data survives an upgrade, but after a restart only the
+    other nodes still hold it. If `data_dir` is set, the node still uses it, and the option tells
+    [the Helm chart](kubernetes.md) and `meshlb doctor` that it may be volatile."""
 
     on_unusable_store: Literal["stop", "empty"] | None = None
     """What to do if [files in `data_dir` are damaged](disks.md#damaged-files), or its pins or

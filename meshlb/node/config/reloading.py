@@ -131,6 +131,7 @@ class Reloader(SicknessPolicy):
         add_sites: Callable[[Settings], Settings],
         site_lifetimes: Callable[[], Iterable[Lifetime | TrustFact]] = tuple,
         revoked: frozenset[tuple[str, bytes]] = frozenset(),
+        data_dir: Path | None = None,
     ) -> None:
         """Store the dependencies, and read the credentials.
 
@@ -144,11 +145,13 @@ class Reloader(SicknessPolicy):
             site_lifetimes: returns the expiry dates of certificates that are not from the file.
             revoked: the (kind, digest) of each credential that the node knew to be revoked before
                 an upgrade.
+            data_dir: the folder in which revoked credentials are saved; None saves none.
 
         Raises:
             ListenError: the token or the password cannot be read.
         """
-        self._saved_revoked = saved_revoked(settings)
+        self._data_dir = data_dir
+        self._saved_revoked = saved_revoked(data_dir)
         try:
             self.credentials = NodeSecrets.read(settings, revoked | self._saved_revoked)
         except ValueError as error:
@@ -496,7 +499,7 @@ class Reloader(SicknessPolicy):
 
     def _save_revoked(self) -> None:
         """Save revoked credentials for the next start; if that fails, the next reload retries."""
-        folder = self.settings.node.data_dir
+        folder = self._data_dir
         revoked = self.credentials.revoked
         if folder is None or revoked == self._saved_revoked:
             return

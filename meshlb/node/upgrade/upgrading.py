@@ -47,6 +47,7 @@ import trio
 from meshlb import __version__
 from meshlb.config import Settings
 from meshlb.errors import HandOverError, UpgradeError
+from meshlb.files.disk_threads import in_own_thread
 from meshlb.logs.bugs import report_bug
 from meshlb.net.containment import run_once
 from meshlb.net.fd_passing import FdChannel, FdMessage
@@ -211,6 +212,7 @@ async def _start_successor(argv: Sequence[str], own_identity: Mapping[str, Any])
             )
             successor.accepts_flows = successor.supports_lingering and "flows" in hello.payload
             successor.feeds_watchdog = "watchdog" in hello.payload
+            successor.knows_state_folders = "state_folder" in hello.payload
 
         if hello.what == "faults":
             raise UpgradeError("the new program rejects the configuration", hello.payload)
@@ -255,6 +257,7 @@ class Successor:
         accepts_flows: whether it can continue UDP flows; releases up to 0.3.2 cannot.
         feeds_watchdog: whether it feeds systemd's watchdog under load; releases up to 0.6.0 may
             not.
+        knows_state_folders: whether it can use a state folder; releases up to 0.10.0 cannot.
         has_served: whether it has reported that it serves clients.
     """
 
@@ -265,6 +268,7 @@ class Successor:
         self.has_served = False
         self.redis_abilities: set[str] = set()
         self.supports_lingering = self.accepts_flows = self.feeds_watchdog = False
+        self.knows_state_folders = False
         self._their_control_sockets: list[socket.socket] = []
         """The new process's ends of the pairs from `open_control_sockets`, to be sent to it."""
 
@@ -305,7 +309,8 @@ class Successor:
                 have not moved are still here.
         """
         try:
-            sockets_message = _sockets_message(serving, listening, directory, state)
+            path = await self._path_to_inherit(directory)
+            sockets_message = _sockets_message(serving, listening, path, state)
             ready = await self._send_state(serving, sockets_message, other_messages)
             self.has_served = True
             log.info("upgrade: the new process is serving", pid=self.pid)
@@ -344,6 +349,18 @@ class Successor:
         # If the new release cannot look after lingering processes, drain what is left in them.
         if not may_linger and (errors or serving.earlier.all):
             await serving.drain(timeout_s=max(0.0, deadline - trio.current_time()))
+
+    async def _path_to_inherit(self, directory: StoreDirectory) -> Path | None:
+        """Return the path at which the new process finds the stores; None for a `data_dir`."""
+        if directory.state_folder is None:
+            return directory.path if directory.is_temporary else None
+        if self.knows_state_folders:
+            return directory.path
+        # Releases up to 0.10.0 delete the directory when they stop, unless it is a link.
+        try:
+            return await in_own_thread(directory.state_folder.link)
+        except OSError as error:
+            raise HandOverError(f"cannot link to {directory.path}: {error.strerror}") from error
 
     async def _send_state(
         self, serving: Serving, sockets_message: FdMessage, other_messages: Sequence[FdMessage]
@@ -422,7 +439,7 @@ class Successor:
 
 
 def _sockets_message(
-    serving: Serving, listening: ListeningSockets, directory: StoreDirectory, state: NodeState
+    serving: Serving, listening: ListeningSockets, directory: Path | None, state: NodeState
 ) -> FdMessage:
     """Return the message `sockets`: all listening sockets, and the state of the node."""
     redis = [] if listening.redis is None else [listening.redis]
@@ -439,7 +456,7 @@ def _sockets_message(
         "cluster": len(listening.cluster),
         "dns": len(listening.dns),
         "pubsub": len(redis),
-        "directory": str(directory.path) if directory.is_temporary else None,
+        "directory": None if directory is None else str(directory),
         **state.pack(),
     }
     return FdMessage("sockets", payload, sockets)
@@ -499,6 +516,7 @@ class NodeHandoff:
             "named": True,  # The old process may name this one to systemd as the main process.
             "flows": True,
             "watchdog": True,
+            "state_folder": True,
             "earlier": [control_channel.VERSION],
         }
         await self._channel.send(FdMessage("hello", hello))
@@ -599,7 +617,7 @@ def _redis_clients_in(message: FdMessage) -> "Sequence[ParkedClient]":
 
 
 def directory_in(inherited: FdMessage | None) -> Path | None:
-    """Return the temporary directory of the previous process, if it had one."""
+    """Return the directory of the previous process, unless that is its `data_dir`."""
     path = None if inherited is None else inherited.payload["directory"]
     return None if path is None else Path(path)
 

@@ -102,7 +102,11 @@ def status_of(request: Request) -> int:
 
 def statuses(command: list[str], requests: list[Request], folder: Path) -> list[int]:
     log, until = folder / "log", time.monotonic() + START_S
-    with log.open("w") as out, subprocess.Popen(command, stdout=out, stderr=out, cwd=folder) as run:
+    env = os.environ | {"XDG_STATE_HOME": str(folder.absolute())}
+    with (
+        log.open("w") as out,
+        subprocess.Popen(command, stdout=out, stderr=out, cwd=folder, env=env) as run,
+    ):
         try:
             while run.poll() is None and time.monotonic() < until:
                 with suppress(ConnectionRefusedError):

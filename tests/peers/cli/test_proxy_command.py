@@ -15,6 +15,7 @@ from websockets.asyncio.client import connect
 
 from tests.peers.harness.backends import Backend, accepts, python_backend, start
 from tests.peers.harness.child import PYTHON, Child, wait_until
+from tests.peers.harness.commands import command
 from tests.peers.harness.names import Hosts
 from tests.peers.harness.ports import free_port
 
@@ -78,7 +79,7 @@ async def websocket_backends(port: int, times: int) -> list[str]:
     return met
 
 
-def test_clients_and_websockets_keep_their_server_and_nothing_is_left_behind(
+def test_clients_and_websockets_keep_their_server_and_no_temporary_file_stays(
     tmp_path: Path,
 ) -> None:
     backends = [python_backend("echo", name, tmp_path) for name in ("a", "b")]
@@ -102,6 +103,27 @@ def test_clients_and_websockets_keep_their_server_and_nothing_is_left_behind(
     assert proxy.wait() == 0, proxy.output()
     assert list(proxy.temporary.iterdir()) == []
     assert not accepts(port)
+
+
+def test_clients_keep_their_server_through_a_restart_and_a_drain_ends(tmp_path: Path) -> None:
+    backends = [python_backend("echo", name, tmp_path) for name in ("a", "b", "c")]
+    start(backends)
+    port = free_port()
+    proxy = Proxy(tmp_path, "proxy", f"--port={port}", *named(*backends))
+    proxy.start()
+    proxy.wait_ready()
+    clients = [browser() for _ in range(12)]
+    before = [backend_of(client, port) for client in clients]
+    admin_url = proxy.output().partition("--admin ")[2].split()[0]
+    drain = command("drain", "--admin", admin_url, "s1")
+    assert drain.returncode == 0, drain.stderr
+    assert proxy.terminate() == 0
+
+    again = Proxy(tmp_path, "again", f"--port={port}", *named(*backends))
+    again.start()
+    again.wait_ready()
+    assert [backend_of(client, port) for client in reversed(clients)] == before[::-1]
+    assert {backend_of(browser(), port) for _ in range(6)} == {"a", "b", "c"}
 
 
 def test_a_server_that_is_not_up_yet_is_named_and_served_later(tmp_path: Path) -> None:

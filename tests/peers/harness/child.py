@@ -70,7 +70,9 @@ class Child:
         """Whether it outlives the test that starts it; then a fixture of its own kills it."""
         self.log = log
         self._argv = list(argv)
-        self._env = dict(env or {})
+        self.state_home = log.absolute().parent / "state-home"
+        """Where a node without `data_dir` keeps its data; benchmarks too stay out of the home."""
+        self._env = {"XDG_STATE_HOME": str(self.state_home), **(env or {})}
         self._core: int | None = None
         self._process: subprocess.Popen[bytes] | Forked | None = None
 

@@ -22,7 +22,7 @@ main()
 """
 
 
-@pytest.mark.parametrize("function", ["StoreDirectory", "manage_memory"], ids=["start", "task"])
+@pytest.mark.parametrize("function", ["open_directory", "manage_memory"], ids=["start", "task"])
 def test_a_fatal_error_ends_the_node_with_the_message_of_its_cause(
     function: str, tmp_path: Path
 ) -> None:

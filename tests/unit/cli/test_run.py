@@ -93,6 +93,17 @@ def config(tmp_path: Path) -> Path:
     return path
 
 
+def test_check_warns_if_redis_data_would_get_no_state_folder(
+    invoke: Invoke, config: Path, state_home: Path
+) -> None:
+    config.write_text(f'{MINIMAL}\n[redis]\nbind = "127.0.0.1:6379"\n')
+    assert "state folder" not in invoke("check", str(config)).stderr
+    assert not state_home.exists()
+    state_home.touch()
+    result = invoke("check", str(config))
+    assert (result.exit_code, "cannot create a state folder" in result.stderr) == (0, True)
+
+
 def test_a_good_file_is_exit_0(invoke: Invoke, config: Path) -> None:
     result = invoke("check", str(config))
     assert (result.exit_code, result.stderr) == (0, "")

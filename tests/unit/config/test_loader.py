@@ -96,8 +96,8 @@ def test_all_faults_of_a_file_are_reported_at_once() -> None:
         ("nodes = 3", 'nodes: unknown key; did you mean "node"?'),
         (
             "[node]\nzzz = 1",
-            "node.zzz: unknown key; expected one of: name, zone, data_dir, on_unusable_store, "
-            "flush",
+            "node.zzz: unknown key; expected one of: name, zone, data_dir, ephemeral, "
+            "on_unusable_store, flush",
         ),
         ("[listener]\nname = 'web'", "listener = a table: expected a list of tables, [[listener]]"),
         ("pool = 3", "pool = 3: expected tables with a name, [pool.NAME]"),

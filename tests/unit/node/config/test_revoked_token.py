@@ -16,6 +16,7 @@ from meshlb.lifecycle.wiring import Node
 from meshlb.node.credentials import NodeSecrets
 from meshlb.node.upgrade.handoff import NodeState
 from meshlb.proxy.actions.status_page import with_status_pages
+from meshlb.store.directory import StoreDirectory
 from meshlb.store.disk_queue import DiskQueue
 from tests.unit.node.config.credential_files import node_in, replace_all
 
@@ -28,6 +29,7 @@ def node(tmp_path: Path) -> MagicMock:
     config.with_name("token").write_text("first\r\n")
     config.with_name("token.replaced").unlink()
     node.settings, node.parts.config.path = load(config), config
+    node.parts.directory = StoreDirectory(tmp_path)
     return node
 
 
