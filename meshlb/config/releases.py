@@ -14,7 +14,10 @@ from meshlb.config import paths
 from meshlb.config.checks import Document, pools_reached_only_by_udp
 from meshlb.config.loader import read_token
 
+_ADDED_AFTER_0_10_0: Final = ("node.ephemeral",)
+
 _ADDED_AFTER_0_9_1: Final = (
+    *_ADDED_AFTER_0_10_0,
     "listener.*.refuse_status",
     "pool.*.backend.*.health.proxy_protocol",
     "pool.*.health.proxy_protocol",
@@ -95,7 +98,7 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.8.1": _ADDED_AFTER_0_8_1,
     "0.9.0": _ADDED_AFTER_0_9_1,
     "0.9.1": _ADDED_AFTER_0_9_1,
-    "0.10.0": (),
+    "0.10.0": _ADDED_AFTER_0_10_0,
 }
 """For each release, the patterns of the options that it does not have."""
 
