@@ -185,7 +185,7 @@ class Comparison:
             return
         tables = as_toml({"listener": listeners, "pool": dict(pools.values())})
         admin = f'[admin]\nbind = "127.0.0.1:{node.admin_port}"\n'
-        node.config.write_text(f"[node]\nworkers = 0\n{admin}{tables}")
+        node.config.write_text(f"[node]\nworkers = 0\nephemeral = true\n{admin}{tables}")
         node.start_and_wait()
 
     def _judge(
