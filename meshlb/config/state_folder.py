@@ -7,8 +7,6 @@ folder's name also has a digest of the node's configuration file and cluster:
     ~/.local/state/meshlb/lb-1-3fa85c01d2e7
 
 This module only computes paths. `meshlb.store.state_folders` creates and locks the folders.
-
-Manual: docs/disks.md#the-state-folder.
 """
 
 import hashlib

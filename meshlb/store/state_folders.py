@@ -5,8 +5,6 @@
 * `in-use`, on which the node holds a shared lock. In an upgrade both its processes hold that lock.
 * `origin`, which names the node, its cluster and its configuration file. It lets a node find its
   folder after the node was renamed, or its file was moved.
-
-Manual: docs/disks.md#the-state-folder.
 """
 
 import errno
