@@ -161,6 +161,7 @@ class Agreement:
         mode: Mode = "available",
         is_flushed_late: bool = False,
         is_behind: bool = False,
+        is_standalone: bool = False,
     ) -> None:
         """Start from two stores, which the caller commits before any effect is carried out.
 
@@ -169,9 +170,10 @@ class Agreement:
             is_flushed_late: whether a power cut may undo commits; see `before_flush`.
             is_behind: whether this disk may lack acknowledged changes, according to the last
                 `DiskBehind` before the restart.
+            is_standalone: whether the node has no cluster, and so will never meet another member.
         """
         self._name = name
-        self._member = member = LocalMember(state, rng, name, mode)
+        self._member = member = LocalMember(state, rng, name, mode, is_standalone=is_standalone)
         self.is_disk_behind = member.is_behind = is_behind
         self._ballots = BallotGenerator(member.state.store, member.state.reserved)
         self._clock = WallClockEstimate()

@@ -31,9 +31,7 @@ class NetworkedMesh:
     clients: Host
 
     @classmethod
-    def build(
-        cls, network: Network, folder: Path, *, size: int, mode: str = ""
-    ) -> "NetworkedMesh":
+    def build(cls, network: Network, folder: Path, *, size: int, mode: str = "") -> "NetworkedMesh":
         """Three nginx and `size` nodes, started and ready."""
         started = [backends.nginx(f"s{number}", folder, network.host()) for number in range(1, 4)]
         hosts = [network.host() for _ in range(size)]

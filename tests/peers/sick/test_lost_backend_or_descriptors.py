@@ -18,9 +18,7 @@ def wait_unfit(node: Node) -> None:
     wait_until(lambda: "'unfit'" in str(node.ask("/readyz")), f"{node.name} is unfit")
 
 
-@pytest.mark.parametrize(
-    ("mode", "workers", "meanwhile"), [("safe", 2, "s2"), ("strict", 0, 503)]
-)
+@pytest.mark.parametrize(("mode", "workers", "meanwhile"), [("safe", 2, "s2"), ("strict", 0, 503)])
 def test_a_session_stays_at_a_backend_that_another_node_reaches(site, mode, workers, meanwhile):
     sick, healthy = site.start(mode=mode, workers=workers)
     # On a slow machine the other node may answer too late, so each attempt takes another session.
