@@ -14,7 +14,7 @@ const RUNBOOKS = {
   limits_near: ["Something is nearly used up, and the finding says what to do."],
   limits_reached: ["A node has reached one of its limits. Raise the limit if it can be configured, or spread the load. For the two limits on pins, free disk space."],
   locked_out: ["Clients are refused, because their backend is unusable and their rule has `failover = false`. Bring the backend back, or run `meshlb maintenance BACKEND`, which moves its sessions without their state. If only some nodes report it, check their network."],
-  majority: ["A node cannot reach most voters, so it may lose its floating addresses. The pins and Redis writes that it accepts meanwhile may be replaced by those of the majority. Start the missing members, repair the network, or forget those that will not return. In a new cluster, remove unused addresses from `join`."],
+  majority: ["A node cannot reach most voters, so it may lose its floating addresses. By default it refuses Redis clients, unless it has the casting vote. The pins that it makes meanwhile may be replaced by those of the majority. Start the missing members, repair the network, or forget those that will not return. In a new cluster, remove unused addresses from `join`."],
   members_missing: ["A member, or an address in `cluster.join`, does not answer. Start, replace or forget it."],
   missed_writes: ["A node lacks confirmed writes. Start the voters that have those writes, or repair the network. If those voters are lost, repair this node's disk, and then forget them; deleted sessions may then return."],
   not_ready: ["A node is starting, stopping or drained. `meshlb ready --node` on that node ends a drain."],
