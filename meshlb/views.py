@@ -307,7 +307,9 @@ class ValuesView:
     casting_voter: str = ""
     """The one of two voters that serves Redis clients without the other; empty if there is none."""
     waits_for: str = ""
-    """The other one of two voters, if this node refuses Redis clients until that one is back."""
+    """The other one of two voters, if this node serves no keys until that one is back."""
+    refuses_clients: bool = False
+    """Whether this node has closed its Redis port, because it is not in the majority."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -268,6 +268,12 @@ class Phases:
     async def _pause(self, successor: Successor) -> None:
         """Stop all new work for an upgrade, and share all that this node knows with the cluster."""
         node = self._node
+        if node.voting is not None:
+            # The other node of a pair then goes on, however long the next process takes to start.
+            node.voting.shared.begin_leaving()
+            with trio.move_on_after(CASTING_VOTE_S_MAX):
+                await node.voting.shared.wait_until_handed_over()
+
         # Keep this node's report on its own health unchanged from now on.
         node.mesh.fitness.freeze_for_upgrade()
         node.dns.stop_answering()
@@ -340,7 +346,8 @@ class Phases:
             node=node.settings.node.name,
             within_s=total_s,
         )
-        if quorum_warning := cost_of_leaving(node.mesh.membership):
+        is_pair = node.voting is not None and node.voting.shared.consensus.casting_voter is not None
+        if quorum_warning := cost_of_leaving(node.mesh.membership, stops_writes=not is_pair):
             log.warning(
                 "this node is shutting down, which leaves the cluster without a majority",
                 reason=quorum_warning,

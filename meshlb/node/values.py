@@ -301,6 +301,7 @@ class NodeValues:
             in_sync=self._agreement.is_in_sync and not self._agreement.awaited_voters,
             casting_voter=self._agreement.casting_voter or "",
             waits_for=self._agreement.awaited_partner or "",
+            refuses_clients=shared.turns_clients_away,
         )
 
     def on_takeover_final(self) -> None:

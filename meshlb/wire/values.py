@@ -116,7 +116,7 @@ class PairReport(NamedTuple):
     is_unfit: bool
     """Whether the sender may be slow, so that it ought not to have the vote."""
     is_leaving: bool
-    """Whether the sender is shutting down, so that it must not get the vote."""
+    """Whether the sender is shutting down or upgrading, so that it must not get the vote."""
     knows_of_leaving: bool
     """Whether the sender has got the receiver's `is_leaving`."""
 

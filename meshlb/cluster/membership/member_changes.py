@@ -229,7 +229,7 @@ def why_minority(membership: Membership) -> str:
     return "; ".join(clauses)
 
 
-def cost_of_leaving(membership: Membership) -> str:
+def cost_of_leaving(membership: Membership, *, stops_writes: bool = True) -> str:
     """Return a warning if the others would lose the quorum without this node; otherwise empty."""
     voters = membership.voters
     me = membership.me.name
@@ -247,8 +247,9 @@ def cost_of_leaving(membership: Membership) -> str:
             if missing
             else ""
         )
-        + ": without this node the cluster cannot agree on new sessions or on writes until"
-        " another voter is back"
+        + ": without this node the cluster cannot agree on new sessions"
+        + (" or on writes" if stops_writes else "")
+        + " until another voter is back"
     )
 
 

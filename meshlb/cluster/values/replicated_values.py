@@ -686,7 +686,7 @@ class ReplicatedValues(Machine[Effect]):
         return None
 
     def begin_leaving(self) -> None:
-        """Begin to pass the casting vote of a pair on, because this node shuts down."""
+        """Begin to pass the casting vote of a pair on, because this process is ending."""
         self.consensus.begin_leaving(self.clock())
         self._lane.wake()
 

@@ -14,10 +14,10 @@ class DnsSettings(Table):
 
     Answers contain the addresses of the nodes that are ready. A node is removed from them at once
     when it drains or its process dies, and after a second or two when it hangs or is cut off. A
-    node in a minority answers with the nodes that it can reach. With `mode = "strict"` it includes
-    the others too, because only they can begin sessions. If nodes hold floating addresses, answers
-    contain these instead of the nodes' own. Each client network gets at most 50 UDP answers per
-    second; beyond that it is told to use TCP.
+    node in a minority answers with the nodes that it can reach. It includes the others too if it
+    refuses Redis clients, or new sessions as with `mode = "strict"`. If nodes hold floating
+    addresses, answers contain these instead of the nodes' own. Each client network gets at most 50
+    UDP answers per second; beyond that it is told to use TCP.
     """
 
     bind: tuple[Annotated[Address, ip_port()], ...]

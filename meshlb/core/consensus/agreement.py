@@ -933,7 +933,9 @@ class Agreement:
             must_read_first = self._proposer.abstention_mode.must_read_first
             has_not_caught_up = self._member.is_behind or not self._member.state.is_whole
             # Copy at full speed while clients or this member's readiness depend on the result.
+            # In a pair, so does the casting vote.
             is_urgent = self._may_lack_keys or must_read_first or has_not_caught_up
+            is_urgent = is_urgent or self._pair.has_unreported_comparison
             self._copying.receive(sender, message, now, is_urgent=is_urgent)
             if is_urgent or self._member.is_behind:
                 self._continue_copying(now)

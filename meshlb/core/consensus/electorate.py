@@ -314,6 +314,14 @@ class Electorate:
             self.barred_peers.add(peer)
             self._member.effects.append(PeerBarred(peer))
 
+    def give_up(self, name: NodeName) -> None:
+        """Note that an operator has given `name` up, which may have lost its vote already."""
+        self.given_up_voters.add(name)
+        state = self._member.state
+        earlier_stores = [progress.store for peer, progress in state.history.heard if peer == name]
+        state.forgotten = self._unlisted((*state.forgotten, *earlier_stores))[-FORGOTTEN_MAX:]
+        self.broadcast_state()
+
     def _unlisted(self, stores: Iterable[int]) -> tuple[int, ...]:
         """Return each of `stores` once, except those with which a member votes again."""
         listed = {voter.store & ~OUTDATED for voter in self._member.state.voters}

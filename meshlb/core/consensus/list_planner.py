@@ -189,7 +189,7 @@ class ListPlanner:
 
     def give_up_voter(self, name: NodeName, now: float) -> None:
         """Take the vote from `name`, which will not come back according to an operator."""
-        self._electorate.given_up_voters.add(name)
+        self._electorate.give_up(name)
         self.check_soon(now)
 
     def forget_plan(self) -> None:

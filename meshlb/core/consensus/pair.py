@@ -38,7 +38,7 @@ class Pair:
     Attributes:
         own_quorum: the quorum of this member alone while it decides alone; otherwise None.
         is_going_alone: whether it decides alone, or only waits for its disk to do so.
-        is_leaving: whether this node is shutting down.
+        is_leaving: whether this process is ending, for a shutdown or an upgrade.
         due_at: when to call `update`, in addition to each change of the surroundings.
     """
 
@@ -78,17 +78,18 @@ class Pair:
 
     @property
     def is_handing_over(self) -> bool:
-        """Whether this leaving member has to stay, because its partner can still get the vote."""
+        """Whether this leaving member has to stay, until its partner can go on alone."""
         report = self._partner_report()
         if self._member.mode != "safe" or report is None or not self._can_take_vote(report):
             return False
         # Until the partner knows that this member leaves, it may pass the vote back.
         is_settled = report.knows_of_leaving and report.turn == self._member.state.pair_turn
-        return self._member.casting_voter == self._name or not is_settled
+        has_compared = report.copied_spell == self._spell
+        return self._member.casting_voter == self._name or not (is_settled and has_compared)
 
     @property
     def has_unreported_comparison(self) -> bool:
-        """Whether `update` has news for the partner, provided that this member has caught up."""
+        """Whether the partner still waits to hear that this member has compared its records."""
         return self._copied_spell != self._partner_spell
 
     def forget_comparison(self) -> None:
@@ -128,7 +129,7 @@ class Pair:
 
         partner = self.partner
         report = self._partner_report()
-        member.mode = self._mode_with(partner, is_connected=report is not None)
+        member.mode = self._mode_with(partner, acts_as_minority=acts_as_minority)
         if partner is not None and not member.abstains and self._copying.has_compared((partner,)):
             self._trusts_disk = True
             self._copied_spell = self._partner_spell
@@ -165,17 +166,23 @@ class Pair:
         peer_state = self._electorate.peer_states[partner]
         return None if peer_state is None else peer_state.pair
 
-    def _mode_with(self, partner: NodeName | None, *, is_connected: bool) -> Mode:
+    def _mode_with(self, partner: NodeName | None, *, acts_as_minority: bool) -> Mode:
         """Return the mode in force: a release up to 0.10.0 can neither take nor pass the vote.
 
         Next to such a partner, this member goes on as a minority like that one, so that a pair can
         be upgraded node by node. The second voter does not do so if the first is merely silent.
         """
-        if self._configured_mode != "safe" or partner is None or not self._partner_lacks_rule:
+        member = self._member
+        if self._configured_mode != "safe" or partner is None:
             return self._configured_mode
-        is_first = self._member.quorum.names[0] == self._name
-        has_left = partner in self._electorate.membership.left
-        return "available" if is_first or is_connected or has_left else "safe"
+        if acts_as_minority and member.mode == "available":
+            return "available"  # The partner may be back already, but is not counted yet.
+        goes_on = (
+            member.quorum.names[0] == self._name
+            or member.abstains
+            or self._is_partner_out(partner, None)
+        )
+        return "available" if self._partner_lacks_rule and goes_on else "safe"
 
     def _may_go_alone(self) -> bool:
         member = self._member
@@ -221,7 +228,8 @@ class Pair:
         is_unfit = self._name in member.unfit_members
         if is_unfit != report.is_unfit:
             return is_unfit
-        return member.quorum.names[0] != self._name
+        # The first voter gets the vote back only once it could pass it on again.
+        return member.quorum.names[0] != self._name and self._copied_spell == self._partner_spell
 
     def _report(self, *, knows_of_leaving: bool) -> None:
         """Send this member's state if the partner's view of it is outdated."""

@@ -36,6 +36,9 @@ WAITING_FOR_PARTNER: Final = FindingType(
     detail="it may have writes that this node lacks; start it or repair the network, or run"
     " `meshlb forget {voter}` if it will not return",
 )
+KEYS_WAIT_FOR_PARTNER: Final = WAITING_FOR_PARTNER.stage(
+    WARNING, "Redis keys cannot be stored until {voter} is back", detail=WAITING_FOR_PARTNER.detail
+)
 VOTES_UNSAVED: Final = FindingType(
     "disk", ERROR, "This node cannot save its votes", detail="{reason}"
 )
@@ -60,7 +63,9 @@ def storage_findings(evidence: Evidence) -> Iterator[Finding]:
         # That finding says that the node does not vote, so unsaved votes need no new alert.
         votes_after_s = ONLY_IF_OPEN
     if values is not None and values.waits_for:
-        yield WAITING_FOR_PARTNER(voter=values.waits_for)
+        # The port stays open at a site that has only ever published and subscribed.
+        finding_type = WAITING_FOR_PARTNER if values.refuses_clients else KEYS_WAIT_FOR_PARTNER
+        yield finding_type(voter=values.waits_for)
     elif values is not None and evidence.awaited_voters:
         yield MISSED_WRITES(voters=", ".join(evidence.awaited_voters))
     if evidence.vote_storage_error:

@@ -53,6 +53,7 @@ class DelegatedNames:
         sockets: Sequence[socket],
         *,
         floating: FloatingAddresses,
+        refuses_redis: Callable[[], bool],
         why_closed: Callable[[], str],
         why_degraded: Callable[[], str],
         text_records: Callable[[], Mapping[str, Sequence[str]]] = dict,
@@ -65,6 +66,7 @@ class DelegatedNames:
             mesh: the connection to the other members.
             sockets: the sockets that receive queries; the caller keeps ownership.
             floating: the floating addresses.
+            refuses_redis: returns whether this node turns Redis clients away.
             why_closed: returns why this node accepts no clients; empty if it does.
             why_degraded: returns why clients should prefer other nodes; empty if there is no
                 reason.
@@ -82,6 +84,7 @@ class DelegatedNames:
         self._mesh = mesh
         self._sockets = sockets
         self._floating = floating
+        self._refuses_redis = refuses_redis
         self._why_closed = why_closed
         self._why_degraded = why_degraded
         self._absent_addresses = absent_addresses
@@ -142,8 +145,9 @@ class DelegatedNames:
         """Return the addresses to put into an answer, for IP `version` 4 or 6."""
         cluster = self._settings().cluster
         # In strict mode a minority starts no sessions, but a majority that it cannot see may do so.
-        # So it lists all addresses, also those of nodes that it considers dead.
-        lists_lost_nodes = (
+        # So it lists all addresses, also those of nodes that it considers dead. So does a node that
+        # refuses Redis clients.
+        lists_lost_nodes = self._refuses_redis() or (
             cluster is not None and cluster.mode == "strict" and not self._mesh.is_quorate
         )
         holders = self._floating.holders()

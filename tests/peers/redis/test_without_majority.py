@@ -102,6 +102,9 @@ def test_a_pair_goes_on_through_restarts_and_the_crash_of_its_second_voter(tmp_p
             writers.wait_for_more()
             mesh.start_again([node])
             wait_for_casting_vote(mesh, first)
+        upgrade(first)
+        writers.wait_for_more()
+        wait_for_casting_vote(mesh, first)
     for node in mesh.nodes:
         assert writers.lost(mesh.redis(node)) == []
         assert node.status()["voters"] == ["lb-1", "lb-2"]

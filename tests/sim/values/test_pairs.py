@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.pair import Pair
-from meshlb.core.consensus.value import OWN_KEYS
+from meshlb.core.consensus.value import OWN_KEYS, Value
 from meshlb.errors import NoMajorityError
 from meshlb.wire.values import NO_PAIR_REPORT, Records, VotersState
 from tests.sim.mutation import Mutations, Patch
@@ -226,6 +226,31 @@ def test_a_returning_voter_gets_only_the_values_that_it_has_missed():
     assert sent == {b"key"}
 
 
+@pytest.mark.parametrize("end", [stop, Cluster.kill])
+def test_a_node_with_many_keys_may_stop_right_after_the_first_voter_has_returned(end):
+    cluster = pair()
+    for number in range(6_000):
+        cluster.token += 1
+        cluster.hosts[FIRST].ask(cluster.token, b"%d" % number, lambda old: (Value(b"1"), True))
+        cluster.run(0.05 * (number % 500 == 0))
+    cluster.run(1.0)
+    for leaving, other in ((FIRST, SECOND), (SECOND, FIRST)):
+        end(cluster, FIRST)
+        cluster.run(1.0)
+        cluster.boot(FIRST)
+        # A crashed voter has only just connected, and one that has stopped is ready.
+        first = cluster.hosts[FIRST].machine
+        cluster.run(0.01)
+        if end is stop:
+            cluster.world.pass_time(5.0, lambda first=first: first.casting_voter == "n0")
+        elif leaving == FIRST:
+            continue
+        stop(cluster, leaving)
+        assert cluster.put(other, b"key", b"new") is True
+        cluster.boot(leaving)
+        cluster.run(2.0)
+
+
 def test_a_voter_that_stays_alone_does_not_fill_its_disk_with_deletions():
     cluster = pair()
     cluster.hosts[FIRST].machine.set_tombstone_quota(0)
@@ -307,8 +332,11 @@ def test_next_to_a_voter_without_the_rule_a_member_goes_on_as_a_minority(gone, o
         run_0_10_0(cluster, gone, patch)
         stop(cluster, gone)
         assert cluster.put(other, b"key", b"new") is True
+    refusals = []
+    cluster.hosts[other].values.on_turning_away.subscribe(refusals.append)
     cluster.boot(gone)
     cluster.run(3.0)
+    assert refusals == []
     assert cluster.get(gone, b"key") == b"new"
     cluster.cut([FIRST], 4.0)
     assert cluster.get(FIRST, b"key") == b"new"
@@ -318,11 +346,34 @@ def test_next_to_a_voter_without_the_rule_a_member_goes_on_as_a_minority(gone, o
 def test_the_second_voter_leaves_the_values_to_a_silent_first_one_without_the_rule(monkeypatch):
     cluster = pair()
     run_0_10_0(cluster, FIRST, monkeypatch)
+    monkeypatch.setattr(cluster.world, "_break_if_cut", lambda pair: None)  # Streams hang.
     cluster.cut([FIRST], 4.0)
     assert cluster.put(FIRST, b"key", b"new") is True
     assert refuses(cluster, SECOND)
     cluster.heal()
     assert cluster.get(SECOND, b"key") == b"new"
+
+
+def test_a_member_that_is_forgotten_after_its_replacement_brings_nothing_back():
+    cluster = Cluster(3, "safe", later=1)
+    cluster.put(0, b"key", b"logged in")
+    cluster.run(1.0)
+    cluster.kill(2)
+    cluster.boot(3)
+    cluster.run(5.0)
+    assert cluster.voters(0) == ["n0", "n1", "n3"]
+    cluster.give_up(1, "n2")
+    cluster.put(0, b"key", None)
+    cluster.run(5.0)
+    cluster.kill(1, 3)
+    cluster.run(1.0)
+    for name in ("n1", "n3"):
+        cluster.give_up(0, name)
+    cluster.run(2.0)
+    cluster.boot(2)
+    cluster.run(5.0)
+    assert cluster.voters(0) == ["n0", "n2"]
+    assert cluster.get(0, b"key") is None
 
 
 def test_a_forgotten_voter_of_0_10_0_cannot_write_until_it_is_upgraded():
