@@ -43,6 +43,9 @@ from meshlb.node.upgrade.upgrading import (
     Successor,
 )
 
+CASTING_VOTE_S_MAX = 1.0
+"""How long an upgrade waits for the other node of a pair to take the casting vote."""
+
 LEAVE_S_MAX = 2.0
 """How long leaving the cluster may take; draining gets the rest of `shutdown_timeout`."""
 

@@ -37,7 +37,7 @@ WAITING_FOR_PARTNER: Final = FindingType(
     " `meshlb forget {voter}` if it will not return",
 )
 KEYS_WAIT_FOR_PARTNER: Final = WAITING_FOR_PARTNER.stage(
-    WARNING, "Redis keys cannot be stored until {voter} is back", detail=WAITING_FOR_PARTNER.detail
+    WARNING, "Redis keys cannot be stored until {voter} is back"
 )
 VOTES_UNSAVED: Final = FindingType(
     "disk", ERROR, "This node cannot save its votes", detail="{reason}"

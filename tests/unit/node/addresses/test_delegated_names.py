@@ -39,11 +39,13 @@ class AnsweringNode:
                 watch=lambda **_: None,
             ),
         )
+        self.refuses_redis = False
         self.names = DelegatedNames(
             lambda: self.settings,
             self.mesh,
             [],
             floating=self.floating,
+            refuses_redis=lambda: self.refuses_redis,
             why_closed=lambda: self.closed,
             why_degraded=lambda: self.lacks,
         )
@@ -94,6 +96,8 @@ def test_in_a_minority_the_answer_depends_on_the_cluster_mode(mode: str, named: 
     rig.mesh.is_quorate = rig.other.is_live = False
     rig.other.state = MemberState.DEAD
     assert rig.named() == named
+    rig.refuses_redis = True
+    assert rig.named() == [OWN, OTHER]
 
 
 def test_floating_addresses_are_in_the_answer_while_a_node_holds_them() -> None:
