@@ -61,6 +61,7 @@ async def test_redis_clients_get_their_part_of_a_shutdown_although_the_other_dra
     node.stage.takeover_complete.wait = trio.lowlevel.checkpoint
     node.serving.drain = drain
     node.redis.close = AsyncMock()
+    node.voting = None
     node.mesh.leave = trio.sleep_forever
 
     began_at = trio.current_time()
