@@ -46,6 +46,12 @@ from meshlb.node.upgrade.upgrading import (
 CASTING_VOTE_S_MAX = 1.0
 """How long an upgrade waits for the other node of a pair to take the casting vote."""
 
+COMMON_STOP_S = 0.5
+"""How long a node that stops keeps the casting vote, in case the other node is stopped with it.
+
+So after a common stop, operators know that the first voter can start alone.
+"""
+
 LEAVE_S_MAX = 2.0
 """How long leaving the cluster may take; draining gets the rest of `shutdown_timeout`."""
 
@@ -357,7 +363,7 @@ class Phases:
             )
 
         if node.voting is not None:
-            node.voting.shared.begin_leaving()
+            node.voting.shared.begin_leaving(after_s=min(COMMON_STOP_S, leave_s / 2))
 
         # First direct new clients elsewhere: by DNS, and by releasing the floating addresses.
         with Contained("DNS server"):

@@ -685,9 +685,12 @@ class ReplicatedValues(Machine[Effect]):
             )
         return None
 
-    def begin_leaving(self) -> None:
-        """Begin to pass the casting vote of a pair on, because this process is ending."""
-        self.consensus.begin_leaving(self.clock())
+    def begin_leaving(self, *, after_s: float = 0.0) -> None:
+        """Begin to pass the casting vote of a pair on, because this process is ending.
+
+        The vote stays here if the other node begins to stop too within `after_s`.
+        """
+        self.consensus.begin_leaving(self.clock(), after_s=after_s)
         self._lane.wake()
 
     async def wait_until_handed_over(self) -> None:

@@ -321,10 +321,9 @@ class Agreement:
         """Whether this member has yet to pass the casting vote on after `begin_leaving`."""
         return self._pair.is_handing_over
 
-    def begin_leaving(self, now: float) -> None:
-        """Pass the casting vote on as soon as the partner can take it; call this between steps."""
-        self._pair.is_leaving = True
-        self._pair.due_at = now
+    def begin_leaving(self, now: float, *, after_s: float) -> None:
+        """Pass the casting vote on, from `after_s` on; call this between steps."""
+        self._pair.begin_leaving(now, after_s=after_s)
 
     @property
     def has_all_voters(self) -> bool:

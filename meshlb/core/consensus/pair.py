@@ -38,7 +38,6 @@ class Pair:
     Attributes:
         own_quorum: the quorum of this member alone while it decides alone; otherwise None.
         is_going_alone: whether it decides alone, or only waits for its disk to do so.
-        is_leaving: whether this process is ending, for a shutdown or an upgrade.
         due_at: when to call `update`, in addition to each change of the surroundings.
     """
 
@@ -49,7 +48,9 @@ class Pair:
         self._copying = copying
         self._configured_mode = member.mode
         self.own_quorum: Quorum | None = None
-        self.is_going_alone = self.is_leaving = False
+        self.is_going_alone = False
+        self._hands_over_at = math.inf
+        """When this process, which is ending, may pass the vote on; infinite if it goes on."""
         self.due_at = math.inf
         self._spell = member.pair_report.spell
         self._partner_spell = 0
@@ -69,6 +70,15 @@ class Pair:
         if len(names) != 2 or not self._electorate.is_voter:
             return None
         return names[1] if names[0] == self._name else names[0]
+
+    @property
+    def _is_leaving(self) -> bool:
+        return self._hands_over_at < math.inf
+
+    def begin_leaving(self, now: float, *, after_s: float) -> None:
+        """Say that this process is ending, and pass the vote on unless the partner says so too."""
+        self._hands_over_at = now + after_s
+        self.due_at = now
 
     @property
     def is_dispensable(self) -> bool:
@@ -146,7 +156,7 @@ class Pair:
             self._set_ahead(True)
         elif report is not None and (report.copied_spell == self._spell or not report.spell):
             self._set_ahead(False)
-            if self._should_pass_vote(report):
+            if self._should_pass_vote(report, now):
                 state.pair_turn += 1
                 self._electorate.broadcast_state()
 
@@ -156,6 +166,8 @@ class Pair:
             self.own_quorum = Quorum(state.number, (self._name,), 1, {state.store: self._name})
         is_writing = self._is_ahead_on_disk is None and not member.abstains
         self.due_at = now + SAVED_POLL_S if is_writing else math.inf
+        if now < self._hands_over_at:
+            self.due_at = min(self.due_at, self._hands_over_at)
         self._report(knows_of_leaving=report is not None and report.is_leaving)
 
     def _partner_report(self) -> PairReport | None:
@@ -200,7 +212,7 @@ class Pair:
     def _is_partner_out(self, partner: NodeName, report: PairReport | None) -> bool:
         """Return whether the partner has said that its vote is not to be waited for."""
         # If both nodes stop at once, this lets the one with the casting vote start alone.
-        both_leave = self.is_leaving and report is not None and report.is_leaving
+        both_leave = self._is_leaving and report is not None and report.is_leaving
         has_left = partner in self._electorate.membership.left
         return both_leave or has_left or partner in self._member.abstainers
 
@@ -215,7 +227,7 @@ class Pair:
             report.is_leaving or self.partner in self._member.abstainers
         )
 
-    def _should_pass_vote(self, report: PairReport) -> bool:
+    def _should_pass_vote(self, report: PairReport, now: float) -> bool:
         """Return whether the partner, which has all values, is the better holder of the vote."""
         member = self._member
         if member.casting_voter != self._name or not self._can_take_vote(report):
@@ -223,7 +235,7 @@ class Pair:
         # A later process would decide alone if its disk still said `is_ahead`.
         if self._is_ahead_on_disk is not False:
             return False
-        if self.is_leaving or member.abstains:
+        if now >= self._hands_over_at or member.abstains:
             return True
         is_unfit = self._name in member.unfit_members
         if is_unfit != report.is_unfit:
@@ -239,7 +251,7 @@ class Pair:
             spell=self._spell,
             copied_spell=self._copied_spell,
             is_unfit=self._name in member.unfit_members,
-            is_leaving=self.is_leaving,
+            is_leaving=self._is_leaving,
             knows_of_leaving=knows_of_leaving,
         )
         if report != member.pair_report:

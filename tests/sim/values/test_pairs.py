@@ -97,16 +97,19 @@ def test_only_the_voter_that_stopped_last_starts_alone(gone, other):
     assert cluster.get(other, b"key") == b"new"
 
 
-def test_one_voter_starts_alone_after_both_have_stopped_at_once():
+def test_the_first_voter_starts_alone_after_both_have_stopped_at_once():
     cluster = pair()
-    stop(cluster, FIRST, SECOND)
+    cluster.world.stop(cluster.hosts[FIRST])
+    cluster.run(0.02)
+    stop(cluster, SECOND)
+    cluster.run(0.5)
     served = []
     for index in (FIRST, SECOND):
         cluster.boot(index)
         cluster.run(1.5)
         served.append(cluster.get(index, b"key") == b"old")
         cluster.kill(index)
-    assert served.count(True) == 1
+    assert served == [True, False]
 
 
 def test_the_second_voter_waits_for_the_first_or_for_an_operator():

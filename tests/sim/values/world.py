@@ -445,7 +445,7 @@ class Hosts(World):
                 self.after(self.rng.uniform(0.0, 0.05), end)
 
         if host.values is not None:
-            host._act(machine, host.values.begin_leaving)
+            host._act(machine, partial(host.values.begin_leaving, after_s=0.05))
         self.after(0.01, leave_once_handed_over)
 
     def begin(self, hosts: list[Host]) -> None:
