@@ -170,7 +170,7 @@ def test_node_identity_cluster_mode_and_admin_address_need_a_restart() -> None:
     ) == [
         "node.name: lb-1 → lb-2",
         "node.data_dir: nothing → /there",
-        "cluster.mode: available → strict",
+        "cluster.mode: safe → strict",
         "cluster.profile: lan → wan",
         "admin.bind: 127.0.0.1:7900 → 127.0.0.1:7999",
     ]

@@ -240,9 +240,10 @@ async def test_a_successor_that_falls_silent_is_ended(autojump_clock, is_ready: 
     serving = MagicMock(
         accepting_processes=1, handover=MagicMock(send_connections=send_connections)
     )
+    directory = MagicMock(state_folder=None)
     with trio.fail_after(READY_S_MAX + GOODBYE_S_MAX), pytest.raises(UpgradeError, match="in time"):
         await successor.take_over(
-            serving, MagicMock(), MagicMock(), [], state=MagicMock(pack=dict), timeout_s=1
+            serving, MagicMock(), directory, [], state=MagicMock(pack=dict), timeout_s=1
         )
     program.end.assert_awaited_once()
     assert len(closed) == (HANDOVER_SOCKETS_MAX if is_ready else 0)
