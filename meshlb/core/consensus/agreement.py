@@ -1083,7 +1083,17 @@ class Agreement:
         member = self._member
         if member.abstains:
             delegates = self.abstentions.delegates()
-            return AbstentionMode(lacks_votes, is_read_only=True, delegates=delegates)
+            casting_voter = self.casting_voter
+            decides_reads = (
+                self._pair.partner in member.abstainers
+                and casting_voter in self._electorate.caught_up_members()
+            )
+            return AbstentionMode(
+                lacks_votes,
+                is_read_only=True,
+                delegates=delegates,
+                casting_voter=casting_voter if decides_reads else None,
+            )
         if not is_in_minority:
             # Too few votes make a minority in the mode "available"; the others allow just reads.
             return AbstentionMode(lacks_votes, is_read_only=lacks_votes)

@@ -288,6 +288,8 @@ class AbstentionMode(NamedTuple):
     """
     delegates: tuple[NodeName, ...] = ()
     """The voters that can act for this member, if it abstains; the best one first."""
+    casting_voter: NodeName | None = None
+    """The voter whose record decides a read, if both of two voters abstain; see `pair`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -1054,6 +1056,8 @@ class Proposer:
         # tombstones are still kept; the records of the others do not count.
         if self._needs_all_answers:
             is_latest = attempt.answers.keys() >= set(quorum.valid_voters)
+        elif (casting_voter := self.abstention_mode.casting_voter) is not None:
+            is_latest = not accepted.stamp and _has_settled(attempt, casting_voter, accepted)
         elif _is_final(accepted, quorum.list_number):
             is_latest = settled_count >= quorum.majority
         else:  # A record from an old list of voters is final only if all voters have it.
@@ -1529,6 +1533,14 @@ class Proposer:
 
 def _yes_votes(attempt: _Attempt) -> list[RecordAnswer]:
     return [answer for answer in attempt.answers.values() if answer.vote is DONE]
+
+
+def _has_settled(attempt: _Attempt, voter: NodeName, accepted: Ballot) -> bool:
+    """Return whether `voter` has answered a Look with that ballot, and no write is under way."""
+    answer = attempt.answers.get(voter)
+    if answer is AGREED:
+        return attempt.local_record.accepted == accepted
+    return answer is not None and is_settled(answer.accepted, answer.promised, accepted)
 
 
 def _only_repeats(attempt: _Attempt) -> bool:

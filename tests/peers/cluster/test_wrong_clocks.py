@@ -109,6 +109,7 @@ def test_a_fast_clock_that_boots_first_ends_no_value_pin_or_cookie(
         secret=new_secret(),
         redis_port=free_port(),
         workers=1,
+        mode="available",
     )
     mesh = Mesh(tmp_path, plan)
     fast, right, _ = mesh.nodes

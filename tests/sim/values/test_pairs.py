@@ -134,6 +134,15 @@ def test_a_voter_with_a_full_disk_leaves_the_vote_to_the_other_and_still_serves(
     assert casting_voters(cluster) == {"n0"}
 
 
+@EITHER
+def test_both_voters_still_read_once_the_second_disk_is_full_too(gone, other):
+    cluster = pair()
+    fill(cluster, gone, writer=other)
+    assert cluster.put(other, b"key", b"new") is True
+    fill(cluster, other, writer=other)
+    assert cluster.get(gone, b"key") == cluster.get(other, b"key") == b"new"
+
+
 def test_a_voter_that_could_not_record_the_loss_of_its_vote_does_not_start_alone():
     cluster = pair()
     fill(cluster, FIRST, writer=SECOND)
