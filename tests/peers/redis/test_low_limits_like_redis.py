@@ -31,6 +31,8 @@ COMMANDS = int(os.environ.get("MESHLB_REDIS_COMMANDS", "1500"))
 SEED = int(os.environ.get("MESHLB_REDIS_SEED", "1"))
 
 REFUSED = "OOM"
+STREAM_FULL = "the stream is too large"
+"""The refusal of one XADD at the limit of its stream; the rest of a transaction goes on."""
 
 READING_ALL = {
     b"none": ["EXISTS"],
@@ -70,6 +72,8 @@ def comparable(reply: object) -> object:
         return [*map(comparable, reply)]
     if isinstance(reply, OutOfMemoryError):
         return REFUSED
+    if isinstance(reply, ResponseError) and STREAM_FULL in str(reply):
+        return STREAM_FULL
     if isinstance(reply, ResponseError):
         assert "at most" not in str(reply), f"no element is above `max_value`, but: {reply}"
         return "error"
@@ -103,13 +107,20 @@ class Comparison:
         if way == "pipeline":
             replies = ask(self._node, *commands)
             for words, reply in zip(commands, replies, strict=True):
-                self._judge([words], [words], reply)
+                if reply != STREAM_FULL:
+                    self._judge([words], [words], reply)
         elif way == "script":
             script = as_script([same(*words) for words in commands], keys).for_node
             self._judge(commands, [script], ask(self._node, script)[0])
         else:
-            requests = [["MULTI"], *commands, ["EXEC"]]
-            self._judge(commands, requests, ask(self._node, *requests)[-1])
+            reply = ask(self._node, ["MULTI"], *commands, ["EXEC"])[-1]
+            if isinstance(reply, list) and STREAM_FULL in reply:
+                commands = [
+                    it for it, each in zip(commands, reply, strict=True) if each != STREAM_FULL
+                ]
+                reply = [each for each in reply if each != STREAM_FULL]
+            if commands:
+                self._judge(commands, [["MULTI"], *commands, ["EXEC"]], reply)
         for key in keys:
             is_equal = contents(self._node, key) == contents(self._redis, key)
             assert is_equal, f"{key} differs from that of Redis after {way} {shown(commands)}"
@@ -151,7 +162,9 @@ def test_a_full_store_refuses_only_what_redis_would_and_changes_nothing_then(
                 comparison.run([each.for_redis for each in drawer.filling(key)], way="pipeline")
             keys = [key if draw.random() < 0.8 else draw.choice(KEYS) for _ in range(4)]
             drawn = [drawer.command(each) for each in keys[: draw.choice((1, 1, 2, 4))]]
-            ways = ["pipeline", "multi"] + ["script"] * all(map(is_for_scripts, drawn))
+            # A full stream ends a script half way, which Redis cannot be made to repeat.
+            is_script = all(is_for_scripts(it) and it.for_redis[0] != "XADD" for it in drawn)
+            ways = ["pipeline", "multi"] + ["script"] * is_script
             comparison.run([each.for_redis for each in drawn], way=draw.choice(ways))
     print(dict(comparison.outcomes))
     assert comparison.outcomes["refused"] > COMMANDS / 20, "the store was seldom full"

@@ -314,9 +314,10 @@ def test_redis_clients_are_served_while_disks_are_full(tmp_path: Path, size: int
         return not node.status()["values"]["written"]
 
     wait_until(partial(reads, full), "it reads after a restart")
-    for node, disk in zip(mesh.nodes[:-1], disks[:-1], strict=True):
-        disk.fill()
-        wait_until(partial(cannot_write, node), "the next disk is full")
+    disks[0].fill()
+    wait_until(partial(cannot_write, mesh.nodes[0]), "the next disk is full")
+    for disk in disks[1:-1]:
+        disk.fill()  # Its node need not notice: no write has a majority anymore.
     wait_until(lambda: all(map(reads, mesh.nodes)), "reads go on")
     mesh.wait_ready()
     for disk in disks:
