@@ -32,6 +32,9 @@ DEFAULT_LISTEN_PORT: Final = 8080
 
 ADMIN_PORT: Final = 7900
 
+PREDECESSOR_WAIT_S: Final = 6.0
+"""How long to wait for a proxy that is stopping; it drains for its `shutdown_timeout` of 2 s."""
+
 SCHEMES: Final = {"http": "http", "ws": "http", "https": "https", "wss": "https"}
 """The accepted URL schemes, and the protocol that the proxy uses for each."""
 
@@ -182,7 +185,7 @@ def _serve(
     # Record these settings as the ones in force.
     file.mark_applied()
     _check_can_listen(listen_at)
-    _forget_overrides(settings, file.path)
+    _prepare_state_folder(settings, file.path)
 
     ignores_sighup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN  # As under nohup(1).
 
@@ -205,12 +208,18 @@ def _serve(
     run_node(settings, file, on_ready)
 
 
-def _forget_overrides(settings: "Settings", config: Path) -> None:
-    """Put all servers in service: those that an earlier run has drained may have been others."""
-    from meshlb.lifecycle.directory_choice import directory_of_last_run
+def _prepare_state_folder(settings: "Settings", config: Path) -> None:
+    """Wait until the previous proxy at this address has left its folder, and end its drains."""
+    from meshlb.config.state_folder import Origin, existing_folder
     from meshlb.store.files import OVERRIDES_FILE
+    from meshlb.store.state_folders import is_available, wait_until_idle
 
-    if (folder := directory_of_last_run(settings, config)) is not None:
+    if (folder := existing_folder(Origin.of(settings, config))) is None:
+        return
+    # A proxy that stops frees its address at once, but keeps its folder while it drains.
+    wait_until_idle(folder, PREDECESSOR_WAIT_S)
+    if is_available(folder):
+        # The servers that an earlier run has drained may have been others.
         with contextlib.suppress(OSError):
             (folder / OVERRIDES_FILE).unlink()
 
@@ -226,6 +235,8 @@ def _welcome_lines(
 ) -> Iterator[str]:
     """Yield the text that is printed once the proxy is ready: its servers, and what to try."""
     from meshlb.demo.own_command import own_command
+    from meshlb.lifecycle.directory_choice import NO_FOLDER_EVENT
+    from meshlb.logs.recent_events import recent
 
     effect = "All clients of a path meet at one server" if rooms else "Each client keeps its server"
     yield f"{listen_at.url} is ready. {effect}:"
@@ -241,6 +252,13 @@ def _welcome_lines(
             state = f"not up yet ({reason}); it gets clients as soon as it is"
         yield f"  {backend.name}  {server.address:<{width}}  {state}"
     yield ""
+
+    # The log shows no warnings during the start.
+    for logged in recent.all():
+        if logged.event == NO_FOLDER_EVENT:
+            reason = legible(logged.fields["reason"])
+            yield f"It cannot use a state folder, so a restart moves its clients: {reason}."
+            yield ""
 
     yield "Try this:"
     command = own_command()

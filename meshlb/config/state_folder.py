@@ -11,6 +11,7 @@ This module only computes paths. `meshlb.store.state_folders` creates and locks 
 
 import hashlib
 import os
+import stat
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -43,16 +44,19 @@ class Origin:
     """The name of the cluster; empty for a node without one."""
     source: str
     """The absolute path of the configuration file. Without a file, the addresses for clients."""
+    redis: str
+    """The address at which the node stores Redis data, or empty; the folder's name ignores it."""
 
     @classmethod
     def of(cls, settings: Settings, config: Path) -> "Origin":
         """Return the origin of the node that reads `settings` from `config`."""
-        # Links are not resolved, because deployment tools point one link to each new version.
-        source = os.path.abspath(config)
+        source = _absolute_with_links(config)
         if source.startswith(_DESCRIPTOR_PATHS):
             tables = (*settings.listeners, settings.redis_or_pubsub)
             source = " ".join(sorted(str(table.bind) for table in tables if table is not None))
-        return cls(settings.node.name, settings.cluster.name if settings.cluster else "", source)
+        cluster = settings.cluster.name if settings.cluster else ""
+        redis = str(settings.redis.bind) if settings.redis and settings.redis.sessions else ""
+        return cls(settings.node.name, cluster, source, redis)
 
     @property
     def file(self) -> Path | None:
@@ -64,6 +68,17 @@ class Origin:
         """The name of the node's state folder."""
         digest = hashlib.blake2b(os.fsencode(f"{self.cluster}\n{self.source}"), digest_size=6)
         return f"{self.node}-{digest.hexdigest()}"
+
+
+def _absolute_with_links(path: Path) -> str:
+    """Make `path` absolute, but keep links: deployment tools point one link to each new version."""
+    # Only the shell's PWD says by which links the working directory was reached.
+    working_directory = os.environ.get("PWD", "")
+    by_links = os.path.abspath(os.path.join(working_directory, path))
+    with suppress(OSError):
+        if os.path.samefile(os.path.dirname(by_links), path.parent):
+            return by_links
+    return os.path.abspath(path)
 
 
 def uses_state_folder(settings: Settings) -> bool:
@@ -92,8 +107,8 @@ def roots() -> list[Path]:
     # The XDG specification says to ignore a relative path.
     for base in os.environ.get("XDG_STATE_HOME", ""), os.path.expanduser("~/.local/state"):
         if os.path.isabs(base):
-            return [*found, Path(base, "meshlb")]
-    return found
+            found.append(Path(base, "meshlb"))
+    return list(dict.fromkeys(found))
 
 
 def existing_folder(origin: Origin, *other_roots: Path) -> Path | None:
@@ -115,10 +130,26 @@ def with_state_folder(settings: Settings, config: Path) -> Settings:
     return settings.model_copy(update={"node": node})
 
 
+def is_of_another_user(path: Path) -> bool:
+    """Return whether root would write into a user's folder at `path`, as after `sudo -E`.
+
+    That user could not read the files afterwards.
+    """
+    if os.geteuid() != 0 or path == service_root():
+        return False
+    status = _nearest_existing(path).stat()
+    return status.st_uid != 0 and not status.st_mode & stat.S_IWOTH
+
+
 def may_create_folder() -> bool:
     """Return whether this process may create a state folder, without trying it."""
     with suppress(IndexError):
         root = roots()[0]
-        nearest = next(filter(os.path.exists, (root, *root.parents)))
-        return os.path.isdir(nearest) and os.access(nearest, os.W_OK | os.X_OK)
+        nearest = _nearest_existing(root)
+        is_writable = os.path.isdir(nearest) and os.access(nearest, os.W_OK | os.X_OK)
+        return is_writable and not is_of_another_user(root)
     return False
+
+
+def _nearest_existing(path: Path) -> Path:
+    return next(filter(os.path.exists, (path, *path.parents)))

@@ -25,6 +25,7 @@ from meshlb.errors import ConfigError, HandOverError, UpgradeError, first_of
 from meshlb.files import kept_program
 from meshlb.lifecycle.directory_choice import (
     directory_of_last_run,
+    on_unusable_at_start,
     open_directory,
     refuse_upgrade_without_folder,
 )
@@ -213,7 +214,7 @@ async def _wait_for_usable_stores(settings: Settings, config: ConfigFile) -> boo
     node = settings.node
     # If the node has to wait for its peers, it uses the time to copy its program files.
     on_wait = partial(try_to_copy_program, kept_program.complete)
-    if settings.cluster is None or node.on_unusable_store is not None:
+    if settings.cluster is None or on_unusable_at_start(settings, config.path) is not None:
         return True
     if (directory := directory_of_last_run(settings, config.path)) is None:
         return True
@@ -293,10 +294,10 @@ async def _run_nodes(
         store = open_pins(
             parts.directory.path,
             Owner(cluster.name if cluster is not None else "", settings.node.name),
-            on_unusable=settings.node.on_unusable_store,
+            on_unusable=parts.directory.on_unusable,
         )
         try:
-            if settings.node.on_unusable_store == "empty":
+            if parts.directory.on_unusable == "empty":
                 from meshlb.node.disk.damaged_files import set_damaged_files_aside
 
                 set_damaged_files_aside(parts.directory.path, cluster.name if cluster else None)

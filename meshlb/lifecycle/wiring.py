@@ -356,6 +356,7 @@ class Node:
             keyring=self._keyring(),
             on_clock=self.serving.set_cookie_clock,
             is_temporary=self.parts.directory.is_temporary,
+            on_unusable=self.parts.directory.on_unusable,
         )
 
     def _new_certificates(self, values: "NodeValues | None") -> NodeCertificates:

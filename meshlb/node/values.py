@@ -32,6 +32,7 @@ from meshlb.net import alarms
 from meshlb.net.containment import keep_running, run_once
 from meshlb.net.job_thread import CommitThread
 from meshlb.net.reactor import Reactor
+from meshlb.store.directory import OnUnusable
 from meshlb.store.integrity import Owner
 from meshlb.store.values.behind_mark import AHEAD_FILE, is_marked_behind, mark_ahead, mark_behind
 from meshlb.store.values.lmdb_values import VALUES_FOLDER, open_values
@@ -76,6 +77,7 @@ class NodeValues:
         keyring: Keyring,
         on_clock: Callable[[float], None],
         is_temporary: bool,
+        on_unusable: OnUnusable,
     ) -> None:
         """Open the store in `directory` with the `keyring`; `run` starts to take part.
 
@@ -85,6 +87,7 @@ class NodeValues:
             on_clock: called with the seconds by which the cluster's clock is ahead of the stick
                 table's clock.
             is_temporary: whether `directory` ends with the node, so that flushes would be useless.
+            on_unusable: what to do if the store is unusable.
 
         Raises:
             StoreError: the store cannot be opened; the message says what to do.
@@ -100,7 +103,7 @@ class NodeValues:
             directory,
             Owner("" if cluster is None else cluster.name, settings.node.name),
             keyring,
-            on_unusable=settings.node.on_unusable_store,
+            on_unusable=on_unusable,
             is_durable=flush is not None,
         )
         self._agreement = self._new_agreement(settings, directory)

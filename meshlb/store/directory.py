@@ -35,11 +35,16 @@ class StoreDirectory:
         path: the configured directory, a state folder, or a temporary directory.
         is_temporary: whether the directory is removed when the node ends.
         state_folder: the state folder at `path`; None for the other kinds of directory.
+        on_unusable: what to do with a store in it that is unusable.
         unusable_stores: the damaged stores that were set aside, and that nobody has deleted yet.
     """
 
     def __init__(
-        self, lasting: "Path | StateFolder | None", *, inherited: Path | None = None
+        self,
+        lasting: "Path | StateFolder | None",
+        *,
+        inherited: Path | None = None,
+        on_unusable: "OnUnusable" = None,
     ) -> None:
         """Use the `lasting` directory, or else a temporary one.
 
@@ -47,6 +52,7 @@ class StoreDirectory:
             lasting: `node.data_dir`, or a state folder, which `close` then unlocks.
             inherited: in a hot upgrade, the path that the old process uses. That process remains
                 its owner until `take_ownership` is called.
+            on_unusable: see the attribute.
 
         Raises:
             StoreError: a temporary directory cannot be created.
@@ -60,6 +66,7 @@ class StoreDirectory:
             self.state_folder = lasting
             self.path = lasting.path
         self._inherited = inherited
+        self.on_unusable = on_unusable
         self.unusable_stores: Sequence[Path] = ()
 
     def touch(self) -> None:
@@ -84,8 +91,6 @@ class StoreDirectory:
         """Unlock a state folder, or remove a temporary directory that this process owns."""
         self._remove_inherited_link()
         if self.state_folder is not None:
-            if self._owns_directory:
-                self.state_folder.record_origin()
             self.state_folder.close()
         elif self.is_temporary and self._owns_directory:
             shutil.rmtree(self.path, ignore_errors=True)

@@ -3,8 +3,10 @@
 `meshlb.config.state_folder` says where they are. In addition to a node's data, a folder has:
 
 * `in-use`, on which the node holds a shared lock. In an upgrade both its processes hold that lock.
-* `origin`, which names the node, its cluster and its configuration file. It lets a node find its
-  folder after the node was renamed, or its file was moved.
+* `origin`, which names the node, its cluster, its configuration file and its Redis address.
+
+A node only ever uses the folder whose name it computes. `origin` lets a node that has changed, and
+would start without its Redis data, recognise the folders that may have that data.
 """
 
 import errno
@@ -13,6 +15,7 @@ import json
 import os
 import secrets
 import shutil
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -21,16 +24,23 @@ from typing import Final
 
 import structlog
 
-from meshlb.config.state_folder import Origin, existing_folder, roots, service_root
+from meshlb.config.state_folder import (
+    SERVICE_ROOT,
+    Origin,
+    existing_folder,
+    is_of_another_user,
+    roots,
+)
 from meshlb.errors import StoreError
 from meshlb.records import dataclass
 from meshlb.store.files import fsync_directory, write_private
 
 IN_USE_FILE: Final = "in-use"
 ORIGIN_FILE: Final = "origin"
+VALUES_FOLDER: Final = "values"
 
 REPLACED_INFIX: Final = ".replaced-"
-"""A part of the name of a folder that an upgrade has replaced with the running node's data."""
+"""A part of the name of a folder that was set aside, because its node has newer data."""
 
 COPY_SUFFIX: Final = ".incoming"
 """The end of the name of a folder while an upgrade copies the stores into it."""
@@ -41,47 +51,80 @@ FREE_BYTES_MIN: Final = 16 << 20
 UNUSED_S_MAX: Final = 90 * 86_400.0
 """How long an abandoned folder without values stays; its pins expire long before that."""
 
+LOCK_POLL_S: Final = 0.05
+
 _log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class IdleFolder:
-    """A state folder that no running node uses."""
+class KnownFolder:
+    """A state folder, and the origin that it records."""
 
     path: Path
     origin: Origin
-    file_id: str
-    """The `_file_id` of its configuration file, when its node last started or stopped."""
+
+    @classmethod
+    def at(cls, path: Path) -> "KnownFolder | None":
+        """Return the state folder at `path`; None if there is none that this process may read."""
+        if (origin := _read_origin(path)) is None:
+            return None
+        folder = cls(path, origin)
+        # This rules out links, unfinished copies, and folders that an operator has renamed.
+        return folder if path.name == origin.folder_name or folder.is_replaced else None
 
     @property
     def has_values(self) -> bool:
-        """Whether it has a store of values, which may be the only copy of Redis data."""
-        return os.path.exists(self.path / "values")
+        """Whether it has a store of values, as each node with a cluster or with Redis data does."""
+        return os.path.exists(self.path / VALUES_FOLDER)
+
+    @property
+    def has_redis_data(self) -> bool:
+        """Whether its node has ever confirmed writes of Redis clients, or was set up to."""
+        return bool(self.origin.redis) and self.has_values
 
     @property
     def is_replaced(self) -> bool:
-        """Whether an upgrade has set it aside."""
+        """Whether it has been set aside."""
         return self.path.name.startswith(self.origin.folder_name + REPLACED_INFIX)
 
     @property
-    def is_abandoned(self) -> bool:
-        """Whether no configuration file leads to it."""
-        if self.is_replaced or self.origin.file is None:
-            return True
+    def has_lost_its_file(self) -> bool:
+        """Whether its configuration file is gone."""
         try:
-            os.lstat(self.origin.file)
+            if self.origin.file is not None:
+                os.lstat(self.origin.file)
         except OSError as error:
             return error.errno == errno.ENOENT
         return False
 
-    def is_from(self, origin: Origin) -> bool:
-        """Return whether it belongs to `origin`, which has been renamed or has moved its file."""
-        if self.is_replaced or self.origin.cluster != origin.cluster:
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether no configuration file leads to it."""
+        return self.is_replaced or self.origin.file is None or self.has_lost_its_file
+
+    def may_belong_to(self, origin: Origin) -> bool:
+        """Return whether it may be the folder that the node `origin` had before some change."""
+        # This holds for a folder in use too: a container may start before its predecessor stops.
+        if os.path.realpath(self.origin.source) == os.path.realpath(origin.source):
+            return True
+        # Tests start equal nodes again and again, each from a new temporary folder.
+        if _temporary_folders_of(self.origin) != _temporary_folders_of(origin):
             return False
-        is_moved_file = bool(self.file_id) and self.file_id == _file_id(origin)
-        return self.origin.source == origin.source or (
-            is_moved_file and self.origin.node == origin.node
+        # One sign alone is common among the unrelated nodes of a machine.
+        signs = (
+            self.origin.node == origin.node,
+            self.origin.redis == origin.redis,
+            self.has_lost_its_file,
         )
+        return sum(signs) >= 2 and not is_in_use(self.path)
+
+
+def _temporary_folders_of(origin: Origin) -> set[Path]:
+    """Return the subfolders of temporary directories that contain the configuration file."""
+    directories = {"/tmp", "/var/tmp", "/dev/shm", os.environ.get("TMPDIR", "/tmp")}
+    temporary = {Path(directory) for directory in directories}
+    parents = () if origin.file is None else origin.file.parents
+    return {folder for folder in parents if folder.parent in temporary}
 
 
 class StateFolder:
@@ -90,21 +133,14 @@ class StateFolder:
     def __init__(self, path: Path, origin: Origin) -> None:
         """Lock the folder, and record its origin; raise OSError if it cannot be written."""
         self.path = path
-        self._origin = origin
         self._lock_fd = os.open(path / IN_USE_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._lock_fd, fcntl.LOCK_SH)
         except OSError:
             self.close()
             raise
-        self.record_origin()
-
-    def record_origin(self) -> None:
-        """Save the origin, with the present identity of the configuration file."""
-        # If the file was moved before an upgrade, the earlier record leads the next start here.
-        if self.path.name == self._origin.folder_name:
-            with suppress(StoreError):  # A node also starts on a full disk.
-                _write_origin(self.path, self._origin)
+        with suppress(StoreError):  # A node also starts on a full disk.
+            _write_origin(path, origin)
 
     def link(self) -> Path:
         """Create a link to the folder, next to it; may raise OSError."""
@@ -129,28 +165,33 @@ def is_in_use(folder: Path) -> bool:
     return False
 
 
+def wait_until_idle(folder: Path, timeout_s: float) -> None:
+    """Block until no running node has locked `folder`, or `timeout_s` has passed."""
+    deadline = time.monotonic() + timeout_s
+    while is_in_use(folder) and time.monotonic() < deadline:
+        time.sleep(LOCK_POLL_S)
+
+
 def is_available(folder: Path) -> bool:
     """Return whether this process may write to `folder`, and no running node uses it."""
-    return os.access(folder, os.W_OK | os.X_OK) and not is_in_use(folder)
+    try:
+        _refuse_unless_available(folder)
+    except OSError:
+        return False
+    return True
 
 
-def idle_folders(*other_roots: Path) -> Iterator[IdleFolder]:
-    """Yield the state folders that no running node uses, as far as this process may read them."""
-    for root in dict.fromkeys((*roots(), *other_roots)):
-        names: list[str] = []
-        with suppress(OSError):
-            names = sorted(os.listdir(root))
-        for name in names:
-            try:
-                record = json.loads(Path(root, name, ORIGIN_FILE).read_bytes())
-                node, cluster, source, file_id = map(str, record)
-            except (OSError, ValueError, TypeError):
-                continue  # It is not a state folder.
-            folder = IdleFolder(root / name, Origin(node, cluster, source), file_id)
-            # This rules out links, unfinished copies, and folders that an operator has renamed.
-            has_own_name = name == folder.origin.folder_name or folder.is_replaced
-            if has_own_name and not is_in_use(folder.path):
-                yield folder
+def known_folders() -> Iterator[KnownFolder]:
+    """Yield the state folders of this user and of meshlb's service, as far as they can be read."""
+    for root in dict.fromkeys((*roots(), SERVICE_ROOT)):
+        yield from _folders_in(root)
+
+
+def _folders_in(root: Path) -> Iterator[KnownFolder]:
+    names: list[str] = []
+    with suppress(OSError):
+        names = sorted(os.listdir(root))
+    return filter(None, (KnownFolder.at(root / name) for name in names))
 
 
 def prepare_root() -> Path:
@@ -158,6 +199,7 @@ def prepare_root() -> Path:
     if not (candidates := roots()):
         raise OSError(errno.ENOENT, "the user has no home directory", "~")
     root = candidates[0]
+    _refuse_if_of_another_user(root)
     for folder in (*reversed(root.parents), root):
         if not folder.is_dir():
             folder.mkdir(mode=0o700, exist_ok=True)
@@ -168,29 +210,19 @@ def prepare_root() -> Path:
     return root
 
 
-def open_folder(origin: Origin, *, has_redis_data: bool) -> StateFolder:
+def open_folder(origin: Origin) -> StateFolder:
     """Return the folder of a node that starts, and create it if the node has none.
 
     Raises:
         OSError: the folder cannot be written, or another node uses it.
-        StoreError: the node has Redis data, and another folder may be its own.
     """
     if (path := existing_folder(origin)) is not None:
         _refuse_unless_available(path)
-        return StateFolder(path, origin)
-
-    idle = list(idle_folders())
-    own = [folder for folder in idle if folder.is_from(origin)]
-    if len(own) == 1:
-        path = own[0].path.rename(own[0].path.with_name(origin.folder_name))
-        fsync_directory(path.parent)
-        _log.info("state folder renamed", previous=str(own[0].path), path=str(path))
+        _remove_links_to(path)
         return StateFolder(path, origin)
 
     path = prepare_root() / origin.folder_name
-    if has_redis_data:
-        _look_for_earlier_values(origin, path, idle)
-    _remove_abandoned(idle)
+    _remove_abandoned(path.parent)
     _remove_unfinished_copy(path)
     path.mkdir(mode=0o700)
     fsync_directory(path.parent)
@@ -213,6 +245,38 @@ def inherit_folder(inherited: Path, origin: Origin) -> StateFolder | None:
         raise StoreError(f"data_dir {path} cannot be used: {error.strerror}") from error
 
 
+def leave_folder(origin: Origin, data_dir: Path | None) -> None:
+    """Note that a node starts with `data_dir`, or with a temporary directory if that is None.
+
+    Its state folder is set aside if it has Redis data. Otherwise a later start in that folder would
+    bring back the keys that clients delete from now on.
+
+    Raises:
+        OSError: a folder cannot be changed.
+    """
+    used = None if data_dir is None else Path(os.path.realpath(data_dir))
+    if used is not None and KnownFolder.at(used) is not None and not is_in_use(used):
+        # The operator has chosen a state folder. No other node may now be sent to it, or delete it.
+        (used / ORIGIN_FILE).unlink()
+    path = existing_folder(origin)
+    if path is None or (used is not None and used.is_relative_to(path.resolve())):
+        return
+    if (folder := KnownFolder.at(path)) is not None and folder.has_redis_data:
+        _refuse_unless_available(path)
+        replaced = path.rename(_path_for_replaced(path))
+        fsync_directory(path.parent)
+        _log.warning("an earlier state folder was set aside", kept=str(replaced))
+
+
+def _path_for_replaced(folder: Path) -> Path:
+    return folder.with_name(f"{folder.name}{REPLACED_INFIX}{secrets.token_hex(4)}")
+
+
+def _refuse_if_of_another_user(folder: Path) -> None:
+    if is_of_another_user(folder):
+        raise OSError(errno.EPERM, "it belongs to another user than root", str(folder))
+
+
 def _refuse_unless_writable(folder: Path) -> None:
     if not os.access(folder, os.W_OK | os.X_OK):
         code = errno.EROFS if os.statvfs(folder).f_flag & os.ST_RDONLY else errno.EACCES
@@ -220,33 +284,23 @@ def _refuse_unless_writable(folder: Path) -> None:
 
 
 def _refuse_unless_available(folder: Path) -> None:
+    _refuse_if_of_another_user(folder)
     _refuse_unless_writable(folder)
     if is_in_use(folder):
         raise OSError(errno.EBUSY, "in use by another node", str(folder))
 
 
-def _look_for_earlier_values(origin: Origin, new_path: Path, idle: list[IdleFolder]) -> None:
-    """Keep a node from starting empty without notice, if its Redis data may be in `idle`."""
-    with_values = [folder for folder in idle if folder.has_values and not folder.is_replaced]
-    namesakes = [folder for folder in with_values if folder.origin.node == origin.node]
-    for folder in with_values:
-        # A user has many unrelated nodes of one name, but a service usually has one node.
-        is_of_service = folder in namesakes and folder.path.parent == service_root()
-        if is_of_service or folder.origin.source == origin.source or folder.is_from(origin):
-            raise StoreError(
-                f"expected this node's Redis data in {new_path}, but found only {folder.path}, from"
-                f" a start with another name, cluster or file ({folder.origin.source}): to use that"
-                f" data, rename that folder to {new_path}; to start empty, create {new_path}"
-            )
-    if namesakes:
-        _log.warning(
-            "starting with an empty state folder; another one has data of a node of this name",
-            path=str(new_path),
-            other=str(max(namesakes, key=_last_used_at).path),
-        )
+def _remove_links_to(folder: Path) -> None:
+    """Remove the links to an idle `folder` that upgrades have made for processes that are gone."""
+    with suppress(OSError):
+        of_downgrades = folder.parent.glob(f"{folder.name}.link-*")
+        for link in (*of_downgrades, *Path(tempfile.gettempdir()).glob("meshlb-????????")):
+            with suppress(OSError):
+                if link.parent / link.readlink() == folder:
+                    link.unlink()
 
 
-def _last_used_at(folder: IdleFolder) -> float:
+def _last_used_at(folder: KnownFolder) -> float:
     """Return when a file of the folder was last written; now, if that cannot be found out."""
     try:
         return max(path.lstat().st_mtime for path in folder.path.iterdir())
@@ -254,10 +308,10 @@ def _last_used_at(folder: IdleFolder) -> float:
         return time.time()
 
 
-def _remove_abandoned(idle: list[IdleFolder]) -> None:
+def _remove_abandoned(root: Path) -> None:
     """Remove the abandoned folders whose content has expired. Values never expire that way."""
-    for folder in idle:
-        if folder.has_values or not folder.is_abandoned:
+    for folder in _folders_in(root):
+        if folder.has_values or not folder.is_abandoned or is_in_use(folder.path):
             continue
         if time.time() - _last_used_at(folder) > UNUSED_S_MAX:
             shutil.rmtree(folder.path, ignore_errors=True)
@@ -282,7 +336,7 @@ def move_into_folder(temporary: Path, origin: Origin) -> StateFolder:
     renames = [(copy, path), (temporary, moved), (link, temporary)]
     if earlier is not None:
         # It is older than the data of the running node, but may have keys that this node lacks.
-        replaced = path.with_name(f"{path.name}{REPLACED_INFIX}{secrets.token_hex(4)}")
+        replaced = _path_for_replaced(path)
         renames.insert(0, (earlier, replaced))
 
     _remove_unfinished_copy(path)
@@ -290,7 +344,7 @@ def move_into_folder(temporary: Path, origin: Origin) -> StateFolder:
     folder = None
     try:
         _copy_durably(temporary, copy)
-        _write_origin(copy, origin)
+        _write_origin(copy, origin)  # Unlike `StateFolder`, this reports a full disk.
         folder = StateFolder(copy, origin)
         link.symlink_to(path)
         _rename_all(renames)
@@ -345,18 +399,18 @@ def _rename_all(renames: list[tuple[Path, Path]]) -> None:
             raise
 
 
+def _read_origin(folder: Path) -> Origin | None:
+    try:
+        return Origin(*map(str, json.loads((folder / ORIGIN_FILE).read_bytes())))
+    except (OSError, ValueError, TypeError):
+        return None
+
+
 def _write_origin(folder: Path, origin: Origin) -> None:
-    record = [origin.node, origin.cluster, origin.source, _file_id(origin)]
+    earlier = _read_origin(folder) or origin
+    # Redis data stays in the folder when `[redis]` is taken out of the file.
+    redis = origin.redis or earlier.redis
+    # An upgrade keeps the folder even if the new process computes another name.
+    named = origin if folder.name == origin.folder_name else earlier
+    record = [named.node, named.cluster, named.source, redis]
     write_private(folder / ORIGIN_FILE, f"{json.dumps(record)}\n".encode())
-
-
-def _file_id(origin: Origin) -> str:
-    """Return what a configuration file keeps when it is moved; empty if there is no file.
-
-    The inode alone would not do, because a new file often gets that of a deleted one.
-    """
-    with suppress(OSError):
-        if origin.file is not None:
-            stat = origin.file.stat()
-            return f"{stat.st_ino}:{stat.st_mtime_ns}"
-    return ""

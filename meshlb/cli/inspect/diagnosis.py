@@ -27,7 +27,7 @@ from meshlb.config import Settings, advice
 from meshlb.config.certificates import register
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import trust_warnings
-from meshlb.config.state_folder import SERVICE_ROOT, uses_state_folder, with_state_folder
+from meshlb.config.state_folder import uses_state_folder, with_state_folder
 from meshlb.config.values.kinds import DnsSeed
 from meshlb.files.mounts import mounts_in
 from meshlb.model import Address
@@ -41,7 +41,7 @@ from meshlb.monitoring.rules.outlook import near_limit_finding, with_doctor_marg
 from meshlb.net.sockets.tcp import describe
 from meshlb.net.tls import openssl
 from meshlb.store.integrity import DATA_FILE
-from meshlb.store.state_folders import IN_USE_FILE, idle_folders
+from meshlb.store.state_folders import IN_USE_FILE, is_in_use, known_folders
 from meshlb.text.host_port import split_port
 from meshlb.text.name_lists import shortened_list
 from meshlb.views import KeyView, MemberView, StatusView
@@ -309,8 +309,11 @@ def check_abandoned_folders(settings: Settings) -> Iterator[Finding]:
     """Report state folders with data of a former node of this name, which nothing removes."""
     folders = [
         str(folder.path)
-        for folder in idle_folders(SERVICE_ROOT)
-        if folder.origin.node == settings.node.name and folder.has_values and folder.is_abandoned
+        for folder in known_folders()
+        if folder.origin.node == settings.node.name
+        and folder.has_values
+        and folder.is_abandoned
+        and not is_in_use(folder.path)
     ]
     if folders:
         yield doctor_finding(

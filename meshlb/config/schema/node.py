@@ -95,7 +95,8 @@ class NodeSettings(Table):
     node has their content.
 
     If it is not set, a node whose pins or values are damaged waits until the other nodes can
-    replace them, and then renames the files. In all other cases it stops."""
+    replace them, and then renames the files. In all other cases it stops. But in
+    [a state folder](disks.md#the-state-folder) without Redis data, the default is `"empty"`."""
 
     flush: Literal["always", "second"] = "always"
     """When the [values of Redis clients](sessions.md) in `data_dir` are synced to the disk.

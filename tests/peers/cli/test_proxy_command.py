@@ -1,9 +1,11 @@
 """`meshlb proxy` in front of real servers, as a developer runs it on one machine."""
 
 import asyncio
+import fcntl
 import os
 import signal
 import socket
+import time
 import urllib.error
 import urllib.request
 from collections.abc import Sequence
@@ -13,6 +15,7 @@ from pathlib import Path
 import pytest
 from websockets.asyncio.client import connect
 
+from meshlb.cli.proxy import PREDECESSOR_WAIT_S
 from tests.peers.harness.backends import Backend, accepts, python_backend, start
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.commands import command
@@ -29,7 +32,8 @@ class Proxy(Child):
         self.temporary = folder / f"{name}-tmp"
         self.temporary.mkdir()
         argv = [PYTHON, "-m", "meshlb", "proxy", *arguments]
-        super().__init__(name, argv, folder / name, env={"TMPDIR": str(self.temporary)})
+        env = {"TMPDIR": str(self.temporary), "HOME": str(folder)}
+        super().__init__(name, argv, folder / name, env=env)
 
     def wait_ready(self) -> None:
         wait_until(
@@ -124,6 +128,48 @@ def test_clients_keep_their_server_through_a_restart_and_a_drain_ends(tmp_path: 
     again.wait_ready()
     assert [backend_of(client, port) for client in reversed(clients)] == before[::-1]
     assert {backend_of(browser(), port) for _ in range(6)} == {"a", "b", "c"}
+
+
+def test_it_waits_for_the_folder_of_a_proxy_that_is_stopping(tmp_path: Path) -> None:
+    arguments = f"--port={free_port()}", str(free_port())
+    proxy = Proxy(tmp_path, "proxy", *arguments)
+    proxy.start()
+    proxy.wait_ready()
+    assert proxy.terminate() == 0
+
+    (lock_file,) = proxy.state_home.glob("meshlb/*/in-use")
+    again = Proxy(tmp_path, "again", *arguments)
+    with lock_file.open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)  # A proxy holds this lock while it drains.
+        again.start()
+        time.sleep(PREDECESSOR_WAIT_S - 1)
+    again.wait_ready()
+    assert "cannot use a state folder" not in again.output()
+    assert not list(again.temporary.glob("*/cookie.secret"))
+
+
+def test_it_starts_with_a_damaged_store(tmp_path: Path) -> None:
+    arguments = f"--port={free_port()}", str(free_port())
+    proxy = Proxy(tmp_path, "proxy", *arguments)
+    proxy.start()
+    proxy.wait_ready()
+    assert proxy.terminate() == 0
+
+    (folder,) = proxy.state_home.glob("meshlb/*")
+    secret = (folder / "cookie.secret").read_bytes()
+    (folder / "data.mdb").write_bytes(b"x" * 16_384)
+    again = Proxy(tmp_path, "again", *arguments)
+    again.start()
+    again.wait_ready()
+    assert (folder / "cookie.secret").read_bytes() == secret
+
+
+def test_it_says_if_it_has_no_state_folder(tmp_path: Path) -> None:
+    proxy = Proxy(tmp_path, "proxy", str(free_port()))
+    proxy.state_home.touch()
+    proxy.start()
+    proxy.wait_ready()
+    assert f"a restart moves its clients: {proxy.state_home}" in proxy.output()
 
 
 def test_a_server_that_is_not_up_yet_is_named_and_served_later(tmp_path: Path) -> None:

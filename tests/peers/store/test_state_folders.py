@@ -122,9 +122,26 @@ def test_values_survive_a_stop_a_kill_an_upgrade_and_a_new_name(tmp_path: Path) 
     upgrade(node)
     node.write("upgraded")
     replace_in_file(node, ('"lb-1"', '"lb-2"'))
-    node.restart()
+    assert node.terminate() == 0
+    node.start()
+    assert node.wait() == 1
+    (folder,) = node.state_folders()
+    assert f"found Redis data only in {folder}" in node.output()
+
+    replace_in_file(node, ('"lb-2"', f'"lb-2", data_dir = "{folder}"'))
+    node.start_and_wait()
     assert node.has("stopped", "killed", "upgraded")
-    assert [folder.name.rpartition("-")[0] for folder in node.state_folders()] == ["lb-2"]
+
+
+def test_a_node_without_redis_starts_after_its_secret_is_replaced(tmp_path: Path) -> None:
+    node, secret = LoneNode(tmp_path, has_redis=False), new_secret()
+    cluster = f'name = "shop", bind = "127.0.0.1:{free_port()}", secrets = ["{secret}"]'
+    node.config.write_text(f"{node.config.read_text()}cluster = {{ {cluster} }}\n")
+    node.start_and_wait()
+    replace_in_file(node, (secret, new_secret()))
+    node.restart()
+    (folder,) = node.state_folders()
+    assert list(folder.glob("values/data.mdb*.unusable"))
 
 
 def test_two_nodes_of_one_name_and_user_have_their_own_data(tmp_path: Path) -> None:
@@ -207,9 +224,14 @@ def test_an_upgrade_from_0_10_0_moves_the_temporary_store(
     (secret,) = [path.read_bytes() for path in temporary.glob("*/cookie.secret")]
 
     node.install(REPOSITORY)
-    upgrade(node)
+    pid = upgrade(node)
     node.write("after")
-    node.restart()
+    if workers:
+        node.restart()
+    else:
+        os.kill(pid, signal.SIGKILL)
+        node.wait()
+        node.start_and_wait()
     assert node.has(*keys, "after")
     assert [(folder / "cookie.secret").read_bytes() for folder in node.state_folders()] == [secret]
     assert list(temporary.iterdir()) == []
@@ -234,6 +256,27 @@ def test_0_10_0_keeps_serving_if_its_store_cannot_be_moved(
 
     node.install(REPOSITORY)
     replace_in_file(node, ('"lb-1"', '"lb-1", ephemeral = true'))
+    upgrade(node)
+    assert node.has("before")
+
+
+def test_0_10_0_keeps_serving_if_another_folder_may_be_the_nodes_own(
+    tmp_path: Path, released: Path
+) -> None:
+    node = LoneNode(tmp_path)
+    node.install(REPOSITORY)
+    node.start_and_wait()
+    assert node.terminate() == 0
+    (earlier,) = node.state_folders()
+    replace_in_file(node, ('"lb-1"', '"lb-2"'))
+    node.install(released)
+    node.start_and_wait()
+    node.write("before")
+
+    node.install(REPOSITORY)
+    node.fail_to_upgrade()
+    assert f"found Redis data only in {earlier}" in node.output()
+    earlier.rename(tmp_path / "moved")
     upgrade(node)
     assert node.has("before")
 
