@@ -165,6 +165,7 @@ WRITERS = {
     "node/config/common_file.py": 1,
     "store/files.py": 6,
     "store/integrity.py": 2,
+    "store/state_folders.py": 1,  # Only a state folder has `origin`, which each start rewrites.
     "store/values/encrypted_values.py": 1,
     "store/values/value_key.py": 1,
 }
