@@ -21,6 +21,7 @@ from tests.peers.harness.sessions import ask_anybody
 KEYS = [f"key-{number}" for number in range(50)]
 
 OTHER_DEFAULTS = {
+    ("`[cluster]`", "`mode`"),  # `available` lost confirmed writes in a partition.
     ("`[node]`", "`data_dir`"),  # A temporary directory lost confirmed writes in a restart.
     ("`[node]`", "`on_unusable_store`"),  # `stop` kept a node down that its peers could repair.
     ("`[node]`", "`kernel_relay`"),  # `auto` could deliver bytes twice.
