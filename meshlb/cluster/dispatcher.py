@@ -458,6 +458,8 @@ class Dispatcher(LinkEvents, TieWatch):
         self, sender: NodeName, boot_id: BootId, source: Address, messages: tuple[Message, ...]
     ) -> None:
         """Handle an authentic datagram."""
+        if sender in self.exited_members.names:
+            self.exited_members.on_datagram(sender, boot_id, self._now())
         # Best-effort broadcasts may arrive by UDP; they are not for SWIM.
         if Broadcast in map(type, messages):
             for message in messages:
@@ -520,6 +522,7 @@ class Dispatcher(LinkEvents, TieWatch):
         are_synced = self.is_synced() and self.is_synced(link.peer)
         self._synced_peers.on_stream_closed(link.name, link.peer.boot_id, are_synced=are_synced)
         self.exited_members.on_link_closed(link.name, link.close_reason, self._membership.members())
+        self.exited_members.watch_process(link.name, link.peer.boot_id, self._now())
         self._table_rescue.on_stream_closed(link.name)
         self._liveness_throttle.forget(link.name)
         self._reachability.forget(link.name)

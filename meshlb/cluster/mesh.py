@@ -292,6 +292,12 @@ class Mesh(TombstoneKeeper):
         """The members at whose cluster address nothing listens any more."""
         return () if self._member is None else self._member.dispatcher.exited_members.refusing
 
+    def take_surviving_members(self) -> Collection[NodeName]:
+        """Return the members whose process has newly shown that it runs on without a link."""
+        if self._member is None:
+            return ()
+        return self._member.dispatcher.exited_members.take_survivors(self.members())
+
     @property
     def silent_voters(self) -> Collection[NodeName]:
         """The voters whose ack of a ping is overdue; this node may be cut off from them."""

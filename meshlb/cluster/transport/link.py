@@ -12,9 +12,11 @@ Spec: protocol/spec/sealing.md, "Stream frames".
 
 import math
 import os
+import socket
 from collections import deque
 from collections.abc import Callable, Collection
-from typing import Final, Literal, Protocol
+from contextlib import suppress
+from typing import Final, Literal, Protocol, cast
 
 import trio
 
@@ -26,7 +28,7 @@ from meshlb.model import Address, NodeName
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.deadlines import GRACE_S, LATE_S
 from meshlb.net.reactor import READ, WRITE, Reactor
-from meshlb.net.sockets.tcp import write_some
+from meshlb.net.sockets.tcp import silent_s, since_last_ack_s, stalled_s
 from meshlb.net.tls.between_nodes import MemberStream, MutualTls, TlsStream
 from meshlb.wire.codec import decode, join
 from meshlb.wire.handshake import Identity, SecureStream
@@ -115,6 +117,9 @@ class Link:
         self.is_open = True
         """Whether the link is in use; once it has started to close, `enqueue` drops messages."""
         self.close_reason: CloseReason | None = None
+        self.silence_before_reset_s = 0.0
+        """If the peer's machine has reset the link: for how long it had sent no packet when this
+        machine last sent one. After a cut, a reset only comes in answer to such a packet."""
         self._on_outbox_space = on_low
         self._on_unknown = on_unknown
         self._stream = stream
@@ -125,7 +130,8 @@ class Link:
         self._cancel_scope = trio.CancelScope()
         self._reactor = reactor
         self._tls = stream if isinstance(stream, TlsStream) else None
-        self._descriptor = (stream.raw if isinstance(stream, TlsStream) else stream).socket.fileno()
+        self._socket = (stream.raw if isinstance(stream, TlsStream) else stream).socket
+        self._descriptor = self._socket.fileno()
         self._receiver = LateBound[MessageReceiver]()
         self._is_registered = False
         self._unwritten = b""
@@ -285,7 +291,8 @@ class Link:
             chunk = os.read(self._descriptor, READ_BYTES)
         except BlockingIOError:
             return
-        except OSError:
+        except OSError as error:
+            self._note_error(error)
             self.close("broken")
             return
         if not chunk:
@@ -294,6 +301,14 @@ class Link:
             self._receive(chunk)
         else:
             self._receive_records(self._tls, chunk)
+
+    def _note_error(self, error: OSError) -> None:
+        """Note a reset; the kernel reports it only once, to a read or to a write."""
+        if isinstance(error, ConnectionResetError):
+            sock = cast("socket.socket", self._socket)
+            with suppress(OSError):  # Only a TCP socket has these times.
+                heard_s = min(since_last_ack_s(sock), silent_s(sock))
+                self.silence_before_reset_s = heard_s - stalled_s(sock)
 
     def _receive_records(self, tls: TlsStream, chunk: bytes) -> None:
         """Decrypt `chunk` with TLS and deliver the result; close the link if TLS has ended."""
@@ -349,7 +364,7 @@ class Link:
         if self._tls is not None:
             frame = self._tls.encrypt(frame)
         self._sent_at = self._now()
-        if (written := write_some(self._descriptor, frame)) < len(frame):
+        if (written := self._write_some(frame)) < len(frame):
             self._unwritten = frame[written:]
             self._stalled_since = self._sent_at
             self._sleep_scope.deadline = min(
@@ -358,10 +373,18 @@ class Link:
             if self._is_registered:
                 self._reactor.watch(self._descriptor, READ | WRITE)
 
+    def _write_some(self, content: bytes) -> int:
+        """Return how many bytes the kernel took; if the link is broken, a later read shows that."""
+        try:
+            return os.write(self._descriptor, content)
+        except OSError as error:
+            self._note_error(error)
+            return 0
+
     def _resume_writing(self) -> None:
         """Write the rest of a frame, then everything queued, until the kernel accepts no more."""
         self._sent_at = self._now()
-        self._unwritten = self._unwritten[write_some(self._descriptor, self._unwritten) :]
+        self._unwritten = self._unwritten[self._write_some(self._unwritten) :]
         self.flush()
         if not self._unwritten:
             self._reactor.watch(self._descriptor, READ)

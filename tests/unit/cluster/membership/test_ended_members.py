@@ -1,8 +1,10 @@
 """Who has surely ended, and who is merely silent."""
 
+from dataclasses import replace
+
 import pytest
 
-from meshlb.cluster.membership.ended_members import ExitedMembers
+from meshlb.cluster.membership.ended_members import LAST_PACKETS_S, ExitedMembers
 from meshlb.core.membership.members import Member
 from meshlb.model import Address, BootId, MemberState, NodeName
 
@@ -44,6 +46,25 @@ def test_only_a_refusal_after_the_last_link_shows_that_nothing_listens() -> None
     assert ended.refusing == {ONE}
     ended.on_link_opened(ONE)
     assert not ended.refusing
+
+
+@pytest.mark.parametrize("by_gossip", [True, False])
+@pytest.mark.parametrize(
+    ("boot_id", "at", "survives"),
+    [(1, 2 * LAST_PACKETS_S, True), (1, LAST_PACKETS_S / 2, False), (2, 2 * LAST_PACKETS_S, False)],
+)
+def test_only_later_news_of_the_same_process_shows_that_it_has_outlived_its_link(
+    by_gossip: bool, boot_id: BootId, at: float, survives: bool
+) -> None:
+    ended = ExitedMembers()
+    ended.watch_process(ONE, BootId(1), 0.0)
+    members = MEMBERS
+    if by_gossip:
+        members = [replace(MEMBERS[0], boot_id=boot_id, state=MemberState.LEFT, since=at)]
+    else:
+        ended.on_datagram(ONE, boot_id, at)
+    assert ended.take_survivors(members) == ({ONE} if survives else set())
+    assert not ended.take_survivors(members)
 
 
 def test_a_former_member_is_forgotten() -> None:
