@@ -146,7 +146,11 @@ class RedisService:
     async def run(self) -> None:
         """Serve clients from the call of `open` until cancelled."""
         if self._server is not None:
-            await self._may_accept.wait()
+            async with trio.open_nursery() as nursery:
+                # Peers already send their subscriptions. Later the server runs these jobs.
+                nursery.start_soon(self._hub.jobs.run)
+                await self._may_accept.wait()
+                nursery.cancel_scope.cancel()
             if self.ports[0].fileno() >= 0:  # `close` may have come first.
                 await self._server.run(*self.ports)
 

@@ -4,9 +4,11 @@ import socket
 from unittest.mock import Mock
 
 import trio
+import trio.testing
 
 from meshlb.node.redis.redis_gate import RedisGate
 from meshlb.node.redis.redis_service import ABILITIES, RedisService, disconnect_subscribers
+from meshlb.redis.time_slices import STEPS_PER_SLICE
 from meshlb.redis.upgrade.client_handover import ParkedClient
 
 
@@ -36,6 +38,15 @@ async def test_remote_clients_are_counted_apart_and_through_an_upgrade() -> None
         old, new = (RedisService(Mock(), Mock(), port, None, Mock(), gate=it) for it in gates)
     new.open(old.state())
     assert new.remote_clients == 1
+
+
+async def test_the_jobs_of_the_hub_run_before_the_port_opens(nursery: trio.Nursery) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as port:
+        redis = RedisService(Mock(), Mock(), port, None, Mock(), gate=Mock())
+    nursery.start_soon(redis.run)
+    redis._hub.jobs.submit(iter([None] * 3 * STEPS_PER_SLICE))
+    await trio.testing.wait_all_tasks_blocked()
+    assert redis._hub.jobs.is_idle
 
 
 def test_after_a_new_process_has_served_and_ended_only_subscribers_are_disconnected() -> None:
