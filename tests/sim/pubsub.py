@@ -19,7 +19,7 @@ from meshlb.redis.protocol.resp import RESP2
 from meshlb.redis.pubsub import payloads
 from meshlb.redis.pubsub.hub import UPKEEP_EVERY_S, Hub
 from meshlb.redis.pubsub.payloads import Publication
-from meshlb.redis.pubsub.receiver import LinkEnd
+from meshlb.redis.pubsub.receiver import LinkEnd, PeerState
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.topics import Topic
@@ -65,8 +65,13 @@ class Node:
         self.is_cut_off = self.is_stalled = self.is_clock_frozen = False
         self.has_ended = False
         """Whether no process runs; the nodes that can reach the machine know that."""
+        self.end_state = PeerState.SEEMS_ENDED
         self.upkeep_at = 0.0
         self.hub = Hub(self, now=self.now)
+
+    @property
+    def state(self) -> PeerState:
+        return self.end_state if self.has_ended else PeerState.ALIVE
 
     def now(self) -> float:
         return self.cluster.time + self.clock_offset_s
@@ -167,7 +172,7 @@ class Cluster:
             node.hub.upkeep(
                 is_in_majority=is_in_majority,
                 member_count=len(self.nodes),
-                ended=[peer.name for peer in reached if peer.has_ended],
+                states={peer.name: peer.state for peer in reached},
             )
         node.hub.jobs.finish_all()
         if self.rng.random() < self.messages_per_step:
@@ -208,6 +213,7 @@ class Cluster:
 
     def _end(self, node: Node, end: LinkEnd) -> None:
         node.has_ended = True
+        node.end_state = PeerState.LEFT if end is LinkEnd.PEER_LEFT else PeerState.SEEMS_ENDED
         self.run(self.delay_s + STEP_S)
         self.close_links(node, end)
         node.subscribers = []

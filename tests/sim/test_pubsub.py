@@ -6,7 +6,7 @@ import pytest
 from meshlb.cluster.transport.broadcasts import BACKLOG_BYTES_MAX
 from meshlb.redis.pubsub import payloads
 from meshlb.redis.pubsub.hub import Hub
-from meshlb.redis.pubsub.receiver import EXIT_NOTICE_S_MAX, LinkEnd
+from meshlb.redis.pubsub.receiver import EXIT_NOTICE_S_MAX, LinkEnd, PeerState
 from meshlb.redis.pubsub.replay_log import (
     ENTRY_OVERHEAD_BYTES,
     KEEP_S_MAX,
@@ -262,7 +262,7 @@ def hear_all(cluster: Cluster, node: Node) -> list[Subscriber]:
 @pytest.mark.parametrize("returns", [True, False])
 @pytest.mark.parametrize("is_publisher_cut_off", [True, False])
 @pytest.mark.parametrize("with_upgrade", [True, False])
-def test_a_node_that_ends_in_a_gap_disconnects_the_subscribers_once(
+def test_a_node_that_ends_in_a_gap_disconnects_the_subscribers(
     end, returns: bool, is_publisher_cut_off: bool, with_upgrade: bool
 ) -> None:
     cluster = subscribed()
@@ -282,10 +282,13 @@ def test_a_node_that_ends_in_a_gap_disconnects_the_subscribers_once(
     assert other.subscribers[0].is_connected != is_publisher_cut_off
 
     again = hear_all(cluster, node)
-    if not returns:
-        cluster.start(publisher)
     cluster.settle()
     assert all(subscriber.is_connected for subscriber in again)
+    if not returns:
+        cluster.start(publisher)
+        cluster.settle()
+        # A node whose address has only refused connections may have run on behind a firewall.
+        assert {subscriber.is_connected for subscriber in again} == {end is Cluster.stop}
 
 
 @pytest.mark.parametrize("end", [Cluster.crash, Cluster.stop])
@@ -326,10 +329,91 @@ def test_a_node_that_closes_its_links_and_ends_later_disconnects_the_subscribers
     cluster = subscribed()
     publisher = cluster.nodes[0]
     cluster.close_links(publisher, LinkEnd.CLOSED_BY_PEER)
-    cluster.run(EXIT_NOTICE_S_MAX + 1)
+    cluster.run(EXIT_NOTICE_S_MAX + 3)
     cluster.restart(publisher)
     cluster.settle()
     assert are_connected(cluster) == [False, False]
+
+
+@pytest.mark.parametrize("down_s", [EXIT_NOTICE_S_MAX + 3, ABSENT_S_MAX + 5])
+@pytest.mark.parametrize("with_upgrade", [True, False])
+def test_a_crash_with_working_links_disconnects_nobody_even_if_no_dial_is_refused(
+    down_s: float, with_upgrade: bool
+) -> None:
+    cluster = subscribed()
+    node, publisher, _ = cluster.nodes
+    cluster.crash(publisher)
+    publisher.is_cut_off = True
+    if with_upgrade:
+        cluster.upgrade(node)
+    cluster.run(down_s)
+    cluster.start(publisher)
+    cluster.heal(publisher)
+    cluster.check()
+
+
+def test_a_restart_behind_a_cut_after_a_crash_with_working_links_disconnects_nobody() -> None:
+    cluster = subscribed()
+    publisher = cluster.nodes[0]
+    cluster.crash(publisher)
+    cluster.run(2)
+    cluster.start(publisher)
+    for peer in cluster.nodes[1:]:  # The links fail at once, while gossip gets through.
+        del peer.outgoing[publisher.name], publisher.outgoing[peer.name]
+        peer.hub.on_link_closed(publisher.name)
+        publisher.hub.on_link_closed(peer.name)
+    cluster.run(EXIT_NOTICE_S_MAX + 3)
+    cluster.connect()
+    cluster.check()
+
+
+@pytest.mark.parametrize("with_upgrade", [True, False])
+def test_a_sign_of_life_shows_that_a_closed_link_was_no_crash(with_upgrade: bool) -> None:
+    cluster = subscribed()
+    publisher, node, _ = cluster.nodes
+    cluster.close_links(publisher, LinkEnd.CLOSED_BY_PEER)
+    publisher.is_cut_off = True
+    cluster.run(2)
+    if with_upgrade:
+        cluster.upgrade(node)
+    node.hub.upkeep(is_in_majority=True, survivors=[publisher.name])
+    cluster.restart(publisher)
+    cluster.heal(publisher)
+    cluster.settle()
+    assert are_connected(cluster) == [False, True]
+
+
+def test_a_forgotten_node_that_runs_on_and_restarts_disconnects_the_subscribers_again() -> None:
+    cluster = subscribed()
+    publisher, node, _ = cluster.nodes
+    cluster.begin_cut(publisher)
+    node.hub.upkeep(is_in_majority=True, states={publisher.name: PeerState.SEEMS_ENDED})
+    assert not node.subscribers[0].is_connected
+    again = cluster.subscribe(node)
+    cluster.run(2)
+    cluster.publish(publisher)
+    cluster.restart(publisher)
+    cluster.heal(publisher)
+    cluster.settle()
+    assert not again.is_connected
+
+
+@pytest.mark.parametrize("is_cut_off", [True, False])
+def test_an_upgrade_from_0_10_0_disconnects_nobody_for_a_peer_that_has_left(is_cut_off) -> None:
+    cluster = subscribed()
+    node, publisher, _ = cluster.nodes
+    if is_cut_off:
+        cluster.begin_cut(publisher)
+    (cluster.crash if is_cut_off else cluster.stop)(publisher)
+    cluster.run(2)
+    pack = node.hub._receiver.pack
+    node.hub._receiver.pack = lambda: [(*source[:4], True) for source in pack()]
+    cluster.upgrade(node)
+    cluster.run(2)
+    cluster.start(publisher)
+    cluster.heal(publisher)
+    cluster.settle()
+    assert node.subscribers[0].is_connected != is_cut_off
 
 
 def test_a_stalled_node_does_not_take_a_closed_link_for_a_crash_with_working_links() -> None:

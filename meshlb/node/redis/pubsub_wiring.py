@@ -4,7 +4,9 @@ from collections.abc import Callable, Collection, Set
 from functools import partial
 from typing import Any, Final
 
-from meshlb.cluster.membership.ended_members import CLOSED_BY_PEER
+import trio
+
+from meshlb.cluster.membership.ended_members import CLOSED_BY_PEER, LAST_PACKETS_S
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.transport.link import Link
 from meshlb.model import MemberState, NodeName
@@ -12,9 +14,16 @@ from meshlb.net import alarms
 from meshlb.net.reactor import Reactor
 from meshlb.redis.pubsub import payloads
 from meshlb.redis.pubsub.hub import UPKEEP_EVERY_S, Hub
-from meshlb.redis.pubsub.receiver import LinkEnd
+from meshlb.redis.pubsub.receiver import LinkEnd, PeerState
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
+
+SILENCE_S_MAX: Final = 0.15
+"""The longest silence before a reset after which a link still counts as having worked to the end.
+
+A reset discards what the peer's machine has not delivered. The limit lies between TCP's usual delay
+of an ACK, 40 ms, and its first retransmission, after 200 ms.
+"""
 
 HANDLERS: Final[dict[Topic[Any], Callable[[Hub, NodeName, Any], None]]] = {
     payloads.PUBLICATIONS: Hub.on_publication,
@@ -57,13 +66,20 @@ def hub_on(mesh: Mesh, reactor: Reactor) -> Hub:
 
 def _end_of(link: Link, mesh: Mesh) -> LinkEnd:
     """Return how `link` has ended, which it has just done."""
-    states = [member.state for member in mesh.members() if member.boot_id == link.peer.boot_id]
-    if MemberState.LEFT in states:
+    member = next((member for member in mesh.members() if member.name == link.name), None)
+    if member is None:
+        return LinkEnd.LOST
+    is_same_process = member.boot_id == link.peer.boot_id
+    if is_same_process and member.state is MemberState.LEFT:
         return LinkEnd.PEER_LEFT
-    # If the peer was suspected or has restarted, its machine's reset has been held up on the way.
-    if MemberState.ALIVE in states and link.close_reason in CLOSED_BY_PEER:
-        return LinkEnd.CLOSED_BY_PEER
-    return LinkEnd.LOST
+    if link.close_reason not in CLOSED_BY_PEER or link.silence_before_reset_s > SILENCE_S_MAX:
+        return LinkEnd.LOST
+
+    # If the peer was suspected or has restarted, its machine's close has been held up on the way.
+    # But a node that was busy reads that news together with the close.
+    is_alive = is_same_process and member.state is MemberState.ALIVE
+    is_news = member.is_live and trio.current_time() - member.since < LAST_PACKETS_S
+    return LinkEnd.CLOSED_BY_PEER if is_alive or is_news else LinkEnd.LOST
 
 
 async def _round_trip(mesh: Mesh, peers: Set[NodeName]) -> Collection[NodeName]:
@@ -74,10 +90,16 @@ async def _round_trip(mesh: Mesh, peers: Set[NodeName]) -> Collection[NodeName]:
     return receipt.acknowledged
 
 
-def _ended_members(mesh: Mesh) -> list[NodeName]:
-    """Return the members that have left, were forgotten, or whose process has exited."""
-    left = [member.name for member in mesh.members() if member.state is MemberState.LEFT]
-    return [*left, *mesh.refusing_members]
+def _peer_states(mesh: Mesh) -> dict[NodeName, PeerState]:
+    """Return the states of all members that are not just silent."""
+    states = dict.fromkeys(mesh.refusing_members, PeerState.SEEMS_ENDED)
+    for member in mesh.members():
+        if member.state is MemberState.ALIVE:
+            states[member.name] = PeerState.ALIVE
+        elif member.state is MemberState.LEFT:
+            is_forgotten = member.reporter != member.name
+            states[member.name] = PeerState.SEEMS_ENDED if is_forgotten else PeerState.LEFT
+    return states
 
 
 async def run_upkeep(hub: Hub, mesh: Mesh) -> None:
@@ -87,7 +109,8 @@ async def run_upkeep(hub: Hub, mesh: Mesh) -> None:
         hub.upkeep(
             is_in_majority=mesh.is_quorate,
             member_count=mesh.member_count,
-            ended=_ended_members(mesh),
+            states=_peer_states(mesh),
+            survivors=mesh.take_surviving_members(),
         )
         return UPKEEP_EVERY_S
 

@@ -22,6 +22,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
 from itertools import chain, repeat
+from types import MappingProxyType
 from typing import Any, Final, Protocol
 
 import structlog
@@ -51,7 +52,7 @@ from meshlb.redis.pubsub.payloads import (
     count_payloads,
 )
 from meshlb.redis.pubsub.peer_links import PeerLinks
-from meshlb.redis.pubsub.receiver import Doubt, LinkEnd, Loss, PublicationReceiver
+from meshlb.redis.pubsub.receiver import Doubt, LinkEnd, Loss, PeerState, PublicationReceiver
 from meshlb.redis.pubsub.replay_log import LogLimit
 from meshlb.redis.pubsub.sender import THIS_NODE, PublicationSender
 from meshlb.redis.pubsub.subscriptions import (
@@ -192,6 +193,8 @@ class Hub:
         """Return whether to skip a keyspace event, as no client of any node is known to listen."""
         if self.subscriptions.total or self._remote.counts() or self._event_demand:
             return False
+        if not self.jobs.is_idle:  # A peer's counts may still wait in the queue.
+            return False
         self._event_demand.has_skipped = True
         return True
 
@@ -324,18 +327,24 @@ class Hub:
         self.jobs.submit(self._apply_counts(peer, report.by_name(), is_snapshot=report.is_snapshot))
 
     def upkeep(
-        self, *, is_in_majority: bool, member_count: int = 1, ended: Collection[NodeName] = ()
+        self,
+        *,
+        is_in_majority: bool,
+        member_count: int = 1,
+        states: Mapping[NodeName, PeerState] = MappingProxyType({}),
+        survivors: Collection[NodeName] = (),
     ) -> None:
         """Acknowledge messages, and drop those that need not be kept; see `UPKEEP_EVERY_S`.
 
         Args:
             member_count: the size of the cluster, including this node and missing members.
-            ended: the members that have left the cluster, or whose process is known to have exited.
+            states: which members are alive, and which have ended.
+            survivors: the members whose process has newly shown that it runs on without a link.
         """
         self._notice_stall()
         self._upkeep_at = self.now()
         self._event_demand.date_skipped_events(self._upkeep_at)
-        for peer, loss in self._receiver.review_absent_peers(ended).items():
+        for peer, loss in self._receiver.review_absent_peers(states, survivors).items():
             self.jobs.submit(self._report_loss(peer, loss))
 
         self._receiver.acknowledge_all_if_due()
@@ -397,7 +406,8 @@ class Hub:
         self._receiver.receiving_since = self.now()
         if state is not None:
             self._sender.restore(state["sender"])
-            self._receiver.restore(state["receiver"])
+            paused_at = self._sender.absent_since.get(THIS_NODE, -math.inf)
+            self._receiver.restore(state["receiver"], paused_at=paused_at)
             if "receiving_since" in state:  # Builds before 0.9.0 may lack it.
                 self._receiver.receiving_since = state["receiving_since"]
             self._event_demand.restore(state["event_demand"])

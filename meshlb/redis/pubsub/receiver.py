@@ -11,13 +11,14 @@ the log's publications can have been made.
 A peer's log is lost when its node ends. Subscribers have then missed nothing only if the link
 worked until that moment: the peer has announced its last publication, or its machine has closed the
 link because the process has exited. After any other end, nobody knows what the peer had published,
-so that counts as a loss on all channels.
+so that counts as a loss on all channels. A firewall can close a link too, so a later sign of life
+shows that the process has not exited.
 
 Spec: protocol/spec/broadcast.md, B144 to B149, B151 and B152.
 """
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import field
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
@@ -74,9 +75,9 @@ To its peers, it seems younger by the time for which its request travels.
 """
 
 EXIT_NOTICE_S_MAX: Final = 5.0
-"""How soon after a peer has closed its link it must be known to have ended, to count as one event.
+"""How long a peer whose process has exited may still count as alive.
 
-That takes a dial and an upkeep. A peer that ends later may have published without a link.
+That takes a failed probe. A peer that is alive for longer may be publishing without a link.
 """
 
 
@@ -89,6 +90,17 @@ class LinkEnd(Enum):
     """The peer's machine has closed a working link, as it does when the process exits."""
     PEER_LEFT = auto()
     """This node has closed the link, because it has learned that the peer has left the cluster."""
+
+
+class PeerState(Enum):
+    """What the cluster knows of a peer; one that is only silent has none of these states."""
+
+    ALIVE = auto()
+    """Some member reaches the peer."""
+    LEFT = auto()
+    """The peer has said that it stops."""
+    SEEMS_ENDED = auto()
+    """The peer was forgotten, or its address refuses connections. It may be running even so."""
 
 
 class Doubt(Enum):
@@ -136,10 +148,19 @@ class _Source:
     last: LastPublication | None = None
     """The peer's latest announcement; releases up to 0.10.0 make none."""
     may_exit_until: float = -math.inf
-    """Until when the end of the peer's process explains the end of its link."""
+    """Until when the end of the peer's process explains the end of its link.
+
+    That is infinity from a working link's close until a sign of life.
+    """
+    alive_since: float = math.inf
+    """Since when the peer has counted as alive without a link."""
     is_open: bool = False
     """Whether the log has begun, and is not known to have ended."""
     is_absence_reported: bool = False
+    is_end_reported: bool = False
+    """Whether a loss was reported because the peer seems to have ended."""
+    may_have_left: bool = False
+    """Whether the link has ended under a release up to 0.10.0, perhaps because the peer left."""
 
     def interrupt(self, now: float, end: LinkEnd = LinkEnd.LOST) -> None:
         """Note that the peer's link has ended, unless it had not started."""
@@ -156,7 +177,32 @@ class _Source:
         # The news that a peer has left also travels around a broken link, so it is only trusted of
         # releases up to 0.10.0, which cannot do better.
         elif end is LinkEnd.CLOSED_BY_PEER or (end is LinkEnd.PEER_LEFT and self.last is None):
-            self.may_exit_until = now + EXIT_NOTICE_S_MAX
+            self.may_exit_until = math.inf
+
+    def note_life(self, at: float) -> None:
+        """Note that the peer was running at that time, and may have published without a link."""
+        self.may_exit_until = min(self.may_exit_until, at)
+        self.is_end_reported = False
+        self.may_have_left = False
+
+    def review(self, state: PeerState | None, now: float) -> Loss | None:
+        """Return, once, what may be lost if the peer has ended or is long absent."""
+        if not self.is_open or self.interrupted_at is None:
+            return None
+        if state is PeerState.LEFT:
+            loss = self.close_log(now)
+            return None if self.may_have_left else loss
+        if self.may_exit_until == math.inf or self.is_end_reported:
+            return None
+
+        # The log stays open, as the peer may still be publishing behind a partition or a firewall.
+        if state is PeerState.SEEMS_ENDED:
+            self.is_end_reported = True
+            return Loss.possible(Doubt.ENDED, published_by=now)
+        if now - self.interrupted_at > ABSENT_S_MAX and not self.is_absence_reported:
+            self.is_absence_reported = True
+            return Loss.possible(Doubt.ABSENT, published_by=now)
+        return None
 
     def close_log(self, ended_by: float) -> Loss | None:
         """Note that the peer's log has ended by that time; return what may be lost with it."""
@@ -183,6 +229,8 @@ class _Source:
         self.may_exit_until = -math.inf
         self.is_open = True
         self.is_absence_reported = False
+        self.is_end_reported = False
+        self.may_have_left = False
         return loss
 
 
@@ -321,22 +369,27 @@ class PublicationReceiver:
         if source is not None and source.interrupted_at is None:
             source.last = last
 
-    def review_absent_peers(self, ended: Collection[NodeName]) -> dict[NodeName, Loss]:
-        """Return, once, what may be lost with the peers that have `ended` or are long absent."""
-        if self.is_paused:  # Some subscribers may be between two processes.
-            return {}
+    def review_absent_peers(
+        self, states: Mapping[NodeName, PeerState], survivors: Collection[NodeName]
+    ) -> dict[NodeName, Loss]:
+        """Return, once, what may be lost with the peers that have ended or are long absent.
+
+        `survivors` are the peers whose process has shown that it has outlived its link.
+        """
         now = self._now()
         losses = {}
         for peer, source in self._sources.items():
-            if not source.is_open or source.interrupted_at is None:
-                continue
-            if peer in ended and peer not in self._links:
-                if loss := source.close_log(now):
-                    losses[peer] = loss
-            elif now - source.interrupted_at > ABSENT_S_MAX and not source.is_absence_reported:
-                # The log stays open, as the peer may still be publishing behind a partition.
-                source.is_absence_reported = True
-                losses[peer] = Loss.possible(Doubt.ABSENT, published_by=now)
+            state = None if peer in self._links else states.get(peer)
+            is_alive = state is PeerState.ALIVE
+            source.alive_since = min(source.alive_since, now) if is_alive else math.inf
+            if peer in survivors:
+                source.note_life(-math.inf)
+            elif now - source.alive_since > EXIT_NOTICE_S_MAX:
+                source.note_life(now)  # This may be a new process, whose log began earlier.
+
+            # In a pause, some subscribers may be between two processes.
+            if not self.is_paused and (loss := source.review(state, now)):
+                losses[peer] = loss
         return losses
 
     def on_late_part(self, peer: NodeName, part: PublicationPart) -> Publication | None:
@@ -387,21 +440,29 @@ class PublicationReceiver:
                 source.interrupted_at,
                 source.is_open,
                 source.is_absence_reported,
+                source.is_end_reported,
+                source.may_exit_until,
             )
             for peer, source in self._sources.items()
         ]
 
-    def restore(self, state: list[tuple[Any, ...]]) -> None:
-        """Continue with the positions of the previous process, before any link has opened."""
-        # A later release may add fields. Releases up to 0.10.0 lack the last one, and set `is_open`
-        # only for the peers that had a link until shortly before the upgrade.
+    def restore(self, state: list[tuple[Any, ...]], *, paused_at: float) -> None:
+        """Continue with the positions of the previous process, before any link has opened.
+
+        `paused_at` is when that process began to hand over its subscribers.
+        """
         for peer, packed_position, log_began_by, interrupted_at, is_open, *rest in state:
             position = Position(*packed_position)
-            self._sources[peer] = _Source(
+            self._sources[peer] = source = _Source(
                 position,
                 position.number,
                 log_began_by=log_began_by,
                 interrupted_at=interrupted_at,
                 is_open=is_open and position != NO_POSITION,
-                is_absence_reported=bool(rest and rest[0]),
             )
+            if rest:  # A later release may add fields.
+                source.is_absence_reported, source.is_end_reported, source.may_exit_until, *_ = rest
+            else:
+                # Releases up to 0.10.0 set `is_open` only for the peers that had a link until
+                # shortly before the upgrade, and do not say how that link has ended.
+                source.may_have_left = interrupted_at < paused_at

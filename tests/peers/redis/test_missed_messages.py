@@ -3,6 +3,7 @@
 import operator
 import signal
 import socket
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -12,8 +13,10 @@ from pathlib import Path
 import pytest
 from redis import Redis, RedisError, ResponseError
 
+from meshlb.node.redis.pubsub_wiring import SILENCE_S_MAX
 from meshlb.redis.pubsub.receiver import EXIT_NOTICE_S_MAX
 from tests.peers.harness import backends, socketio
+from tests.peers.harness.backends import require
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, Child, wait_until
 from tests.peers.harness.history import RELEASES, compiled, needs_modern_build
 from tests.peers.harness.mesh import Mesh, Node, Plan, alive, new_secret
@@ -25,6 +28,7 @@ PORT = 6379
 EVENTS = "__keyevent@0__:set"
 SCRIPT = "return redis.call('PUBLISH', KEYS[1], ARGV[1])"
 MEGABYTE = 1 << 20
+LINK_CLOSED = "link to a peer closed"
 
 
 @pytest.fixture
@@ -361,6 +365,90 @@ def test_a_node_that_stood_still_while_a_publishers_node_crashed_disconnects_its
     are_disconnected([behind])
     mesh.start_again([publisher])
     still_hear([reached], publisher)
+
+
+def test_a_node_that_is_busy_while_another_crashes_disconnects_nobody(mesh: Mesh) -> None:
+    busy, other, publisher = mesh.nodes
+    subscribers = [Subscriber(busy, "news"), Subscriber(other, "news")]
+    still_hear(subscribers, publisher)
+    busy.signal(signal.SIGSTOP)
+    publisher.kill()
+    wait_until(lambda: other.members()[publisher.name] != "alive", "the node is suspected")
+    busy.signal(signal.SIGCONT)
+    mesh.start_again([publisher])
+    still_hear(subscribers, publisher)
+
+
+@contextmanager
+def keeps_publishing(node: Node) -> Iterator[None]:
+    """Keep the links of `node` busy; a peer's machine then resets them if its process exits."""
+    must_stop = threading.Event()
+
+    def publish(redis: Redis) -> None:
+        while not must_stop.wait(0.001):
+            redis.publish("others", "x")
+
+    thread = threading.Thread(target=publish, args=[client(node)])
+    thread.start()
+    try:
+        yield
+    finally:
+        must_stop.set()
+        thread.join()
+
+
+def test_a_crash_that_resets_a_busy_link_disconnects_nobody(mesh: Mesh) -> None:
+    here, _, publisher = mesh.nodes
+    subscriber = Subscriber(here, "news")
+    still_hear([subscriber], publisher)
+    with keeps_publishing(here):
+        publisher.signal(signal.SIGSTOP)  # With unread bytes, its machine will reset the link.
+        time.sleep(0.1)
+        publisher.kill()
+        mesh.start_again([publisher])
+    still_hear([subscriber], publisher)
+
+
+def test_a_crash_in_a_short_cut_disconnects_the_subscribers(network: Network, mesh: Mesh) -> None:
+    here, _, publisher = mesh.nodes
+    subscriber = Subscriber(here, "news")
+    still_hear([subscriber], publisher)
+    closed_count = here.output().count(LINK_CLOSED)
+    network.cut_one_way([publisher.place], [here.place])
+    client(publisher).publish("news", "lost")
+    publisher.signal(signal.SIGSTOP)
+    time.sleep(SILENCE_S_MAX)
+    client(here).publish("others", "unread")  # This makes the machine discard the link at once.
+    time.sleep(SILENCE_S_MAX)
+    publisher.kill()
+    network.heal()
+    wait_until(lambda: here.output().count(LINK_CLOSED) > closed_count, "the link is reset")
+    mesh.start_again([publisher])
+    are_disconnected([subscriber])
+
+
+def test_a_node_that_publishes_behind_a_rejecting_firewall_and_ends_disconnects_the_subscribers(
+    mesh: Mesh,
+) -> None:
+    require("nft")
+    here, _, publisher = mesh.nodes
+    subscriber = Subscriber(here, "news")
+    still_hear([subscriber], publisher)
+    rule = f"ip saddr {here.place.address} meta l4proto tcp reject with tcp reset"
+    table = f"table ip wall {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}"
+    closed_count = here.output().count(LINK_CLOSED)
+    with keeps_publishing(here):
+        with publisher.place.entered():
+            subprocess.run([backends.tool("nft"), table], check=True)
+        wait_until(lambda: here.output().count(LINK_CLOSED) > closed_count, "the link is reset")
+    client(publisher).publish("news", "lost")
+    time.sleep(3)
+    assert subscriber.is_alive(), "the node may yet return with its messages"
+    publisher.kill()
+    with publisher.place.entered():
+        subprocess.run([backends.tool("nft"), "delete table ip wall"], check=True)
+    mesh.start_again([publisher])
+    are_disconnected([subscriber])
 
 
 @pytest.mark.parametrize("size", [2, 3])
