@@ -56,6 +56,11 @@ CONFIRMATION_S_MAX: Final = 15.0
 That is longer than a silent link stays open.
 """
 
+DRAINED_CONFIRMATION_S_MAX: Final = 0.3
+"""How long it still waits once a drain has begun, as all clients of an upgrade wait with it."""
+
+POLL_DRAIN_S: Final = 0.05
+
 COMMANDS: Final = CommandTable()
 
 
@@ -78,14 +83,23 @@ class _HeldOutput:
     async def release_after_peers(self, reply: Reply = _ALREADY_SENT) -> Reply:
         """Send the output once the other nodes know the subscriptions; then return `reply`."""
         try:
-            with trio.move_on_after(CONFIRMATION_S_MAX):
-                await self._client.hub.wait_for_peers()
+            with trio.move_on_after(CONFIRMATION_S_MAX) as wait:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._cancel_in_drain, wait)
+                    await self._client.hub.wait_for_peers()
+                    nursery.cancel_scope.cancel()
                 self._send(bytes(self._held))
                 return reply
             self._client.disconnect()
             return _ALREADY_SENT
         finally:
             self._client.send = self._send
+
+    async def _cancel_in_drain(self, wait: trio.CancelScope) -> None:
+        while not self._client.is_draining:  # noqa: ASYNC110 - most waits end before one poll.
+            await trio.sleep(POLL_DRAIN_S)
+        await trio.sleep(DRAINED_CONFIRMATION_S_MAX)
+        wait.cancel()
 
 
 def _subscribe_handler(kind: SubscriptionKind) -> KeylessHandler:

@@ -9,7 +9,7 @@ import trio.testing
 
 from meshlb.model import NodeName
 from meshlb.redis.commands.dispatch import execute_and_encode, look_up_call
-from meshlb.redis.commands.pubsub import CONFIRMATION_S_MAX
+from meshlb.redis.commands.pubsub import CONFIRMATION_S_MAX, DRAINED_CONFIRMATION_S_MAX
 from meshlb.redis.commands.running import Call, run_without_task
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import NO_POSITION, ReplayRequest
@@ -116,6 +116,28 @@ async def test_a_subscriber_is_disconnected_if_a_linked_peer_never_answers(
         await trio.sleep(CONFIRMATION_S_MAX - 1)
         assert not node.disconnected
     assert (node.disconnected, b"".join(subscriber.sent)) == ([subscriber], b"")
+
+
+@pytest.mark.parametrize("answers", [True, False])
+async def test_a_drain_waits_only_briefly_for_a_confirmation(
+    answers: bool, autojump_clock: trio.abc.Clock
+) -> None:
+    node = SlowPeer()
+    async with trio.open_nursery() as nursery:
+        subscriber = await node.subscribe(nursery, b"*")
+        subscriber.client.is_draining = True
+        await trio.sleep(DRAINED_CONFIRMATION_S_MAX * (0.5 if answers else 2))
+        node.may_answer.set()
+    assert node.disconnected == ([] if answers else [subscriber])
+    assert (b"psubscribe" in b"".join(subscriber.sent)) == answers
+
+
+async def test_no_event_is_skipped_while_the_counts_of_a_peer_may_be_queued() -> None:
+    hub = Hub(NoLinks())
+    hub.jobs.submit(iter([None] * 2 * STEPS_PER_SLICE))
+    assert not hub.skips_event()
+    hub.jobs.finish_all()
+    assert hub.skips_event()
 
 
 async def test_a_subscriber_is_disconnected_if_too_much_waits_behind_its_confirmation(
