@@ -26,6 +26,7 @@ from tests.peers.harness.writers import redis_client
 
 PORT = 6379
 EVENTS = "__keyevent@0__:set"
+CHANNELS = ("news", "scripts", EVENTS)
 SCRIPT = "return redis.call('PUBLISH', KEYS[1], ARGV[1])"
 MEGABYTE = 1 << 20
 LINK_CLOSED = "link to a peer closed"
@@ -87,12 +88,12 @@ class Subscriber(threading.Thread):
 
 
 class Publisher(threading.Thread):
-    """Causes a numbered message on each of three channels, again and again."""
+    """Causes a numbered message on each of the channels, again and again."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, channels: tuple[str, ...] = CHANNELS) -> None:
         super().__init__(daemon=True)
         self.node = node
-        self.confirmed: dict[str, list[str]] = {"news": [], "scripts": [], EVENTS: []}
+        self.confirmed: dict[str, list[str]] = {channel: [] for channel in channels}
         self.must_stop = threading.Event()
         self._redis = client(node)
         self.start()
@@ -106,10 +107,10 @@ class Publisher(threading.Thread):
         number = 0
         while not self.must_stop.wait(0.02):
             number += 1
-            for channel, action in actions.items():
+            for channel, confirmed in self.confirmed.items():
                 with suppress(ResponseError):  # A write may time out while the majority changes.
-                    action(text := f"{self.node.name}:{number}")
-                    self.confirmed[channel].append(text)
+                    actions[channel](text := f"{self.node.name}:{number}")
+                    confirmed.append(text)
 
 
 def counted(mesh: Mesh, channel: str, count: int) -> None:
@@ -119,11 +120,11 @@ def counted(mesh: Mesh, channel: str, count: int) -> None:
 
 
 @contextmanager
-def all_hear_all(mesh: Mesh) -> Iterator[None]:
+def all_hear_all(mesh: Mesh, channels: tuple[str, ...] = CHANNELS) -> Iterator[None]:
     """Publish and subscribe at all nodes; in the end, each message must have come once to each."""
-    subscribers = [Subscriber(node, "news", "scripts", EVENTS) for node in mesh.nodes]
-    counted(mesh, EVENTS, len(subscribers))
-    publishers = [Publisher(node) for node in mesh.nodes]
+    subscribers = [Subscriber(node, *channels) for node in mesh.nodes]
+    counted(mesh, channels[-1], len(subscribers))
+    publishers = [Publisher(node, channels) for node in mesh.nodes]
 
     def wait_for_more() -> None:
         lists = [confirmed for each in publishers for confirmed in each.confirmed.values()]
@@ -206,12 +207,18 @@ def test_a_rolling_upgrade_costs_no_message(network: Network, tmp_path: Path, wo
             upgrade(node)
 
 
-@pytest.mark.parametrize("seconds", [3, 12, 40])
+@pytest.mark.parametrize(
+    ("seconds", "mode"), [(3, "available"), (12, "available"), (12, "safe"), (40, "available")]
+)
 def test_a_short_partition_costs_no_message(
-    network: Network, mesh: Mesh, tmp_path: Path, seconds: int
+    network: Network, tmp_path: Path, seconds: int, mode: str
 ) -> None:
     socketio.install()
-    with all_hear_all(mesh), socketio_clients_hear_all(mesh, tmp_path):
+    mesh = mesh_on(network, tmp_path, mode=mode)
+    mesh.start_voting()
+    # In the default mode, a cut-off node keeps its clients only if none has ever stored a key.
+    channels = ("news",) if mode == "safe" else CHANNELS
+    with all_hear_all(mesh, channels), socketio_clients_hear_all(mesh, tmp_path):
         cut_off(network, mesh, mesh.nodes[2], seconds)
 
 
