@@ -213,6 +213,12 @@ class CopyState:
         """Remember that `key` may have been copied to `target` and deleted there, until a `put`."""
         self._db.execute("REPLACE INTO in_doubt VALUES (?, ?)", (key, target))
 
+    def end_doubt_of_unseen(self, target: str) -> None:
+        """Forget doubts about keys that neither side has; a later key of that name is a new one."""
+        query = "SELECT key FROM in_doubt WHERE target = ? AND key NOT IN seen"
+        rows = [row for row in self._db.execute(query, (target,)) if self.is_selected(row[0])]
+        self._db.executemany("DELETE FROM in_doubt WHERE key = ?", rows)
+
     def is_in_doubt(self, key: bytes, target: str) -> bool:
         """Return whether `put_in_doubt` has recorded this."""
         query = "SELECT 1 FROM in_doubt WHERE key = ? AND target = ?"

@@ -243,6 +243,7 @@ class CopyPass:
 
         for listed in self._source.scan():
             state.mark_seen(filter(state.is_selected, listed))
+        state.end_doubt_of_unseen(self._target.name)
 
         # The unseen keys were copied before, but are now missing from the source's list.
         for keys in chain(state.seen_keys(), state.unseen_keys()):

@@ -125,6 +125,18 @@ def test_a_logout_after_an_interrupted_pass_is_not_undone_and_the_key_is_named(
             tally.report(as_json=False)
 
 
+def test_a_key_in_doubt_that_is_deleted_and_later_created_again_is_copied(tmp_path: Path) -> None:
+    old, new = OneKey("old", FIRST), OneKey("new")
+    new.fails = "before"
+    with pytest.raises(ConnectionError):
+        copy(old, new, tmp_path)
+    assert copy(old, new, tmp_path) == GONE
+    old.value = GONE
+    assert copy(old, new, tmp_path) == GONE
+    old.value = FIRST._replace(content=b"second")
+    assert copy(old, new, tmp_path) == old.value
+
+
 def test_a_key_in_doubt_that_a_client_writes_at_the_target_goes_back(tmp_path: Path) -> None:
     old, new = OneKey("old", FIRST), OneKey("new")
     new.fails = "before"
