@@ -1,8 +1,7 @@
 """Decides which pipelined requests of a client run together, and keeps the replies in order.
 
 Each request comes as a `CommandPlan`, whose only step names its key, and whose
-`may_run_concurrently` says whether it is a read. A request that changes at most a key's expiry
-counts as a read here.
+`may_run_concurrently` says whether it is a read.
 
 A read must not see an earlier state than a read before it: a client that finds a flag has to find
 the data that was written before the flag. But clients in Node.js send the requests of all their

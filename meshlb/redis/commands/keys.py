@@ -135,11 +135,7 @@ def _expire_planner(command: str, unit_ms: int, *, is_absolute: bool) -> Planner
                 return KeyOutcome(None, 1, ("del",))
             return KeyOutcome(with_expiry(document, expires_at_ms), 1, ("expire",))
 
-        # A change that only moves the expiry may run concurrently with the client's pipelined
-        # reads; a change that might delete the key may not.
-        return CommandPlan(
-            [KeyStep(key, change)], may_run_concurrently=expiry.is_in_future, uses_expiry=True
-        )
+        return CommandPlan([KeyStep(key, change)], is_renewal=True)
 
     return plan
 
@@ -189,7 +185,7 @@ def _ttl_planner(unit_ms: int, *, is_absolute: bool) -> Planner:
         return KeyOutcome(document, rounded)
 
     return lambda arguments: CommandPlan(
-        [KeyStep(arguments[0], read_ttl)], may_run_concurrently=True, uses_expiry=True
+        [KeyStep(arguments[0], read_ttl)], may_run_concurrently=True
     )
 
 

@@ -156,10 +156,7 @@ class CommandPlan(NamedTuple):
     combine_replies: Callable[[Sequence[Reply]], Reply] = only_reply
     """A function that builds the client's reply from the replies of the steps."""
     may_run_concurrently: bool = False
-    """Whether the command changes nothing except, perhaps, the expiry.
-
-    If a client pipelines such requests, they run concurrently.
-    """
+    """Whether the command only reads. Pipelined reads are answered together."""
     reads_all_elements: bool = False
     """Whether the command iterates over all elements of its key, as HGETALL does.
 
@@ -169,11 +166,8 @@ class CommandPlan(NamedTuple):
     """Messages that are published once all steps are done."""
     transaction: MultiKeyChange | None = None
     """The transaction to run instead if the step raises `SeveralKeysError`, or there is no step."""
-    uses_expiry: bool = False
-    """Whether a command that may run concurrently reads or changes the expiry, as TTL and EXPIRE.
-
-    A client's requests of this kind on the same key wait for each other.
-    """
+    is_renewal: bool = False
+    """Whether the command changes only the expiry, and so nothing if its key is missing."""
 
     @property
     def keys(self) -> Sequence[bytes]:

@@ -57,10 +57,11 @@ from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.redis.time_slices import TaskPace, for_each_concurrently
 from meshlb.redis.transactions.multi_key_commit import Commits
 from meshlb.redis.transactions.point_in_time import (
+    BatchReader,
     ValuesByKey,
+    are_too_large_to_lock,
     in_atomic_batches,
     read_at_one_moment,
-    read_without_locks,
 )
 from meshlb.redis.transactions.queue import TransactionQueue
 from meshlb.redis.transactions.snapshot import KeyVersion, TransactionSnapshot
@@ -437,7 +438,7 @@ class Keyspace:
         """
         assert isinstance(self.values, Commits)
         stored_keys = [self._stored_key(key) for key in dict.fromkeys(keys)]
-        values = await read_without_locks(self.values, stored_keys, checks_max)
+        values = await BatchReader(self.values, stored_keys).without_locks(checks_max)
         return None if values is None else self._with(values)
 
     def own_copy(self, keys: Iterable[bytes]) -> Keyspace:
@@ -458,14 +459,10 @@ class Keyspace:
         """Return whether this node's own record of `key`, which may be outdated, has a value."""
         return bool(self.values.peek(self._key_prefix + key))
 
-    def has_changed(self, key: bytes) -> bool:
-        """Return whether this transaction has changed `key`."""
-        assert isinstance(self.values, TransactionSnapshot)
-        return self._key_prefix + key in self.values.write_set
-
     async def _delete_together(self, deletions: Mapping[bytes, KeyChange]) -> list[Reply]:
         """Apply changes that each delete their key, atomically; return their replies in order."""
         replies: dict[bytes, Reply] = {}
+        sizes: dict[bytes, int] = {}
 
         async def try_commit(keys: Sequence[bytes], *, with_locks: bool) -> bool:
             snapshot = self.begin()
@@ -474,6 +471,9 @@ class Keyspace:
             pace = TaskPace()
             try:
                 await read(self.stored_keys(keys))
+                sizes.update((key, snapshot.value_size_bytes(key)) for key in keys)
+                if not with_locks and are_too_large_to_lock(keys, sizes):
+                    return False
                 for key in keys:
                     replies[key] = await snapshot.change(key, deletions[key])
                     await pace.yield_if_due()
@@ -488,16 +488,28 @@ class Keyspace:
                 return True
             # A lock is the first phase of a deletion, but would be a needless write for a missing
             # key. So read first, unless this node has a value for each key.
-            seem_to_exist = len(keys) <= KEYS_PER_PAGE and all(map(self.seems_to_exist, keys))
+            seem_to_exist = len(keys) <= KEYS_PER_PAGE and await self._peek_sizes(keys, sizes)
             if not seem_to_exist and await try_commit(keys, with_locks=False):
                 return True
+            if are_too_large_to_lock(keys, sizes):
+                return False
             async with self.queue.hold([(self.number, key) for key in keys]):
                 return await try_commit(keys, with_locks=True)
 
         for key in deletions:
             self._stored_key(key)  # A key that is too long fails the command before any batch.
-        await in_atomic_batches([*deletions], delete_batch)
+        await in_atomic_batches([*deletions], delete_batch, sizes)
         return [replies[key] for key in deletions]
+
+    async def _peek_sizes(self, keys: Iterable[bytes], sizes: dict[bytes, int]) -> bool:
+        """Enter the sizes in this node's records of `keys`; return False at one without a value."""
+        pace = TaskPace()
+        for key in keys:
+            if not (values := self.values.peek(self._key_prefix + key)):
+                return False
+            sizes[key] = len(values[0].data)
+            await pace.yield_if_due()
+        return True
 
     async def execute_grouped_by_key(self, plans: Sequence[CommandPlan]) -> list[Reply]:
         """Execute all `plans`, and return their replies.

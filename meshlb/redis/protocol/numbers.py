@@ -150,11 +150,6 @@ class Expiry(NamedTuple):
     is_absolute: bool
     command: str
 
-    @property
-    def is_in_future(self) -> bool:
-        """Whether the expiry is certainly later than now."""
-        return self.amount > 0 and not self.is_absolute
-
     def at_ms(self, now_ms: int) -> int:
         """Return the expiry as Unix time in milliseconds.
 

@@ -195,7 +195,7 @@ async def execute_pipelined(
 async def _read_in_order(
     keyspace: Keyspace, plans: Sequence[CommandPlan], send_replies: SendReplies
 ) -> None:
-    """Execute reads and renewals so that none sees an earlier state than one before it."""
+    """Execute reads so that none sees an earlier state than one before it."""
     if len(plans) <= 2:  # Two reads in a row take as many round trips as a snapshot.
         await _execute_one_by_one(keyspace, plans, send_replies)
         return
@@ -214,33 +214,19 @@ async def _read_in_order(
         await _read_in_order(keyspace, plans[half:], send_replies)
         return
 
-    replies, renewals = await _read_snapshot(keyspace, snapshot, plans)
-    renewed = await keyspace.execute_grouped_by_key([plans[index] for index in renewals])
-    renewal_replies = dict(zip(renewals, renewed, strict=True))
-    # If a renewal has found its key changed, the snapshot is too old for the reads behind it.
-    changed = (index for index, reply in renewal_replies.items() if reply != replies[index])
-    valid_count = next(changed, len(replies))
-    await send_replies(replies[:valid_count])
-    for index in range(valid_count, len(plans)):
-        if index in renewal_replies:
-            await send_replies([renewal_replies[index]])
-        else:
-            await _execute_one_by_one(keyspace, [plans[index]], send_replies)
+    replies = await _read_snapshot(keyspace, snapshot, plans)
+    await send_replies(replies)
+    await _execute_one_by_one(keyspace, plans[len(replies) :], send_replies)
 
 
 async def _read_snapshot(
     keyspace: Keyspace, snapshot: Keyspace, plans: Sequence[CommandPlan]
-) -> tuple[list[Reply], list[int]]:
-    """Execute `plans` on `snapshot`, up to the first one that has to load parts or takes long.
-
-    Returns:
-        Their replies, and the indexes of the plans that still have to change an expiry.
-    """
+) -> list[Reply]:
+    """Execute `plans` on `snapshot`, up to the first one that has to load parts or takes long."""
     replies: list[Reply] = []
-    renewals: list[int] = []
     answers: list[KeyOutcome | NeedsTask | Exception] = []
     pace = TaskPace()
-    for index, plan in enumerate(plans):
+    for plan in plans:
         (step,) = plan.steps
         snapshot.change_soon(step, answers.append)  # A snapshot answers at once.
         answer = answers.pop()
@@ -250,12 +236,10 @@ async def _read_snapshot(
             break
         else:
             replies.append(plan_reply(plan, [answer.reply]))
-            if plan.uses_expiry and snapshot.has_changed(step.key):
-                renewals.append(index)
-            elif answer.events:
+            if answer.events:
                 keyspace.publish_events(step.key, answer.events)
         await pace.yield_if_due()
-    return replies, renewals
+    return replies
 
 
 def _may_take_effect(error: CommandError | ValuesError) -> bool:
@@ -361,10 +345,11 @@ async def execute_without_snapshot(
         CommandError, ValuesError: nothing was done, or the outcome is unknown (the error says so).
     """
     by_key = _indexes_by_key(plans)
-    if any(
-        all(plans[index].may_run_concurrently for index in indexes) for indexes in by_key.values()
-    ):
-        return None  # One of the keys is only read, and locking it would make others wait.
+    for key, indexes in by_key.items():
+        writes = [plans[index] for index in indexes if not plans[index].may_run_concurrently]
+        only_renews = all(plan.is_renewal for plan in writes)
+        if not writes or (only_renews and not keyspace.seems_to_exist(key)):
+            return None  # The key is only read, and locking it would be a write.
     changes = {key: _combined_change(plans, indexes) for key, indexes in by_key.items()}
     replies_by_key = await keyspace.change_atomically(changes, read_bytes_max=COMBINED_BYTES_MAX)
     if replies_by_key is None:

@@ -4,11 +4,13 @@ The members agree on each value separately. So the values are read, and then che
 new version, they were all in force between the two rounds. Values on which this node has a lease
 are read between the rounds, and need no check. Nothing is written, and no other client waits.
 
-If other clients keep changing the keys, the reader locks them instead, and so gets its turn.
+If other clients keep changing some keys, the reader locks those, and so gets its turn. A lock is a
+write: it fails a WATCH, and overrides a minority's change. So the other keys are only checked.
 """
 
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from itertools import count
 from typing import Final, TypeAlias
 
 from meshlb.core.consensus.value import Value, VersionedAnswer
@@ -24,10 +26,14 @@ BATCH_KEYS_MAX: Final = 10_000
 Other clients may have to wait for a whole batch.
 """
 
+BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
+"""The most bytes in the values that a batch locks. Each lock writes its key's value again."""
+
 UNDIVIDED_KEYS_MAX: Final = 1_000
+UNDIVIDED_BYTES_MAX: Final = 1024 * 1024
 """The largest batch that is tried again whole if waiting clients have broken its locks.
 
-They do so after `UNDECIDED_S_MAX`. A larger batch may never be quick enough, and is halved.
+They do so after `UNDECIDED_S_MAX`. A larger batch may never be quick enough, and is divided.
 """
 
 LEASED_KEYS_MAX: Final = 512
@@ -36,6 +42,12 @@ LEASED_KEYS_MAX: Final = 512
 CHECKS_MAX: Final = 3
 """How often a reader finds changed keys before it locks them, which makes other clients wait."""
 
+LOCKED_CHECKS_MAX: Final = 8
+"""How often a reader with locks finds further keys changed, before it locks all of its batch.
+
+If writes are spread over thousands of keys, each check finds other ones.
+"""
+
 SIZE_LIMITS: Final = frozenset({RedisLimit.VALUE, RedisLimit.ATOMIC_VALUE, RedisLimit.STORE})
 """The limits on the size of values. A lock may exceed them, as it holds its key's value."""
 
@@ -43,12 +55,17 @@ ValuesByKey: TypeAlias = dict[bytes, Value | None]
 
 
 async def in_atomic_batches(
-    keys: Sequence[bytes], attempt: Callable[[Sequence[bytes]], Awaitable[bool]]
+    keys: Sequence[bytes],
+    attempt: Callable[[Sequence[bytes]], Awaitable[bool]],
+    sizes: Mapping[bytes, int],
 ) -> None:
     """Call `attempt` with the largest possible batches of `keys`, until all have succeeded.
 
-    `attempt` returns False if its locks were broken. It must not lock a single key, so that a value
-    which is too large for a lock ends up in a batch that works.
+    Args:
+        attempt: returns False if its locks were broken, or if it may not take them (see
+            `are_too_large_to_lock`). It must not lock a single key, so that a value which is too
+            large for a lock ends up in a batch that works.
+        sizes: the size of each key's value, which `attempt` has entered when it returns False.
     """
     starts = range(0, len(keys), BATCH_KEYS_MAX)
     batches = [keys[start : start + BATCH_KEYS_MAX] for start in reversed(starts)]
@@ -62,8 +79,28 @@ async def in_atomic_batches(
             if error.limit not in SIZE_LIMITS or len(batch) == 1:
                 raise
             is_too_large = True
-        half = len(batch) // 2
-        batches += [batch[half:], batch[:half]] if is_too_large else [batch]
+        divided = _divide_by_size(batch, sizes)
+        if len(divided) == 1 and is_too_large:
+            divided = [batch[: len(batch) // 2], batch[len(batch) // 2 :]]
+        batches += reversed(divided)
+
+
+def are_too_large_to_lock(keys: Iterable[bytes], sizes: Mapping[bytes, int]) -> bool:
+    """Return whether the values of `keys` exceed `BATCH_BYTES_MAX`."""
+    return sum(sizes.get(key, 0) for key in keys) > BATCH_BYTES_MAX
+
+
+def _divide_by_size(keys: Sequence[bytes], sizes: Mapping[bytes, int]) -> list[Sequence[bytes]]:
+    """Return `keys` in batches within `UNDIVIDED_BYTES_MAX`, so that large values need no lock."""
+    batches: list[Sequence[bytes]] = []
+    start = batch_bytes = 0
+    for index, key in enumerate(keys):
+        size_bytes = sizes.get(key, 0)
+        if index > start and batch_bytes + size_bytes > UNDIVIDED_BYTES_MAX:
+            batches.append(keys[start:index])
+            start, batch_bytes = index, 0
+        batch_bytes += size_bytes
+    return [*batches, keys[start:]]
 
 
 async def read_at_one_moment(
@@ -75,58 +112,94 @@ async def read_at_one_moment(
         ValuesError: a key cannot be read.
     """
     found: ValuesByKey = {}
+    sizes: dict[bytes, int] = {}
 
     async def read_batch(batch: Sequence[bytes]) -> bool:
-        values = await read_without_locks(commits, batch, CHECKS_MAX)
+        reader = BatchReader(commits, batch)
+        values = await reader.without_locks(CHECKS_MAX)
         if values is None:
-            # The first byte of a stored key is the number of its database.
-            async with queue.hold([(key[0], key[1:]) for key in batch]):
-                values = await _read_with_locks(commits, batch)
+            values = await reader.with_locks(queue, sizes)
         found.update(values or {})
         return values is not None
 
-    await in_atomic_batches(keys, read_batch)
+    await in_atomic_batches(keys, read_batch, sizes)
     return found
 
 
-async def read_without_locks(
-    commits: Commits, keys: Sequence[bytes], checks_max: int
-) -> ValuesByKey | None:
-    """Return the values of `keys` at one moment; None if each of `checks_max` checks has failed."""
-    fetched: dict[bytes, VersionedAnswer[Value | None]] = {}
+class BatchReader:
+    """Reads distinct stored keys as they were at one moment."""
 
-    async def fetch(key: bytes) -> None:
-        fetched[key] = await commits.fetch(key)
+    def __init__(self, commits: Commits, keys: Sequence[bytes]) -> None:
+        self._commits = commits
+        self._keys = keys
+        self._fetched: dict[bytes, VersionedAnswer[Value | None]] = {}
+        self._changed: list[bytes] = []
+        """The keys that have failed the latest check."""
 
-    checks_left = checks_max
-    while True:
-        # This is the moment: all earlier reads have ended, and their check has not begun.
-        leased: ValuesByKey = {}
-        unknown: list[bytes] = []
-        for key in keys:
-            if key not in fetched:
-                value = commits.read_locally(key) if len(keys) <= LEASED_KEYS_MAX else None
-                if value is None:
-                    unknown.append(key)
-                else:
-                    leased[key] = value
+    async def _fetch(self, keys: Collection[bytes]) -> None:
+        async def fetch_one(key: bytes) -> None:
+            self._fetched[key] = await self._commits.fetch(key)
 
-        if not unknown and len(keys) > 1:  # A single read is atomic without a check.
-            unknown = await commits.changed_keys(fetched)
-            checks_left -= 1
-        if not unknown:
-            return leased | {key: value for key, (value, _) in fetched.items()}
-        if not checks_left:
-            return None
-        await for_each_concurrently(unknown, fetch, at_a_time=CONCURRENT_READS_MAX)
+        await for_each_concurrently(keys, fetch_one, at_a_time=CONCURRENT_READS_MAX)
 
+    def _fetched_values(self) -> ValuesByKey:
+        return {key: value for key, (value, _) in self._fetched.items()}
 
-async def _read_with_locks(commits: Commits, keys: Sequence[bytes]) -> ValuesByKey | None:
-    """Lock, read and unlock `keys`; return None if a waiting client has broken the locks."""
-    commit_id = os.urandom(16)
-    locked = await commits.lock_and_read(commit_id, keys, as_deletions=True)
-    try:
-        is_aborted = await commits.is_aborted(commit_id)
-    finally:
-        commits.release_intents_soon(commit_id, keys, is_committed=False)
-    return None if is_aborted else {key: value for key, (value, _) in locked.items()}
+    async def without_locks(self, checks_max: int) -> ValuesByKey | None:
+        """Return the values; None if each of `checks_max` checks has failed."""
+        uses_leases = len(self._keys) <= LEASED_KEYS_MAX
+        checks_left = checks_max
+        while True:
+            # This is the moment: all earlier reads have ended, and their check has not begun.
+            leased: ValuesByKey = {}
+            unknown: list[bytes] = []
+            for key in self._keys:
+                if key not in self._fetched:
+                    value = self._commits.read_locally(key) if uses_leases else None
+                    if value is None:
+                        unknown.append(key)
+                    else:
+                        leased[key] = value
+
+            if not unknown and len(self._keys) > 1:  # A single read is atomic without a check.
+                unknown = self._changed = await self._commits.changed_keys(self._fetched)
+                checks_left -= 1
+            if not unknown:
+                return leased | self._fetched_values()
+            if not checks_left:
+                return None
+            await self._fetch(unknown)
+
+    async def with_locks(
+        self, queue: TransactionQueue, sizes: dict[bytes, int]
+    ) -> ValuesByKey | None:
+        """Return the values after `without_locks` has failed, by locking the keys that change.
+
+        None means that the locks were broken, or would be too large; see `in_atomic_batches`.
+        """
+        await self._fetch([key for key in self._keys if key not in self._fetched])
+        sizes.update((key, len(it.data)) for key, it in self._fetched_values().items() if it)
+        busy_keys: set[bytes] = set()
+        for checks in count():
+            # Further keys are not locked on top: waiting for them out of order could deadlock.
+            busy_keys.update(self._changed if checks < LOCKED_CHECKS_MAX else self._keys)
+            if are_too_large_to_lock(busy_keys, sizes):
+                break
+            # The first byte of a stored key is the number of its database.
+            async with queue.hold([(key[0], key[1:]) for key in busy_keys]):
+                if not await self._check_with_locks(busy_keys):
+                    break
+            if not self._changed:
+                return self._fetched_values()
+        return None
+
+    async def _check_with_locks(self, busy_keys: Collection[bytes]) -> bool:
+        """Read `busy_keys` under locks, and check the others; return whether the locks held."""
+        commit_id = os.urandom(16)
+        others = {key: it for key, it in self._fetched.items() if key not in busy_keys}
+        self._fetched |= await self._commits.lock_and_read(commit_id, busy_keys, as_deletions=True)
+        try:
+            self._changed = await self._commits.changed_keys(others)
+            return not await self._commits.is_aborted(commit_id)
+        finally:
+            self._commits.release_intents_soon(commit_id, [*busy_keys], is_committed=False)

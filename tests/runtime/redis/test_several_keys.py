@@ -1,6 +1,6 @@
 """Commands that name several keys are atomic, whenever another node's transaction comes between."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import count
 from pathlib import Path
 
@@ -24,7 +24,13 @@ from meshlb.redis.keys.document import Document, encode
 from meshlb.redis.protocol.resp import array, bulk
 from meshlb.redis.transactions import point_in_time
 from meshlb.redis.transactions.multi_key_commit import UNDECIDED_S_MAX
-from meshlb.redis.transactions.point_in_time import BATCH_KEYS_MAX, in_atomic_batches
+from meshlb.redis.transactions.point_in_time import (
+    BATCH_BYTES_MAX,
+    BATCH_KEYS_MAX,
+    LOCKED_CHECKS_MAX,
+    UNDIVIDED_BYTES_MAX,
+    in_atomic_batches,
+)
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
 from tests.peers.harness.backends import start_redis
@@ -218,8 +224,10 @@ async def test_a_reader_whose_locks_are_broken_reads_again(
     async def always_changed(*arguments: object) -> None:
         return None
 
-    monkeypatch.setattr(point_in_time, "read_without_locks", always_changed)
-    store, delays_s = ValuesInMemory(), iter([0, 10 * UNDECIDED_S_MAX])
+    monkeypatch.setattr(point_in_time.BatchReader, "without_locks", always_changed)
+    monkeypatch.setattr(point_in_time, "LOCKED_CHECKS_MAX", 0)
+    # Both keys are fetched, and then locked.
+    store, delays_s = ValuesInMemory(), iter([0, 0, 0, 10 * UNDECIDED_S_MAX])
     writer = RedisClient(store)
     await writer.ask("MSET", "a", 1, "b", 1)
 
@@ -241,8 +249,142 @@ async def test_batches_have_a_limit_and_only_large_ones_are_halved_for_broken_lo
         sizes.append(len(batch))
         return len(sizes) not in (1, 4)
 
-    await in_atomic_batches([b"key"] * (BATCH_KEYS_MAX + 2), fail_at_first)
+    await in_atomic_batches([b"key"] * (BATCH_KEYS_MAX + 2), fail_at_first, {})
     assert sizes == [BATCH_KEYS_MAX, BATCH_KEYS_MAX // 2, BATCH_KEYS_MAX // 2, 2, 2]
+
+
+async def test_a_batch_of_few_but_large_values_is_divided_if_its_locks_are_broken() -> None:
+    sizes = dict.fromkeys((b"a", b"b", b"c", b"d", b"e"), UNDIVIDED_BYTES_MAX // 2)
+    batches: list[bytes] = []
+
+    async def fail_at_first(batch: Sequence[bytes]) -> bool:
+        batches.append(b"".join(batch))
+        return len(batches) > 2
+
+    await in_atomic_batches([*sizes], fail_at_first, sizes)
+    assert batches == [b"abcde", b"ab", b"ab", b"cd", b"e"]
+
+
+class BusyKeys(SlowNode):
+    """Before each access, another node writes to the unlocked keys that `pick` returns.
+
+    It gives them all the same new value. `locked` has the keys that were ever locked.
+    """
+
+    def __init__(self, pick: Callable[[], Sequence[str]], padding_bytes: int = 0) -> None:
+        super().__init__(ValuesInMemory(), self._rewrite)
+        self._pick = pick
+        self._numbers = count()
+        self._padding = bytes(padding_bytes)
+        self.locked: set[str] = set()
+
+    def is_locked(self, key: str) -> bool:
+        return any(it.data.startswith(b"\x93\x10") for it in self.peek(b"\0" + key.encode()))
+
+    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+        answer = super()._do(key, change, since)
+        if key[0] == 0 and self.is_locked(name := key[1:].decode()):
+            self.locked.add(name)
+        return answer
+
+    def _rewrite(self) -> float:
+        value = encode(Document(b"%08d" % next(self._numbers) + self._padding))
+        for key in self._pick():
+            if not self.is_locked(key):
+                self._do(b"\0" + key.encode(), lambda present: (Value(*value), None))
+        return 0
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "MGET hot quiet missing",
+        "EXISTS quiet hot missing",
+        "TOUCH quiet missing hot",
+        "SUNION missing hot quiet",
+        "XREAD STREAMS missing hot 0 0",
+    ],
+)
+async def test_a_reader_locks_only_the_keys_that_keep_changing(call: str) -> None:
+    values = BusyKeys(lambda: ["hot"])
+    client = RedisClient(values)
+    await client.ask("SET", "quiet", 1)
+    assert not (await client.ask(*call.split())).startswith(b"-TRYAGAIN")
+    assert values.locked == {"hot"}
+
+
+@pytest.mark.parametrize("renewal", ["EXPIRE {} 99", "GETEX {} EX 99"])
+async def test_a_pipelined_renewal_of_a_missing_key_writes_nothing(renewal: str) -> None:
+    values = BusyKeys(list)
+    async with serving(values=values) as address, connected(address) as client:
+        for key in "abc":
+            await client.ask("SET", key, "1")
+        calls = [renewal.format(key).split() for key in ("a", "b", "missing", "c")]
+        await client.stream.send_all(b"".join(request(*call) for call in calls))
+        await client.ask("PING")
+    assert values.locked == {*"abc"}
+
+
+async def test_a_key_that_changes_while_a_reader_holds_locks_is_locked_too() -> None:
+    values = BusyKeys(lambda: ["hot", "late"] if values.locked else ["hot"])
+    _, late = await RedisClient(values).texts("MGET", "hot", "late")
+    assert late.isdigit()
+    assert values.locked == {"hot", "late"}
+
+
+async def test_a_reader_gets_its_turn_if_each_check_finds_another_key_changed() -> None:
+    keys = [f"key-{number}" for number in range(5 * LOCKED_CHECKS_MAX)]
+    values = BusyKeys(lambda: [key for key in keys if key not in values.locked][:1])
+    assert await RedisClient(values).ask("EXISTS", *keys) == b":%d\r\n" % (LOCKED_CHECKS_MAX + 1)
+
+
+@pytest.mark.parametrize("call", ["DEL", "DEL missing", "UNLINK", "EXISTS"])
+@pytest.mark.parametrize("is_beyond_limit", [False, True])
+async def test_large_values_are_locked_only_up_to_a_limit_in_bytes(
+    call: str, is_beyond_limit: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(BusyKeys, "room_bytes", 4 * BATCH_BYTES_MAX)
+    keys = [f"key-{number}" for number in range(BATCH_BYTES_MAX // 1_000_000 + is_beyond_limit)]
+    values = BusyKeys(lambda: keys if call == "EXISTS" else [], 1_000_000)
+    client = RedisClient(values)
+    for key in keys:
+        await client.ask("SET", key, bytes(1_000_000))
+    assert await client.ask(*call.split(), *keys) == b":%d\r\n" % len(keys)
+    sharing_a_batch = {keys[0]} if "missing" in call else set()
+    assert values.locked == (sharing_a_batch if is_beyond_limit else {*keys})
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "XREAD BLOCK 0 STREAMS a b $ $",
+        "BLPOP a b 0",
+        "BZPOPMIN a b 0",
+        "BLMPOP 0 2 a b LEFT",
+        "BLMOVE b a LEFT LEFT 0",
+    ],
+)
+async def test_a_blocked_client_locks_nothing_however_often_it_is_woken(
+    call: str, autojump_clock: trio.testing.MockClock
+) -> None:
+    busy_keys: list[str] = []
+    values = BusyKeys(lambda: busy_keys)
+    with trio.move_on_after(60) as waiting:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(RedisClient(values).ask, *call.split())
+            await trio.sleep(0.5)
+            busy_keys.append("b")  # A string is of no use to the client, which goes on waiting.
+            accesses = count()
+
+            def before() -> float:
+                values._rewrite()
+                next(accesses)
+                return 0.1
+
+            values._before = before
+    assert waiting.cancelled_caught
+    assert next(accesses) > 50
+    assert not values.locked
 
 
 async def test_xread_of_one_stream_twice_follows_each_id() -> None:

@@ -22,6 +22,7 @@ from meshlb.redis.commands.running import Call, run
 from meshlb.redis.commands.table import AsyncHandler, Command, Planner
 from meshlb.redis.keys.changes import (
     SYNTAX_ERROR,
+    WRONG_TYPE,
     CommandError,
     CommandPlan,
     KeyOutcome,
@@ -156,14 +157,17 @@ class _FirstKeyPop(NamedTuple):
                 break
             try:
                 reply = await self._pop_if_previewed(index, own_copy)
-                # A client gets the null reply only if all keys were empty at one moment.
-                is_last_chance = index == len(self.keys) - 1 and current_time() >= self.deadline
-                needs_transaction = reply is None and is_last_chance
-            except CommandError:
-                needs_transaction = True
-            if needs_transaction:
-                reply = await self._pop_in_transaction(self.keys[: index + 1], has_waited)
+            except CommandError as error:
+                if not (has_waited and str(error) == WRONG_TYPE):
+                    reply = await self._pop_in_transaction(self.keys[: index + 1], has_waited)
+        # A client gets the null reply only if all keys were empty at one moment.
+        is_last_chance = reply is None and current_time() >= self.deadline
+        if is_last_chance and await self.keyspace.read_together(self.keys, self._count_keys):
+            return await self._pop_in_transaction(self.keys, has_waited)
         return reply
+
+    async def _count_keys(self, view: Keyspace) -> int:
+        return sum([await view.read(key) is not None for key in self.keys])
 
     async def _pop(self, keys: Sequence[bytes], has_waited: bool, view: Keyspace) -> Reply:
         """Try one key after the other; return an error as the reply."""

@@ -131,14 +131,21 @@ def _live_stream(document: Document | None, now_ms: int) -> EntryStream | None:
     return stream
 
 
-def _check_room(stream: EntryStream, trim: _TrimOption | None) -> None:
-    """Raise a `CommandError` if the stream is full, even after `trim`; change nothing."""
+def _trim_for_room(stream: EntryStream, trim: _TrimOption | None) -> _TrimOption | None:
+    """Return how to trim the stream for a new entry; change nothing.
+
+    Raises:
+        CommandError: the stream is full, even after `trim`.
+    """
     if len(stream.chunks) < PARTS_MAX and not stream.is_too_large:
-        return
+        return trim
 
     trimmed = stream.copied()
     is_growing = True
     if trim is not None:
+        if isinstance(trim.limit, EntryId):
+            # With `~`, a window that moves would look like one that stands still.
+            trim = trim._replace(is_exact=True)
         trim.apply(trimmed, entries_to_add=1)
         is_growing = trimmed.length == stream.length and not trim.is_reached_by(stream)
     if len(trimmed.chunks) >= PARTS_MAX:
@@ -146,7 +153,7 @@ def _check_room(stream: EntryStream, trim: _TrimOption | None) -> None:
     elif is_growing:
         reason = "it has used up its share of `redis.max_total`"
     else:
-        return
+        return trim
     raise CommandError(
         f"ERR the stream is too large: {reason}; trim it with XTRIM, or add with MAXLEN",
         limit=RedisLimit.COLLECTION,
@@ -177,15 +184,15 @@ def _add(arguments: Request) -> CommandPlan:
                 return KeyOutcome(document, None)
             stream = EntryStream(stream_uid)
         entry = Entry(_new_id(id_argument, stream.last_id, now_ms), fields)
-        _check_room(stream, trim)
+        trimming = _trim_for_room(stream, trim)
 
         length_before = stream.length
-        if trim is not None:
+        if trimming is not None:
             # Trimming may be aborted to load a chunk, which must happen before any change.
-            trim.apply(stream, entries_to_add=1)
+            trimming.apply(stream, entries_to_add=1)
         stream.add(entry)
-        if trim is not None:
-            trim.apply(stream)  # The new entry itself may be beyond the limit, as with `MAXLEN 0`.
+        if trimming is not None:
+            trimming.apply(stream)  # The new entry may itself be beyond the limit (`MAXLEN 0`).
         events = ("xadd",) if stream.length > length_before else ("xadd", "xtrim")
         return KeyOutcome(with_content(document, stream), str(entry.id).encode(), events)
 
@@ -390,17 +397,24 @@ async def _read(client: ClientState, keyspace: Keyspace, arguments: Request) -> 
     for key, id_text in options.last_seen_ids:
         id_by_key.setdefault(key, id_text)  # Redis, too, waits with the first id of a repeated key.
 
-    async def read_first_stream(view: Keyspace) -> Reply:
-        def plan(key: bytes) -> CommandPlan:
-            return _xread_plan(options._replace(last_seen_ids=[(key, id_by_key[key])]))
+    async def read_stream(key: bytes) -> Reply:
+        one_stream = options._replace(last_seen_ids=[(key, id_by_key[key])])
+        return await keyspace.execute(_xread_plan(one_stream))
 
-        return await first_reply_from(id_by_key, lambda key: view.execute(plan(key)))
+    async def read_first_stream(keys: Sequence[bytes]) -> Reply:
+        # The keys are not read together, since a lock would wake all other blocked clients.
+        reply = await first_reply_from(keys, read_stream)
+        if not isinstance(reply, ByKeyReply):
+            return reply
+        # An earlier stream may have got an entry since it was read, and before this one did.
+        ((key, _),) = reply
+        return await read_first_stream(keys[: keys.index(key)]) or reply
 
     async def attempt(has_waited: bool) -> Reply:
         if has_waited:
             # Once the client has blocked, keys of the wrong type are skipped instead of causing an
             # error.
-            return await keyspace.read_together(id_by_key, read_first_stream)
+            return await read_first_stream([*id_by_key])
         reply = await keyspace.execute(_xread_plan(options))
         return None if reply is NULL_ARRAY else reply
 

@@ -266,11 +266,8 @@ def _get_and_expire(arguments: Request) -> CommandPlan:
             return KeyOutcome(Document(value), value, ("persist",))
         return KeyOutcome(with_expiry(document, options.expiry.at_ms(now_ms)), value, ("expire",))
 
-    # A change that only moves the expiry may run concurrently with the client's pipelined reads.
-    # But an absolute time may be in the past, which deletes the key.
-    may_delete = options.expiry is not None and not options.expiry.is_in_future
     return CommandPlan(
-        [KeyStep(key, change)], may_run_concurrently=not may_delete, uses_expiry=bool(option_words)
+        [KeyStep(key, change)], may_run_concurrently=not option_words, is_renewal=True
     )
 
 

@@ -115,6 +115,20 @@ async def test_a_stream_at_its_maxlen_goes_on_when_other_keys_grow(mark: str) ->
         assert reply.startswith(b"$")
 
 
+@pytest.mark.parametrize("mark", ["~", "="])
+async def test_a_stream_with_a_moving_minid_goes_on_when_other_keys_grow(mark: str) -> None:
+    client = RedisClient()
+    for number in range(1, 300):
+        if number == 200:
+            await client.ask("SET", "sessions", bytes(750_000))
+        trim = "MINID", mark, max(0, number - 180)
+        assert (await client.ask("XADD", "s", *trim, number, "a", "x" * 1_000)).startswith(b"$")
+    assert await client.ask("XLEN", "s") == b":181\r\n"
+
+    # A window that stands still lets the stream grow.
+    assert (await client.ask("XADD", "s", *trim, "*", "a", "b")).startswith(TOO_LARGE)
+
+
 async def test_a_stream_is_reported_from_half_its_limit_until_it_is_trimmed(limit: str) -> None:
     count = await fill(RedisClient())
     client = RedisClient()
