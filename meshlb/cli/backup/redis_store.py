@@ -230,7 +230,7 @@ class RedisStore:
             elif str(reply).startswith("unknown command"):
                 self._has_field_lifetimes = False
             else:
-                faults[key] = str(reply)
+                faults[key] = f"cannot tell whether its fields expire; allow HPTTL: {reply}"
         return faults
 
     def _to_saved_value(
