@@ -187,11 +187,23 @@ class BatchReader:
                 break
             # The first byte of a stored key is the number of its database.
             async with queue.hold([(key[0], key[1:]) for key in busy_keys]):
+                if not checks and await self._have_settled(busy_keys):
+                    return self._fetched_values()
                 if not await self._check_with_locks(busy_keys):
                     break
             if not self._changed:
                 return self._fetched_values()
         return None
+
+    async def _have_settled(self, busy_keys: Collection[bytes]) -> bool:
+        """Return whether `busy_keys` have kept their values, and all keys pass another check.
+
+        Locks change versions too. Readers would keep each other locking after the last write.
+        """
+        before = self._fetched_values()
+        await self._fetch(busy_keys)
+        has_same_values = all(self._fetched[key].answer == before[key] for key in busy_keys)
+        return has_same_values and not await self._commits.changed_keys(self._fetched)
 
     async def _check_with_locks(self, busy_keys: Collection[bytes]) -> bool:
         """Read `busy_keys` under locks, and check the others; return whether the locks held."""

@@ -27,6 +27,7 @@ from meshlb.redis.transactions.multi_key_commit import UNDECIDED_S_MAX
 from meshlb.redis.transactions.point_in_time import (
     BATCH_BYTES_MAX,
     BATCH_KEYS_MAX,
+    CHECKS_MAX,
     LOCKED_CHECKS_MAX,
     UNDIVIDED_BYTES_MAX,
     in_atomic_batches,
@@ -225,6 +226,7 @@ async def test_a_reader_whose_locks_are_broken_reads_again(
         return None
 
     monkeypatch.setattr(point_in_time.BatchReader, "without_locks", always_changed)
+    monkeypatch.setattr(point_in_time.BatchReader, "_have_settled", always_changed)
     monkeypatch.setattr(point_in_time, "LOCKED_CHECKS_MAX", 0)
     # Both keys are fetched, and then locked.
     store, delays_s = ValuesInMemory(), iter([0, 0, 0, 10 * UNDECIDED_S_MAX])
@@ -323,6 +325,21 @@ async def test_a_pipelined_renewal_of_a_missing_key_writes_nothing(renewal: str)
         await client.stream.send_all(b"".join(request(*call) for call in calls))
         await client.ask("PING")
     assert values.locked == {*"abc"}
+
+
+async def test_a_reader_that_has_only_met_the_locks_of_other_readers_takes_none() -> None:
+    store, accesses = BusyKeys(list), count()
+    await RedisClient(store).ask("SET", "a", 1)
+
+    def change_version() -> float:
+        if next(accesses) <= 3 * CHECKS_MAX:  # Each round fetches `a`, and checks both keys.
+            store._do(b"\0a", lambda present: (Value(*present), None))
+        return 0
+
+    store._before = change_version
+    assert await RedisClient(store).ask("EXISTS", "a", "b") == b":1\r\n"
+    assert next(accesses) > 3 * CHECKS_MAX + 1
+    assert not store.locked
 
 
 async def test_a_key_that_changes_while_a_reader_holds_locks_is_locked_too() -> None:
