@@ -314,6 +314,10 @@ class Keyspace:
             )
         except _TooMuchError:
             return None
+        except ValuesError as error:
+            if error.limit is not RedisLimit.ATOMIC_VALUE:
+                raise
+            return None  # A transaction may make room, by moving elements to parts.
         if outcomes is None:  # Another client is changing one of the keys.
             return None
 
