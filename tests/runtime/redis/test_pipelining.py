@@ -3,7 +3,6 @@
 import random
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from itertools import count
 
 import pytest
 import trio
@@ -85,17 +84,15 @@ async def test_requests_on_the_expiry_of_one_key_take_effect_in_their_order() ->
 
 @pytest.mark.parametrize("renewal", ["EXPIRE b 500", "PEXPIRE b 500000", "GETEX b EX 500"])
 async def test_a_renewal_does_not_overtake_a_read_of_its_key(renewal: str) -> None:
-    class Ticking(ValuesInMemory):
-        times_ms = count(4_102_444_800_000)
-
-        def clock_ms(self) -> int:
-            return next(self.times_ms)
-
-    async with serving(values=Ticking()) as address, connected(address) as client:
-        await client.ask("MSET", "a", "1", "b", "1")
-        await client.ask("HSET", "hash", *(f"{number:0200}" for number in range(400)))
-        await send(client, "PEXPIRE a 100000", "HGETALL hash", "TTL b", renewal, "TTL b")
-        assert b"\r\n:-1\r\n" in await client.read_until(b":500\r\n")
+    values = SlowValues()
+    async with serving(values=values) as address, connected(address) as client:
+        await send(client, "SET a 1", "SET b 1")
+        await values.answer(b"a", b"b")
+        await send(client, "EXPIRE a 500", "TTL b", renewal, "ECHO end")
+        for name in (b"a", b"b", b"b"):
+            await values.are_asked(name)
+            await values.answer(name)
+        assert b":1\r\n:-1\r\n" in await client.read_until(b"end\r\n")
 
 
 async def test_a_change_waits_for_all_before_it_and_what_follows_waits_for_the_change() -> None:
