@@ -31,6 +31,8 @@ COMMANDS = int(os.environ.get("MESHLB_REDIS_COMMANDS", "1500"))
 SEED = int(os.environ.get("MESHLB_REDIS_SEED", "1"))
 
 REFUSED = "OOM"
+STREAM_REFUSED = "full stream"
+"""The reply to an XADD at the stream's share of the store, which fails no other command."""
 
 READING_ALL = {
     b"none": ["EXISTS"],
@@ -71,6 +73,8 @@ def comparable(reply: object) -> object:
     if isinstance(reply, OutOfMemoryError):
         return REFUSED
     if isinstance(reply, ResponseError):
+        if str(reply).startswith("the stream is too large"):
+            return STREAM_REFUSED
         assert "at most" not in str(reply), f"no element is above `max_value`, but: {reply}"
         return "error"
     return reply
@@ -93,6 +97,13 @@ def _keys_of(commands: list[Words]) -> list[str]:
     return [key for key in KEYS if any(key in words for words in commands)]
 
 
+def _together(commands: list[Words], keys: list[str], way: str) -> list[Words]:
+    """Return the requests that run `commands` as one script or transaction."""
+    if way == "script":
+        return [as_script([same(*words) for words in commands], keys).for_node]
+    return [["MULTI"], *commands, ["EXEC"]]
+
+
 class Comparison:
     def __init__(self, node: Connection, redis: Connection) -> None:
         self._node, self._redis = node, redis
@@ -104,19 +115,22 @@ class Comparison:
             replies = ask(self._node, *commands)
             for words, reply in zip(commands, replies, strict=True):
                 self._judge([words], [words], reply)
-        elif way == "script":
-            script = as_script([same(*words) for words in commands], keys).for_node
-            self._judge(commands, [script], ask(self._node, script)[0])
         else:
-            requests = [["MULTI"], *commands, ["EXEC"]]
-            self._judge(commands, requests, ask(self._node, *requests)[-1])
+            reply = ask(self._node, *_together(commands, keys, way))[-1]
+            accepted = commands
+            if isinstance(reply, list) and STREAM_REFUSED in reply:
+                pairs = zip(commands, reply, strict=True)
+                accepted = [words for words, it in pairs if it != STREAM_REFUSED]
+                reply = [it for it in reply if it != STREAM_REFUSED]
+            if accepted:
+                self._judge(accepted, _together(accepted, keys, way), reply)
         for key in keys:
             is_equal = contents(self._node, key) == contents(self._redis, key)
             assert is_equal, f"{key} differs from that of Redis after {way} {shown(commands)}"
 
     def _judge(self, commands: list[Words], requests: list[Words], reply: object) -> None:
         # A transaction on one key gives the error for each of its commands.
-        is_refused = reply in (REFUSED, [REFUSED] * len(commands))
+        is_refused = reply in (REFUSED, [REFUSED] * len(commands), STREAM_REFUSED)
         self.outcomes["refused" if is_refused else "accepted"] += 1
         if not is_refused:
             is_equal = reply == ask(self._redis, *requests)[-1]
