@@ -31,8 +31,8 @@ COMMANDS = int(os.environ.get("MESHLB_REDIS_COMMANDS", "1500"))
 SEED = int(os.environ.get("MESHLB_REDIS_SEED", "1"))
 
 REFUSED = "OOM"
-STREAM_FULL = "the stream is too large"
-"""The refusal of one XADD at the limit of its stream; the rest of a transaction goes on."""
+STREAM_REFUSED = "full stream"
+"""The reply to an XADD at the stream's share of the store, which fails no other command."""
 
 READING_ALL = {
     b"none": ["EXISTS"],
@@ -72,9 +72,9 @@ def comparable(reply: object) -> object:
         return [*map(comparable, reply)]
     if isinstance(reply, OutOfMemoryError):
         return REFUSED
-    if isinstance(reply, ResponseError) and STREAM_FULL in str(reply):
-        return STREAM_FULL
     if isinstance(reply, ResponseError):
+        if str(reply).startswith("the stream is too large"):
+            return STREAM_REFUSED
         assert "at most" not in str(reply), f"no element is above `max_value`, but: {reply}"
         return "error"
     return reply
@@ -97,6 +97,13 @@ def _keys_of(commands: list[Words]) -> list[str]:
     return [key for key in KEYS if any(key in words for words in commands)]
 
 
+def _together(commands: list[Words], keys: list[str], way: str) -> list[Words]:
+    """Return the requests that run `commands` as one script or transaction."""
+    if way == "script":
+        return [as_script([same(*words) for words in commands], keys).for_node]
+    return [["MULTI"], *commands, ["EXEC"]]
+
+
 class Comparison:
     def __init__(self, node: Connection, redis: Connection) -> None:
         self._node, self._redis = node, redis
@@ -107,27 +114,23 @@ class Comparison:
         if way == "pipeline":
             replies = ask(self._node, *commands)
             for words, reply in zip(commands, replies, strict=True):
-                if reply != STREAM_FULL:
-                    self._judge([words], [words], reply)
-        elif way == "script":
-            script = as_script([same(*words) for words in commands], keys).for_node
-            self._judge(commands, [script], ask(self._node, script)[0])
+                self._judge([words], [words], reply)
         else:
-            reply = ask(self._node, ["MULTI"], *commands, ["EXEC"])[-1]
-            if isinstance(reply, list) and STREAM_FULL in reply:
-                commands = [
-                    it for it, each in zip(commands, reply, strict=True) if each != STREAM_FULL
-                ]
-                reply = [each for each in reply if each != STREAM_FULL]
-            if commands:
-                self._judge(commands, [["MULTI"], *commands, ["EXEC"]], reply)
+            reply = ask(self._node, *_together(commands, keys, way))[-1]
+            accepted = commands
+            if isinstance(reply, list) and STREAM_REFUSED in reply:
+                pairs = zip(commands, reply, strict=True)
+                accepted = [words for words, it in pairs if it != STREAM_REFUSED]
+                reply = [it for it in reply if it != STREAM_REFUSED]
+            if accepted:
+                self._judge(accepted, _together(accepted, keys, way), reply)
         for key in keys:
             is_equal = contents(self._node, key) == contents(self._redis, key)
             assert is_equal, f"{key} differs from that of Redis after {way} {shown(commands)}"
 
     def _judge(self, commands: list[Words], requests: list[Words], reply: object) -> None:
         # A transaction on one key gives the error for each of its commands.
-        is_refused = reply in (REFUSED, [REFUSED] * len(commands))
+        is_refused = reply in (REFUSED, [REFUSED] * len(commands), STREAM_REFUSED)
         self.outcomes["refused" if is_refused else "accepted"] += 1
         if not is_refused:
             is_equal = reply == ask(self._redis, *requests)[-1]
@@ -162,9 +165,7 @@ def test_a_full_store_refuses_only_what_redis_would_and_changes_nothing_then(
                 comparison.run([each.for_redis for each in drawer.filling(key)], way="pipeline")
             keys = [key if draw.random() < 0.8 else draw.choice(KEYS) for _ in range(4)]
             drawn = [drawer.command(each) for each in keys[: draw.choice((1, 1, 2, 4))]]
-            # A full stream ends a script half way, which Redis cannot be made to repeat.
-            is_script = all(is_for_scripts(it) and it.for_redis[0] != "XADD" for it in drawn)
-            ways = ["pipeline", "multi"] + ["script"] * is_script
+            ways = ["pipeline", "multi"] + ["script"] * all(map(is_for_scripts, drawn))
             comparison.run([each.for_redis for each in drawn], way=draw.choice(ways))
     print(dict(comparison.outcomes))
     assert comparison.outcomes["refused"] > COMMANDS / 20, "the store was seldom full"

@@ -68,11 +68,10 @@ async def test_reads_are_checked_together_and_answered_in_their_order() -> None:
     async with serving(values=values) as address, connected(address) as client:
         await send(client, "SET a 1", "SET b 2")
         await values.answer(b"a", b"b")
-        await send(client, "GET a", "EXPIRE b 100", "GET c", "STRLEN b", "HLEN a")
+        await send(client, "GET a", "TTL b", "GET c", "STRLEN b", "HLEN a")
         await until(lambda: len(values.asked) == 3)
         await values.answer(b"c", b"b", b"a")
-        await values.answer(b"b")  # This is the renewal.
-        await client.read_until(b"+OK\r\n+OK\r\n$1\r\n1\r\n:1\r\n$-1\r\n:1\r\n-WRONGTYPE")
+        await client.read_until(b"+OK\r\n+OK\r\n$1\r\n1\r\n:-1\r\n$-1\r\n:1\r\n-WRONGTYPE")
 
 
 async def test_requests_on_the_expiry_of_one_key_take_effect_in_their_order() -> None:
@@ -81,6 +80,19 @@ async def test_requests_on_the_expiry_of_one_key_take_effect_in_their_order() ->
         await send(client, "EXPIRE a 500", "TTL b", "TTL a", "GETEX a EX 900", "TTL a")
         await client.read_until(b":1\r\n:-2\r\n:500\r\n$1\r\n1\r\n:900\r\n")
         assert await client.ask("TTL", "a") == b":900\r\n"
+
+
+@pytest.mark.parametrize("renewal", ["EXPIRE b 500", "PEXPIRE b 500000", "GETEX b EX 500"])
+async def test_a_renewal_does_not_overtake_a_read_of_its_key(renewal: str) -> None:
+    values = SlowValues()
+    async with serving(values=values) as address, connected(address) as client:
+        await send(client, "SET a 1", "SET b 1")
+        await values.answer(b"a", b"b")
+        await send(client, "EXPIRE a 500", "TTL b", renewal, "ECHO end")
+        for name in (b"a", b"b", b"b"):
+            await values.are_asked(name)
+            await values.answer(name)
+        assert b":1\r\n:-1\r\n" in await client.read_until(b"end\r\n")
 
 
 async def test_a_change_waits_for_all_before_it_and_what_follows_waits_for_the_change() -> None:
