@@ -520,6 +520,28 @@ def test_a_subscription_to_events_that_is_made_in_a_gap_ends_if_an_event_was_ski
     assert all(subscriber.is_connected for subscriber in (known, *others))
 
 
+@pytest.mark.parametrize("is_upgrade", [False, True])
+@pytest.mark.parametrize("steps", range(12))
+def test_a_skipped_event_is_told_even_if_the_next_link_does_not_last(
+    steps: int, is_upgrade: bool
+) -> None:
+    cluster = subscribed()
+    node, publisher, _ = cluster.nodes
+    cluster.settle()
+    cluster.begin_cut(node)
+    subscriber = cluster.subscribe(node, EVENTS)
+    cluster.run(1)
+    cluster.publish(publisher, EVENTS)
+    cluster.heal(node)
+    cluster.run(steps * STEP_S)
+    if is_upgrade:
+        cluster.upgrade(publisher)
+    else:
+        cluster.open_link(node, publisher)  # Both nodes have dialled, and one link gives way.
+    cluster.settle()
+    assert not subscriber.is_connected
+
+
 def test_events_that_are_no_longer_kept_for_an_absent_node_disconnect_its_subscribers() -> None:
     cluster = subscribed()
     node, publisher, _ = cluster.nodes

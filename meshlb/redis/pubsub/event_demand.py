@@ -24,6 +24,9 @@ EVENT_PREFIX: Final = b"__key"
 PACKED_BYTES_MAX: Final = 16 * 1024
 """The size of one node's names in an upgrade. With more, all events are kept for that node."""
 
+REPORT_TRAVEL_S_MAX: Final = 60.0
+"""How long a link may stay open although a report of skipped events does not get through."""
+
 _ALL_EVENTS: Final = SubscribedName(SubscriptionKind.PATTERN, EVENT_PREFIX + b"*")
 
 
@@ -38,6 +41,7 @@ class EventDemand:
 
     def __init__(self) -> None:
         self._subscribers = RemoteSubscribers()
+        self._reports: dict[NodeName, tuple[float, set[SubscribedName]]] = {}
         self.has_skipped = False
         self.skipped_by = -math.inf
 
@@ -51,10 +55,20 @@ class EventDemand:
         """Return whether any absent node has such a subscription."""
         return bool(self._subscribers.counts())
 
-    def add(self, node: NodeName, names: Sequence[SubscribedName]) -> Iterator[None]:
-        """Remember those of a node's `names` that may match an event; yields now and then."""
+    def note_report(self, node: NodeName, names: Sequence[SubscribedName], now: float) -> None:
+        """Note that `node` is being told that events were skipped for these names."""
+        self._reports[node] = now, set(names)
+
+    def add(self, node: NodeName, names: Sequence[SubscribedName], now: float) -> Iterator[None]:
+        """Remember those of a node's `names` that may match an event; yields now and then.
+
+        Names whose report may have been lost with the link stay unknown, and are reported again.
+        """
+        reported_at, reported = self._reports.get(node, (-math.inf, set()))
+        doubtful = reported if now - reported_at < REPORT_TRAVEL_S_MAX else set()
         for batch in in_batches(names):
-            if matching := dict.fromkeys(filter(may_match_event, batch), 1):
+            known = (name for name in batch if name not in doubtful)
+            if matching := dict.fromkeys(filter(may_match_event, known), 1):
                 self._subscribers.update(node, matching)
             yield
 
@@ -72,6 +86,7 @@ class EventDemand:
 
     def forget(self, node: NodeName) -> Iterator[None]:
         """Drop the names of a node that has returned or was given up; yields after each name."""
+        self._reports.pop(node, None)
         return self._subscribers.forget(node)
 
     def receiver_counts(self, channel: SubscribedName) -> Iterator[int]:

@@ -240,11 +240,11 @@ class Hub:
             has_replay: whether the peer's release sends and asks for missed messages.
             has_lost_channels: whether it also understands the channels of lost messages.
         """
+        self._keep_events_for(peer)  # The link may replace an open one.
         self._sender.on_link_opened(
             peer, has_replay=has_replay, has_lost_channels=has_lost_channels
         )
         self._receiver.on_link_opened(peer, has_replay=has_replay)
-        self._keep_events_for(peer)  # The link may have replaced an open one.
         self.jobs.submit(self._request(peer))
 
     def on_link_closed(self, peer: NodeName, end: LinkEnd = LinkEnd.LOST) -> None:
@@ -252,14 +252,15 @@ class Hub:
         self._notice_stall()  # After a stall, the links may be read before `upkeep` runs.
         if self.now() < self._stalled_until + STALL_S:
             end = LinkEnd.LOST  # The peer may have closed the link long ago, and gone on.
+        self._keep_events_for(peer)
         self._sender.on_link_closed(peer)
         self._receiver.on_link_closed(peer, end)
-        self._keep_events_for(peer)
         self.jobs.submit(self._forget_counts(peer))
 
     def _keep_events_for(self, peer: NodeName) -> None:
-        """Go on sending the keyspace events to which `peer` subscribes, if it is absent now."""
-        if peer in self._sender.absent_since:
+        """Go on sending the keyspace events to which `peer` subscribes, as its link is ending."""
+        # Before its request, the peer has not been told for which names events were skipped.
+        if peer in self._sender.receiving_peers:
             self.jobs.submit(self._note_event_demand(peer))
 
     def on_link_space(self) -> None:
@@ -384,12 +385,12 @@ class Hub:
         """Keep further messages back, so that the subscribers can move to the next process."""
         self._receiver.is_paused = True
         self._sender.keep_for_own_subscribers()
-        self.jobs.submit(self._event_demand.add(THIS_NODE, self.subscriptions.names()))
+        self.jobs.submit(self._event_demand.add(THIS_NODE, self.subscriptions.names(), self.now()))
 
     def pack(self) -> dict[str, Any]:
         """Return the state of the paused hub for the node's next process."""
-        for peer in filter(self._sender.keeps_for, self._receiver.linked_peers):
-            self.jobs.submit(self._note_event_demand(peer))
+        for peer in self._receiver.linked_peers:
+            self._keep_events_for(peer)
         self.jobs.finish_all()
         self._event_demand.date_skipped_events(self.now())
         return {
@@ -465,19 +466,21 @@ class Hub:
         yield
 
     def _note_event_demand(self, peer: NodeName) -> Job:
-        yield from self._event_demand.add(peer, self._remote.names_of(peer))
+        yield from self._event_demand.add(peer, self._remote.names_of(peer), self.now())
 
     def _end_event_demand(self, peer: NodeName) -> Job:
         """Tell `peer`, which has returned, for which of its subscriptions events may be missing."""
         demand = self._event_demand
         demand.date_skipped_events(self.now())
+        unknown: list[SubscribedName] = []
         if demand.skipped_by > -math.inf:
             unknown = yield from demand.find_unknown(peer, self._remote.names_of(peer))
-            if unknown:
-                age_ms = max(0, math.floor((self.now() - demand.skipped_by) * 1000))
-                reports = (SkippedEvents(age_ms, page) for page in paginate(unknown))
-                self._links.post(SKIPPED_EVENTS, *reports, to=peer)
         yield from demand.forget(peer)
+        if unknown:
+            demand.note_report(peer, unknown, self.now())
+            age_ms = max(0, math.floor((self.now() - demand.skipped_by) * 1000))
+            reports = (SkippedEvents(age_ms, page) for page in paginate(unknown))
+            self._links.post(SKIPPED_EVENTS, *reports, to=peer)
 
     def _report_skipped_events(
         self, peer: NodeName, names: Iterable[SubscribedName], published_by: float

@@ -180,10 +180,6 @@ class PublicationSender:
         if peer in self._acknowledged:
             self.absent_since.setdefault(peer, self._now())
 
-    def keeps_for(self, peer: NodeName) -> bool:
-        """Return whether publications are kept for `peer` while it is absent."""
-        return peer in self._acknowledged
-
     @property
     def receiving_peers(self) -> set[NodeName]:
         """The peers that are current or behind."""
