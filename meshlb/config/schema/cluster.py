@@ -147,7 +147,7 @@ class ClusterSettings(Table):
     confirmed write is lost, but [one node of a pair](guarantees.md#two-nodes) goes on. It still
     pins new sessions, with the rank `minority`; when the partition heals, the majority's pins win.
     With `"available"` it also serves Redis clients, who may then read old values, and whose writes
-    may be discarded. With `"strict"` it refuses both Redis commands and new sessions, also in a
+    may be discarded. With `"strict"` the node refuses Redis commands and new sessions, also in a
     pair. `"strict"` makes every new session wait until two nodes have agreed on its pin, even
     without a partition, which adds a round trip between nodes to a client's first request."""
 

@@ -95,7 +95,7 @@ class NodeSettings(Table):
     node has their content.
 
     If it is not set, a node whose pins or values are damaged waits until the other nodes can
-    replace them, and then renames the files. In all other cases it stops. But in
+    replace them, and then renames the files. In all other cases the node stops. But in
     [a state folder](disks.md#the-state-folder) without Redis data, the default is `"empty"`."""
 
     flush: Literal["always", "second"] = "always"
