@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from pydantic import ValidationError
 
-from meshlb.config import checks, dns_command, includes, paths
+from meshlb.config import checks, dns_command, includes, paths, required_lines
 from meshlb.config.faults import origins, wording
 from meshlb.config.includes import IncludedFile
 from meshlb.config.own_file import OwnFile, keep_common_seeds, merge_own_document
@@ -265,7 +265,7 @@ def _validate(
     for name in ("node", "admin"):
         document.setdefault(name, {})
 
-    faults = list(checks.faults(document))
+    faults = [*checks.faults(document), *required_lines.faults(document)]
     faults += dns_command.faults(document, directory)
     faults += _read_named_files(document, directory)
     if extra_check is not None:

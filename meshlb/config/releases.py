@@ -14,7 +14,12 @@ from meshlb.config import paths
 from meshlb.config.checks import Document, pools_reached_only_by_udp
 from meshlb.config.loader import read_token
 
-_ADDED_AFTER_0_10_0: Final = ("node.ephemeral",)
+_ADDED_AFTER_0_10_0: Final = (
+    "listener.*.client_header",
+    "listener.*.login_host",
+    "listener.*.proxy_protocol_from",
+    "node.ephemeral",
+)
 
 _ADDED_AFTER_0_9_1: Final = (
     *_ADDED_AFTER_0_10_0,

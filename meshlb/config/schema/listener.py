@@ -313,6 +313,10 @@ class ListenerSettings(DeclaredTable):
     `send-proxy-v2-ssl`). Then `X-Forwarded-Proto` is `https`, and meshlb's cookie is `Secure`.
     """
 
+    proxy_protocol_from: NetworkList = option_for(HTTP + TCP + FORWARD, default=())
+    """The proxies that may send a PROXY header; `proxy_protocol` requires it. Connections from any
+    other address are closed."""
+
     trusted_proxies: NetworkList = option_for(
         HTTP,
         default=(),
@@ -330,6 +334,14 @@ class ListenerSettings(DeclaredTable):
     send alone lately. Until then, or if the proxy writes a word such as `unknown`, [the client is
     not known](security.md#clients-that-a-proxy-does-not-name), and has the address `0.0.0.0`.
     """
+
+    client_header: Literal["X-Forwarded-For", "Forwarded"] | None = option_for(
+        HTTP, shown="`X-Forwarded-For`"
+    )
+    """The header in which the `trusted_proxies` name the client."""
+
+    login_host: Literal["host", "forwarded"] | None = option_for(HTTP)
+    """The host that a login service judges behind `trusted_proxies`."""
 
     abort_on_close: Annotated[bool, FLAG] = option_for(
         HTTP + FORWARD, default=True, elsewhere=OnOtherProtocols.IGNORED
