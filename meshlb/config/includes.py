@@ -15,7 +15,9 @@ from typing import Any, Final, NamedTuple
 
 from meshlb.config import paths
 from meshlb.config.drafts import names_in_folder
+from meshlb.config.marked_lines import unmarked
 from meshlb.config.values.include_patterns import is_pushed, matches, patterns_in
+from meshlb.errors import ConfigError
 from meshlb.text.saved_files import text_of
 
 INCLUDED_FILES_MAX: Final = 1_000
@@ -89,8 +91,8 @@ def read_file(path: Path, read: Callable[[Path], bytes]) -> bytes:
 def parse_or_empty(content: bytes) -> dict[str, Any]:
     """Parse a TOML file; return an empty document if it is malformed, which the loader reports."""
     try:
-        return tomllib.loads(text_of(Path(), content))
-    except ValueError:
+        return tomllib.loads(unmarked(text_of(Path(), content)))
+    except (ConfigError, ValueError):
         return {}
 
 

@@ -5,6 +5,7 @@ reads the named tokens and secrets. The `own_file` holds the options of one node
 file that all nodes share. The loader opens no port, so it can run next to a live node.
 """
 
+import io
 import os
 import socket
 import tomllib
@@ -18,6 +19,7 @@ from pydantic import ValidationError
 from meshlb.config import checks, dns_command, includes, paths, required_lines
 from meshlb.config.faults import origins, wording
 from meshlb.config.includes import IncludedFile
+from meshlb.config.marked_lines import MARK, unmarked
 from meshlb.config.own_file import OwnFile, keep_common_seeds, merge_own_document
 from meshlb.config.schema import Inclusion, Settings
 from meshlb.config.values.include_patterns import matches, patterns_in
@@ -128,7 +130,19 @@ def read_merged_document(path: Path, *, guard_foreign_paths: bool = False) -> di
     Raises:
         ConfigError: one of the files cannot be read.
     """
-    open_file, open_merged = _openers(path, guard_foreign_paths=guard_foreign_paths)
+    return _merged_document(path, *_openers(path, guard_foreign_paths=guard_foreign_paths))
+
+
+def read_without_marked_lines(path: Path) -> dict[str, Any]:
+    """Like `read_merged_document`, but take `marked_lines` for comments, as 0.10.0 does."""
+
+    def open_without_marks(file: Path) -> BinaryIO:
+        return io.BytesIO(_read_text(file).replace(MARK, "#").encode())
+
+    return _merged_document(path, open_without_marks, open_without_marks)
+
+
+def _merged_document(path: Path, open_file: OpenFile, open_merged: OpenFile) -> dict[str, Any]:
     try:
         document = _parse_toml(_read_text(path, open_file))
     except ValueError as error:
@@ -151,6 +165,7 @@ def _openers(path: Path, *, guard_foreign_paths: bool) -> tuple[OpenFile, OpenFi
 
 
 def _parse_toml(text: str) -> dict[str, Any]:
+    text = unmarked(text)
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:

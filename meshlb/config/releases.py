@@ -13,6 +13,7 @@ from typing import Final
 from meshlb.config import paths
 from meshlb.config.checks import Document, pools_reached_only_by_udp
 from meshlb.config.loader import read_token
+from meshlb.config.marked_lines import MARK, MARKED_OPTIONS
 
 _ADDED_AFTER_0_10_0: Final = (
     "listener.*.client_header",
@@ -115,9 +116,9 @@ def unknown_options(release: str, document: Document, directory: Path) -> Iterat
     """Yield an error message for each option of `document` that `release` would not accept."""
     for pattern in UNKNOWN_TO[release]:
         for option_path, _ in paths.find(document, pattern):
-            yield (
-                f"{paths.show(option_path)}: meshlb {release} does not have this option; remove it"
-            )
+            can_be_marked = option_path[-1] in MARKED_OPTIONS
+            remedy = f"write `{MARK} ` before its line" if can_be_marked else "remove it"
+            yield f"{paths.show(option_path)}: meshlb {release} does not have this option; {remedy}"
     for pattern, unknown_value in VALUES_UNKNOWN_TO.get(release, ()):
         for option_path, value in paths.find(document, pattern):
             if value == unknown_value:

@@ -1,7 +1,8 @@
 """Refuses a file that would leave a door open because it lacks a line, and names that line.
 
-0.10.0 accepts such files, so the packages run these checks before they replace it. Like `checks`,
-they read the raw TOML document, and skip values of a wrong type.
+Like `checks`, these read the raw TOML document, and skip values of a wrong type. 0.10.0 accepts
+such files, so the Debian package runs this module and `marked_lines` within the installed release,
+before it replaces that; both may import only what 0.10.0 has.
 """
 
 from collections.abc import Iterator, Mapping
@@ -9,7 +10,7 @@ from typing import Any, Final
 
 from meshlb.config import paths
 
-_FORM_FOR_0_10_0: Final = "while 0.10.0 still reads this file, write `#0.11: ` before it"
+_FORM_FOR_0_10_0: Final = "as long as 0.10.0 reads this file, begin that line with `#0.11: `"
 """The end of each error whose line has an option that 0.10.0 would reject."""
 
 
@@ -30,7 +31,8 @@ def _proxy_header_has_senders(
         yield (
             f"{paths.show(option_path, 'proxy_protocol')}: anybody could claim any address; name"
             ' the proxies that may send the header, as in `proxy_protocol_from = ["192.0.2.0/24"]`,'
-            f' or all addresses by `["0.0.0.0/0", "::/0"]`; {_FORM_FOR_0_10_0}'
+            ' or allow all by `proxy_protocol_from = ["0.0.0.0/0", "::/0"]`;'
+            f" {_FORM_FOR_0_10_0}"
         )
 
 

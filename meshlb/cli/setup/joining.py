@@ -416,9 +416,8 @@ def init_from_member_files(
     from meshlb.cli.setup.machine_options import warn_of_copied_options
 
     local_ip = _local_ip(address, to=files.own)
-    with new_node(
-        folder, _adapt_member_files(files, local_ip, folder, is_first=True, changes=changes)
-    ):
+    copies = _adapt_member_files(files, local_ip, folder, is_first=True, changes=changes)
+    with new_node(folder, copies, is_restore=True):
         warn_of_copied_options(files, folder, "dns.addresses")
 
 

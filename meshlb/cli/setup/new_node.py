@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
+from meshlb.cli.exit_codes import CommandUsageError, IncompleteChangeError, NodeRefusedError
 from meshlb.cli.setup.node_files import (
     CONFIG_FILE,
     DEFAULT_FOLDER,
@@ -39,7 +39,7 @@ LOG_LINES_SHOWN: Final = 3
 
 
 @contextmanager
-def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
+def new_node(folder: Path, files: Files, *, is_restore: bool = False) -> Iterator["Settings"]:
     """Write the files of a node, private to it, and start it if it has a systemd unit.
 
     `files` maps the name of each file, including the configuration, to its mode and content. The
@@ -48,9 +48,12 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
 
     Raises:
         NodeRefusedError, CommandUsageError: the node cannot be set up; nothing was written.
+        IncompleteChangeError: `is_restore` is set, and the files lack a line that this release
+            requires. They were written, since nobody can correct them within a backup.
     """
-    from meshlb.config import json_schema, load
+    from meshlb.config import json_schema, load, required_lines
     from meshlb.config.drafts import DraftPath
+    from meshlb.config.loader import read_merged_document
     from meshlb.errors import ConfigError
 
     config = folder / CONFIG_FILE
@@ -73,10 +76,13 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
             )
         folder.mkdir(parents=True, exist_ok=True)
         with writing_files(folder, files, is_for_node=True):
-            settings = load(DraftPath(config))  # This reads the drafts.
-            if has_systemd_unit(config):
-                _check_ports(settings)
-            yield settings
+            draft = DraftPath(config)
+            lacks_lines = is_restore and any(required_lines.faults(read_merged_document(draft)))
+            if not lacks_lines:
+                settings = load(draft)
+                if has_systemd_unit(config):
+                    _check_ports(settings)
+                yield settings
     except BaseException as error:
         for directory in new_folders:
             with suppress(OSError):
@@ -90,6 +96,12 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
             raise NodeRefusedError(f"{reason}; nothing was written") from None
         raise
     report_granted_access(grant_access_to_named_files(folder, config))
+    if lacks_lines:
+        raise IncompleteChangeError(
+            f"the files are restored, but this release needs a change in them, which `meshlb check"
+            f" {config}` names. Make it, start the node, and repeat this command to load the"
+            " sessions"
+        )
     _start(config)
 
 

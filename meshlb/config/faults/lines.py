@@ -3,21 +3,16 @@
 `tomllib` keeps no positions, so the text is scanned again if there is an error to report.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from meshlb.config import paths
+from meshlb.config.marked_lines import unmarked
 from meshlb.config.own_file import LAST_PART, OwnFile
-
-# A running node of a release up to 0.3.1 may import this module from a newer installation, and the
-# `paths` that it has already loaded lacks `OptionPath`.
-if TYPE_CHECKING:
-    from meshlb.config.paths import OptionPath
+from meshlb.config.paths import OptionPath
 
 _TOKEN: Final = re.compile(
     r"""
@@ -48,7 +43,7 @@ def with_lines(faults: list[str], text: str, own: OwnFile | None = None) -> list
             *_in_own_file(own_file_faults, own),
         ]
     line_by_path = dict[str, int]()
-    for option_path, line in _TomlScanner(text).option_paths():
+    for option_path, line in _TomlScanner(unmarked(text)).option_paths():
         line_by_path[paths.show(option_path)] = line
         # A table without its own header, such as `a` of `[a.b]`, begins where it is first named.
         for length in range(1, len(option_path)):

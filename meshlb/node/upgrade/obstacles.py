@@ -16,6 +16,8 @@ import trio
 from meshlb import __version__
 from meshlb.config import Settings, load
 from meshlb.config.changes import Difference, differences
+from meshlb.config.checks import Document
+from meshlb.config.loader import read_without_marked_lines
 from meshlb.config.releases import UNKNOWN_TO, unknown_options
 from meshlb.errors import ConfigError
 from meshlb.files.disk_threads import in_own_thread
@@ -86,8 +88,12 @@ async def check_release(path: Path, release: str) -> UpgradeCheck:
     # `UNKNOWN_TO` lists, for each release, the options that it does not have yet.
     if release not in UNKNOWN_TO:
         return UpgradeCheck(faults=[f"meshlb {__version__} does not know the options of {release}"])
+
+    def check_as_it_reads(_: Document, directory: Path) -> Iterator[str]:
+        return unknown_options(release, read_without_marked_lines(path), directory)
+
     try:
-        await in_own_thread(partial(load, path, extra_check=partial(unknown_options, release)))
+        await in_own_thread(partial(load, path, extra_check=check_as_it_reads))
     except ConfigError as error:
         return UpgradeCheck(faults=_faults_with_path(path, error))
     return UpgradeCheck()

@@ -14,6 +14,7 @@ import pytest
 from tests.peers.addresses.floating_tier import FloatingTier
 from tests.peers.harness import backends
 from tests.peers.harness.child import REPOSITORY
+from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.live import live, more
 from tests.peers.harness.machine import Machine
 from tests.peers.harness.mesh import Mesh, Plan, new_secret
@@ -92,6 +93,29 @@ def test_the_installer_changes_nothing_unless_the_archive_and_the_place_are_good
                 assert f"can change {folder};" in run(install, "--prefix", prefix).stderr
             folder.chmod(0o755)
     assert list((prefix / "releases").iterdir()) == [(prefix / "current").resolve()] == [release]
+
+
+def test_the_installer_keeps_a_release_whose_file_the_new_one_refuses(unpacked: Path) -> None:
+    prefix, config = unpacked.parent / "prefix", unpacked.parent / "node.toml"
+    install = unpacked / "install", "--prefix", prefix, "--config", config
+    listener = '[[listener]]\nname = "a"\nbind = "127.0.0.1:8080"\nproxy_protocol = true\n'
+    config.write_text(f"{listener}routes = [{{ refuse = 404 }}]\n")
+    assert run(*install).returncode == 0
+
+    # Turn what is installed into 0.10.0.
+    old = (prefix / "current").resolve()
+    (program,) = old.glob("lib/python3*/site-packages/meshlb")
+    shutil.rmtree(program)
+    extract(RELEASES["0.10.0"], program.parent, "meshlb")
+    sums = unpacked / "SHA256SUMS"
+    sums.write_text(sums.read_text().partition("\n")[2])  # This makes it another release.
+
+    refused = run(*install)
+    assert (refused.returncode, "`proxy_protocol_from = [" in refused.stderr) == (1, True), refused
+    assert (prefix / "current").resolve() == old
+    config.write_text(config.read_text() + '#0.11: proxy_protocol_from = ["10.0.0.0/8"]\n')
+    assert run(*install).returncode == 0
+    assert (prefix / "current").resolve() != old == (prefix / "previous").resolve()
 
 
 # The archive's Python is built for old systems, and cannot start a process in every way.

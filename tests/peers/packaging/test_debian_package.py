@@ -1,9 +1,12 @@
 """The Debian package on machines of its own: what `apt` does to a node and to its clients."""
 
 import asyncio
+import json
 import os
 import re
+import shutil
 import ssl
+import subprocess
 import time
 from base64 import b64decode
 from pathlib import Path
@@ -14,6 +17,7 @@ from meshlb.admin.commands.invitations import TOKEN_LIFETIME_S, invite
 from meshlb.version import version_at
 from tests.peers.harness import backends
 from tests.peers.harness.child import REPOSITORY, wait_until
+from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.http import Connection, fetch
 from tests.peers.harness.lasting import STAYING, LastingSite, clients_of
 from tests.peers.harness.live import HANDSHAKE, eventually, live, more
@@ -133,6 +137,47 @@ def test_encrypted_connections_outlast_apt_and_end_with_the_unit(
     ended = re.findall(r'"earlier process exiting", "pid": (\d+)', log)
     assert ended
     assert [pid for pid in ended if f"Killing process {pid} " in log] == []
+
+
+@pytest.mark.parametrize("state", ["running", "stopped", "later"])
+def test_a_file_of_0_10_0_that_lacks_a_line_stops_the_upgrade_before_anything_is_replaced(
+    network: Network, tmp_path: Path, state: str
+) -> None:
+    def as_released(program: Path) -> None:
+        shutil.rmtree(program)
+        extract(RELEASES["0.10.0"], program.parent, "meshlb")
+
+    machine = Machine("lb-1", network.host(), tmp_path / "lb-1")
+    machine.boot()
+    install(machine, later_version(built_package(), tmp_path, "0.10.0", as_released))
+    machine.says("meshlb", "init", "--backend=127.0.0.1:9")
+    listener = "[[listener]]\nproxy_protocol = true"
+    configure(machine, ("[[listener]]", listener))
+
+    def version_after_a_boot() -> str:
+        machine.says("sh", "-ec", "systemctl stop meshlb; rm -rf /run/meshlb*")
+        machine.says("systemctl", "start", "meshlb")
+        return json.loads(machine.meshlb("status --json"))["version"]
+
+    def upgrade() -> subprocess.CompletedProcess[str]:
+        if state == "stopped":
+            machine.says("systemctl", "stop", "meshlb")
+        variable = f"MESHLB_UPGRADE={state}"
+        return machine.execute("env", variable, "apt-get", "install", "--yes", "/srv/new.deb")
+
+    assert version_after_a_boot() == "0.10.0"
+    machine.put(built_package(), "/srv/new.deb")
+    refused = upgrade()
+    assert refused.returncode != 0
+    assert re.search(r"node.toml: line \d+: .*`proxy_protocol_from = ", refused.stdout), refused
+    assert "install ok installed" in machine.says("dpkg", "--status", "meshlb")
+    assert version_after_a_boot() == "0.10.0"
+
+    configure(machine, (listener, f'{listener}\n#0.11: proxy_protocol_from = ["10.0.0.0/8"]'))
+    assert version_after_a_boot() == "0.10.0"
+    done = upgrade()
+    assert done.returncode == 0, done
+    assert version_after_a_boot() != "0.10.0"
 
 
 def test_the_unit_has_all_rights_that_a_node_needs(network: Network, machine: Machine) -> None:

@@ -36,6 +36,26 @@ def test_the_restored_node_has_the_old_secrets_and_waits_for_no_other(invoke, tm
     assert f"{new}/admin" in invoke("restore", "--init", str(saved), *flags).stderr
 
 
+def test_files_that_lack_a_required_line_are_restored_for_correction(invoke, tmp_path: Path):
+    old, new, key, saved = (tmp_path / name for name in ("old", "new", "key", "saved"))
+    invoke("init", "--folder", str(old), *INIT)
+    config = old / "node.toml"
+    listener = "[[listener]]\nproxy_protocol = true"
+    config.write_text(config.read_text().replace("[[listener]]", listener))
+    with saved.open("wb") as file:
+        files = file_frames(collect_node_files(config, "10.0.0.1"), Tally())
+        write_frames(file, KEY, [next(frames()), *files])
+    key.write_bytes(base64.b64encode(KEY))
+    flags = f"--key-file={key}", f"--folder={new}", "--address=10.0.5.9"
+    done = invoke("restore", "--init", str(saved), *flags)
+    config = new / "node.toml"
+    assert (done.exit_code, f"`meshlb check {config}`" in done.stderr) == (4, True), done.stderr
+    assert "proxy_protocol_from = [" in invoke("check", str(config)).stderr
+    mended = f'{listener}\nproxy_protocol_from = ["10.0.0.0/8"]'
+    config.write_text(config.read_text().replace(listener, mended))
+    assert load(config).cluster.secrets_file.read_text() == (old / "secret").read_text()
+
+
 def test_no_key_is_made_for_a_pipe_or_in_the_folder_of_a_node(invoke, ask, tmp_path: Path):
     invoke("init", "--folder", str(tmp_path / "node"), *INIT)
     for place, key in (("-", tmp_path / "key"), (tmp_path / "saved", tmp_path / "node/key")):

@@ -1,0 +1,79 @@
+"""A cluster of 0.10.0 whose file needs a new line serves its clients through every step."""
+
+import asyncio
+import shutil
+import socket
+from pathlib import Path
+
+from tests.peers.harness.child import REPOSITORY, wait_until
+from tests.peers.harness.commands import meshlb
+from tests.peers.harness.history import RELEASES, extract
+from tests.peers.harness.mesh import START_PATIENCE_S, Mesh, Node, Plan, new_secret, replace_in_file
+from tests.peers.harness.upgrades import upgraded
+
+BALANCER, STRANGER = "127.0.0.2", "127.0.0.3"
+TABLES = """
+[[listener]]
+name = "web"
+bind = "127.0.0.1:{0.port}"
+proxy_protocol = true
+routes = [{{ answer = {{ status = 200 }} }}]
+"""
+LINE = f'#0.11: proxy_protocol_from = ["{BALANCER}"]'
+
+
+def is_served(node: Node, sender: str) -> bool:
+    with socket.create_connection(node.door, START_PATIENCE_S, (sender, 0)) as client:
+        try:
+            client.sendall(
+                b"PROXY TCP4 10.1.0.1 10.0.0.1 40000 80\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n"
+            )
+            return client.recv(12) == b"HTTP/1.1 200"
+        except ConnectionError:
+            return False
+
+
+def test_a_marked_line_serves_both_releases_with_a_restart_after_each_step(tmp_path: Path) -> None:
+    installed = extract(RELEASES["0.10.0"], tmp_path / "installed", "meshlb")
+    mesh = Mesh(tmp_path, Plan(secret=new_secret(), tables=TABLES.format))
+    first, second, third = mesh.nodes
+    for node in mesh.nodes:
+        node.cwd = installed
+    mesh.start()
+
+    def restart(node: Node) -> None:
+        node.kill()
+        mesh.start_again([node])
+        assert all(is_served(each, BALANCER) for each in mesh.nodes)
+
+    def install(program: Path) -> None:
+        shutil.rmtree(installed / "meshlb")
+        shutil.copytree(program / "meshlb", installed / "meshlb")
+
+    old = extract(RELEASES["0.10.0"], tmp_path / "old", "meshlb")
+    install(REPOSITORY)
+    refused = meshlb(first, "upgrade", "--all", patience_s=4 * START_PATIENCE_S)
+    assert refused.returncode == 1, refused
+    assert refused.stderr.count("`proxy_protocol_from = [") >= len(mesh.nodes)
+    assert {node.status()["version"] for node in mesh.nodes} == {"0.10.0"}
+    install(old)
+    restart(first)
+
+    for node in mesh.nodes:
+        replace_in_file(node, ("proxy_protocol = true", f"proxy_protocol = true\n{LINE}"))
+    assert meshlb(first, "reload").returncode == 0
+    restart(second)
+    assert is_served(second, STRANGER), "0.10.0 takes the line for a comment"
+
+    # The first node changes its release in place, and the second one by a restart.
+    install(REPOSITORY)
+    asyncio.run(upgraded(first))
+    restart(second)
+    for node in first, second:
+        wait_until(lambda at=node: not is_served(at, STRANGER), "the line is in force")
+    assert third.status()["version"] == "0.10.0"
+    assert meshlb(second, "upgrade", "--check-for", "0.10.0").returncode == 0
+
+    install(old)
+    restart(second)
+    assert second.status()["version"] == "0.10.0"
