@@ -53,6 +53,7 @@ if [ -f "$template" ]; then
     esac
     bare=${address#\[}
     text=$(for_families "$everywhere")
+    (umask 027 && : >"$config") # The file may hold secrets.
     printf '%s\n' "$text" | sed -e "s|\${NODE_NAME}|$(literally "$name")|g" \
         -e "s|\[\${NODE_ADDRESS}\]|\${NODE_ADDRESS}|g" \
         -e "s|\${NODE_ADDRESS}:|$(literally "$address"):|g" \

@@ -43,7 +43,7 @@ NAMED_LISTENERS_MAX: Final = 5
     "--output",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="PATH",
-    help="The file to write. Default: standard output.",
+    help="The file to write, which only you and its group can read. Default: standard output.",
 )
 @click.option("--force", is_flag=True, help="Overwrite existing files.")
 @click.option(
@@ -161,11 +161,7 @@ def _write(output: Path, text: str, companions: Mapping[str, str]) -> None:
         # Editors validate the configuration with this JSON Schema, to which its first line links.
         if not os.path.lexists(output.with_name(json_schema.FILE_NAME)):
             files[json_schema.FILE_NAME] = PUBLIC_MODE, json_schema.render().encode()
-        files[output.name] = (
-            # The node's group may write the file, so that a `meshlb push` can replace it.
-            PUSHED_MODE | PUBLIC_MODE,
-            (json_schema.SCHEMA_DIRECTIVE + text).encode(),
-        )
+        files[output.name] = PUSHED_MODE, (json_schema.SCHEMA_DIRECTIVE + text).encode()
         write_files(output.parent, files)
     except NodeRefusedError as error:
         raise CommandUsageError(error.message) from None

@@ -35,7 +35,7 @@ SECRET_MODE: Final = 0o640
 """The mode of a secret that the node reads by way of its group."""
 PUBLIC_MODE: Final = 0o644
 PUSHED_MODE: Final = 0o660
-"""The mode of the configuration, which the node overwrites at a `meshlb push`."""
+"""The mode of the configuration, which may hold secrets, and which a `meshlb push` overwrites."""
 
 Files = Mapping[str, tuple[int, bytes]]
 """Files to write, by relative path: `{"token": (0o640, content)}`."""
@@ -54,9 +54,9 @@ def write_files(folder: Path, files: Files, *, is_for_node: bool = False) -> Non
 def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> Iterator[None]:
     """Write `files` as temporary drafts, and put them in place unless the block raises an error.
 
-    An existing file keeps its owner and mode. In or below a node's folder, new files and folders
-    get that folder's owner and group; `is_for_node` declares `folder` to be a node's folder.
-    Elsewhere they belong to the caller, and the umask applies.
+    In or below a node's folder, new files and folders get that folder's owner and group;
+    `is_for_node` declares `folder` to be a node's folder. Elsewhere they belong to the caller, and
+    the umask applies. An existing file keeps its owner and mode, unless it has to become private.
 
     Raises:
         NodeRefusedError: a file cannot be written, and none was.
@@ -74,12 +74,15 @@ def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> I
         else:
             owner = None
             allowed_bits = 0o777 & ~umask
-        new_files = {
-            folder / name: NewFile.in_place_of(folder / name, content)
-            if os.path.exists(folder / name)
-            else NewFile(content, mode & allowed_bits, None if mode == PRIVATE_MODE else owner)
-            for name, (mode, content) in files.items()
-        }
+        new_files = {}
+        for name, (mode, content) in files.items():
+            new = NewFile(content, mode & allowed_bits, None if mode == PRIVATE_MODE else owner)
+            old = NewFile.in_place_of(folder / name, content)
+            if old.mode is not None:
+                # If everybody could read the file, the node may be neither its owner nor its group.
+                was_exposed = old.mode & ~mode & stat.S_IROTH
+                new = new._replace(owner=new.owner or old.owner) if was_exposed else old
+            new_files[folder / name] = new
         with drafts((node_folder or folder) / CONFIG_FILE, new_files) as staged:
             yield
             staged.commit()

@@ -1,4 +1,7 @@
+import os
 from pathlib import Path
+
+import pytest
 
 from meshlb.cli.setup.importing import NAMED_LISTENERS_MAX
 from tests.unit.cli.conftest import Invoke
@@ -48,6 +51,24 @@ def test_an_existing_output_file_is_overwritten_only_with_force(
     assert refused.stderr == f"meshlb: {new} exists; --force overwrites it\n"
     assert invoke(*arguments, "--force").exit_code == 0
     assert "[pool.app]" in new.read_text()
+
+
+@pytest.mark.parametrize(("before", "after"), [(None, 0o640), (0o644, 0o640), (0o600, 0o600)])
+def test_others_cannot_read_the_new_file(
+    invoke: Invoke, tmp_path: Path, before: int | None, after: int
+) -> None:
+    (tmp_path / "haproxy.cfg").write_text(OLD)
+    new = tmp_path / "meshlb.toml"
+    if before is not None:
+        new.touch()
+        new.chmod(before)
+    umask = os.umask(0o022)
+    try:
+        invoke("import", str(tmp_path / "haproxy.cfg"), "--force", "--output", str(new))
+    finally:
+        os.umask(umask)
+    assert "[pool.app]" in new.read_text()
+    assert new.stat().st_mode & 0o777 == after
 
 
 USERS = """userlist staff

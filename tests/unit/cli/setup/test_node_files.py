@@ -46,6 +46,28 @@ def test_the_node_can_read_what_commands_make(invoke, home: Path):
     assert (home / "tokens/ci").stat().st_mode & 0o777 == 0o640
 
 
+@pytest.mark.parametrize("mode", [None, 0o644, 0o604])
+def test_an_import_is_private_but_the_node_can_read_it(invoke, home: Path, mode: int | None):
+    (old := home.parent / "haproxy.cfg").write_text("listen a\n bind :80\n server a 10.0.0.1:80\n")
+    new = home / "imported.toml"
+    if mode is not None:
+        new.touch()
+        os.chown(new, 0, 0)
+        new.chmod(mode)
+    assert invoke("import", str(old), "--force", "--output", str(new)).exit_code == 0
+    assert (new.stat().st_mode & 0o777, access(new)) == (0o660, 6)
+
+
+def test_init_makes_a_secret_private_that_was_there_before(invoke, home: Path):
+    (home / "node.toml").unlink()
+    secret = (home / "secret").read_text()
+    os.chown(home / "secret", 0, 0)
+    (home / "secret").chmod(0o644)
+    assert invoke("init", "--folder", str(home), *INIT).exit_code == 0
+    assert ((home / "secret").read_text(), (home / "secret").stat().st_mode & 0o007) == (secret, 0)
+    assert access(home / "secret") & os.R_OK
+
+
 def test_the_node_gets_named_files_but_none_behind_a_link(home: Path, tmp_path: Path):
     names = "site.key", "soft", "hard", "linked/far", "../far"
     (home / "conf.d").mkdir()
