@@ -1,4 +1,4 @@
-"""The command `make-ca`, and the files of the CA that `meshlb init --tls` also writes.
+"""The command `make-ca`, and the files of the CA that `meshlb init` also writes.
 
 Nodes use this certificate authority to issue the certificates of their admin API and Redis port.
 """
@@ -9,7 +9,8 @@ from typing import Final
 
 import click
 
-from meshlb.cli.exit_codes import NodeRefusedError, echo
+from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
+from meshlb.cli.setup.keygen import create_kubernetes_secret
 from meshlb.cli.setup.node_files import DEFAULT_FOLDER, PUBLIC_MODE, SECRET_MODE, write_files
 from meshlb.files.foreign_paths import open_to_read
 
@@ -49,17 +50,29 @@ def authority_files(folder: Path) -> dict[str, tuple[int, bytes]]:
 @click.option(
     "--folder",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    default=DEFAULT_FOLDER,
-    show_default=True,
-    help="The folder with the node's configuration files.",
+    help=f"The folder with the node's configuration files. Default: {DEFAULT_FOLDER}.",
 )
-def make_ca(folder: Path) -> None:
+@click.option(
+    "--kubernetes",
+    metavar="NAMESPACE/NAME",
+    help="Store both files in this Secret, unless that exists. Works only in a pod.",
+)
+def make_ca(folder: Path | None, kubernetes: str | None) -> None:
     """Make a CA for TLS at the admin API and the Redis port.
 
     Writes issuer.pem, which is secret and for the option `issuer_file`, and ca.pem, which is for
     clients. If the folder has an issuer.pem, only its ca.pem is written.
     """
-    folder = folder.absolute()
+    from meshlb.config.certificates.issuer import new_authority
+
+    if kubernetes is not None:
+        if folder is not None:
+            raise CommandUsageError("expected either --folder or --kubernetes, not both")
+        authority = new_authority()
+        keys = {ISSUER_FILE: authority.chain + authority.key, CA_FILE: authority.chain}
+        create_kubernetes_secret(kubernetes, {name: pem.decode() for name, pem in keys.items()})
+        return
+    folder = (folder or DEFAULT_FOLDER).absolute()
     files = authority_files(folder)
     try:
         if os.path.lexists(folder / CA_FILE):

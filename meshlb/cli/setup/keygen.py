@@ -41,13 +41,8 @@ def keygen(kubernetes: str | None, output: Path | None) -> None:
     if kubernetes is None:
         click.echo(secret)
         return
-    if not re.fullmatch(r"[a-z0-9-]+/[a-z0-9.-]+", kubernetes):
-        problem = f"expected NAMESPACE/NAME, such as meshlb/meshlb, got {kubernetes!r}"
-        raise click.BadParameter(problem, param_hint="--kubernetes")
-    import trio
-
-    is_new = trio.run(_create_kubernetes_secret, kubernetes, secret)
-    click.echo(f"Secret {kubernetes} {'created' if is_new else 'exists, and stays as it is'}")
+    tokens = {key: os.urandom(CLUSTER_SECRET_BYTES).hex() for key in ("token", "read-token")}
+    create_kubernetes_secret(kubernetes, {"secret": secret, **tokens})
 
 
 def new_secret() -> str:
@@ -58,8 +53,19 @@ def new_secret() -> str:
             return secret
 
 
-async def _create_kubernetes_secret(secret_name: str, secret: str) -> bool:
-    """Create the Secret NAMESPACE/NAME; return False if it exists."""
+def create_kubernetes_secret(secret_name: str, keys: dict[str, str]) -> None:
+    """Create the Secret NAMESPACE/NAME with `keys` unless it exists, and print the outcome."""
+    import trio
+
+    if not re.fullmatch(r"[a-z0-9-]+/[a-z0-9.-]+", secret_name):
+        problem = f"expected NAMESPACE/NAME, such as meshlb/meshlb, got {secret_name!r}"
+        raise click.BadParameter(problem, param_hint="--kubernetes")
+    is_new = trio.run(_send_secret, secret_name, keys)
+    click.echo(f"Secret {secret_name} {'created' if is_new else 'exists, and stays as it is'}")
+
+
+async def _send_secret(secret_name: str, keys: dict[str, str]) -> bool:
+    """Ask the API server to create the Secret; return False if it exists."""
     from meshlb.config.schema import KubernetesSettings
     from meshlb.kubernetes.api import Api, ApiError
 
@@ -67,8 +73,6 @@ async def _create_kubernetes_secret(secret_name: str, secret: str) -> bool:
     if not api.url:
         raise click.ClickException("--kubernetes works only in a pod; use `kubectl create secret`")
     namespace, name = secret_name.split("/")
-    tokens = {key: os.urandom(CLUSTER_SECRET_BYTES).hex() for key in ("token", "read-token")}
-    keys = {"secret": secret, **tokens}
     manifest = {
         "apiVersion": "v1",
         "kind": "Secret",

@@ -15,10 +15,11 @@ def test_keygen_prints_a_new_secret_each_time(invoke: Invoke) -> None:
 @pytest.mark.parametrize(
     ("name", "words"), [("meshlb", "expected NAMESPACE/NAME"), ("a/b", "works only in a pod")]
 )
+@pytest.mark.parametrize("command", ["keygen", "make-ca"])
 def test_a_secret_in_kubernetes_needs_a_namespace_and_a_pod(
-    invoke: Invoke, monkeypatch: pytest.MonkeyPatch, name: str, words: str
+    invoke: Invoke, monkeypatch: pytest.MonkeyPatch, command: str, name: str, words: str
 ) -> None:
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    result = invoke("keygen", "--kubernetes", name)
+    result = invoke(command, "--kubernetes", name)
     assert result.exit_code != 0
     assert words in result.stderr
