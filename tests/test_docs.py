@@ -431,7 +431,7 @@ def test_the_configuration_of_the_readme_is_good(tmp_path: Path) -> None:
     (tmp_path / "own.toml").write_text(OWN_FILE_TEMPLATE.format(address="10.0.0.1"))
     settings = load(config)
     assert list(settings.pools) == ["app"]
-    assert settings.admin.tls is not None, "a push of this file would undo `init --tls`"
+    assert settings.admin.tls is not None, "a push of this file would undo the TLS of `init`"
 
 
 def test_the_unit_for_systemd_is_good() -> None:

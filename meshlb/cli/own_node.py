@@ -1,7 +1,7 @@
 """Finds the local node, which commands talk to unless they are given another one.
 
 `meshlb init` and `meshlb join` write an environment file with lines such as
-`MESHLB_ADMIN=http://10.0.0.1:7900`. Every command reads it, so this module imports little.
+`MESHLB_ADMIN=https://10.0.0.1:7900`. Every command reads it, so this module imports little.
 """
 
 import os

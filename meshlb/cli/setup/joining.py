@@ -60,7 +60,6 @@ if TYPE_CHECKING:
     from meshlb.config.paths import OptionPath
 
 CLUSTER_PORT: Final = 7946
-ADMIN_PORT: Final = 7900
 
 SHARED_CONFIG_TEMPLATE: Final = """\
 # The configuration that all nodes share. `meshlb check FILE` lists its errors, `meshlb push FILE`
@@ -111,6 +110,13 @@ bind = "{address}:7946"    # where members reach it
 [admin]
 bind = "{address}:7900"    # for commands and metrics
 """
+
+ENVIRONMENT_TEMPLATE: Final = """\
+MESHLB_ADMIN=https://{address}:7900
+MESHLB_TOKEN_FILE={folder}/token
+MESHLB_ADMIN_CA={folder}/ca.pem
+"""
+"""The `environment` file, which tells commands how to reach the node."""
 
 WITNESS_TEMPLATE: Final = """\
 # A witness: it votes, so that a cluster of two nodes survives the loss of one. It serves no
@@ -174,11 +180,7 @@ address_option = click.option(
     " round robin, repeat it for each node that you plan. Most clouds do not let addresses move.",
 )
 @take_addresses_option
-@click.option(
-    "--tls",
-    is_flag=True,
-    help="Encrypt the admin API and the Redis port, with a CA that is made for this cluster.",
-)
+@click.option("--tls", is_flag=True, help="Encrypt the Redis port too, like the admin API.")
 @click.option("--redis", is_flag=True, help="Serve Redis clients at port 6379, with a password.")
 def init(
     folder: Path,
@@ -196,7 +198,8 @@ def init(
     """Set up the first node of a cluster on this machine.
 
     Writes its configuration and secrets, starts it if the systemd unit is installed, and prints the
-    DNS records to create and the command to run on the next machine.
+    DNS records to create and the command to run on the next machine. The admin API uses TLS, with a
+    CA that is made for this cluster.
     """
     from meshlb.cli.setup.site_addresses import (
         check_floating_unused,
@@ -213,7 +216,6 @@ def init(
     check_floating_unused(floating, take_addresses=take_addresses)
 
     local_ip = _local_ip(address)
-    tls_line = TLS_LINE if tls else ""
     wildcard = "[::]" if ":" in local_ip else "0.0.0.0"
     text = (
         SCHEMA_DIRECTIVE
@@ -222,9 +224,9 @@ def init(
             name=name,
             address=local_ip,
             floating=FLOATING_TEMPLATE.format(json.dumps(floating)) if floating else "",
-            tls=tls_line,
+            tls=TLS_LINE,
         )
-        + (REDIS_TEMPLATE.format(wildcard=wildcard, tls=tls_line) if redis else "")
+        + (REDIS_TEMPLATE.format(wildcard=wildcard, tls=TLS_LINE if tls else "") if redis else "")
         # The starter listener binds only IPv4, so an IPv6 address needs a second one.
         + (
             IPV6_LISTENER_TEMPLATE.format(port=port)
@@ -238,12 +240,11 @@ def init(
         )
     )
 
-    files = _first_node_files(folder, text, local_ip, tls=tls, redis=redis)
+    files = _first_node_files(folder, text, local_ip, redis=redis)
     # The block runs before the files are put in place, so an error there writes nothing.
     with new_node(folder, files) as settings:
         token = _make_join_token(folder / CONFIG_FILE, settings)
-    if tls:
-        echo(f"Clients such as Prometheus need the CA in {folder / CA_FILE}.", err=True)
+    echo(f"Clients such as Prometheus need the CA in {folder / CA_FILE}.", err=True)
     print_ports(settings)
     print_dns_records(settings, local_ip)
     _print_invitation(token)
@@ -254,41 +255,35 @@ def init(
 
 def _print_invitation(token: str) -> None:
     click.echo("On the next machine:\n")
-    click.echo(f"    meshlb join {token}\n")
+    # Shells run `echo` themselves, so the token is in no process's arguments.
+    click.echo(f"    echo {token} | meshlb join -\n")
     click.echo(
         "The token is valid for an hour; keep it as secret as a password. A cluster of two nodes"
-        " survives the loss of either only with a witness: run `meshlb join --witness` with the"
-        " same token on any small third machine.",
+        " survives the loss of either only with a witness: run the same command with"
+        " `--witness` on any small third machine.",
         err=True,
     )
 
 
 def _first_node_files(
-    folder: Path, text: str, local_ip: str, *, tls: bool, redis: bool
+    folder: Path, text: str, local_ip: str, *, redis: bool
 ) -> dict[str, tuple[int, bytes]]:
     """Return the mode and the content of each file of a node with the configuration `text`."""
+    environment = ENVIRONMENT_TEMPLATE.format(address=local_ip, folder=folder)
     files = {
         "secret": (SECRET_MODE, _read_or_make_secret(folder / "secret")),
         "token": (SECRET_MODE, _read_or_make_secret(folder / "token")),
-        ENVIRONMENT_FILE: (PUBLIC_MODE, _environment_text(folder, local_ip, has_tls=tls).encode()),
-        CONFIG_FILE: (PUSHED_MODE | PUBLIC_MODE, text.encode()),
-        "own.toml": (PUBLIC_MODE, OWN_FILE_TEMPLATE.format(address=local_ip).encode()),
+        ENVIRONMENT_FILE: (PUBLIC_MODE, environment.encode()),
+        CONFIG_FILE: (PUSHED_MODE, text.encode()),
+        "own.toml": (SECRET_MODE, OWN_FILE_TEMPLATE.format(address=local_ip).encode()),
+        **authority_files(folder),
     }
-    if tls:
-        files |= authority_files(folder)
     if redis:
         files["redis-password"] = (
             SECRET_MODE,
             _read_or_make_secret(folder / "redis-password", is_for_urls=True),
         )
     return files
-
-
-def _environment_text(folder: Path, local_ip: str, *, has_tls: bool) -> str:
-    """Return the content of the `environment` file, which tells commands how to reach the node."""
-    url = f"{'https' if has_tls else 'http'}://{local_ip}:{ADMIN_PORT}"
-    text = f"MESHLB_ADMIN={url}\nMESHLB_TOKEN_FILE={folder}/token\n"
-    return f"{text}MESHLB_ADMIN_CA={folder / CA_FILE}\n" if has_tls else text
 
 
 @click.command()
@@ -472,8 +467,12 @@ def _adapt_member_files(
         if name in (own_file, ENVIRONMENT_FILE) or (is_first and name == files.config):
             with suppress(ValueError):  # Invalid TOML is reported when the new files are loaded.
                 new_content = adapted(name, text_of(Path(name), new_content)).encode()
-        is_main = name == files.config
-        copies[CONFIG_FILE if is_main else name] = _mode_of_copy(mode, is_main=is_main), new_content
+        if name == files.config:
+            copies[CONFIG_FILE] = PUSHED_MODE, new_content
+        elif name in (CA_FILE, ENVIRONMENT_FILE):  # Clients may need them, so they can stay public.
+            copies[name] = (mode & PUBLIC_MODE) | SECRET_MODE, new_content
+        else:
+            copies[name] = SECRET_MODE, new_content
     return copies
 
 
@@ -513,16 +512,6 @@ def _with_admin_address_replaced(
         )
 
     return re.sub(r"(?m)^\s*MESHLB_ADMIN\b.*", replace_in, environment)
-
-
-def _mode_of_copy(mode_at_member: int, *, is_main: bool) -> int:
-    """Return the mode for this machine's copy of a member's file.
-
-    Other users may read the copy only if they may read the original. The group may always read it,
-    and may write only the main configuration, which the node overwrites at a push.
-    """
-    at_least = PUSHED_MODE if is_main else SECRET_MODE
-    return (mode_at_member & PUBLIC_MODE) | at_least
 
 
 def _seeds(files: "InvitationFiles", port: str) -> list[str]:

@@ -129,7 +129,7 @@ def advice_for_unreachable_node(home: Path = DEFAULT_FOLDER) -> str:
     if not os.path.exists(home / CONFIG_FILE):
         return (
             "this machine has no node yet: `meshlb init --backend HOST:PORT` starts a new cluster,"
-            " and `meshlb join TOKEN` joins one; use --admin for a node on another machine"
+            " and `echo TOKEN | meshlb join -` joins one; use --admin for another machine's node"
         )
     if has_systemd_unit(home / CONFIG_FILE):
         return (

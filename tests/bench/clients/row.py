@@ -99,7 +99,9 @@ def start_cluster(method: str) -> "subprocess.Popen[bytes]":
     """Set up and start the nodes; return the first."""
     init = "meshlb init --tls --backend 10.79.0.4:8000 --backend 10.79.0.4:8001"
     init += "".join(f" --floating {each}" for each in FLOATING if method == "floating")
-    (token,) = re.findall(r"meshlb join (\S+)", sh(at("lb-1", f"{init} --folder $PWD/lb-1")))
+    (token,) = re.findall(
+        r"echo (\S+) \| meshlb join", sh(at("lb-1", f"{init} --folder $PWD/lb-1"))
+    )
     sh("cp site.pem site.key lb-1")
     with Path("lb-1/node.toml").open("a") as file:
         for port in 443, 8443:

@@ -1,6 +1,9 @@
 """TLS at the admin API, as its clients and an observer of the network see it."""
 
 import json
+import os
+import re
+import shutil
 import socket
 import ssl
 import subprocess
@@ -11,12 +14,23 @@ from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.fakes.certificates import DAY, Authority
 from tests.peers.harness.backends import require
-from tests.peers.harness.child import PATIENCE_S, Child, wait_until
-from tests.peers.harness.empty_machines import INIT, STATUS_PAGE, EmptyMachine, flags, get, run
+from tests.peers.harness.child import PATIENCE_S, PYTHON, REPOSITORY, wait_until
+from tests.peers.harness.empty_machines import (
+    INIT,
+    STATUS_PAGE,
+    EmptyMachine,
+    flags,
+    get,
+    run,
+    token_in,
+)
 from tests.peers.harness.network import Host
+from tests.peers.harness.prometheus import wait_for_scrapes
+from tests.peers.harness.recipes import put
 
 ALL_PROTOCOLS = socket.htons(3)
 
@@ -56,37 +70,24 @@ def refusal(client: EmptyMachine, *words: str) -> str:
     return done.stderr
 
 
-def scrape(nodes: list[EmptyMachine], host: Host, scheme: str, folder: Path) -> None:
-    """Run Prometheus until it has the metrics of all nodes."""
-    files = nodes[0].folder
-    job = {
-        "job_name": "meshlb",
-        "scheme": scheme,
-        "scrape_interval": "2s",
-        "authorization": {"credentials_file": str(files / "token")},
-        "tls_config": {"ca_file": str(files / "ca.pem")} if scheme == "https" else {},
-        "static_configs": [{"targets": [f"{each.host.address}:7900" for each in nodes]}],
+def scrape_by_the_manual(nodes: list[EmptyMachine], host: Host, folder: Path) -> None:
+    """Take the manual's steps for Prometheus, and run it until it has the metrics of all nodes."""
+    page = REPOSITORY / "docs/monitoring/README.md"
+    first, config = nodes[0], nodes[0].folder / "node.toml"
+    run(first, "keygen", "--output", str(first.folder / "prometheus.token"))
+    (tokens,) = re.findall(r"Add `(tokens = .*?)` below", page.read_text())
+    config.write_text(put(config.read_text(), {"[admin]\n": f"[admin]\n{tokens}\n"}))
+    run(first, "push", str(config), *flags(first))
+    shutil.copy(page.with_name("alerts.yml"), folder / "meshlb-alerts.yml")
+    (recipe,) = re.findall(r"(?s)```yaml\n(# prometheus.yml.*?)```", page.read_text())
+    targets = json.dumps([f"{each.host.address}:7900" for each in nodes])
+    places = {
+        "/etc/prometheus/meshlb-ca.pem": first.folder / "ca.pem",
+        "/etc/prometheus/meshlb.token": first.folder / "prometheus.token",
+        '["10.0.0.1:7900", "10.0.0.2:7900", "10.0.0.3:7900"]': targets,
     }
-    (folder / "prometheus.yml").write_text(json.dumps({"scrape_configs": [job]}))
-    argv = [
-        "prometheus",
-        f"--config.file={folder}/prometheus.yml",
-        f"--storage.tsdb.path={folder}/db",
-    ]
-    prometheus = Child("prometheus", argv, folder / "prometheus.log", place=host)
-
-    def are_up() -> bool:
-        try:
-            with closing(HTTPConnection("127.0.0.1", 9090)) as api:
-                return get(host, api, "/api/v1/targets")[1].count(b'"health":"up"') == len(nodes)
-        except OSError:
-            return False
-
-    prometheus.start()
-    try:
-        wait_until(are_up, "Prometheus has scraped all nodes")
-    finally:
-        prometheus.kill()
+    urls = wait_for_scrapes(yaml.safe_load(put(recipe, places)), len(nodes), host, folder)
+    assert urls == {f"https://{each.host.address}:7900/metrics" for each in nodes}
 
 
 @pytest.mark.parametrize("scheme", ["https", "http"])
@@ -102,8 +103,9 @@ def test_a_capture_has_secrets_only_without_tls(machines, scheme, tmp_path):
         with client.host.entered():
             return subprocess.run(argv, capture_output=True, text=True, timeout=PATIENCE_S).stdout
 
+    set_up = first.set_up if has_tls else first.set_up_as_0_10_0
     with captured(first.host) as at_first, captured(second.host) as at_second:
-        invitation = first.set_up(*INIT, "--redis", *["--tls"] * has_tls).split()[-1]
+        invitation = token_in(set_up(*INIT, "--redis", *["--tls"] * has_tls))
         names = ("token", "redis-password", "secret")
         secrets = {name: (folder / name).read_text().strip() for name in names}
         with captured(second.host) as of_join:
@@ -114,7 +116,7 @@ def test_a_capture_has_secrets_only_without_tls(machines, scheme, tmp_path):
         wait_until(lambda: redis(first, "set", "cart", value) == "OK\n", "the value is stored")
         wait_until(lambda: value in redis(second, "get", "cart"), "the other node has the value")
         if has_tls:
-            scrape([first, second], client.host, scheme, tmp_path)
+            scrape_by_the_manual([first, second], client.host, tmp_path)
     secrets |= {"value": value, "key": "PRIVATE KEY"}
     found = {name for name, text in secrets.items() if text.encode() in at_first + at_second}
     print(f"{len(at_first + at_second)} bytes captured, with {found or 'no secret'}")
@@ -124,9 +126,54 @@ def test_a_capture_has_secrets_only_without_tls(machines, scheme, tmp_path):
     assert f"={scheme}://{second.host.address}:" in (second.folder / "environment").read_text()
 
 
+def test_init_encrypts_the_admin_api_and_leaves_probes_and_the_redis_port_plain(machines, tmp_path):
+    require("redis-cli")
+    require("curl")
+    first, second, client = machines
+    printed = first.set_up(*INIT, "--redis")
+    join_by_the_printed_line(second, printed, tmp_path)
+    wait_until(lambda: first.members() == second.members() == 2, "the nodes see each other")
+    token, password = (
+        (first.folder / name).read_text().strip() for name in ("token", "redis-password")
+    )
+
+    def output_of(*argv: str) -> str:
+        with client.host.entered():
+            return subprocess.run(argv, capture_output=True, text=True, timeout=PATIENCE_S).stdout
+
+    def status_of(url: str, *options: str) -> str:
+        return output_of("curl", "--noproxy", "*", "-so/dev/null", "-w%{http_code}", url, *options)
+
+    credentials = ("--oauth2-bearer", token, "--cacert", str(first.folder / "ca.pem"))
+    for address in (first.host.address, second.host.address):
+        assert status_of(f"http://{address}:7900/v1/keys", *credentials) == "403"
+        assert status_of(f"https://{address}:7900/v1/keys", *credentials) == "200"
+        for probe in (f"http://{address}:7900/healthz", f"http://{address}:7900/readyz"):
+            wait_until(lambda probe=probe: status_of(probe) == "200", f"{probe} answers")
+        ping = ("redis-cli", "-h", address, "-a", password, "ping")
+        wait_until(lambda ping=ping: output_of(*ping) == "PONG\n", "Redis needs no TLS")
+    scrape_by_the_manual([first, second], client.host, tmp_path)
+
+
+def join_by_the_printed_line(machine: EmptyMachine, printed: str, folder: Path) -> None:
+    """Let a shell run the command that `init` has printed, with no `echo` in its PATH."""
+    (line,) = re.findall(r"(?m)^ +(.*meshlb join.*)$", printed)
+    (folder / "bin").mkdir()
+    program = folder / "bin/meshlb"
+    program.write_text(f'#!/bin/sh\necho "$@" >{folder}/arguments\nexec {PYTHON} -m meshlb "$@"\n')
+    program.chmod(0o755)
+    line += f" --folder {machine.folder} --address {machine.host.address}"
+    env = os.environ | {"PATH": str(program.parent)}
+    with machine.host.entered():
+        subprocess.run(["/bin/sh"], input=line.encode(), env=env, cwd=REPOSITORY, check=True)
+    assert token_in(printed) not in (folder / "arguments").read_text()
+    machine.name_node()
+    machine.node.start()
+
+
 def test_pushes_switch_a_running_cluster_to_tls_and_then_to_client_certificates(machines, tmp_path):
     first, second, client = machines
-    second.set_up("join", first.set_up(*INIT).split()[-1])
+    second.set_up("join", token_in(first.set_up_as_0_10_0(*INIT)))
     wait_until(lambda: first.members() == second.members() == 2, "the nodes see each other")
     config, token = first.folder / "node.toml", (first.folder / "token").read_text().strip()
     text = config.read_text() + STATUS_PAGE
@@ -187,7 +234,7 @@ def test_pushes_switch_a_running_cluster_to_tls_and_then_to_client_certificates(
 
 def test_a_witness_has_tls_with_a_certificate_from_a_file(machines):
     first, witness, client = machines
-    witness.set_up("join", "--witness", first.set_up(*INIT, "--tls").split()[-1])
+    witness.set_up("join", "--witness", token_in(first.set_up(*INIT)))
     assert not (witness.folder / "issuer.pem").exists()
     own, config = Authority(witness.folder, "ca").sign("localhost"), witness.folder / "node.toml"
     config.write_text(f'{config.read_text()}[admin.tls]\ncert = "{own.cert}"\nkey = "{own.key}"\n')

@@ -293,7 +293,7 @@ def test_a_node_of_the_package_may_write_its_file(tmp_path: Path) -> None:
         machine.says("tee", "/srv/new.toml", text=machine.says("cat", config) + "# new\n")
         assert "applied by lb-1" in machine.meshlb("push /srv/new.toml")
         assert machine.says("cat", config).endswith("# new\n")
-        assert machine.says("stat", "--format=%U %G %a", config) == about == "root meshlb 664\n"
+        assert machine.says("stat", "--format=%U %G %a", config) == about == "root meshlb 660\n"
         machine.says("chmod", "g-w", config)
         assert f"chmod g+w {config}" in machine.execute("meshlb", "push", "/srv/new.toml").stderr
 

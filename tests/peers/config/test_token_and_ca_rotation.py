@@ -10,7 +10,15 @@ import pytest
 import redis
 
 from tests.peers.harness.child import PATIENCE_S, wait_until
-from tests.peers.harness.empty_machines import INIT, STATUS_PAGE, EmptyMachine, flags, get, run
+from tests.peers.harness.empty_machines import (
+    INIT,
+    STATUS_PAGE,
+    EmptyMachine,
+    flags,
+    get,
+    run,
+    token_in,
+)
 
 NAMED = '[[admin.tokens]]\nname = "graphs"\nrole = "read"\ntoken_file = "graphs.token"\n'
 CREDENTIALS = ("token", "token graphs", "redis-password", "ca")
@@ -19,7 +27,7 @@ SHARED = ("graphs.token", "redis-password", "issuer.pem", "ca.pem")
 
 @pytest.fixture
 def machines(machines: list[EmptyMachine]) -> list[EmptyMachine]:
-    invitation = machines[0].set_up(*INIT, "--tls", "--redis").split()[-1]
+    invitation = token_in(machines[0].set_up(*INIT, "--tls", "--redis"))
     for machine in machines[1:]:
         machine.set_up("join", invitation)
     wait_until(lambda: all(each.members() == 3 for each in machines), "the nodes see each other")

@@ -9,6 +9,7 @@ from typing import Any
 
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.commands import command
+from tests.peers.harness.history import RELEASES, with_bytecode
 from tests.peers.harness.network import Host
 
 INIT = ("init", "--listen", "8080", "--backend", "127.0.0.1:9001")
@@ -36,6 +37,21 @@ class EmptyMachine:
     def set_up(self, *words: str) -> str:
         """Run `meshlb init` or `meshlb join` and start the node; return the command's output."""
         done = self.meshlb(*words, "--folder", str(self.folder), "--address", self.host.address)
+        return self._start_after(done)
+
+    def set_up_as_0_10_0(self, *words: str) -> str:
+        """Do as `set_up` with the `meshlb init` of 0.10.0, whose admin API has no TLS."""
+        where = ("--folder", str(self.folder), "--address", self.host.address)
+        with self.host.entered():
+            done = subprocess.run(
+                [PYTHON, "-m", "meshlb", *words, *where],
+                cwd=with_bytecode(RELEASES["0.10.0"]),
+                capture_output=True,
+                text=True,
+            )
+        return self._start_after(done)
+
+    def _start_after(self, done: subprocess.CompletedProcess[str]) -> str:
         assert done.returncode == 0, done.stderr
         self.name_node()
         self.node.start()
@@ -67,6 +83,11 @@ class EmptyMachine:
         where = ("--admin", f"http://{self.host.address}:7900", "--token-file", str(token))
         done = self.meshlb(what, *(where if token.exists() else ()), "--json")
         return dict(json.loads(done.stdout)) if done.returncode == 0 else {}
+
+
+def token_in(printed: str) -> str:
+    """Return the token for `meshlb join` in the output of `meshlb init`."""
+    return max(printed.split(), key=len)
 
 
 def flags(node: EmptyMachine, scheme: str = "https") -> tuple[str, ...]:

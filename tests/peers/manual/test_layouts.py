@@ -19,7 +19,8 @@ import pytest
 from meshlb.config.own_file import merge_own_document
 from tests.peers.harness import backends
 from tests.peers.harness.child import REPOSITORY, wait_until
-from tests.peers.harness.empty_machines import EmptyMachine, flags, run
+from tests.peers.harness.commands import command
+from tests.peers.harness.empty_machines import EmptyMachine, flags, run, token_in
 from tests.peers.harness.network import Host, Network
 from tests.peers.harness.recipes import code, code_blocks, put
 
@@ -183,7 +184,7 @@ def test_the_numbered_steps_for_two_sites_work_without_a_warning(
 ) -> None:
     layout = Layout("two-sites")
     init, join, upgrade, push, join_witness = (
-        shlex.split(block.replace("\\\n", ""))[1:]
+        shlex.split(block.replace("\\\n", "").removeprefix("echo TOKEN | "))[1:]
         for block in code_blocks(layout.heading, "sh", PAGE)
     )
     zone, shared = code_blocks(layout.heading, "toml", PAGE)
@@ -195,9 +196,9 @@ def test_the_numbered_steps_for_two_sites_work_without_a_warning(
     client = host_at(network, CLIENT)
     start_backends(layout, network, tmp_path)
 
-    def set_up(machine: EmptyMachine, words: list[str]) -> str:
+    def set_up(machine: EmptyMachine, words: list[str], token: str = "") -> str:
         where = ("--folder", str(machine.folder), "--address", machine.host.address)
-        done = machine.meshlb(*words, *where)
+        done = command(*words, *where, place=machine.host, given=token)
         assert (done.returncode, "warning" in done.stderr) == (0, False), done.stderr
         machine.name_node()
         machine.node.start()
@@ -206,10 +207,10 @@ def test_the_numbered_steps_for_two_sites_work_without_a_warning(
     def wait_for_voters(count: int) -> None:
         wait_until(lambda: len(status_of(first).get("voters", ())) == count, f"{count} vote")
 
-    token = set_up(first, init).split()[-1]
+    token = token_in(set_up(first, init))
     wait_for_voters(1)
     for machine in others:
-        set_up(machine, [*join[:-1], token])
+        set_up(machine, join, token)
     wait_for_voters(4)
     for machine, site in zip((first, *others), ("east", "east", "west", "west"), strict=True):
         own = machine.folder / "own.toml"
@@ -219,7 +220,7 @@ def test_the_numbered_steps_for_two_sites_work_without_a_warning(
     config.write_text(put(shared, DATA_DIR))
     pushed = first.meshlb(*push[:-1], str(config), *flags(first))
     assert (pushed.returncode, "warning" in pushed.stderr) == (0, False), pushed.stderr
-    set_up(witness, [*join_witness[:-1], token])
+    set_up(witness, join_witness, token)
     wait_for_voters(5)
 
     assert read(witness.folder / "node.toml")["cluster"]["profile"] == "wan"

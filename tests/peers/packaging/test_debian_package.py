@@ -255,7 +255,7 @@ def test_the_commands_of_the_readme_make_three_empty_machines_a_cluster(
             line = command.replace("apt install", "apt install --yes").replace("TOKEN", token)
             printed = machine.says("sh", "-c", f"cd /srv && {line}")
             assert "upgraded: process" not in printed, "a node that has just joined is left alone"
-            token = "".join(re.findall(r"meshlb join (\S+)", printed)) or token
+            token = "".join(re.findall(r"echo (\S+) \| meshlb join", printed)) or token
         for address in floating:
             wait_until(lambda at=address: first.tries("curl", "-m1", at), "the address answers")
     assert len(token) > 50

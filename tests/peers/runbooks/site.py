@@ -211,7 +211,7 @@ class RunbookSite:
         first.run("meshlb upgrade" if self._authority else "meshlb reload")
         token = first.says("meshlb", "invite").strip()
         for _ in range(2):
-            self.new_server().run(f"meshlb join {token}")
+            self.new_server().run(f"echo {token} | meshlb join -")
         self.give_credentials(first)
         self.check()
 

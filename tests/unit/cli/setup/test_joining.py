@@ -1,5 +1,6 @@
 """What a first node begins with, and what the next one makes of its files."""
 
+import re
 import socket
 import tomllib
 from pathlib import Path
@@ -24,14 +25,15 @@ def test_init_writes_a_valid_configuration_from_its_options(invoke, tmp_path: Pa
     words = ("init", "--folder", str(folder), "--listen", "8080", "--health", "/healthz", *INIT)
     done = invoke(*words)
     assert done.exit_code == 0, done.stderr
-    assert "meshlb join " in done.stdout
+    assert re.search(r"\n    echo [\w-]+ \| meshlb join -\n", done.stdout)
     settings = load(folder / "node.toml")
     assert [str(each.address) for each in settings.pools["app"].backends] == [
         "10.0.1.1:9001",
         "10.0.1.2:9001",
     ]
     assert settings.listeners[0].bind.port == 8080
-    assert (folder / "secret").stat().st_mode & 0o007 == 0
+    public = {path.name for path in folder.iterdir() if path.stat().st_mode & 0o007}
+    assert public == {"ca.pem", "environment", "meshlb.schema.json"}
     before = (folder / "node.toml").read_bytes()
     again = invoke(*words)
     assert again.exit_code == 1
@@ -61,6 +63,29 @@ def test_init_with_a_bad_option_writes_nothing_and_can_be_repeated(
     assert told in done.stderr
     assert not [*tmp_path.iterdir()]
     assert invoke(*words).exit_code == 0
+
+
+@pytest.mark.parametrize("options", [(), ("--tls",)])
+def test_init_always_encrypts_the_admin_api_and_the_redis_port_on_request(
+    invoke, tmp_path: Path, options: tuple[str, ...]
+):
+    invoke("init", "--folder", str(tmp_path), *INIT, "--redis", *options)
+    settings = load(tmp_path / "node.toml")
+    assert settings.admin.tls is not None
+    assert not settings.admin.tls.allow_plain
+    assert settings.redis is not None
+    assert (settings.redis.tls is not None) == bool(options)
+    found = read_variables(str(tmp_path / "environment"))
+    assert found["MESHLB_ADMIN"] == "https://10.0.0.1:7900"
+    assert found["MESHLB_ADMIN_CA"] == str(tmp_path / "ca.pem")
+
+
+@pytest.mark.parametrize("is_first", [False, True], ids=["join", "restore"])
+def test_copies_are_private_even_if_the_members_files_are_not(tmp_path: Path, is_first: bool):
+    names = ("node.toml", "own.toml", "conf.d/a.toml", "site.key", "ca.pem", "environment")
+    files = InvitationFiles("10.0.0.1", "node.toml", dict.fromkeys(names, (0o666, b"")))
+    made = _adapt_member_files(files, "10.0.0.2", tmp_path, is_first=is_first)
+    assert [made[name][0] for name in names] == [0o660, 0o640, 0o640, 0o640, 0o644, 0o644]
 
 
 def test_init_keeps_existing_files(invoke, tmp_path: Path):
@@ -142,9 +167,9 @@ def test_only_an_operators_own_join_hides_the_common_one(invoke, tmp_path, comme
 
 def test_the_environment_follows_the_admin_api(invoke, tmp_path: Path):
     invoke("init", "--folder", str(tmp_path), *INIT)
-    invoke("make-ca", "--folder", str(tmp_path))
+    (tmp_path / "environment").write_text("MESHLB_ADMIN=http://10.0.0.1:7900\n")
     own, config = tmp_path / "own.toml", tmp_path / "node.toml"
-    own.write_text(own.read_text().replace("7900", "7901") + 'tls.issuer_file = "issuer.pem"')
+    own.write_text(own.read_text().replace("7900", "7901"))
     update_environment_file(config, load(config))
     found = read_variables(str(tmp_path / "environment"))
     assert found["MESHLB_ADMIN"] == "https://10.0.0.1:7901"

@@ -73,6 +73,7 @@ def test_init_and_a_join_that_gets_no_answer_name_the_ports(init, invoke, tmp_pa
     for port in ("80 (TCP)", "7946 (TCP and UDP)", "7900 (TCP)"):
         assert port in done.stderr
     assert "a load balancer's health check" in done.stderr
-    refusal = invoke("join", f"--folder={tmp_path}/next", done.stdout.split()[-1]).stderr
+    token = done.stdout.partition("echo ")[2].split()[0]
+    refusal = invoke("join", f"--folder={tmp_path}/next", token).stderr
     assert "TCP port 7900" in refusal
     assert "7946" in refusal
