@@ -1,8 +1,13 @@
 # Three nodes in front of the pods of a StatefulSet `app`. Its headless Service is also `app`, with
 # a port named `http`. The nodes find the pods through it: `kubectl scale statefulset app` is enough.
 #
-#   kubectl create secret generic meshlb --from-literal=secret="$(openssl rand -base64 32)" \
-#       --from-literal=token="$(openssl rand -hex 32)"
+# In Bash:
+#
+#   kubectl create secret generic meshlb \
+#       --from-file=secret=<(openssl rand -base64 32) --from-file=token=<(openssl rand -hex 32)
+#   meshlb make-ca --folder .
+#   kubectl create secret generic meshlb-ca --from-file=issuer.pem --from-file=ca.pem
+#   rm issuer.pem
 #   kubectl apply -f docker/kubernetes.yaml
 #   kubectl exec meshlb-0 -- meshlb members
 #
@@ -63,6 +68,7 @@ data:
     [admin]
     bind = "0.0.0.0:7900"
     token_file = "/run/secrets/meshlb/token"
+    tls = { issuer_file = "/run/secrets/meshlb-ca/issuer.pem" } # Probes and commands in the pod need no TLS.
 
     [[listener]]
     name = "web"
@@ -136,12 +142,15 @@ spec:
           volumeMounts:
             - { name: config, mountPath: /etc/meshlb }
             - { name: secret, mountPath: /run/secrets/meshlb, readOnly: true }
+            - { name: meshlb-ca, mountPath: /run/secrets/meshlb-ca, readOnly: true }
             - { name: run, mountPath: /run/meshlb }
             - { name: tmp, mountPath: /tmp }
             - { name: pins, mountPath: /var/lib/meshlb }
       volumes:
         - { name: config, configMap: { name: meshlb } }
         - { name: secret, secret: { secretName: meshlb, defaultMode: 0440 } }
+        # It is optional because a node.toml of yours may have another certificate.
+        - { name: meshlb-ca, secret: { secretName: meshlb-ca, defaultMode: 0440, optional: true } }
         - { name: run, emptyDir: {} }
         - { name: tmp, emptyDir: {} }
   volumeClaimTemplates:

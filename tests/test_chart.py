@@ -15,8 +15,10 @@ from typing import Any
 import pytest
 import yaml
 
+from meshlb.config.certificates.issuer import new_authority
 from meshlb.config.loader import parse
 from tests.peers.harness.child import REPOSITORY
+from tests.peers.harness.history import RELEASES, with_bytecode
 from tests.peers.harness.kubernetes import PROGRAMS, Object, program
 
 CHART = REPOSITORY / "docker/chart"
@@ -25,6 +27,7 @@ OWN_TEXTS = """
 commonLabels: { a: own-1 }
 imagePullSecrets: [{ name: own-2 }]
 existingSecret: own-3
+existingCaSecret: own-42
 fullnameOverride: own-4
 serviceAccount: { name: own-5, annotations: { a: own-6 } }
 gateway:
@@ -68,15 +71,21 @@ controller:
 """
 
 
-def template(values: str) -> subprocess.CompletedProcess[str]:
-    argv = [program("helm"), "template", "meshlb", str(CHART), "--namespace=edge", "--values=-"]
+def template(
+    values: str, service_type: str = "LoadBalancer", chart: Path = CHART
+) -> subprocess.CompletedProcess[str]:
+    argv = [program("helm"), "template", "meshlb", str(chart), "--namespace=edge", "--values=-"]
     argv += ["--api-versions=gateway.networking.k8s.io/v1"]
+    if service_type:
+        argv.append(f"--set=controller.service.type={service_type}")
     return subprocess.run(argv, input=values, capture_output=True, text=True)
 
 
-def render(values: str) -> dict[str, Object]:
+def render(
+    values: str, service_type: str = "LoadBalancer", chart: Path = CHART
+) -> dict[str, Object]:
     """Return the objects by kind and name."""
-    done = template(values)
+    done = template(values, service_type, chart)
     assert (done.returncode, done.stderr) == (0, "")
     objects = filter(None, yaml.safe_load_all(done.stdout))
     return {f"{each['kind']} {each['metadata']['name']}": each for each in objects}
@@ -85,6 +94,10 @@ def render(values: str) -> dict[str, Object]:
 def pod_of(objects: dict[str, Object], kind: str) -> Any:
     (owner,) = [each for each in objects.values() if each["kind"] == kind]
     return owner["spec"]["template"]
+
+
+def pods_of_jobs(objects: dict[str, Object]) -> list[Any]:
+    return [each["spec"]["template"]["spec"] for each in objects.values() if each["kind"] == "Job"]
 
 
 def node_file(objects: dict[str, Object]) -> str:
@@ -142,8 +155,8 @@ def test_a_change_of_the_file_changes_nothing_that_running_pods_read() -> None:
 @pytest.mark.parametrize("values", ["", "controller: { priorityClassName: own }"])
 def test_the_nodes_cannot_preempt_the_job_that_makes_their_secret(values: str) -> None:
     objects = render(values)
-    job, node = (pod_of(objects, kind)["spec"] for kind in ("Job", "StatefulSet"))
-    assert job["priorityClassName"] == node["priorityClassName"]
+    priority = pod_of(objects, "StatefulSet")["spec"]["priorityClassName"]
+    assert [job["priorityClassName"] for job in pods_of_jobs(objects)] == [priority] * 2
 
 
 NOTHING = {"requests": {"cpu": "0", "memory": "0"}}
@@ -162,8 +175,8 @@ NOTHING = {"requests": {"cpu": "0", "memory": "0"}}
     ],
 )
 def test_the_job_requests_nothing_unless_told_to(values: str, resources: Object) -> None:
-    (container,) = pod_of(render(values), "Job")["spec"]["containers"]
-    assert container["resources"] == resources
+    jobs = pods_of_jobs(render(values))
+    assert [each["resources"] for job in jobs for each in job["containers"]] == [resources] * 2
 
 
 def test_the_manifest_without_the_chart_is_as_restricted_as_the_chart() -> None:
@@ -179,7 +192,8 @@ def test_further_lines_give_a_valid_file(tmp_path: Path) -> None:
     lines = {
         "node": "workers = 2",
         "kubernetes": "shared_hosts = false\n",
-        "listeners": 'trusted_proxies = ["10.0.0.0/8"]\nproxy_protocol = true',
+        "listeners": 'trusted_proxies = ["10.0.0.0/8"]\nproxy_protocol = true\n'
+        'proxy_protocol_from = ["10.0.0.0/8"]',
         "tls": 'min_version = "1.3"',
         "tables": '[pool.own]\ndiscover = "k8s:shop/app:http"',
     }
@@ -194,7 +208,82 @@ def test_further_lines_give_a_valid_file(tmp_path: Path) -> None:
         (tmp_path / name).write_text("A" * 43 + "=")
     (tmp_path / "read-token").write_text("another")
     text = text.replace("${NODE_NAME}", "a").replace("${NODE_ADDRESS}", "127.0.0.1")
-    parse(text.replace("/run/secrets/meshlb/", ""), directory=tmp_path)
+    authority = new_authority()
+    (tmp_path / "issuer.pem").write_bytes(authority.chain + authority.key)
+    settings = parse(re.sub("/run/secrets/meshlb(-ca)?/", "", text), directory=tmp_path)
+    assert settings.admin.tls is not None
+    assert not settings.admin.tls.allow_plain
+
+
+@pytest.mark.parametrize("header", ["[admin.tls]", ' [ admin . "tls" ] # ours'])
+def test_an_own_table_for_the_tls_of_the_admin_api_replaces_that_of_the_chart(header: str) -> None:
+    lines = {"tables": f'{header}\ncert = "own.pem"\nkey = "own.key"'}
+    file = tomllib.loads(node_file(render(json.dumps({"controller": {"extraToml": lines}}))))
+    assert file["admin"]["tls"] == {"cert": "own.pem", "key": "own.key"}
+
+
+@pytest.mark.parametrize(
+    ("values", "made", "mounted"),
+    [
+        ("", ["keygen edge/meshlb", "make-ca edge/meshlb-ca"], ["meshlb", "meshlb-ca"]),
+        ("existingSecret: own", ["make-ca edge/meshlb-ca"], ["own", "meshlb-ca"]),
+        ("existingCaSecret: ca", ["keygen edge/meshlb"], ["meshlb", "ca"]),
+        (
+            "{ existingSecret: own, existingCaSecret: ca, rbac: { create: false } }",
+            [],
+            ["own", "ca"],
+        ),
+    ],
+)
+def test_a_job_makes_each_secret_that_the_values_do_not_name(
+    values: str, made: list[str], mounted: list[str]
+) -> None:
+    objects = render(values)
+    assert [" ".join(job["containers"][0]["args"][1::2]) for job in pods_of_jobs(objects)] == made
+    volumes = pod_of(objects, "StatefulSet")["spec"]["volumes"]
+    secrets = [each["secret"] for each in volumes if "secret" in each]
+    assert secrets == [{"secretName": name, "defaultMode": 0o440} for name in mounted]
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        "",
+        "existingSecret: own",
+        "controller: { service: { type: null } }",
+        "controller: { existingConfigMap: old/old }",
+        "controller: { ingressClassResource: { name: own } }",
+        "controller: { publishService: { enabled: true } }",
+    ],
+)
+def test_the_class_of_another_controller_needs_a_type_of_service(values: str) -> None:
+    done = template(values, service_type="")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "--set controller.service.type=LoadBalancer" in done.stderr
+
+
+@pytest.mark.parametrize("secret", ["", "own"])
+@pytest.mark.parametrize(
+    ("controller", "added_type"),
+    [
+        ({}, "LoadBalancer"),
+        ({"ingressClassResource": {"enabled": True}}, ""),
+        ({"service": {"type": "NodePort", "nodePorts": {"http": 30080}}}, ""),
+        ({"service": {"type": "ClusterIP", "externalIPs": ["192.0.2.1"]}}, ""),
+        ({"metrics": {"serviceMonitor": {"enabled": True}}}, "LoadBalancer"),
+    ],
+)
+def test_each_service_of_0_10_0_stays_as_it_is(
+    secret: str, controller: Object, added_type: str
+) -> None:
+    values = json.dumps({"existingSecret": secret, "controller": controller})
+    released = render(values, "", with_bytecode(RELEASES["0.10.0"]) / "docker/chart")
+    old, new = (
+        [each for each in objects.values() if each["kind"] == "Service"]
+        for objects in (released, render(values, added_type))
+    )
+    assert len(old) >= 2
+    assert new == old
 
 
 @pytest.mark.parametrize(
@@ -236,6 +325,8 @@ def test_the_monitor_leads_to_the_admin_port_and_the_rules_are_those_of_the_manu
     assert service["spec"]["selector"] == objects["Service meshlb"]["spec"]["selector"]
     assert service["metadata"]["labels"][monitor["jobLabel"]] == "meshlb"
     assert endpoint["authorization"]["credentials"] == {"name": "meshlb", "key": "read-token"}
+    assert endpoint["scheme"] == "https"
+    assert endpoint["tlsConfig"] == {"ca": {"secret": {"name": "meshlb-ca", "key": "ca.pem"}}}
     text = node_file(objects)
     assert 'role = "read", token_file = "/run/secrets/meshlb/read-token"' in text
     alerts = yaml.safe_load((REPOSITORY / "docs/monitoring/alerts.yml").read_text())
@@ -253,12 +344,14 @@ def test_the_monitor_leads_to_the_admin_port_and_the_rules_are_those_of_the_manu
             f"controller: {{ extraToml: {{ tables: {'a' * 200_000} }} }}", "shorten", id="long file"
         ),
         ("rbac: { create: false }", "set existingSecret"),
+        ("{ rbac: { create: false }, existingSecret: own }", "and existingCaSecret"),
+        ("controller: { image: { tag: 0.10.0 } }", "cannot make the CA"),
         (f"fullnameOverride: {'a' * 46}", "up to 45"),
         ("fullnameOverride: 'no'", "reads as text"),
     ],
 )
 def test_values_that_cannot_work_are_refused(values: str, words: str) -> None:
-    done = template(values)
+    done = template(values, service_type="" if "Balancer" in values else "LoadBalancer")
     assert done.returncode != 0
     assert words in done.stderr
 

@@ -185,8 +185,8 @@ def test_a_pod_gets_clients_once_it_is_ready_and_time_to_leave(
 
 def test_a_pod_s_secrets_are_for_its_group_alone(manifest: dict[tuple[str, str], Any]) -> None:
     pod = manifest["StatefulSet", "meshlb"]["spec"]["template"]["spec"]
-    (secret,) = [volume["secret"] for volume in pod["volumes"] if "secret" in volume]
-    assert secret["defaultMode"] == 0o440
+    secrets = [volume["secret"] for volume in pod["volumes"] if "secret" in volume]
+    assert [each["defaultMode"] for each in secrets] == [0o440] * 2
     assert pod["securityContext"]["fsGroup"] == pod["securityContext"]["runAsGroup"]
 
 
@@ -199,6 +199,7 @@ def test_what_the_configuration_names_is_mounted_into_the_pod(
     named = {
         Path(settings["cluster"]["secrets_file"]).parent,
         Path(settings["admin"]["token_file"]).parent,
+        Path(settings["admin"]["tls"]["issuer_file"]).parent,
         Path(settings["node"]["data_dir"]),
         Path("/etc/meshlb"),  # Where the entry point looks for the template,
         Path("/run/meshlb"),  # and where it writes the file.

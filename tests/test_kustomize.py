@@ -28,7 +28,7 @@ def render(folder: Path, *changes: tuple[str, str]) -> Objects:
     site = folder / "site"
     site.mkdir()
     (site / "kustomization.yaml").write_text(text)
-    for name in ("node.toml", "secret", "token"):
+    for name in ("node.toml", "secret", "token", "issuer.pem", "ca.pem"):
         (site / name).write_text(f"of {name}")
     objects = yaml.safe_load_all(rendered(site))
     return {
@@ -85,6 +85,8 @@ def test_the_example_changes_what_it_says(tmp_path: Path) -> None:
     assert volumes["config"]["configMap"]["name"] == config["metadata"]["name"] != "meshlb-config"
     assert volumes["secret"]["secret"]["secretName"] == secret["metadata"]["name"] != "meshlb"
     assert volumes["secret"]["secret"]["defaultMode"] == 0o440
+    ca = objects["Secret meshlb-ca"]
+    assert volumes["meshlb-ca"]["secret"]["secretName"] == ca["metadata"]["name"]
     assert {"run", "tmp"} < volumes.keys()
 
 
@@ -109,11 +111,13 @@ def test_clients_come_without_a_load_balancer(tmp_path: Path, way: str) -> None:
 def test_a_secret_that_is_there_is_used_by_its_name(tmp_path: Path) -> None:
     objects = render(
         tmp_path,
-        ("secretGenerator:\n  - { name: meshlb, files: [secret, token] }\n", ""),
+        ("  - { name: meshlb, files: [secret, token] }\n", ""),
+        ("  - { name: meshlb-ca, files: [issuer.pem, ca.pem] }\n", ""),
         ("secretName: meshlb", "secretName: of-the-vault"),
     )
     volumes = objects["StatefulSet meshlb"]["spec"]["template"]["spec"]["volumes"]
     assert [each["secret"]["secretName"] for each in volumes if "secret" in each] == [
-        "of-the-vault"
+        "of-the-vault",
+        "of-the-vault-ca",
     ]
     assert "Secret meshlb" not in objects

@@ -10,9 +10,12 @@ imagePullSecrets: []
 # With a ServiceMonitor, it also needs a different token in the key `read-token`.
 # By default a Job creates one if it is missing. Nothing changes or removes that Secret afterwards.
 existingSecret: ""
+# A Secret of yours with the CA of the admin API, in the keys `issuer.pem` and `ca.pem` (see
+# `meshlb make-ca`). By default a second Job creates one in the same way, also with `existingSecret`.
+existingCaSecret: ""
 secretJob:
-  # By default that Job requests zero, so that it fits next to the nodes, and has their limits.
-  # Set its requests and limits here if a LimitRange of the namespace demands others.
+  # By default these Jobs request zero, so that they fit next to the nodes, and have their limits.
+  # Set their requests and limits here if a LimitRange of the namespace demands others.
   resources: {}
 
 controller:
@@ -84,7 +87,10 @@ controller:
     tables: "" # Whole tables, at the end of the file.
 
   service:
-    type: LoadBalancer
+    # ClusterIP, NodePort or LoadBalancer. The last two publish every site of the class, whatever
+    # address the old controller has, and without the access rules in its ConfigMap. So you have to
+    # choose; only with `ingressClassResource.enabled` is there a default, LoadBalancer.
+    type: ""
     annotations: {}
     labels: {}
     externalTrafficPolicy: Local # Nodes see the client's address.

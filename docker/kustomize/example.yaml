@@ -16,9 +16,11 @@ images: [{ name: meshlb, newName: registry.example/meshlb, newTag: "0.2" }]
 configMapGenerator:
   - { name: meshlb-config, files: [node.toml] }
 
-# Create both files with `meshlb keygen`. Or omit this, and name an existing Secret in the last line.
+# Create the first two files with `meshlb keygen --output FILE`, and the others with
+# `meshlb make-ca --folder .`. Or omit this, and name existing Secrets in the last lines.
 secretGenerator:
   - { name: meshlb, files: [secret, token] }
+  - { name: meshlb-ca, files: [issuer.pem, ca.pem] }
 
 patches:
   - target: { kind: Service, name: ^meshlb$ }
@@ -53,3 +55,4 @@ patches:
             volumes:
               - { name: config, configMap: { name: meshlb-config } }
               - { name: secret, secret: { secretName: meshlb } }
+              - { name: meshlb-ca, secret: { secretName: meshlb-ca } }

@@ -19,6 +19,18 @@
 {{ .Values.existingSecret | default (include "meshlb.name" .) }}
 {{- end }}
 
+{{- define "meshlb.caSecret" -}}
+{{ .Values.existingCaSecret | default (print (include "meshlb.name" .) "-ca") }}
+{{- end }}
+
+{{/* The sites of another controller's class may rely on a private address, or on its ConfigMap. */}}
+{{- define "meshlb.serviceType" -}}
+{{- if not (or .Values.controller.service.type .Values.controller.ingressClassResource.enabled) }}
+{{- fail (printf "expected controller.service.type, because the class %s belongs to another controller, whose sites a new address could expose. Set it to ClusterIP for a trial, or to LoadBalancer or NodePort to publish all of them. An installed release keeps its address and its other values with `--reset-then-reuse-values --set controller.service.type=LoadBalancer`" (include "meshlb.ingressClass" .)) }}
+{{- end }}
+{{- .Values.controller.service.type | default "LoadBalancer" }}
+{{- end }}
+
 {{- define "meshlb.ingressClass" -}}
 {{ .Values.controller.ingressClassResource.name | default .Values.controller.ingressClass }}
 {{- end }}
@@ -49,7 +61,7 @@ metadata:
     "annotations" .annotations)) }}
 {{- end }}
 
-{{/* The fields that the pods of the nodes and of the Job have in common. */}}
+{{/* The fields that the pods of the nodes and of the Jobs have in common. */}}
 {{- define "meshlb.pod" -}}
 {{- include "meshlb.fields" (list 6 (dict
   "imagePullSecrets" .Values.imagePullSecrets

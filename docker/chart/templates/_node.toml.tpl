@@ -29,6 +29,9 @@ secrets_file = "/run/secrets/meshlb/secret"
 [admin]
 bind = "0.0.0.0:7900"
 token_file = "/run/secrets/meshlb/token"
+{{- if not (regexMatch `(?m)^\s*\[\s*["']?admin["']?\s*\.\s*["']?tls["']?\s*\]` $extra) }}
+tls = { issuer_file = "/run/secrets/meshlb-ca/issuer.pem" } # Probes and commands in the pod need no TLS.
+{{- end }}
 {{- if and $controller.metrics.enabled $controller.metrics.serviceMonitor.enabled }}
 tokens = [{ name = "prometheus", role = "read", token_file = "/run/secrets/meshlb/read-token" }]
 {{- end }}

@@ -26,9 +26,20 @@ spec:
   endpoints:
     - port: admin
       interval: {{ $metrics.serviceMonitor.scrapeInterval }}
+      scheme: https
+      tlsConfig:
+        ca: { secret: { name: {{ include "meshlb.caSecret" . | toYaml }}, key: ca.pem } }
       authorization:
         credentials: { name: {{ include "meshlb.secret" . | toYaml }}, key: read-token }
-      {{- include "meshlb.fields" (list 6 (pick $metrics.serviceMonitor "relabelings" "metricRelabelings")) }}
+      relabelings:
+        # The pods of releases up to 0.10.0 have no TLS, and would seem to be down during an upgrade.
+        - sourceLabels: [__meta_kubernetes_pod_name, __meta_kubernetes_pod_annotation_meshlb_io_admin_scheme]
+          regex: .+;
+          action: replace
+          targetLabel: __scheme__
+          replacement: http
+        {{- with $metrics.serviceMonitor.relabelings }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- include "meshlb.fields" (list 6 (pick $metrics.serviceMonitor "metricRelabelings")) }}
 {{- end }}
 {{- if and $metrics.enabled $metrics.prometheusRule.enabled }}
 {{- $groups := (.Files.Get "alerts.yml" | fromYaml).groups }}

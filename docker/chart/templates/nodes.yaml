@@ -1,13 +1,14 @@
 {{- $name := include "meshlb.name" . }}
 {{- $controller := .Values.controller }}
 {{- $service := $controller.service }}
+{{- $type := include "meshlb.serviceType" . }}
 apiVersion: v1
 kind: Service
 {{ include "meshlb.metadata" (dict "root" . "labels" $service.labels "annotations" $service.annotations) }}
 spec:
-  type: {{ $service.type }}
+  type: {{ $type }}
   {{- include "meshlb.fields" (list 2 (pick $service "ipFamilyPolicy" "ipFamilies" "clusterIP" "externalIPs")) }}
-  {{- if or (ne $service.type "ClusterIP") $service.externalIPs }}
+  {{- if or (ne $type "ClusterIP") $service.externalIPs }}
   {{- include "meshlb.fields" (list 2 (pick $service "externalTrafficPolicy")) }}
   {{- end }}
   {{- include "meshlb.fields" (list 2 (pick $service "loadBalancerClass" "loadBalancerIP" "loadBalancerSourceRanges")) }}
@@ -18,7 +19,7 @@ spec:
     - name: {{ $port }}
       port: {{ get $service.ports $port }}
       targetPort: {{ get $service.targetPorts $port }}
-      {{- with and (ne $service.type "ClusterIP") (get $service.nodePorts $port) }}
+      {{- with and (ne $type "ClusterIP") (get $service.nodePorts $port) }}
       nodePort: {{ . }}
       {{- end }}
     {{- end }}
@@ -80,6 +81,7 @@ spec:
       {{- end }}
       annotations:
         {{- with $controller.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        meshlb.io/admin-scheme: https
         meshlb.io/node.toml: |
           {{- nindent 10 $file }}
     spec:
@@ -145,6 +147,7 @@ spec:
           volumeMounts:
             - { name: node-toml, mountPath: /etc/meshlb }
             - { name: secret, mountPath: /run/secrets/meshlb, readOnly: true }
+            - { name: meshlb-ca, mountPath: /run/secrets/meshlb-ca, readOnly: true }
             - { name: run, mountPath: /run/meshlb }
             - { name: tmp, mountPath: /tmp }
             - { name: pins, mountPath: /var/lib/meshlb }
@@ -156,6 +159,7 @@ spec:
               - path: node.toml
                 fieldRef: { fieldPath: "metadata.annotations['meshlb.io/node.toml']" }
         - { name: secret, secret: { secretName: {{ include "meshlb.secret" . | toYaml }}, defaultMode: 0440 } }
+        - { name: meshlb-ca, secret: { secretName: {{ include "meshlb.caSecret" . | toYaml }}, defaultMode: 0440 } }
         - { name: run, emptyDir: {} }
         - { name: tmp, emptyDir: {} }
         {{- with $controller.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}

@@ -1,5 +1,5 @@
 {{- /*
-A Job creates the Secret inside the cluster. A template could not: `helm template` cannot look up
+A Job creates each Secret inside the cluster. A template could not: `helm template` cannot look up
 what exists, so each sync of Argo CD would draw another secret, and split the nodes.
 
 The Job is not a hook, so it also works with tools that know none. Kubernetes cannot change a Job,
@@ -10,6 +10,9 @@ they would preempt it, and it requests nothing, so that it fits on a machine whi
 The zeros and the nodes' limits are spelled out because a ResourceQuota refuses pods without them.
 */}}
 {{- define "meshlb.job" -}}
+{{- $command := .command }}
+{{- $secret := .secret }}
+{{- with .root }}
 {{- $resources := dict "requests" (dict "cpu" "0" "memory" "0") }}
 {{- with pick ((.Values.controller.resources).limits | default dict) "cpu" "memory" }}
 {{- $resources = set $resources "limits" . }}
@@ -26,19 +29,25 @@ spec:
       affinity: { nodeAffinity: {{ toJson . }} }
       {{- end }}
       containers:
-        - name: keygen
-          args: [meshlb, keygen, --kubernetes, {{ .Release.Namespace }}/{{ include "meshlb.secret" . }}]
+        - name: {{ $command }}
+          args: [meshlb, {{ $command }}, --kubernetes, {{ .Release.Namespace }}/{{ $secret }}]
           {{- include "meshlb.container" . }}
           {{- /* After `helm upgrade --reuse-values` from 0.9.1, `secretJob` is missing. */}}
           resources: {{ (.Values.secretJob).resources | default $resources | toJson }}
 {{- end }}
+{{- end }}
 
-{{- if not .Values.existingSecret }}
+{{- $jobs := dict }}
+{{- if not .Values.existingSecret }}{{ $jobs = set $jobs "keygen" (include "meshlb.secret" .) }}{{ end }}
+{{- if not .Values.existingCaSecret }}{{ $jobs = set $jobs "make-ca" (include "meshlb.caSecret" .) }}{{ end }}
+{{- if and (hasKey $jobs "make-ca") (eq .Values.controller.image.tag "0.10.0") (not .Values.controller.image.digest) }}
+{{- fail "expected a newer controller.image.tag than 0.10.0, which cannot make the CA that the pods wait for; set the tag of this chart's release, or existingCaSecret" }}
+{{- end }}
+{{- if $jobs }}
 {{- if not (and .Values.rbac.create .Values.serviceAccount.create) }}
-{{- fail "the Job that creates the Secret needs rbac.create and serviceAccount.create; without them, set existingSecret" }}
+{{- fail "the Jobs that create the Secrets need rbac.create and serviceAccount.create; without them, set existingSecret and existingCaSecret, which values.yaml explains" }}
 {{- end }}
 {{- $name := print (include "meshlb.name" .) "-keygen" }}
-{{- $job := include "meshlb.job" . }}
 apiVersion: v1
 kind: ServiceAccount
 {{ include "meshlb.metadata" (dict "root" . "name" $name) }}
@@ -55,9 +64,12 @@ kind: RoleBinding
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
 subjects:
   - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ toYaml .Release.Namespace }} }
+{{- range $command, $secret := $jobs }}
+{{- $job := include "meshlb.job" (dict "root" $ "command" $command "secret" $secret) }}
 ---
 apiVersion: batch/v1
 kind: Job
-{{ include "meshlb.metadata" (dict "root" . "name" (print $name "-" (sha256sum $job | trunc 8))) }}
+{{ include "meshlb.metadata" (dict "root" $ "name" (printf "%s-%s-%s" (include "meshlb.name" $) $command (sha256sum $job | trunc 8))) }}
 {{ $job }}
+{{- end }}
 {{- end }}

@@ -27,7 +27,7 @@ metadata:
   labels:
     app.kubernetes.io/name: meshlb
 spec:
-  type: LoadBalancer
+  type: choose-a-component-in-kustomization.yaml
   ipFamilyPolicy: PreferDualStack
   externalTrafficPolicy: Local
   selector: { app: meshlb }
@@ -142,12 +142,14 @@ spec:
           volumeMounts:
             - { name: config, mountPath: /etc/meshlb }
             - { name: secret, mountPath: /run/secrets/meshlb, readOnly: true }
+            - { name: meshlb-ca, mountPath: /run/secrets/meshlb-ca, readOnly: true }
             - { name: run, mountPath: /run/meshlb }
             - { name: tmp, mountPath: /tmp }
             - { name: pins, mountPath: /var/lib/meshlb }
       volumes:
         - { name: config, configMap: { name: meshlb } }
         - { name: secret, secret: { secretName: meshlb, defaultMode: 0440 } }
+        - { name: meshlb-ca, secret: { secretName: meshlb-ca, defaultMode: 0440 } }
         - { name: run, emptyDir: {} }
         - { name: tmp, emptyDir: {} }
         # A new pod gets the pins from the other nodes, so no storage class is needed. Sessions

@@ -3,6 +3,7 @@
 It starts the image's entry point with each pod's arguments, variables, volumes and
 service account. The entry point then only holds the mounts, and meshlb is forked into them.
 The pods share one network, so each listens at its own addresses instead of at all.
+An image with a tag such as `release-0.10.0` has that release; any other has the checkout.
 """
 
 import base64
@@ -15,6 +16,7 @@ import pytest
 
 from tests.peers.harness.child import PYTHON, REPOSITORY, Child, wait_until
 from tests.peers.harness.commands import command
+from tests.peers.harness.history import RELEASES, with_bytecode
 from tests.peers.harness.kubernetes import API_PORT, Cluster, Object
 from tests.peers.harness.names import Hosts
 from tests.peers.harness.recipes import put
@@ -62,6 +64,8 @@ class Container(Child):
         )
         argv = [PYTHON, "-m", *self._spec.get("args", IMAGE_COMMAND)]
         super().__init__(name, argv, self.root / "log", env, place=cluster.place)
+        if (tag := self._spec["image"].partition(":")[2]).startswith("release-"):
+            self.cwd = with_bytecode(RELEASES[tag.removeprefix("release-")])
 
     def start(self) -> None:
         sandbox = self.sandbox
@@ -131,18 +135,21 @@ class ControllerPods:
         self.containers: dict[str, Container] = {}
         """The containers that run, by the uid of their pod."""
 
-    def run_job(self) -> str:
-        """Run the waiting pod of the chart's Job to its end; return its output."""
+    def run_jobs(self, count: int = 2) -> list[str]:
+        """Run the waiting pods of the chart's Jobs to their end; return their output, sorted."""
 
         def waiting() -> list[Object]:
             return self._pods(f"{self._app}-keygen", fieldSelector="status.phase=Pending")
 
-        wait_until(lambda: len(waiting()) == 1, "the Job's pod is admitted")
-        container = Container(self._cluster, waiting()[0])
-        container.start()
-        assert container.wait() == 0, container.output()
-        container.report(phase="Succeeded")
-        return container.output()
+        wait_until(lambda: len(waiting()) == count, f"{count} pods of Jobs are admitted")
+        outputs = []
+        for pod in waiting():
+            container = Container(self._cluster, pod)
+            container.start()
+            assert container.wait() == 0, container.output()
+            container.report(phase="Succeeded")
+            outputs.append(container.output().strip())
+        return sorted(outputs)
 
     def roll_out(self, after_each_step: Callable[[], None] = lambda: None) -> None:
         """Stop and start containers as Kubernetes asks, until all pods are up to date."""

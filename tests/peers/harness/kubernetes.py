@@ -115,7 +115,7 @@ class Cluster:
             self.start_api()
             self._kubelet.start()
             self.create({"kind": "Node", "metadata": {"name": MACHINE}})
-            self.kubectl("apply", "-k", str(MANIFESTS))
+            self.apply_manifests("load-balancer")
         except BaseException:
             self.__exit__()
             raise
@@ -185,6 +185,15 @@ class Cluster:
         argv = [program("kubectl"), f"--kubeconfig={self.folder}/admin.conf"]
         argv += [f"--cache-dir={self.folder}/cache", *words]
         return self._run(argv)
+
+    def apply_manifests(self, component: str) -> str:
+        """Apply `MANIFESTS` with one of their components; return the output."""
+        overlay = self.folder / "overlay"
+        overlay.mkdir(exist_ok=True)
+        base = os.path.relpath(MANIFESTS, overlay.resolve())
+        kustomization = {"resources": [base], "components": [f"{base}/../{component}"]}
+        (overlay / "kustomization.yaml").write_text(yaml.safe_dump(kustomization))
+        return self.kubectl("apply", "-k", str(overlay))
 
     def helm(self, *words: str) -> str:
         """Run a command that has to succeed without a warning; return its output."""

@@ -1,6 +1,7 @@
 """The plain manifests and the Helm chart in a real API server, with real nodes in their pods."""
 
 import json
+import os
 import re
 import ssl
 import subprocess
@@ -13,11 +14,13 @@ import yaml
 from meshlb.kubernetes.kinds import config_map_kind
 from tests.peers.harness import gateways, rpc_calls
 from tests.peers.harness.backends import require
-from tests.peers.harness.child import REPOSITORY, wait_until
+from tests.peers.harness.child import PYTHON, REPOSITORY, wait_until
 from tests.peers.harness.controller_pods import ControllerPods, secret_of
 from tests.peers.harness.gateway_definitions import define_gateway_api
-from tests.peers.harness.history import RELEASES, extract
-from tests.peers.harness.kubernetes import MANIFESTS, Cluster, Object
+from tests.peers.harness.history import RELEASES, extract, with_bytecode
+from tests.peers.harness.kubernetes import MANIFESTS, Cluster, Object, program
+from tests.peers.harness.mesh import new_secret
+from tests.peers.harness.prometheus import wait_for_scrapes
 from tests.peers.harness.visitors import Entrance, Visitor, Visitors, create_sticky_sites
 from tests.peers.harness.workloads import (
     App,
@@ -30,6 +33,7 @@ from tests.peers.harness.workloads import (
 )
 
 CHART = str(REPOSITORY / "docker/chart")
+PUBLIC = "--set=controller.service.type=LoadBalancer"
 
 READ = ("list", "watch")
 INGRESS_RIGHTS = {
@@ -82,13 +86,13 @@ def test_the_nodes_may_write_only_status_events_and_services_of_their_own_namesp
 
 
 def test_the_pods_of_the_plain_manifests_serve_the_ingress_objects_that_exist(
-    cluster: Cluster,
+    cluster: Cluster, tmp_path: Path
 ) -> None:
     app = App(cluster, "default/app", replicas=3)
     create_sticky_sites(app)
     cluster.create(tls_secret("default/secure", cluster.authority))
     cluster.create(site("default/secure", "app", tls=True))
-    create_secret_as_documented(cluster)
+    create_secrets_as_documented(cluster, tmp_path)
     app.wait_settled()
     pods = ControllerPods(cluster, "meshlb/meshlb")
     pods.roll_out()
@@ -112,24 +116,145 @@ def test_the_pods_of_the_plain_manifests_serve_the_ingress_objects_that_exist(
     pods.stop()
 
 
-def create_secret_as_documented(cluster: Cluster) -> None:
-    """Run the command in the comment at the top of the kustomization."""
+def create_secrets_as_documented(cluster: Cluster, folder: Path) -> None:
+    """Run the commands in the comment at the top of the kustomization."""
     require("openssl")
     comment = (MANIFESTS / "kustomization.yaml").read_text().replace("\\\n#", "")
-    (arguments,) = re.findall(r"kubectl (create secret .*)", comment)
-    words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {arguments}"], text=True)
-    cluster.kubectl(*words.split())
+    _apply, *commands = re.findall(r"(?m)^#   (\w.*)", comment)
+    functions = f'meshlb() {{ {PYTHON} -m meshlb "$@"; }}\n'
+    functions += f'kubectl() {{ {program("kubectl")} --cache-dir=cache "$@"; }}\n'
+    env = os.environ | {"KUBECONFIG": f"{cluster.folder}/admin.conf", "PYTHONPATH": str(REPOSITORY)}
+    with cluster.place.entered():
+        subprocess.run(
+            ["bash", "-ec", functions + "\n".join(commands)], cwd=folder, env=env, check=True
+        )
 
 
-def test_the_plain_manifests_and_those_of_the_last_release_apply_over_each_other(
-    cluster: Cluster, tmp_path: Path
+def test_the_plain_manifests_publish_nothing_unasked_and_keep_the_service_of_the_last_release(
+    cluster: Cluster,
 ) -> None:
-    folder = str(MANIFESTS.relative_to(REPOSITORY))
-    released = extract(RELEASES["0.3.2"], tmp_path, folder) / folder
+    released = with_bytecode(RELEASES["0.10.0"]) / MANIFESTS.relative_to(REPOSITORY)
     before = cluster.get("StatefulSet", "meshlb/meshlb")["spec"]
-    for each in (released, MANIFESTS):
-        assert "statefulset.apps/meshlb configured" in cluster.kubectl("apply", "-k", str(each))
+    assert "statefulset.apps/meshlb configured" in cluster.kubectl("apply", "-k", str(released))
+    service = cluster.get("Service", "meshlb/meshlb")
+    assert service["spec"]["type"] == "LoadBalancer"
+    with pytest.raises(AssertionError, match='Unsupported value: "choose-a-component-in-kus'):
+        cluster.kubectl("apply", "-k", str(MANIFESTS))
+    cluster.apply_manifests("load-balancer")
+    assert addressing(cluster.get("Service", "meshlb/meshlb")) == addressing(service)
     assert cluster.get("StatefulSet", "meshlb/meshlb")["spec"] == before
+
+    cluster.delete("Service", "meshlb/meshlb")
+    with pytest.raises(AssertionError, match="Unsupported value"):
+        cluster.kubectl("apply", "-k", str(MANIFESTS))
+    assert cluster.items("Service", "meshlb", fieldSelector="metadata.name=meshlb") == []
+    for component, kind in (("cluster-ip", "ClusterIP"), ("load-balancer", "LoadBalancer")):
+        cluster.apply_manifests(component)
+        assert cluster.get("Service", "meshlb/meshlb")["spec"]["type"] == kind
+
+
+def addressing(service: Object) -> tuple[str, Object]:
+    """Return what has to stay for a Service to keep its addresses and ports."""
+    return service["metadata"]["uid"], service["spec"]
+
+
+@pytest.mark.parametrize("way", ["helm", "template"])
+def test_an_upgrade_from_0_10_0_keeps_addresses_sessions_and_metrics(
+    cluster: Cluster, tmp_path: Path, way: str
+) -> None:
+    """Helm upgrades a release that has made its own Secret, `helm template` one with yours."""
+    create_restricted_namespace(cluster, way)
+    cluster.create(namespace(f"{way}-shop"))
+    app = App(cluster, f"{way}-shop/app", replicas=3)
+    create_sticky_sites(app)
+    app.wait_settled()
+    pods = ControllerPods(cluster, f"{way}/{way}-meshlb")
+    values = ["--set=gateway.enabled=false"]
+    if way == "template":
+        keys = [f"--from-literal={key}={new_secret()}" for key in ("secret", "token")]
+        cluster.kubectl(f"-n{way}", "create", "secret", "generic", "own", *keys)
+        values.append("--set=existingSecret=own")
+
+    def deploy(chart: object, *more: str) -> None:
+        words = (way, str(chart), f"-n{way}", *values, *more)
+        if way == "helm":
+            cluster.helm("upgrade", "--install", "--reset-then-reuse-values", *words)
+        else:
+            (tmp_path / "objects.yaml").write_text(cluster.helm("template", *words))
+            cluster.kubectl("apply", "-f", str(tmp_path / "objects.yaml"))
+
+    def services() -> list[tuple[str, Object]]:
+        return [addressing(each) for each in cluster.items("Service", way)]
+
+    def after_each_step() -> None:
+        visitors.come_back_everywhere(pods.entrances())
+        if len(pods.containers) == 3 and not schemes:
+            schemes.extend(scrape_as_the_monitor_says(cluster, pods, way, values, tmp_path))
+
+    released = with_bytecode(RELEASES["0.10.0"]) / "docker/chart"
+    deploy(released, "--set=controller.image.tag=release-0.10.0")
+    pods.run_jobs(int(way == "helm"))
+    pods.roll_out()
+    assert all("0.10.0" in each.meshlb("status").stdout for each in pods.containers.values())
+    visitors, before = Visitors(app, pods.entrances(), 6), services()
+
+    with pytest.raises(AssertionError, match=r"expected controller\.service\.type"):
+        deploy(CHART)
+    deploy(CHART, PUBLIC, "--set=controller.image.tag=next")
+    assert pods.run_jobs(1 + (way == "helm"))[-1] == f"Secret {way}/{way}-meshlb-ca created"
+    schemes: list[str] = []
+    pods.roll_out(after_each_step)
+    assert schemes == ["http", "http", "https"]
+    assert (visitors.lost, visitors.failures, services()) == ({}, [], before)
+    pods.stop()
+
+    # The manual replaces the CA in this way.
+    ca = secret_of(cluster, f"{way}/{way}-meshlb-ca")
+    (job,) = re.findall(r"job\S+-make-ca-\w+", cluster.kubectl(f"-n{way}", "get", "job", "-oname"))
+    cluster.kubectl(f"-n{way}", "delete", job, f"secret/{way}-meshlb-ca")
+    deploy(CHART, PUBLIC, "--set=controller.image.tag=next")
+    pods.run_jobs(1)
+    assert secret_of(cluster, f"{way}/{way}-meshlb-ca") != ca
+    cluster.delete("StatefulSet", f"{way}/{way}-meshlb")
+
+
+def scrape_as_the_monitor_says(
+    cluster: Cluster, pods: ControllerPods, release: str, values: list[str], folder: Path
+) -> list[str]:
+    """Give Prometheus the settings of the chart's ServiceMonitor; return each target's scheme."""
+    monitoring = ("--set=controller.metrics.serviceMonitor.enabled=true", PUBLIC, *values)
+    objects = yaml.safe_load_all(cluster.helm("template", release, CHART, *monitoring))
+    (monitor,) = [each for each in objects if each["kind"] == "ServiceMonitor"]
+    (endpoint,) = monitor["spec"]["endpoints"]
+    ca, token = endpoint["tlsConfig"]["ca"]["secret"], endpoint["authorization"]["credentials"]
+    (folder / "ca.pem").write_text(secret_of(cluster, f"{release}/{ca['name']}")[ca["key"]])
+    rules = [
+        {re.sub("([A-Z])", r"_\1", key).lower(): value for key, value in rule.items()}
+        for rule in endpoint["relabelings"]
+    ]
+    targets = [
+        {"targets": [f"{each.address}:7900"], "labels": discovered_labels(each.pod)}
+        for each in pods.containers.values()
+    ]
+    job = {
+        "job_name": "meshlb",
+        "scheme": endpoint["scheme"],
+        "tls_config": {"ca_file": str(folder / "ca.pem")},
+        # These pods have no `read-token`, because the cluster lacks the Prometheus Operator.
+        "authorization": {"credentials": secret_of(cluster, f"{release}/{token['name']}")["token"]},
+        "relabel_configs": rules,
+        "static_configs": targets,
+    }
+    urls = wait_for_scrapes({"scrape_configs": [job]}, 3, cluster.place, folder)
+    return sorted(url.partition(":")[0] for url in urls)
+
+
+def discovered_labels(pod: Object) -> dict[str, str]:
+    """Return the labels that Prometheus gives a pod for its name and annotations."""
+    labels = {"name": pod["metadata"]["name"]}
+    for key, value in pod["metadata"]["annotations"].items():
+        labels["annotation_" + re.sub(r"\W", "_", key)] = value
+    return {f"__meta_kubernetes_pod_{name}": value for name, value in labels.items()}
 
 
 def test_helm_installs_upgrades_and_rolls_back_without_moving_a_session(cluster: Cluster) -> None:
@@ -142,9 +267,10 @@ def test_helm_installs_upgrades_and_rolls_back_without_moving_a_session(cluster:
     pods = ControllerPods(cluster, "edge/edge-meshlb")
     release = ("edge", "--namespace=edge")
 
-    cluster.helm("install", *release, CHART)
-    assert "created" in pods.run_job()
-    secret = secret_of(cluster, "edge/edge-meshlb")
+    cluster.helm("install", *release, CHART, PUBLIC)
+    names = ("edge/edge-meshlb", "edge/edge-meshlb-ca")
+    assert pods.run_jobs() == [f"Secret {name} created" for name in names]
+    secrets = [secret_of(cluster, name) for name in names]
     pods.roll_out()
     visitors = Visitors(app, pods.entrances(), 6)
     visitors.sessions += sessions_of_a_route(cluster, pods.entrances())
@@ -157,13 +283,13 @@ def test_helm_installs_upgrades_and_rolls_back_without_moving_a_session(cluster:
     def replace_all_pods(*command: str) -> None:
         before = set(pods.containers)
         cluster.helm(*command)
-        assert "exists" in pods.run_job()
+        assert pods.run_jobs() == [f"Secret {name} exists, and stays as it is" for name in names]
         pods.roll_out(lambda: visitors.come_back_everywhere(pods.entrances()))
         assert before.isdisjoint(pods.containers)
         assert (visitors.lost, visitors.failures) == ({}, [])
 
     changes = "controller.image.tag=next,controller.allowSnippetAnnotations=true"
-    replace_all_pods("upgrade", *release, CHART, "--set", changes)
+    replace_all_pods("upgrade", *release, CHART, PUBLIC, "--set", changes)
     replace_all_pods("rollback", *release)
 
     cluster.create(gateways.gateway("shop/own", gatewayClassName="edge-meshlb"))
@@ -173,7 +299,7 @@ def test_helm_installs_upgrades_and_rolls_back_without_moving_a_session(cluster:
         gateways.eventually(lambda k=kind: cluster.items(k, "edge"), [], f"each {kind} is gone")
     pods.stop()
     assert rights(cluster, "edge:edge-meshlb", "edge") == set()
-    assert secret_of(cluster, "edge/edge-meshlb") == secret
+    assert [secret_of(cluster, name) for name in names] == secrets
 
 
 def test_the_file_of_the_chart_of_0_9_1_stays_as_it_is_until_its_last_pod_is_gone(
@@ -199,9 +325,9 @@ def test_the_file_of_the_chart_of_0_9_1_stays_as_it_is_until_its_last_pod_is_gon
     cluster.helm("rollback", "old", "1", "-nold")
     assert files() == [before]
 
-    cluster.helm(*upgrade, CHART, "--set=controller.replicaCount=0")
+    cluster.helm(*upgrade, CHART, PUBLIC, "--set=controller.replicaCount=0")
     wait_until(lambda: not pods(), "the pods are gone")
-    cluster.helm(*upgrade, CHART)
+    cluster.helm(*upgrade, CHART, PUBLIC)
     assert files() == []
     cluster.helm("uninstall", "old", "-nold")
 
@@ -212,12 +338,13 @@ def test_the_notes_of_the_chart_leave_a_healthy_cluster_after_scaling(cluster: C
     create_sticky_sites(app)
     app.wait_settled()
     pods = ControllerPods(cluster, "scaled/scaled-meshlb")
-    upgrade = ("upgrade", "--install", "scaled", CHART, "-nscaled", "--set=gateway.enabled=false")
+    upgrade: tuple[str, ...] = ("upgrade", "--install", "scaled", CHART, "-nscaled", PUBLIC)
+    upgrade += ("--set=gateway.enabled=false",)
 
     def scale(replicas: int) -> str:
         notes = cluster.helm(*upgrade, f"--set=controller.replicaCount={replicas}")
         if not pods.containers:
-            pods.run_job()
+            pods.run_jobs()
         pods.roll_out()
         return notes
 
@@ -262,7 +389,7 @@ def test_helm_refuses_a_monitor_whose_token_is_missing_from_the_secret(cluster: 
     cluster.create(namespace("watched"))
     for name, key in (("old", "token"), ("new", "read-token")):
         cluster.kubectl("-nwatched", "create", "secret", "generic", name, f"--from-literal={key}=a")
-    render = ("template", "watched", CHART, "-nwatched", "--dry-run=server")
+    render = ("template", "watched", CHART, "-nwatched", "--dry-run=server", PUBLIC)
     monitor = "--set=controller.metrics.serviceMonitor.enabled=true,existingSecret="
     with pytest.raises(AssertionError, match="needs the key read-token in the Secret old"):
         cluster.helm(*render, f"{monitor}old")
@@ -297,13 +424,13 @@ def test_rendered_objects_can_be_applied_again_and_keep_the_secret(
     }
     values, objects = tmp_path / "values.yaml", tmp_path / "objects.yaml"
 
-    def sync(tag: str) -> dict[str, str]:
+    def sync(tag: str) -> list[dict[str, str]]:
         wanted = controller | {"image": {"tag": tag}}
         values.write_text(yaml.safe_dump({"controller": wanted, "gateway": {"enabled": False}}))
         objects.write_text(cluster.helm("template", "argo", CHART, "-nargo", f"--values={values}"))
         cluster.kubectl("apply", "-f", str(objects))
-        ControllerPods(cluster, "argo/argo-meshlb").run_job()
-        return secret_of(cluster, "argo/argo-meshlb")
+        ControllerPods(cluster, "argo/argo-meshlb").run_jobs()
+        return [secret_of(cluster, f"argo/{name}") for name in ("argo-meshlb", "argo-meshlb-ca")]
 
     def status_of_list(query: Mapping[str, str]) -> int:
         user = {"Impersonate-User": "system:serviceaccount:argo:argo-meshlb"}

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from meshlb.config.certificates.issuer import new_authority
 from tests.fakes.name_server import NameServer
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import wait_until
@@ -69,7 +70,8 @@ def write_template(folder: Path, names: NameServer, *, web: int, admin: int) -> 
     manifest = yaml.safe_load_all((DOCKER / "kubernetes.yaml").read_text())
     (config,) = [each["data"]["node.toml"] for each in manifest if each["kind"] == "ConfigMap"]
     places: dict[str, object] = {
-        "/run/secrets/meshlb": folder,
+        "/run/secrets/meshlb-ca/": f"{folder}/",
+        "/run/secrets/meshlb/": f"{folder}/",
         "/var/lib/meshlb": folder / "${NODE_NAME}",
         "dns:meshlb-nodes:": "dns:localhost:",
         "0.0.0.0:8080": f"${{NODE_ADDRESS}}:{web}",
@@ -79,6 +81,8 @@ def write_template(folder: Path, names: NameServer, *, web: int, admin: int) -> 
     }
     (folder / "template.toml").write_text(put(config, places))
     (folder / "secret").write_text(new_secret())
+    authority = new_authority()
+    (folder / "issuer.pem").write_bytes(authority.chain + authority.key)
     (folder / "token").write_text(TOKEN)
 
 

@@ -17,6 +17,7 @@ from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.packaging.container import DOCKER, container
+from tests.unit.cli.setup.first_steps import made_files
 
 
 def test_the_entry_point_fills_in_the_template_and_becomes_a_node_that_stops_by_sigterm(
@@ -39,6 +40,7 @@ def test_the_entry_point_fills_in_the_template_and_becomes_a_node_that_stops_by_
     assert node.is_running, node.output()
     config = (tmp_path / "lb-x.toml").read_text()
     assert 'name = "lb-x"' in config
+    assert (tmp_path / "lb-x.toml").stat().st_mode & 0o007 == 0
     assert secret not in config + node.output()
     assert node.terminate() == 0
     assert health(admin) == 1
@@ -55,6 +57,8 @@ def test_a_container_with_an_ipv6_address_gets_a_configuration_that_is_good(
             for each in yaml.safe_load_all(text)
             if each["kind"] == "ConfigMap"
         ]
+    made_files(tmp_path)
+    text = text.replace("/run/secrets/meshlb-ca", str(tmp_path))
     for name in ("secret", "token"):
         (tmp_path / name).write_text(new_secret())
         text = text.replace(f"/run/secrets/meshlb/{name}", str(tmp_path / name))
