@@ -242,8 +242,8 @@ class PortTlsSettings(ClientCheckSettings):
     """
 
     issuer_file: Annotated[Path, ATTACHED_FILE] | None = None
-    """A file with a CA certificate and its key, as `meshlb init --tls` and `meshlb make-ca` write
-    it. Each node signs its own certificate with it, which needs no renewal."""
+    """A file with a CA certificate and its key, as `meshlb init` and `meshlb make-ca` write it.
+    Each node signs its own certificate with it, which needs no renewal."""
 
     names: tuple[Annotated[str, NAME_OR_IP], ...] = ()
     """Further DNS names and IP addresses for the certificate from `issuer_file`. It always has the
