@@ -58,6 +58,16 @@ class GatewayPort(NamedTuple):
     has_tls: bool
 
 
+def _client_header_of(listener: ListenerSettings, config: ControllerConfig) -> str | None:
+    """Return a listener's `client_header`, which is set if only the ConfigMap knows of a proxy.
+
+    The clients of that proxy are then unknown, and do not pass for it in an address list.
+    """
+    trusts_proxy = listener.trusted_proxies or listener.proxy_protocol
+    is_needed = config.expects_proxy and not trusts_proxy
+    return listener.client_header or ("X-Forwarded-For" if is_needed else None)
+
+
 def _gateway_listeners(
     port: GatewayPort, file_listeners: Sequence[ListenerSettings], config: ControllerConfig
 ) -> list[ListenerSettings]:
@@ -87,6 +97,7 @@ def _gateway_listeners(
                     "bind": bind,
                     "tls": tls if port.has_tls else None,
                     "http2": True,
+                    "client_header": _client_header_of(template, config),
                     "first_route_wins": True,
                     "pool": None,
                     "split": None,
@@ -141,7 +152,10 @@ class ServingListeners:
 
     def _adapt_for_ingress(self, listener: ListenerSettings) -> ListenerSettings:
         headers = merged_listener_headers(listener, self._config)
-        return listener.model_copy(update={"headers": headers, "first_route_wins": True})
+        client_header = _client_header_of(listener, self._config)
+        return listener.model_copy(
+            update={"headers": headers, "client_header": client_header, "first_route_wins": True}
+        )
 
     def sites_for(self, settings: Settings, sites: Sites) -> Sites:
         """Return `sites`, with 503 for HTTPS where a site's CA would replace a `client_ca`.

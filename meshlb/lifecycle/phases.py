@@ -322,7 +322,10 @@ class Phases:
             pinged=[*node.sensors.pings.ever_worked],
             backends=node.serving.plane.backend_watch.pack(),
             admitted=node.serving.limits.bucket_levels(),
-            proxy_habits=node.serving.plane.proxy_habits.pack(),
+            proxy_habits=[
+                (*sighting, 0.0, 0.0, 0.0)
+                for sighting in node.serving.plane.forwarded_guard.as_sightings()
+            ],
             redis=node.redis.state(),
             reloads=(node.reloader.succeeded, node.reloader.failed),
             revoked=[*node.reloader.credentials.revoked],

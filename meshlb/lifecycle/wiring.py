@@ -43,7 +43,7 @@ from meshlb.monitoring.facts.client_outcomes import (
     BuiltinServices,
 )
 from meshlb.monitoring.findings.cluster_findings import ClusterFindings
-from meshlb.monitoring.history_files import keep_saving_history
+from meshlb.monitoring.history_files import keep_saving_history, restore_forwarded_guard
 from meshlb.monitoring.state import MonitoringState
 from meshlb.net.containment import Contained, call_each, keep_running
 from meshlb.net.reactor import Reactor
@@ -599,7 +599,9 @@ class Node:
             spawner=self.parts.worker_spawner,
         )
         plane = self._new_plane(workers.role)
-        plane.proxy_habits.adopt(self.parts.state.proxy_habits)
+        restore_forwarded_guard(self.parts.directory.path, plane.forwarded_guard)
+        plane.forwarded_guard.adopt(self.parts.state.proxy_habits)
+        plane.prune_forwarded_guard()
         self.parts.kubernetes.attach_discoverer(plane.backend_watch.discoverer)
         return Serving(plane, workers)
 
@@ -643,7 +645,8 @@ class Node:
         keep("upkeep of the stores", forget_expired_pins, self.mesh)
         keep("overrides", age_overrides, self.mesh)
         address_ages = self.serving.plane.backend_watch.resolver.ages
-        keep("recent events", keep_saving_history, parts.directory.path, address_ages)
+        guard = self.serving.plane.forwarded_guard
+        keep("recent events", keep_saving_history, parts.directory.path, address_ages, guard)
         keep("upkeep of the stores", touch_temporary_directory, parts.directory)
         keep("certificates", watch_dates, lambda: self.reloader.certificate_dates)
         keep("certificates", self.certificate_watch.run)

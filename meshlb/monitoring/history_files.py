@@ -1,6 +1,8 @@
 """Saves recent events and similar history in `data_dir`, so that they survive a restart.
 
-That includes the moves of sessions, and since when the backends' host names have their addresses.
+That includes the moves of sessions, since when the backends' host names have their addresses, and
+the proxies that write `Forwarded`.
+
 A damaged or unwritable file does not stop the node, which continues without that history.
 """
 
@@ -16,6 +18,7 @@ from typing import Any, Final
 import structlog
 import trio
 
+from meshlb.core.protocols.http.forwarded_guard import FORWARDED, ForwardedGuard
 from meshlb.errors import StoreError
 from meshlb.logs.recent_events import RecentEvents, recent
 from meshlb.logs.recent_moves import RecentMoves, recent_moves
@@ -28,6 +31,8 @@ MOVES_FILE: Final = "moves"
 """The name of the file with the sums of moved sessions."""
 ADDRESS_AGES_FILE: Final = "address-ages"
 """The name of the file that says since when the host names of backends have their addresses."""
+FORWARDED_PROXIES_FILE: Final = "forwarded-proxies"
+"""The name of the file with the proxies that `ForwardedGuard` lists."""
 WEBHOOK_FILE: Final = "webhook"
 """The name of the history file of the webhook, which posts problems to operators."""
 
@@ -119,6 +124,14 @@ def restore_address_ages(data_dir: Path, ages: AddressAges) -> None:
         ages.inherit(HistoryFile(data_dir / ADDRESS_AGES_FILE).load())
 
 
+def restore_forwarded_guard(data_dir: Path, guard: ForwardedGuard) -> None:
+    """Give `guard` the proxies that it listed before a restart."""
+    rows = HistoryFile(data_dir / FORWARDED_PROXIES_FILE).load()
+    with contextlib.suppress(AttributeError, TypeError, ValueError):  # The rows have another form.
+        for listed in rows[:1]:
+            guard.adopt((listener, proxy.encode(), FORWARDED) for listener, proxy in listed)
+
+
 def restore_moves(
     data_dir: Path,
     handed_over: Sequence[Any],
@@ -148,7 +161,7 @@ class _SavedList:
     def __init__(
         self,
         path: Path,
-        source: RecentEvents | RecentMoves | AddressAges,
+        source: RecentEvents | RecentMoves | AddressAges | ForwardedGuard,
         rows: Callable[[], Sequence[object]],
     ) -> None:
         self._file = HistoryFile(path)
@@ -187,15 +200,22 @@ class _SavedList:
 async def keep_saving_history(
     data_dir: Path,
     ages: AddressAges,
+    guard: ForwardedGuard,
     events: RecentEvents = recent,
     moves: RecentMoves = recent_moves,
 ) -> None:
-    """Save events, moves and the ages of addresses when they have changed, and when cancelled."""
+    """Save these lists when they have changed, and when cancelled."""
     # The moves come first: events without that file look like those of releases up to 0.9.1.
     lists = (
         _SavedList(data_dir / MOVES_FILE, moves, moves.pack),
         _SavedList(data_dir / EVENTS_FILE, events, events.all),
         _SavedList(data_dir / ADDRESS_AGES_FILE, ages, ages.pack),
+        # The list is a single row, so that an emptied list replaces that of an earlier process.
+        _SavedList(
+            data_dir / FORWARDED_PROXIES_FILE,
+            guard,
+            lambda: [guard.listed()] if guard.added_count else [],
+        ),
     )
 
     def is_any_due() -> bool:

@@ -79,8 +79,8 @@ def apply_notice(plane: DataPlane, notice: Notice) -> None:
             plane.rate_limits.set_sharing(part=limit_fraction, processes=processes, owed_s=owed_s)
         case Admitted(payload, is_total):
             plane.rate_limits.receive(payload, trio.current_time(), is_total=is_total)
-        case KnownProxies(habits):
-            plane.proxy_habits.adopt(habits)
+        case KnownProxies(sightings):
+            plane.forwarded_guard.adopt(sightings)
         case CloseAfterResponse():
             address_draining.close_after_response(plane)
         case KeepConnections():

@@ -20,7 +20,7 @@ from meshlb.core.affinity.diagnosis.samples import SessionSample
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.pins.pin import Pin, Proposal
-from meshlb.core.protocols.http.proxy_habits import PackedHabit, Sighting
+from meshlb.core.protocols.http.forwarded_guard import Sighting
 from meshlb.errors import WireError, WorkerError
 from meshlb.logs.bugs import Bug
 from meshlb.model import BackendId, BackendName, BackendState, PoolName, SessionKey
@@ -427,15 +427,15 @@ class Admitted(NamedTuple):
 
 
 class ProxySightings(NamedTuple):
-    """What a worker has seen of the forwarding headers that trusted proxies write."""
+    """The changes of a worker's `ForwardedGuard`."""
 
     sightings: tuple[Sighting, ...]
 
 
 class KnownProxies(NamedTuple):
-    """What the main process has concluded from the `ProxySightings` of all workers."""
+    """The sightings that the main process passes on to the `ForwardedGuard` of each worker."""
 
-    habits: tuple[PackedHabit, ...]
+    habits: tuple[Sighting, ...]
 
 
 class CounterReport(NamedTuple):

@@ -271,10 +271,8 @@ class Supervisor:
             case messages.Admitted():
                 self._relay_admitted(sender, message)
             case messages.ProxySightings(sightings):
-                habits = self._running_plane.proxy_habits
-                for sighting in sightings:
-                    habits.observe(*sighting)
-                self.send(messages.KnownProxies(tuple(habits.pack(sightings))))
+                self._running_plane.forwarded_guard.adopt(sightings)
+                self.send(messages.KnownProxies(sightings))
             # The samples of requests show whether the sticky rules work.
             case messages.SampleReport(sample) if self._plane is not None:
                 self._plane.samples.append(sample)
@@ -470,7 +468,7 @@ class Supervisor:
             self._cookie_clock,
             self._split_overrides,
             self._room_name_merging,
-            messages.KnownProxies(tuple(self._running_plane.proxy_habits.pack())),
+            messages.KnownProxies(tuple(self._running_plane.forwarded_guard.as_sightings())),
         )
 
     def update_backends(self, pool: Pool) -> None:

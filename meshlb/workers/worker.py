@@ -541,7 +541,7 @@ class Worker:
 
         for payload in self._plane.rate_limits.drain_reports():
             self._channel.put(messages.Admitted(payload))
-        if sightings := self._plane.proxy_habits.take_sightings():
+        if sightings := self._plane.forwarded_guard.take_sightings():
             self._channel.put(messages.ProxySightings(tuple(sightings)))
         # In an upgrade, the next process gets the reports of rooms.
         if not self._plane.stick_table.is_paused:

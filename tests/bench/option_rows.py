@@ -134,6 +134,7 @@ REFUSED = replace(ANSWERED, is_refused=True)
 HTML = asking("/html/{page}", answer_bytes=ANY_SIZE)
 
 TRUSTING = 'trusted_proxies = ["10.255.0.0/16", "127.0.0.0/8"]'
+PROXIED = "proxy_protocol = true\nproxy_protocol_from = ['127.0.0.0/8']"
 BELOW_PREFIX = 'path = "/shop"\nstrip_prefix = "/shop"'
 USERS = 'users_file = "users"'
 AMPLE = "requests = 1000000"
@@ -158,17 +159,20 @@ LISTENER_ROWS = {
     "compress-not-accepted": Row(listener="compress = true", load=asking(fields=BROWSER[:3])),
     "compress-off-in-route": Row(listener="compress = true", route="compress = false"),
     "trusted-proxies": Row(listener=TRUSTING, load=FORWARDED, shows="for=10.0.0.0"),
+    "client-header": Row(
+        listener=f'{TRUSTING}\nclient_header = "X-Forwarded-For"',
+        load=FORWARDED,
+        shows="for=10.0.0.0",
+    ),
     "trusted-forwarded": Row(
-        listener=TRUSTING,
+        listener=f'{TRUSTING}\nclient_header = "Forwarded"',
         load=sending("Forwarded", "for={address};proto=https", sessions=CROWD),
         shows="for=10.0.0.0",
     ),
     "proxy-protocol": Row(
-        listener="proxy_protocol = true", load=replace(BROWSERS, is_proxied=True), shows="for=192"
+        listener=PROXIED, load=replace(BROWSERS, is_proxied=True), shows="for=192"
     ),
-    "proxy-protocol-new": Row(
-        listener="proxy_protocol = true", load=replace(NEW_CONNECTIONS, is_proxied=True)
-    ),
+    "proxy-protocol-new": Row(listener=PROXIED, load=replace(NEW_CONNECTIONS, is_proxied=True)),
     "limit-connections": Row(
         listener='limit = { connections = 1000000, per = "10s", burst = 1000000 }',
         load=replace(NEW_CONNECTIONS, addresses=CROWD),

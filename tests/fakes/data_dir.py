@@ -23,6 +23,7 @@ OF_RUNNING_NODES = ("values/clock",)
 
 WRITTEN_AGAIN = (
     "address-ages",
+    "forwarded-proxies",
     "address-leases",
     "address-sites",
     "addresses-permanent",

@@ -43,7 +43,14 @@ names = st.sampled_from(
         *("Max-Forwards", "Authorization", "Content-Length", "HTTP2-Settings", "Set-Cookie"),
         *("Transfer-Encoding", "Proxy-Connection", "X-Forwarded-For", "Sec-WebSocket-Key", "Date"),
         *("Cache-Control", "Expires", "WWW-Authenticate", "Accept", "Content_Length", "X-A"),
-        "Sec-WebSocket-Version",
+        *(
+            "Sec-WebSocket-Version",
+            "X-Real-IP",
+            "X_Real.IP",
+            "Client-IP",
+            "X-Client-IP",
+            "Client0IP",
+        ),
     ]
 )
 values = st.sampled_from(

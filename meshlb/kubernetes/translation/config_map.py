@@ -44,7 +44,7 @@ UNENFORCEABLE_KEYS: Final = frozenset(
 """The keys that refuse clients in a way that meshlb cannot enforce."""
 
 REPLACEMENT_OPTIONS: Final = {
-    "use-proxy-protocol": "`proxy_protocol` of the listeners",
+    "use-proxy-protocol": "`proxy_protocol` and `proxy_protocol_from` of the listeners",
     "use-forwarded-headers": "`trusted_proxies` of the listeners",
     "enable-real-ip": "`trusted_proxies` of the listeners",
     "proxy-real-ip-cidr": "`trusted_proxies` of the listeners",
@@ -69,6 +69,9 @@ REPLACEMENT_OPTIONS: Final = {
 """The keys that are ignored, each with the option to use instead in the node's configuration file.
 """
 
+REAL_IP_FLAGS: Final = ("use-forwarded-headers", "enable-real-ip")
+"""The keys with which the client's address comes from the header of a proxy in front."""
+
 _ON_IN_MESHLB: Final = (
     *("use-http2", "keep-alive", "upstream-keepalive-connections", "enable-underscores-in-headers"),
     *("ssl-session-cache", "ssl-session-tickets", "allow-backend-server-header"),
@@ -88,12 +91,14 @@ class ControllerConfig:
         notes: the warnings about keys that have no effect.
         fault: why all Ingresses are rejected; empty if they are not.
         has_config_map: whether these settings come from a ConfigMap.
+        expects_proxy: whether one of the `REAL_IP_FLAGS` is on.
     """
 
     values: Mapping[str, str] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     fault: str = ""
     has_config_map: bool = False
+    expects_proxy: bool = False
 
     @classmethod
     def from_data(cls, entries: Mapping[str, str] | None) -> "ControllerConfig":
@@ -103,7 +108,11 @@ class ControllerConfig:
         values = {key: entries[key].strip() for key in APPLIED_KEYS if key in entries}
         findings = [finding for entry in entries.items() if (finding := _finding_of(*entry))]
         fault = next((str(finding) for finding in findings if finding.is_access_rule), "")
-        return cls(values, tuple(map(str, findings)), fault, has_config_map=True)
+        expects_proxy = any(
+            entries.get(key, "").strip().lower() not in ("", *_OFF_VALUES) for key in REAL_IP_FLAGS
+        )
+        notes = tuple(map(str, findings))
+        return cls(values, notes, fault, has_config_map=True, expects_proxy=expects_proxy)
 
     def get_list(self, key: str, default: str = "") -> tuple[str, ...]:
         """Return the items of a key whose value is a comma-separated list."""
@@ -121,6 +130,9 @@ def _finding_of(key: str, value: str) -> Finding | None:
         return None
     if key in UNENFORCEABLE_KEYS or (key.endswith("-snippet") and may_refuse_clients(value)):
         return Finding(key, "meshlb cannot enforce it; remove it", is_access_rule=True)
+    if key in REAL_IP_FLAGS:
+        advice = f"set {REPLACEMENT_OPTIONS[key]}, or clients behind a proxy are not known"
+        return Finding(key, advice)
     if key in REPLACEMENT_OPTIONS:
         return Finding(key, f"has no effect here; use {REPLACEMENT_OPTIONS[key]}")
     # Many keys are named like an annotation, and are harmless in the same cases. `TABLE` says how

@@ -291,14 +291,17 @@ class EarlierProcesses:
                     run_once, _PART, self._answer_pin_queries, process, queries
                 )
             case "judge":  # It asks whether the current access rules admit its clients.
+                admissions = payload["admissions"]
+                # Releases up to 0.10.0 do not say who has sent the PROXY header.
+                senders = payload.get("senders") or [b""] * len(admissions)
                 access_decisions = [
                     decide_access(
                         self._plane,
                         listener,
-                        ClientCredentials.unpack(packed_credentials),
+                        ClientCredentials.unpack(packed)._replace(sender=sender),
                         process.revoke_access_decisions,
                     )
-                    for listener, packed_credentials in payload["admissions"]
+                    for (listener, packed), sender in zip(admissions, senders, strict=True)
                 ]
                 process.channel.put("verdicts", verdicts=access_decisions)
             case "answer":  # The reply to `ask`.

@@ -69,7 +69,7 @@ class NodeState(NamedTuple):
     used_addresses: Sequence[str] = ()
     """The floating addresses at which this node may have connections, even after a lapsed lease."""
     proxy_habits: Sequence[Sequence[Any]] = ()
-    """Which forwarding header each trusted proxy writes; see `ProxyHabits.pack`."""
+    """The sightings of `ForwardedGuard`, each followed by three durations that 0.10.0 reads."""
     moves: Sequence[Any] = ()
     """The sums of moved sessions; see `RecentMoves.pack`. Releases up to 0.9.1 have none."""
 

@@ -14,8 +14,10 @@ may take `GRACE_S` (see `Http1Connection.review`). If only the request would be 
 connection stays, because the next request is checked by the new rules anyway.
 """
 
+import socket
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -24,7 +26,6 @@ import trio
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.access.destinations import parse_authority
 from meshlb.core.affinity.split import Split
-from meshlb.core.protocols.http.fields import field_value
 from meshlb.core.protocols.http.forwarded import ClientFacts, Forwarding
 from meshlb.core.protocols.http.request import ForwardRequestParser, RequestHead, RequestParser
 from meshlb.core.protocols.tls.client_identity import first_certificate
@@ -52,11 +53,6 @@ Most responses are complete by then; an endless one, such as an event stream, is
 
 PASSWORD_RETRY_S: Final = 1.0
 """The delay before rechecking a connected client's password if too many checks are queued."""
-
-_WEBSOCKET_FIELDS: Final = (
-    b"Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
-)
-"""The fields of a WebSocket's head that releases up to 0.2.0.dev0 leave out of credentials."""
 
 
 class PolicyContext(Protocol):
@@ -113,22 +109,21 @@ class ClientCredentials(NamedTuple):
     """
     login: LoginProof = ()
     """What allows a recheck of the login, such as (name, password hash); empty without a login."""
+    sender: bytes = b""
+    """The address of the proxy that has sent the PROXY header; empty if none is recorded."""
 
     def pack(self) -> list[Any]:
-        """Serialize the credentials for another process; `unpack` is the inverse."""
+        """Serialize the credentials for another process, except for `sender`."""
         proof = self.tls
         # The slices are the remaining fields of these named tuples, in their order.
         tls = None if proof is None else [proof.version, sorted(proof.authorities), *proof[2:]]
-        return [bytes(self.client), *self[1:3], tls, *self[4:]]
+        return [bytes(self.client), *self[1:3], tls, self.head, self.target, self.login]
 
     @classmethod
     def unpack(cls, packed: Sequence[Any]) -> "ClientCredentials":
         """Return the credentials that another process has packed."""
         client, expects_proxy_header, secure, tls, head, target, login = packed
         proof = None if tls is None else TlsProof(tls[0], frozenset(tls[1]), *tls[2:4])
-        if field_value(head, b"sec-websocket-version") and not field_value(head, b"upgrade"):
-            # Releases up to 0.2.0.dev0 left these fields out. Insert them before the blank line.
-            head = b"%b%b\r\n" % (head[:-2], _WEBSOCKET_FIELDS)
         return cls(client, expects_proxy_header, secure, proof, head, target, tuple(login))
 
 
@@ -151,8 +146,9 @@ def credentials_of(
     """
     proof = None if channel is None else tls_proof_of(channel)
     expects_proxy_header = context.settings.proxy_protocol
+    sender = _peer_of(channel) if expects_proxy_header else b""
     if state is None or state.request is None:
-        return ClientCredentials(client, expects_proxy_header, secure, proof)
+        return ClientCredentials(client, expects_proxy_header, secure, proof, sender=sender)
     is_forward_proxy = context.settings.protocol == "forward"
     return ClientCredentials(
         client,
@@ -162,7 +158,16 @@ def credentials_of(
         _head_to_record(state.request, is_forward_proxy=is_forward_proxy),
         "" if is_forward_proxy else state.pool_name,
         state.login_proof,
+        sender,
     )
+
+
+def _peer_of(channel: SocketChannel | None) -> bytes:
+    """Return the address at the other end of a connection; empty if it has gone."""
+    with suppress(OSError):
+        if isinstance(channel, socket.socket) and channel.family != socket.AF_UNIX:
+            return str(channel.getpeername()[0]).encode()
+    return b""
 
 
 def _head_to_record(request: RequestHead, *, is_forward_proxy: bool) -> bytes:
@@ -201,6 +206,7 @@ class AccessPolicy:
             if settings.from_ or settings.not_from
             else None
         )
+        self._proxy_header_senders = RouteConditions(allowed_networks=settings.proxy_protocol_from)
         parser_class = ForwardRequestParser if settings.protocol == "forward" else RequestParser
         self._parser = parser_class(head_bytes_max=sys.maxsize)  # `max_head` is not an access rule.
         self._pending_password_checks: dict[tuple[ClientCredentials, Callable[[], None]], None] = {}
@@ -218,6 +224,10 @@ class AccessPolicy:
         """Return whether the listener's `from` and `not_from` admit this address."""
         return self._address_rules is None or self._address_rules.allows_client(client)
 
+    def allows_proxy_header(self, sender: bytes) -> bool:
+        """Return whether `proxy_protocol_from` has this address."""
+        return self._proxy_header_senders.allows_client(sender)
+
     def may_connect(self, client: bytes) -> bool:
         """Return whether clients with this address may connect."""
         return not self.refuses_connections_by_address or self.allows_address(client)
@@ -234,16 +244,19 @@ class AccessPolicy:
         another pool, make its client reconnect.
         """
         credentials = tunnel.credentials
-        if isinstance(credentials, ClientCredentials) and not (
+        if not isinstance(credentials, ClientCredentials):
+            return
+        if credentials.expects_proxy_header and not credentials.sender and not tunnel.closed:
+            # The tunnel has begun in the C code, or in another process.
+            credentials = credentials._replace(sender=_peer_of(tunnel.downstream.sock))
+        if not (
             self.admit_connection(credentials)
             and self.admit_request(credentials, tunnel.cut)
             # An HTTP listener judges addresses by request, and this tunnel may have had none.
             and (credentials.head or self.allows_address(credentials.client))
         ):
             tunnel.cut()
-        elif isinstance(credentials, ClientCredentials) and is_shared_label(
-            tunnel.params.rule_label
-        ):
+        elif is_shared_label(tunnel.params.rule_label):
             # Its sticky rule is `shared`, so the tunnel is in a room.
             pools = self.pools_for(credentials)
             # `target` is the tunnel's pool only if there is a `head`.
@@ -296,6 +309,8 @@ class AccessPolicy:
         settings = self._context.settings
         if credentials.expects_proxy_header != settings.proxy_protocol:
             return False  # `proxy_protocol` has changed, so the recorded address may be wrong.
+        if credentials.sender and not self.allows_proxy_header(credentials.sender):
+            return False
         is_passed_through = credentials.target and not credentials.head
         is_allowed = self.allows_address if is_passed_through else self.may_connect
         if not is_allowed(credentials.client):

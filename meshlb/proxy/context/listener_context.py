@@ -14,10 +14,11 @@ from typing import Any, Final
 import trio
 
 from meshlb.config.schema import ListenerSettings
+from meshlb.config.schema.listener import SCOPE_SEPARATOR
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.core.protocols.http.forwarded import Forwarding
-from meshlb.core.protocols.http.proxy_habits import ProxyHabits
+from meshlb.core.protocols.http.forwarded_guard import ForwardedGuard
 from meshlb.counters import ListenerCounters, ProxyCounters
 from meshlb.errors import DownstreamError
 from meshlb.model import Address, SessionKey
@@ -91,7 +92,7 @@ class ListenerContext:
     recorder: RequestRecorder
 
     __slots__ = (
-        "_proxy_habits",
+        "_forwarded_guard",
         "buffers",
         "cache",
         "certificate_expiries",
@@ -128,7 +129,7 @@ class ListenerContext:
         table_ahead_s: float,
         counters: ProxyCounters,
         buffers: BufferLimits,
-        proxy_habits: ProxyHabits,
+        forwarded_guard: ForwardedGuard,
         share_of: Callable[[int], int],
     ) -> None:
         """Start without clients. Call `apply` next.
@@ -142,7 +143,7 @@ class ListenerContext:
         self.nursery = nursery
         self.counters = counters
         self.buffers = buffers
-        self._proxy_habits = proxy_habits
+        self._forwarded_guard = forwarded_guard
         self.stick_table = table
         self.table_ahead_s = table_ahead_s
         self.listener_counters = listener_counters = counters.listeners.setdefault(
@@ -187,7 +188,11 @@ class ListenerContext:
             self._leave_fast_path()
         if not cache_stays_valid:
             self.forwarding = Forwarding(
-                settings.trusted_proxies, self._proxy_habits, settings.name
+                settings.trusted_proxies,
+                settings.client_header,
+                self._forwarded_guard,
+                # The listener of a Gateway shares the proxies of the one that it copies.
+                settings.name.partition(SCOPE_SEPARATOR)[0],
             )
 
         self.settings = settings

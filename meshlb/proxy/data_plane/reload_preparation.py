@@ -26,7 +26,7 @@ from meshlb.config.schema.sites import Sites
 from meshlb.core.configuration.acme_schedule import NOTHING_ISSUED, IssuedCertificates
 from meshlb.core.load.rate_limits import LimitPlan, LimitSharing
 from meshlb.core.protocols.http.error_pages import ErrorPages
-from meshlb.core.protocols.http.proxy_habits import ProxyHabits
+from meshlb.core.protocols.http.forwarded_guard import ForwardedGuard
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import PoolName
 from meshlb.net.sockets.tcp import bind_tcp, bind_udp
@@ -193,7 +193,7 @@ class DataPlaneFactory(PoolContext):
     access_logs: AccessLogs
     tracers: Tracers
     buffers: BufferLimits
-    proxy_habits: ProxyHabits
+    forwarded_guard: ForwardedGuard
     role: ProcessRole
     on_failure: Callable[[Backend], None]
     identify_backend: Callable[[Pool, UnknownBackend], None]
@@ -400,7 +400,7 @@ class DataPlaneFactory(PoolContext):
             access_logs=self.access_logs,
             tracers=self.tracers,
             buffers=self.buffers,
-            proxy_habits=self.proxy_habits,
+            forwarded_guard=self.forwarded_guard,
             table=self.table,
             table_ahead_s=self.table_ahead_s(),
             counters=self.counters,

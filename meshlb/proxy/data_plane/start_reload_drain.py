@@ -42,7 +42,7 @@ from meshlb.core.affinity.split import Split, SplitOverride, SplitRegistry
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.load.rate_limits import Limits
 from meshlb.core.pins.pin import Proposal
-from meshlb.core.protocols.http.proxy_habits import ProxyHabits
+from meshlb.core.protocols.http.forwarded_guard import ForwardedGuard
 from meshlb.counters import ProxyCounters
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.logs.recent_moves import SPLIT, recent_moves
@@ -125,7 +125,7 @@ class DataPlane:
         backend_closing: closes the tunnels to a drained backend.
         backend_watch: resolves the names of backends, and follows their health.
         rate_limits: the rate limits of routes and listeners, which count clients' requests.
-        proxy_habits: which forwarding header each trusted proxy writes.
+        forwarded_guard: the proxies that write `Forwarded` to a listener that does not expect it.
         splits: the state of the routes that divide new sessions between pools by weight: the
             overrides of their weights, and the counts of their picks.
         round_robin_offset: the index of this node's first process among all processes of the
@@ -167,7 +167,7 @@ class DataPlane:
         self._inherited_sockets = dict(sockets)
         self._counters = ProxyCounters()
         self.rate_limits = Limits()
-        self.proxy_habits = ProxyHabits(lambda: reactor.now, self._forget_identified_clients)
+        self.forwarded_guard = ForwardedGuard(lambda: reactor.now, self._forget_identified_clients)
         self.round_robin_offset = 0
         # This wrapper passes calls on to `table`, or queues them while an upgrade has closed it.
         self.stick_table = PinsDuringUpgrade(table, table_now)
@@ -183,7 +183,7 @@ class DataPlane:
             access_logs=self._access_logs,
             tracers=Tracers(self._counters),
             buffers=BufferLimits(settings.node.buffers, self._counters.buffers, role.buffer_usage),
-            proxy_habits=self.proxy_habits,
+            forwarded_guard=self.forwarded_guard,
             role=role,
             table=self.stick_table,
             table_now=self.stick_table.now,
@@ -205,11 +205,21 @@ class DataPlane:
     def _clients_by_listener(self) -> list[ListenerClients]:
         return [listener.clients for listener in self.listeners]
 
-    def _forget_identified_clients(self, listener_name: str) -> None:
-        """Have the C code ask again who the clients behind a listener's proxies are."""
+    def _forget_identified_clients(self) -> None:
+        """Have the C code ask again who the clients behind trusted proxies are."""
         for listener in self.stream_listeners:
-            if listener.name == listener_name:
+            if listener.settings.trusted_proxies:
                 listener.context.cache.decisions.callback_results.shrink(math.inf)
+
+    def prune_forwarded_guard(self) -> None:
+        """Drop the listed proxies of listeners that are gone, or no longer need the guard."""
+        self.forwarded_guard.keep_only(
+            {
+                listener.name
+                for listener in self._settings.listeners
+                if listener.trusted_proxies and listener.client_header is None
+            }
+        )
 
     @property
     def tunnels(self) -> Tunnels:
@@ -573,6 +583,7 @@ class DataPlane:
             self.use_issued_certificates(self._factory.issued_certificates)
         self.splits.keep_only(self._settings.splits)
         self.tracers.keep_only(self._settings.listeners)
+        self.prune_forwarded_guard()
 
         changed_pools = select_changed_pools(self.pools, change.changed_pool_names)
         # If the sticky rules of a pool have changed, open connections may now belong to rooms.

@@ -302,7 +302,7 @@ class Decisions:
         cookie_names: the names of the load-balancer cookies; see `pack_cookie_names`. At a listener
             with Kubernetes sites, it maps each Host field to these names.
         has_address_rules: the listener has `from` or `not_from`.
-        has_trusted_proxies: the listener has `trusted_proxies`.
+        has_trusted_proxies: the listener has `trusted_proxies`, or expects some.
     """
 
     sessions: RandomEvictionCache[KnownSession]

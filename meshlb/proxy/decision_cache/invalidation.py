@@ -99,7 +99,7 @@ class DecisionCache:
             self._on_dropped(self.decisions)
         self.decisions = Decisions(
             self._pools,
-            has_proxies=bool(self._settings.trusted_proxies),
+            has_proxies=bool(self._settings.trusted_proxies or self._settings.client_header),
             head_bytes_max=self._settings.max_head_bytes,
             change_counters=self._table.change_counters,
         )

@@ -142,21 +142,15 @@ def run_callback(
 
 def identify_client(plan_request: CallbackRequest) -> CallbackResult:
     """Identify the real client, which may be behind trusted proxies."""
-    has_both_fields = {b"forwarded", b"x-forwarded-for"} <= dict(
-        plan_request.request.forwarding_headers
-    ).keys()
-    # With both fields, the result depends on which of them the trusted proxy has sent alone in
-    # earlier requests, so it is not cached.
-    expires_at = NOT_CACHED if has_both_fields else ALWAYS_VALID
-    return expires_at, plan_request.client
+    return ALWAYS_VALID, plan_request.client
 
 
 IDENTIFY_CLIENT: Final = PlanCallback(
     cache_key_template(
         b"@client",
         [
-            *(Piece(Fact.ADDRESS), Piece(Fact.SCHEME), Piece(Fact.FIELDS_FROM, b"x-forwarded-")),
-            *(Piece(Fact.FIELD, name) for name in (b"host", b"forwarded")),
+            *(Piece(Fact.ADDRESS), Piece(Fact.SCHEME), Piece(Fact.FORWARDING_FIELDS)),
+            Piece(Fact.FIELD, b"host"),
             # The other fields by which a proxy reports that its client uses TLS.
             *(
                 Piece(Fact.FIELD, name)
@@ -345,12 +339,7 @@ def take_sample(
         state.connector = session.connector
         session_samples.add_sample(state, status, response_lines, sampled_at)
 
-    # Parsing the request is deferred, except behind trusted proxies: the listener learns from the
-    # order of their requests which forwarding header they write.
-    if context.cache.decisions.has_trusted_proxies:
-        add()
-    else:
-        samples.deferred.add(add)
+    samples.deferred.add(add)
 
 
 def create_request_counters(

@@ -31,6 +31,7 @@ from meshlb.core.access.destinations import parse_authority
 from meshlb.core.access.forward_access import AllowedAddresses
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.protocols.http.connect_repair import with_crlf
+from meshlb.core.protocols.http.forwarded import forwarding_lines
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import SERVER_NAME, ResponseHead, date_line
 from meshlb.core.protocols.proxy_protocol import AddressPair
@@ -599,9 +600,7 @@ class ForwardExchange(Exchange):
             path = b"" if request.target == b"*" else request.target
             first_lines = b"%b http://%b%b HTTP/1.1\r\n" % (request.method, request.host, path)
         # The client's own `Forwarded` and `X-Forwarded-*` fields are passed on, without additions.
-        forwarded_fields = b"".join(
-            [b"%b: %b\r\n" % (name.title(), value) for name, value in request.forwarding_headers]
-        )
+        forwarded_fields = forwarding_lines(request.forwarding_headers)
         return b"".join(
             (
                 first_lines,

@@ -309,16 +309,18 @@ class ProxyHandshake(Handshake[AddressPair | None]):
     connection without an answer: only a proxy in front of this one could make use of it.
     """
 
-    __slots__ = ("_received",)
+    __slots__ = ("_received", "_sender")
 
     def __init__(
         self,
         context: ListenerContext,
         sock: socket.socket,
+        sender: str,
         on_done: Callable[[AddressPair | None], None],
     ) -> None:
-        """Own `sock`, a new connection, which joins the reactor immediately."""
+        """Own `sock`, a new connection from the address `sender`; it joins the reactor at once."""
         super().__init__(context, sock, on_done)
+        self._sender = sender
         self._received = bytearray()
         self.open()
 
@@ -352,6 +354,10 @@ class ProxyHandshake(Handshake[AddressPair | None]):
 
         With `is_peeked`, `piece` is still in the socket, and may extend beyond the header.
         """
+        # The check waits for the first bytes, so that a mere test of the port is not logged.
+        if not self._context.gate.access_policy.allows_proxy_header(self._sender.encode()):
+            self._refuse(f"its sender {self._sender} is not in `proxy_protocol_from`")
+            return
         consumed_bytes = len(self._received)
         self._received += piece
         header: ProxyHeader | None = None

@@ -172,7 +172,7 @@ class ProtocolChoice(ClientSetup):
             client = peer if address_pair is None else address_pair.source.host
             self._admit(sock, client, address_pair)
 
-        self._start_stream(sock, lambda: ProxyHandshake(self._context, sock, on_done))
+        self._start_stream(sock, lambda: ProxyHandshake(self._context, sock, peer, on_done))
 
     def _admit(self, sock: socket.socket, client: str, address_pair: AddressPair | None) -> None:
         """Apply the address rules and the rate limit to `client`, and start its next step."""

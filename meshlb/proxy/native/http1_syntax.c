@@ -441,6 +441,17 @@ is_lookalike_field(Span name)
     return 0;
 }
 
+/* Returns whether `name` is `lower`, perhaps with other punctuation in place of a hyphen. */
+static int
+is_spelling_of(Span name, const char *lower)
+{
+    for (size_t i = 0; i < name.size; i++)
+        if (lower[i] == '-' ? !is_in_class(name.at[i], TOKEN_PUNCTUATION)
+                            : (name.at[i] | 0x20) != lower[i])
+            return 0;
+    return lower[name.size] == '\0';
+}
+
 /* Returns whether the field is meant only for the hop between a client and its proxy. Python has
  * the same list in `PROXY_FIELDS` of `core.protocols.http.fields`.
  */
@@ -538,7 +549,9 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
             }
             break;
         case 9:
-            if (NAMED(name, "forwarded"))
+            /* Here and below are the `CLIENT_ADDRESS_FIELDS` of `core.protocols.http.fields`. */
+            if (NAMED(name, "forwarded") || is_spelling_of(name, "x-real-ip") ||
+                is_spelling_of(name, "client-ip"))
                 continue;
             break;
         case 10:
@@ -549,6 +562,10 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
                     return 0;
                 continue;
             }
+            break;
+        case 11:
+            if (is_spelling_of(name, "x-client-ip"))
+                continue;
             break;
         case 12:
             if (NAMED(name, "max-forwards"))

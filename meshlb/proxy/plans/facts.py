@@ -57,6 +57,8 @@ class Fact(IntEnum):
     """The value of the header field with the given lower-case name."""
     FIELDS_FROM = auto()
     """The names and values of all fields whose names begin with the given lower-case prefix."""
+    FORWARDING_FIELDS = auto()
+    """The names and values of the fields that only a trusted proxy may send."""
     COOKIE = auto()
     """The values of all cookies with the given name."""
     LB_COOKIES = auto()

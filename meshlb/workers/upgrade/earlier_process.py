@@ -345,6 +345,7 @@ class EarlierProcess:
             self._channel.put(
                 "judge",
                 admissions=[(listener, credentials.pack()) for listener, credentials in queries],
+                senders=[credentials.sender for _, credentials in queries],
             )
         elif self._needs_client_review:
             self._needs_client_review = False

@@ -28,6 +28,7 @@ from tests.peers.outages.service import YEAR, Outage, Service
 
 Fault = Callable[[Service], object]
 
+EXPECTS_PROXY = "proxy_protocol = true\nproxy_protocol_from = ['127.0.0.0/8']"
 SOON = timedelta(seconds=20)
 """The life of what is to expire while nodes use it; a reload would refuse it afterwards."""
 
@@ -254,7 +255,7 @@ OUTAGES = (
     ),
     Web("route-lost", listener(route('host = "other.example"')), "no route"),
     Web("network-denied", listener(route('from = ["10.0.0.0/8"]')), "`from`|address"),
-    Web("header-expected", listener(POOL + "proxy_protocol = true"), "proxy.(header|protocol)"),
+    Web("header-expected", listener(POOL + EXPECTS_PROXY), "proxy.(header|protocol)"),
     Web("rate-too-low", listener(route('limit = { requests = 1, per = "1h" }')), "limit"),
     Web("body-too-small", listener(route('max_body = "1KiB"')), "body|bodies", clients.upload),
     Web(
@@ -264,7 +265,7 @@ OUTAGES = (
         listener='routes = [{ files = "$folder/www" }]',
     ),
     # A service that has never worked.
-    New("new-header-expected", listener(POOL + "proxy_protocol = true"), "proxy.header"),
+    New("new-header-expected", listener(POOL + EXPECTS_PROXY), "proxy.header"),
     New("new-tls-expected", listener(tls()), "speak TLS|malformed"),
     New("new-tcp-resets", backend(resets), CLOSED, clients.tcp, listener=TCP),
     # Maintenance of the wrong thing (Amazon's load balancers).

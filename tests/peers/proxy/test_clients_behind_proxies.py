@@ -1,6 +1,7 @@
 """Who the client is behind real HAProxy, nginx and Apache, whichever header they write."""
 
 import json
+import os
 import signal
 from contextlib import closing
 from http.client import HTTPConnection
@@ -14,7 +15,7 @@ from tests.peers.harness import backends
 from tests.peers.harness.apache import apache
 from tests.peers.harness.backends import Backend, python_backend, require, tool
 from tests.peers.harness.child import wait_until
-from tests.peers.harness.mesh import Node
+from tests.peers.harness.mesh import Node, replace_in_file
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.recipes import Tables
 from tests.peers.harness.upgrades import upgrade
@@ -29,6 +30,7 @@ LISTENER = """
 name = "web{number}"
 bind = "0.0.0.0:{port}"
 trusted_proxies = ["127.0.0.1"]
+{option}
 routes = [
     {{ path = "/admin", not_from = ["127.0.0.0/24"], refuse = 403 }},
     {{ path = "/health", from = ["127.0.0.1"], answer = {{ text = "ok" }} }},
@@ -83,14 +85,16 @@ def httpd(folder: Path, next_port: int, written: tuple[str, ...]) -> Backend:
 
 
 def start_node(
-    start_mesh: StartMesh, folder: Path, *, listeners: int, workers: int = 0
+    start_mesh: StartMesh, folder: Path, *, options: list[str], workers: int = 0
 ) -> tuple[Node, list[int]]:
     app, login = (python_backend(kind, kind, folder) for kind in ("plain", "login"))
     backends.start([app, login])
-    text = "".join(LISTENER.format(number=n, port=8000 + n) for n in range(listeners))
+    text = "".join(
+        LISTENER.format(number=n, port=8000 + n, option=option) for n, option in enumerate(options)
+    )
     tables = Tables(text + POOLS.format(app=app.port, login=login.port))
     mesh = start_mesh(tables=tables.tables, size=1, workers=workers)
-    return mesh.nodes[0], [tables.ports(mesh, 8000 + n)[0] for n in range(listeners)]
+    return mesh.nodes[0], [tables.ports(mesh, 8000 + n)[0] for n in range(len(options))]
 
 
 def get(port: int, source: str, path: str, fields: dict[str, str]) -> tuple[int, bytes]:
@@ -113,10 +117,13 @@ def seen_as(port: int, source: str, fields: dict[str, str]) -> tuple[str, bool]:
 def test_no_outsider_passes_for_its_proxy_or_for_an_insider(
     start_mesh: StartMesh, tmp_path: Path
 ) -> None:
-    """Each proxy has its own listener, at which nothing is known of it yet."""
+    """Each proxy has its own listener, which names its header unless that is the default."""
     require("haproxy", "nginx", "apache2")
     rows = list(product((haproxy, nginx, httpd), WRITTEN))
-    _, ports = start_node(start_mesh, tmp_path, listeners=len(rows))
+    options = [
+        f'client_header = "{FORWARDED}"' if written == (FORWARDED,) else "" for _, written in rows
+    ]
+    _, ports = start_node(start_mesh, tmp_path, options=options)
     proxies = []
     for (make, written), port in zip(rows, ports, strict=True):
         (folder := tmp_path / str(port)).mkdir()
@@ -129,8 +136,9 @@ def test_no_outsider_passes_for_its_proxy_or_for_an_insider(
             # Its clients cannot be told from its health checks.
             assert seen_as(proxy.port, OUTSIDER, {}) == (PROXY, True), row
             continue
-        at_first = OUTSIDER if len(written) == 2 else UNKNOWN
-        assert seen_as(proxy.port, OUTSIDER, FORGED) == (at_first, False), row
+        assert seen_as(proxy.port, OUTSIDER, FORGED) == (OUTSIDER, False), row
+        # If the proxy dropped its own header for this, the client would trip the guard.
+        get(proxy.port, OUTSIDER, "/", {"Connection": XFF, FORWARDED: FORGED[FORWARDED]})
         assert seen_as(proxy.port, INSIDER, {}) == (INSIDER, True), row
         for forged in ({}, FORGED, {XFF: PROXY}, {FORWARDED: f"for={PROXY}"}, {XFF: "unknown"}):
             assert seen_as(proxy.port, OUTSIDER, forged) == (OUTSIDER, False), (row, forged)
@@ -139,25 +147,34 @@ def test_no_outsider_passes_for_its_proxy_or_for_an_insider(
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_what_is_learnt_outlives_reloads_and_upgrades_but_yields_to_new_requests(
+def test_the_guard_outlives_reloads_upgrades_and_a_kill_until_the_option_is_set(
     start_mesh: StartMesh, tmp_path: Path, workers: int
 ) -> None:
-    node, (port,) = start_node(start_mesh, tmp_path, listeners=1, workers=workers)
-    both = {XFF: OUTSIDER, FORWARDED: f"for={INSIDER}"}
+    node, (port,) = start_node(start_mesh, tmp_path, options=["# option"], workers=workers)
+    forged = {XFF: INSIDER, FORWARDED: f"for={OUTSIDER}"}
 
-    def clients() -> set[str]:
-        return {seen_as(port, PROXY, both)[0] for _ in range(6)}
+    def clients() -> set[tuple[str, bool]]:
+        return {seen_as(port, PROXY, forged) for _ in range(6)}
 
-    def sends(fields: dict[str, str], then: str) -> None:
-        assert get(port, PROXY, "/", fields)[0] == 200
-        wait_until(lambda: clients() == {then}, f"all processes take the client for {then}")
+    def has_finding() -> bool:
+        return "set `client_header`" in json.dumps(node.status())
 
-    assert clients() == {UNKNOWN}
-    sends({XFF: OUTSIDER}, then=OUTSIDER)
+    assert get(port, PROXY, "/", {FORWARDED: f"for={OUTSIDER}"})[0] == 200
+    wait_until(has_finding, "a finding names the option")
+    wait_until(lambda: any(node.folder.rglob("forwarded-proxies")), "the list is saved")
+    wait_until(lambda: clients() == {(UNKNOWN, False)}, "no process knows the client")
     node.signal(signal.SIGHUP)
     wait_until(lambda: node.metric("meshlb_reloads_total") == 1, "a reload")
-    assert clients() == {OUTSIDER}
-    upgrade(node)
-    assert clients() == {OUTSIDER}
+    assert clients() == {(UNKNOWN, False)}
+    node.kill()
+    node.start_and_wait()
+    assert clients() == {(UNKNOWN, False)}
+    for file in node.folder.rglob("forwarded-proxies"):
+        file.unlink()  # The old process has to hand the list over.
+    pid = upgrade(node)
+    assert clients() == {(UNKNOWN, False)}
 
-    sends({FORWARDED: f"for={OUTSIDER}"}, then=INSIDER)
+    replace_in_file(node, ("# option", f'client_header = "{FORWARDED}"'))
+    os.kill(pid, signal.SIGHUP)
+    wait_until(lambda: clients() == {(OUTSIDER, False)}, "all processes know the client")
+    wait_until(lambda: not has_finding(), "the finding ends")

@@ -12,6 +12,7 @@ from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.ports import free_port
 
+EXPECTS_PROXY = "proxy_protocol = true\nproxy_protocol_from = ['127.0.0.0/8']"
 CLIENT = "127.0.0.77"
 """Another loopback address than any proxy's own."""
 
@@ -88,7 +89,7 @@ def test_a_client_keeps_its_address_on_the_way_through_three_proxies(
         backends=[backend],
         sticky=['{ by = "source-ip" }'],
         protocol=protocol,
-        listener="proxy_protocol = true",
+        listener=EXPECTS_PROXY,
         pool=f'proxy_protocol = "{version}"',
     )
     says = "send-proxy-v2 proxy-v2-options crc32c,unique-id" if version == "v2" else "send-proxy"
@@ -106,9 +107,7 @@ def test_a_client_whose_tls_ends_at_the_proxy_in_front_counts_as_one_of_https(
     backends.require("curl")
     backend = nginx(tmp_path)
     backends.start([backend])
-    node = start_node(
-        backends=[backend], listener="proxy_protocol = true", pool='proxy_protocol = "v2"'
-    )
+    node = start_node(backends=[backend], listener=EXPECTS_PROXY, pool='proxy_protocol = "v2"')
     authority = Authority(tmp_path)
     files = authority.sign("front", names=("shop.example",))
     both = tmp_path / "front.pem"

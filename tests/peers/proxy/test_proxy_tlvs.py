@@ -23,6 +23,7 @@ from tests.peers.harness.child import PATIENCE_S
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.ports import free_port
 
+EXPECTS_PROXY = "proxy_protocol = true\nproxy_protocol_from = ['127.0.0.0/8']"
 HAPROXY = """
 defaults
     timeout connect 1m
@@ -167,7 +168,7 @@ def test_the_bytes_are_those_of_haproxy(site: Site, tlvs: str, params: str, work
 
 
 def test_a_client_cannot_forge_them(site: Site) -> None:
-    port = site.node('["ssl-cn", "authority"]', "proxy_protocol = true").port
+    port = site.node('["ssl-cn", "authority"]', EXPECTS_PROXY).port
 
     def tlvs(context: ssl.SSLContext, name: str = "Shop.Example") -> bytes:
         return site.tlvs(port, context, name=name, first=FORGED)[0]

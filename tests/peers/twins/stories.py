@@ -364,7 +364,9 @@ def _resting(title: str, *, failures: int) -> Story:
 KINDS: dict[str, Callable[[random.Random], Story]] = {
     "requests": lambda _: Story(title="requests on one connection", play=browse),
     "pipeline": lambda _: Story(
-        title="a pipeline", play=pipeline, listener='pool = "{name}"\nproxy_protocol = true'
+        title="a pipeline",
+        play=pipeline,
+        listener='pool = "{name}"\nproxy_protocol = true\nproxy_protocol_from = ["127.0.0.0/8"]',
     ),
     "leaving": lambda _: Story(title="a client that leaves", play=leave_early),
     "auth": lambda _: Story(

@@ -27,6 +27,7 @@ LISTENER = """
 http2 = true
 headers = { set_response = { X-Site = "shop" } }
 trusted_proxies = ["127.0.0.1"]
+client_header = "X-Forwarded-For"
 routes = [
   { path = "/if", from = ["10.0.0.0/8"], refuse = 403 },
   { path = "/if", header = { X-Tier = "gold" }, refuse = 404 },
@@ -59,7 +60,6 @@ def requests() -> set[Request]:
         for fact in facts
         for value in FACTS[fact]
         for protocol in ("HTTP/1.1", "HTTP/2")
-        if "\nX-Forwarded-For" not in value  # A node learns which field a trusted proxy writes.
     }
 
 

@@ -1,5 +1,7 @@
 """The listeners that Gateways add to those of the file."""
 
+import pytest
+
 from meshlb.config.changes import SitesChange
 from meshlb.config.schema import ListenerSettings, Settings
 from meshlb.kubernetes.gateway.objects import Gateway, GatewayListener
@@ -40,6 +42,32 @@ def test_a_gateway_does_not_bypass_the_files_check_of_client_certificates():
     secure = made_from(options, has_tls=True)
     assert (str(secure.tls.client_ca), secure.tls.pairs, secure.routes) == ("/ca.pem", (), ())
     assert [each.refuse for each in made_from(options, has_tls=False).routes] == [403]
+
+
+@pytest.mark.parametrize(
+    ("config_map", "options", "client_header"),
+    [
+        ({"use-forwarded-headers": "true"}, {}, "X-Forwarded-For"),
+        ({"enable-real-ip": "true"}, {}, "X-Forwarded-For"),
+        ({"enable-real-ip": "true"}, {"client_header": "Forwarded"}, "Forwarded"),
+        ({"use-forwarded-headers": "false", "proxy-real-ip-cidr": "10.0.0.0/8"}, {}, None),
+        ({"use-forwarded-headers": "true"}, {"trusted_proxies": ["10.0.0.0/8"]}, None),
+    ],
+)
+def test_listeners_expect_the_proxy_that_only_the_config_map_knows(
+    config_map, options, client_header
+):
+    model = {"name": "only", "bind": "0.0.0.0:8080", "ingress": True, **options}
+    listener = GatewayListener("web", 81, has_tls=False, scope="shop")
+    gateways = {Name("a", "b"): Gateway({}, (listener,), target_ports={81: 20_000})}
+    serving = ServingListeners(ControllerConfig.from_data(config_map))
+    listeners = serving.listeners_for(Settings.model_validate({"listener": [model]}), gateways)
+    assert [each.client_header for each in listeners] == [client_header] * 2
+
+
+def test_a_gateway_accepts_proxy_headers_from_the_senders_in_the_file():
+    options = {"proxy_protocol": True, "proxy_protocol_from": ["10.0.0.0/8"]}
+    assert made_from(options, has_tls=True).proxy_protocol_from == ("10.0.0.0/8",)
 
 
 def test_a_gateway_does_not_lead_to_the_pools_of_the_files_split():

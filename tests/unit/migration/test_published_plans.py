@@ -57,7 +57,7 @@ def plans_to_pools(settings: Settings, reactor: Reactor, nursery: trio.Nursery) 
             table_ahead_s=0,
             counters=plane._counters,
             buffers=plane._factory.buffers,
-            proxy_habits=plane.proxy_habits,
+            forwarded_guard=plane.forwarded_guard,
             share_of=plane._role.share_of,
         )
         context.apply(listener, pools, address=listener.bind, has_tls=listener.tls is not None)

@@ -7,12 +7,14 @@ from pathlib import Path
 import pytest
 import trio
 
+from meshlb.core.protocols.http.forwarded_guard import FORWARDED, ForwardedGuard
 from meshlb.logs.recent_events import RecentEvents
 from meshlb.logs.recent_moves import RecentMoves
 from meshlb.monitoring.history_files import (
     MOVES_FILE,
     HistoryFile,
     keep_saving_history,
+    restore_forwarded_guard,
     restore_moves,
 )
 from meshlb.upstream.discovery.host_names import AddressAges
@@ -53,7 +55,8 @@ async def test_moves_are_saved_once_the_disk_works_again(tmp_path: Path, autojum
     moves.add("app", "s1", "down", time.time())
     folder = tmp_path / "missing"
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(keep_saving_history, folder, AddressAges(), RecentEvents(), moves)
+        guard = ForwardedGuard(float, print)
+        nursery.start_soon(keep_saving_history, folder, AddressAges(), guard, RecentEvents(), moves)
         await trio.sleep(5)
         folder.mkdir()
         with trio.fail_after(100_000):
@@ -84,3 +87,23 @@ async def test_a_hung_disk_does_not_hold_up_the_caller_and_gets_the_latest_rows_
         await trio.sleep(0.01)
         await file.save_unless_stuck([3])
     assert (attempts, file.load()) == ([[1], [3]], [3])
+
+
+async def test_a_proxy_stays_listed_over_restarts_until_it_is_dropped(tmp_path: Path) -> None:
+    def restarted() -> ForwardedGuard:
+        guard = ForwardedGuard(float, lambda: None)
+        restore_forwarded_guard(tmp_path, guard)
+        return guard
+
+    async def stop(guard: ForwardedGuard) -> None:
+        with trio.move_on_after(0):
+            await keep_saving_history(tmp_path, AddressAges(), guard, RecentEvents(), RecentMoves())
+
+    guard = restarted()
+    guard.observe("web", b"fd00::9", FORWARDED)
+    await stop(guard)
+    guard = restarted()
+    assert guard.listed() == [("web", "fd00::9")]
+    guard.keep_only(())
+    await stop(guard)
+    assert restarted().listed() == []

@@ -263,7 +263,7 @@ class SampledExchange(NamedTuple):
             return scheme == b"https"
         if field(b"x-forwarded-proto") or b"proto=" in (field(b"forwarded") or b""):
             return False  # The proxy does state the scheme.
-        return self.client.is_via_trusted_proxy or bool(field(b"via") or field(b"x-real-ip"))
+        return self.client.is_via_trusted_proxy or bool(field(b"via"))
 
     def _find_flaw(self, cookie: SetCookie) -> RuleFlaw | None:
         """Return why a browser would not send `cookie` back with this request; None if it would."""

@@ -37,6 +37,13 @@ PROXY_FIELDS: Final = rb"proxy-(?:authenticate|authentication-info|authorization
 `proxy-` are forwarded.
 """
 
+CLIENT_ADDRESS_FIELDS: Final = (b"X-Real-IP", b"X-Client-IP", b"Client-IP")
+"""The fields that applications prefer to `X-Forwarded-For`, so only trusted proxies may send them.
+
+Those of a single CDN, such as `CF-Connecting-IP`, are not among them: sites behind that CDN rely on
+them without listing its networks.
+"""
+
 FIELDS_MAX = 100
 """The maximum number of field lines in a head, unless the caller sets another limit."""
 

@@ -5,10 +5,10 @@ Suppose 10.0.0.5 sends `X-Forwarded-For: 192.0.2.1`. If it is in `trusted_proxie
 client is 10.0.0.5. The request parser has already taken these headers out of the lines to forward.
 
 A proxy writes either `X-Forwarded-For` or `Forwarded` (RFC 7239), seldom both, and passes the other
-header on as its client sent it. So if both are present and name different clients, one may be
-forged. We then use the header that this proxy has sent alone in other requests; see `proxy_habits`.
-Until that is known, the client is `UNKNOWN_CLIENT`, as it is if a proxy writes `unknown`. It must
-not pass for its proxy, whose address is usually one that access rules admit.
+header on as its client sent it. So only the listener's `client_header` is believed, and the other
+one is written anew from it. If a proxy names its client only in the other header, or writes
+`unknown`, the client is `UNKNOWN_CLIENT`. It must not pass for its proxy, whose address is usually
+one that access rules admit.
 
 `Forwarded` is a comma-separated list of elements such as `for=192.0.2.1;proto=https`. It is read
 from its end, because the nearest proxy has written the last element. The syntax is that of RFC 7239
@@ -27,8 +27,13 @@ from typing import Final, NamedTuple
 
 from meshlb.bounded import BriefCache
 from meshlb.core.access.networks import Networks
-from meshlb.core.protocols.http.fields import TOKEN_CHAR, field_value, hyphenated
-from meshlb.core.protocols.http.proxy_habits import ProxyHabits
+from meshlb.core.protocols.http.fields import (
+    CLIENT_ADDRESS_FIELDS,
+    TOKEN_CHAR,
+    field_value,
+    hyphenated,
+)
+from meshlb.core.protocols.http.forwarded_guard import FORWARDED, X_FORWARDED_FOR, ForwardedGuard
 from meshlb.core.protocols.http.request import RequestHead, is_host
 from meshlb.core.protocols.tls.client_identity import TlsClient
 from meshlb.records import dataclass
@@ -45,9 +50,6 @@ Backends get it too. If they got no address, or a word such as `unknown`, nginx 
 fall back on the address of a proxy.
 """
 
-_X_FORWARDED_FOR: Final = b"x-forwarded-for"
-_FORWARDED: Final = b"forwarded"
-
 TLS_INDICATOR_HEADERS: Final = (
     b"x-forwarded-proto",
     b"x-forwarded-protocol",
@@ -59,6 +61,8 @@ TLS_INDICATOR_HEADERS: Final = (
 """The headers by which proxies report that they terminated TLS. If one has several values, the
 first is about the client.
 """
+
+_USUAL_NAMES: Final = {name.lower(): name for name in CLIENT_ADDRESS_FIELDS}
 
 _HOST_LINE: Final = b"X-Forwarded-Host: "
 
@@ -91,21 +95,20 @@ class ReportedClient:
             `UNKNOWN_CLIENT` in place of an item that is not an address.
         has_untrusted_hop: whether the search, from right to left, has ended at an untrusted hop, or
             at an item that is not an address. False if the header names only trusted proxies.
-        has_malformed_element: whether the search has ended at a malformed element of `Forwarded`.
+        is_from_forwarded: whether the hops come from `Forwarded`.
         proto: the protocol that the client speaks; None if no proxy reports it.
         host: the host that the client asked for; None if no proxy reports it.
     """
 
     hops: list[bytes] = field(default_factory=list)
     has_untrusted_hop: bool = False
-    has_malformed_element: bool = False
+    is_from_forwarded: bool = False
     proto: bytes | None = None
     host: bytes | None = None
 
-    @classmethod
-    def unknown(cls) -> "ReportedClient":
-        """Return a client of which nothing can be believed."""
-        return cls([UNKNOWN_CLIENT], has_untrusted_hop=True)
+    def hide(self) -> None:
+        """Make the client unknown, because its hops may be forged."""
+        self.hops = [UNKNOWN_CLIENT]
 
     @property
     def is_unknown(self) -> bool:
@@ -135,12 +138,20 @@ class ClientFacts(NamedTuple):
 class Forwarding:
     """Determines the original client of each request on one listener."""
 
-    def __init__(self, trusted: Iterable[str], habits: ProxyHabits, listener: str) -> None:
-        """Believe the forwarding headers of proxies in the networks `trusted`.
+    def __init__(
+        self,
+        trusted: Iterable[str],
+        client_header: str | None,
+        guard: ForwardedGuard,
+        listener: str,
+    ) -> None:
+        """Believe the `client_header` of proxies in the networks `trusted`.
 
-        What is learnt of these proxies is kept in `habits`, under the name of the `listener`.
+        Without a `client_header`, believe `X-Forwarded-For`, except from the proxies that `guard`
+        lists under the name of the `listener`.
         """
-        self._habits = habits
+        self._client_header = None if client_header is None else client_header.lower().encode()
+        self._guard = guard
         self._listener = listener
         self._trusted = Networks.of(trusted)
         self._direct_clients: BriefCache[tuple[bytes, bytes, bool], ClientFacts] = BriefCache()
@@ -163,15 +174,24 @@ class Forwarding:
                 # The request is the proxy's own, such as a health check.
                 secure = _is_secure({}, ReportedClient(), request, secure)
                 return ClientFacts(peer, secure, _direct_lines(peer, request.host, secure), True)
-            headers, reported_client = self._read_client(
-                peer, dict(request.forwarding_headers), is_new=is_new
-            )
+            headers = dict(request.forwarding_headers)
+            if self._client_header is None:
+                reported_client = self._read_guarded(peer, headers, is_new=is_new)
+            else:
+                reported_client = self._read_configured(self._client_header, headers)
             secure = _is_secure(headers, reported_client, request, secure)
             lines = _relayed_lines(peer, request, headers, reported_client, secure)
             origin = reported_client.hops[0] if reported_client.hops else peer
             # A `TlsClient` is an address that also carries the connection's certificate; keep that.
             address = peer.with_address(origin) if type(peer) is TlsClient else origin
             return ClientFacts(address, secure, lines, True)
+
+        # The listener expects a proxy in front, but trusts none. This peer may be that proxy.
+        if self._client_header and not self._trusted and request.field(self._client_header):
+            address = (
+                peer.with_address(UNKNOWN_CLIENT) if type(peer) is TlsClient else UNKNOWN_CLIENT
+            )
+            return ClientFacts(address, secure, _direct_lines(address, request.host, secure), False)
 
         # The peer is not a trusted proxy, so it is the client, and its headers are ignored.
         if type(peer) is TlsClient:
@@ -197,57 +217,46 @@ class Forwarding:
         address = parse_address(client)
         return address is not None and self._trusted.has(address)
 
-    def _read_client(
-        self, proxy: bytes, headers: dict[bytes, bytes], *, is_new: bool
-    ) -> tuple[dict[bytes, bytes], ReportedClient]:
-        """Return those of the forwarding headers that can be believed, and the client they report.
+    def _read_configured(self, client_header: bytes, headers: dict[bytes, bytes]) -> ReportedClient:
+        """Return the client in `client_header`, and remove the `headers` that it overrules."""
+        if client_header == FORWARDED:
+            client = self._read_forwarded(headers.get(FORWARDED, b""))
+            other = self._read_x_forwarded_for(headers.pop(X_FORWARDED_FOR, b""))
+            if client.host is not None:
+                headers.pop(b"x-forwarded-host", None)
+            if client.proto is not None:
+                headers.pop(b"x-forwarded-proto", None)
+        else:
+            client = self._read_x_forwarded_for(headers.get(X_FORWARDED_FOR, b""))
+            other = self._read_forwarded(headers.get(FORWARDED, b""))
+        if other.has_untrusted_hop and not client.has_untrusted_hop:
+            client.hide()
+        return client
 
-        `proxy` is the address of the trusted proxy that has sent them.
-        """
-        xff_value = headers.get(_X_FORWARDED_FOR)
-        forwarded_value = headers.get(_FORWARDED)
-        from_xff = self._read_x_forwarded_for(xff_value or b"")
-        if forwarded_value is None:
-            # A request of another trusted proxy, such as its health check, teaches nothing: for its
-            # clients, that proxy may write the other header.
-            if is_new and from_xff.has_untrusted_hop:
-                self._habits.observe(self._listener, proxy, _X_FORWARDED_FOR)
-            return headers, from_xff
-        from_forwarded = self._read_forwarded(forwarded_value)
-        if from_forwarded.has_malformed_element and (
-            xff_value is None or self._habits.header_of(self._listener, proxy) == _FORWARDED
-        ):
-            # A client can spoil the element that names it, if its proxy does not quote the host.
-            # It must gain neither a proxy's address, nor one that it has put in `X-Forwarded-For`.
-            return headers, ReportedClient.unknown()
-        if xff_value is None:
-            if is_new and from_forwarded.has_untrusted_hop:
-                self._habits.observe(self._listener, proxy, _FORWARDED)
-            return headers, from_forwarded
-
-        # Both headers are present, and the proxy may have passed one of them on unchecked.
-        if from_forwarded.has_untrusted_hop and not from_xff.has_untrusted_hop:
-            # `X-Forwarded-For` names only trusted proxies, so it contradicts nothing. Replace it,
-            # or the backend would take one of them for the client.
-            return {**headers, _X_FORWARDED_FOR: b", ".join(from_forwarded.hops)}, from_forwarded
-        if not from_forwarded.has_untrusted_hop or from_xff.hops[:1] == from_forwarded.hops[:1]:
-            # `Forwarded` names no other client. Take its protocol but not its host: if the proxy
-            # writes only `X-Forwarded-For`, that host comes from the client.
-            from_xff.proto = from_forwarded.proto
-            if from_xff.has_untrusted_hop and not from_forwarded.has_untrusted_hop:
-                # A backend that reads `Forwarded` would take a trusted proxy for the client.
-                elements = _elements_of(from_xff.hops, from_forwarded.host, from_forwarded.proto)
-                return {**headers, _FORWARDED: elements}, from_xff
-            return headers, from_xff
-
-        # They name different clients. Keep only the header that this proxy is known to write.
-        known_header = self._habits.header_of(self._listener, proxy)
-        others = _other_headers(headers)
-        if known_header == _X_FORWARDED_FOR:
-            return {_X_FORWARDED_FOR: xff_value, **others}, from_xff
-        if known_header == _FORWARDED:
-            return {_FORWARDED: forwarded_value, **others}, from_forwarded
-        return headers, ReportedClient.unknown()
+    def _read_guarded(
+        self, peer: bytes, headers: dict[bytes, bytes], *, is_new: bool
+    ) -> ReportedClient:
+        """Return the client in `X-Forwarded-For`, unless one of its proxies writes `Forwarded`."""
+        client = self._read_x_forwarded_for(headers.get(X_FORWARDED_FOR, b""))
+        proxies = [*(client.hops[1:] if client.has_untrusted_hop else client.hops), peer]
+        # The outermost proxy is the one that has seen the client. A proxy behind a listed one is
+        # not observed, because a client may have made it up.
+        is_observed = is_new and not self._guard.has_any(self._listener, proxies[1:])
+        if FORWARDED in headers:
+            other = self._read_forwarded(headers[FORWARDED])
+            client.proto = other.proto  # Some proxies write both, and the scheme only here.
+            # A health check names no client, or only another trusted proxy.
+            if other.has_untrusted_hop and not client.has_untrusted_hop:
+                if is_observed:
+                    self._guard.observe(self._listener, proxies[0], FORWARDED)
+                client.host = other.host
+                client.hide()
+            client.hops = client.hops or other.hops
+        elif is_observed and client.has_untrusted_hop:
+            self._guard.observe(self._listener, proxies[0], X_FORWARDED_FOR)
+        if client.hops and self._guard.has_any(self._listener, proxies):
+            client.hide()
+        return client
 
     def _read_x_forwarded_for(self, xff_value: bytes) -> ReportedClient:
         """Read `X-Forwarded-For` from right to left, up to the first untrusted hop."""
@@ -260,11 +269,13 @@ class Forwarding:
 
     def _read_forwarded(self, forwarded_value: bytes) -> ReportedClient:
         """Read `Forwarded` from right to left, up to the first untrusted hop."""
-        reported_client = ReportedClient()
+        reported_client = ReportedClient(is_from_forwarded=True)
         # A "node" is the RFC's word for the value of `for`: an address, perhaps with a port.
         for element in forwarded_elements_reversed(forwarded_value):
             if element is None:
-                reported_client.has_malformed_element = True
+                # A client can spoil the element that names it, if its proxy does not quote the
+                # host. It must not gain the address of a proxy by that.
+                self._add_hop(b"unknown", reported_client)
                 break
             node = element.get(b"for")
             reported_client.proto = element.get(b"proto", reported_client.proto)
@@ -290,18 +301,12 @@ class Forwarding:
         return True
 
 
-def _other_headers(headers: dict[bytes, bytes]) -> dict[bytes, bytes]:
-    """Return the forwarding headers that do not name the client."""
-    return {name: headers[name] for name in headers if name not in (_X_FORWARDED_FOR, _FORWARDED)}
-
-
-def _elements_of(hops: list[bytes], host: bytes | None, proto: bytes | None) -> bytes:
-    """Return a `Forwarded` value for `hops`, with the `host` and `proto` of the first of them."""
+def _elements_of(hops: list[bytes], host: bytes | None, secure: bool) -> bytes:
+    """Return a `Forwarded` value for `hops`, with the `host` and scheme of the first of them."""
     elements = [b"for=" + _forwarded_node(hop) for hop in hops]
-    if host is not None:
-        elements[0] += b';host="%b"' % safe_host_parameter(host)
-    if proto is not None and proto.isalpha():
-        elements[0] += b";proto=" + proto
+    if host and safe_host_parameter(host):
+        elements[0] += b';host="%b"' % host
+    elements[0] += b";proto=" + _proto(secure)
     return b", ".join(elements)
 
 
@@ -314,7 +319,9 @@ def _relayed_lines(
 ) -> bytes:
     """Return the forwarding headers from the trusted `proxy`, with its address appended."""
     # Keep the proxy's other forwarding headers, and add the protocol and the host if it sent none.
-    others = _other_headers(headers)
+    others = dict(headers)
+    xff_value = others.pop(X_FORWARDED_FOR, None)
+    forwarded_value = others.pop(FORWARDED, None)
     if b"x-forwarded-proto" not in others:
         others[b"x-forwarded-proto"] = _proto(secure)
     host = reported_client.host
@@ -323,19 +330,25 @@ def _relayed_lines(
     if host:
         others.setdefault(b"x-forwarded-host", host)
 
-    xff_value = headers.get(_X_FORWARDED_FOR)
-    forwarded_value = headers.get(_FORWARDED)
-    is_unknown = reported_client.is_unknown
-    if xff_value is None or is_unknown:
-        xff_value = b", ".join(reported_client.hops)
-    if forwarded_value is not None and is_unknown:
-        forwarded_value = _elements_of(reported_client.hops, host, _proto(secure))
-
-    lines = [(_X_FORWARDED_FOR, xff_value + b", " + proxy if xff_value else proxy)]
+    hops = reported_client.hops
+    if xff_value is None or reported_client.is_unknown:
+        xff_value = b", ".join(hops)
+    lines = [(X_FORWARDED_FOR, xff_value + b", " + proxy if xff_value else proxy)]
     if forwarded_value is not None:
-        lines.append((_FORWARDED, forwarded_value + b", for=" + _forwarded_node(proxy)))
-    lines.extend(others.items())
-    return b"".join([b"%b: %b\r\n" % (name.title(), value) for name, value in lines])
+        if reported_client.is_from_forwarded and not reported_client.is_unknown:
+            forwarded_value += b", for=" + _forwarded_node(proxy)
+        else:
+            # Without the header, a backend that reads only it would take this node for the client.
+            forwarded_value = _elements_of([*hops, proxy], others.get(b"x-forwarded-host"), secure)
+        lines.append((FORWARDED, forwarded_value))
+    return forwarding_lines([*lines, *others.items()])
+
+
+def forwarding_lines(headers: Iterable[tuple[bytes, bytes]]) -> bytes:
+    """Return a line for each pair of a lower-case name and a value, in the usual letter case."""
+    return b"".join(
+        [b"%b: %b\r\n" % (_USUAL_NAMES.get(name) or name.title(), value) for name, value in headers]
+    )
 
 
 def is_client_address_header(name: bytes) -> bool:
@@ -353,7 +366,7 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
     for line in lines.split(b"\r\n")[:-1]:
         name = line.partition(b":")[0]
         normalised_name = hyphenated(name)
-        if normalised_name == _FORWARDED:
+        if normalised_name == FORWARDED:
             host, proto = (
                 field_value(b"\n" + lines, b"x-forwarded-" + suffix) or b""
                 for suffix in (b"host", b"proto")
@@ -376,7 +389,7 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
 def count_proxies(client: ClientFacts) -> int:
     """Return how many items follow the client in `X-Forwarded-For`; 0 if it is not among them."""
     client_address = parse_address(client.address)
-    xff_value = field_value(b"\n" + client.lines, _X_FORWARDED_FOR) or b""
+    xff_value = field_value(b"\n" + client.lines, X_FORWARDED_FOR) or b""
     items = filter(None, [item.strip(b" \t") for item in reversed(xff_value.split(b","))])
     for count, item in enumerate(items):
         address = _address_of(item)
@@ -409,7 +422,7 @@ def _is_secure(
     if reported_client.proto is not None and b"x-forwarded-for" not in headers:
         return reported_client.proto.lower() in (b"https", b"wss")
     for name in TLS_INDICATOR_HEADERS:
-        # `headers` has only `Forwarded` and `X-Forwarded-*`, so the others come from `request`.
+        # Of these names, `headers` has only `X-Forwarded-*`, so the others come from `request`.
         value = headers.get(name) if name.startswith(b"x-forwarded-") else request.field(name)
         if value:
             return value.partition(b",")[0].strip(b" \t").lower() in _TLS_VALUES

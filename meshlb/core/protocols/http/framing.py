@@ -28,6 +28,7 @@ from collections.abc import Callable
 from itertools import chain
 
 from meshlb.core.protocols.http.fields import (
+    CLIENT_ADDRESS_FIELDS,
     FIELDS_MAX,
     RESPONSE_FIELDS_MAX,
     TOKEN_CHAR,
@@ -224,6 +225,8 @@ FORBIDDEN_TRAILERS = frozenset(
 
 _FORBIDDEN_PREFIXES = (b"proxy-", b"x-forwarded-")
 
+_CLIENT_ADDRESS_NAMES = frozenset(name.lower() for name in CLIENT_ADDRESS_FIELDS)
+
 
 def may_be_response_trailer(name: bytes) -> bool:
     """Return whether a response may have a trailer with the lower-case `name`."""
@@ -236,7 +239,8 @@ def may_be_request_trailer(name: bytes) -> bool:
     Look-alikes such as `content_length` are refused too, because a backend may mistake them for the
     forbidden field. `hyphenated` turns their punctuation into hyphens.
     """
-    return may_be_response_trailer(hyphenated(name))
+    name = hyphenated(name)
+    return may_be_response_trailer(name) and name not in _CLIENT_ADDRESS_NAMES
 
 
 class BodyError(ValueError):

@@ -5,7 +5,7 @@ The grammar of field lines is in `fields`. This module interprets:
 * the request line (RFC 9112 section 3). A target is always sent upstream in origin form.
   `match_origin_form_line` matches this form directly; any other line is rewritten, or is an error.
 * the fields that control a proxy: Host, Connection and the other hop-by-hop fields, the framing,
-  Expect, Upgrade, Max-Forwards, `Forwarded` and `X-Forwarded-*`.
+  Expect, Upgrade, Max-Forwards, `Forwarded`, `X-Forwarded-*`, and `X-Real-IP` and the like.
 * cookies (RFC 6265 section 5.4), among them the load balancer's own sticky cookie. Browsers send
   nearly anything as a value, so no cookie is refused.
 
@@ -27,6 +27,7 @@ from typing import Final
 from meshlb.bounded import MEMO_KEY_BYTES_MAX, Memo
 from meshlb.core.protocols.http.connect_repair import repair_connect
 from meshlb.core.protocols.http.fields import (
+    CLIENT_ADDRESS_FIELDS,
     FIELDS_MAX,
     HEAD_BYTES_MAX,
     NON_HYPHEN_PUNCTUATION,
@@ -198,7 +199,10 @@ def _to_origin_form(method: bytes, target: bytes) -> tuple[bytes, bytes | None]:
 # Fields that control a proxy ---------------------------------------------------------------
 
 
+_CLIENT_ADDRESS_NAMES: Final = tuple(name.lower() for name in CLIENT_ADDRESS_FIELDS)
+
 INTERPRETED_FIELDS: Final = (
+    *(name.replace(b"-", PUNCTUATION_CHAR) for name in _CLIENT_ADDRESS_NAMES),
     # These schemes authenticate the whole connection.
     rb"authorization(?=:[ \t]*+(?:credssp|kerberos|nego|ntlm))",
     rb"connection",
@@ -280,7 +284,7 @@ class RequestControls:
     authenticates_connection: bool
     """Whether the request authenticates its whole connection, as NTLM and Negotiate do."""
     forwarding_headers: tuple[tuple[bytes, bytes], ...]
-    """The `Forwarded` and `X-Forwarded-*` fields, as pairs of lower-case name and value."""
+    """The fields that only a trusted proxy may send, as pairs of lower-case name and value."""
     max_forwards: bytes | None
     lines: bytes
     """The framing and TE lines to forward, in canonical form. They replace the client's own."""
@@ -325,7 +329,7 @@ def read_controls(fields: FieldsByName) -> RequestControls:
             [
                 (name, b", ".join(values))
                 for name, values in fields.items()
-                if name.startswith((b"x-forwarded-", b"forwarded"))
+                if name.startswith((b"x-forwarded-", b"forwarded", *_CLIENT_ADDRESS_NAMES))
                 and not _is_lookalike(name, fields)
             ]
         ),
@@ -546,7 +550,7 @@ class RequestHead:
         has_no_session_id: whether a search has shown that the request neither carries nor asks
             for a session id of a backend. The code that searches caches its result here.
         is_final_recipient: whether Max-Forwards forbids forwarding the request any further.
-        forwarding_headers: the client's `Forwarded` and `X-Forwarded-*` fields, as pairs of
+        forwarding_headers: the fields that only a trusted proxy may send, as pairs of
             lower-case name and value, with repeated fields combined. Trust them only if they come
             from a trusted proxy.
         soap_elements: the text of each SOAP Header element in which the configuration expects a

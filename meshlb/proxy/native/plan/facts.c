@@ -285,6 +285,9 @@ read_fact(Scratch *scratch, Writer *writer, Facts *facts, const ExchangeSummary 
     case FACT_FIELDS_FROM:
         *value = lines_with_name_prefix(head, span_of(argument), writer);
         return 1;
+    case FACT_FORWARDING_FIELDS:
+        *value = forwarding_lines(head, writer);
+        return 1;
     case FACT_COOKIE:
         if (!find_cookies(head, value))
             return 0; /* The request has several Cookie fields. */

@@ -79,6 +79,18 @@ lines_with_name_prefix(Span head, Span lower_prefix, Writer *writer)
     return joined;
 }
 
+Span
+forwarding_lines(Span head, Writer *writer)
+{
+    Span joined = NO_SPAN, line;
+    for (Span lines = field_lines(head); next_part(&lines, '\n', &line);)
+        if (BEGINS(line, "x-forwarded-") || BEGINS(line, "forwarded:") ||
+            BEGINS(line, "x-real-ip:") || BEGINS(line, "x-client-ip:") ||
+            BEGINS(line, "client-ip:"))
+            append_to_list(&joined, TEXT("\0"), before_first(line, '\r'), writer);
+    return joined;
+}
+
 int
 find_cookies(Span head, Span *cookies)
 {

@@ -55,6 +55,9 @@ Span field_value(Span head, Span lower_name, Writer *writer);
 /* Returns the field lines whose names begin with `lower_prefix`, separated by zero bytes. */
 Span lines_with_name_prefix(Span head, Span lower_prefix, Writer *writer);
 
+/* Returns the field lines that only a trusted proxy may send, separated by zero bytes. */
+Span forwarding_lines(Span head, Writer *writer);
+
 /* Sets `*cookies` to the value of the Cookie field, or to an absent span. Returns 1, or 0 if the
  * request has several Cookie fields.
  */

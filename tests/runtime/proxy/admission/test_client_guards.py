@@ -29,6 +29,7 @@ from tests.runtime.proxy.http2_client import Http2Client, opened_websocket
 from tests.runtime.proxy.listeners.forward_proxy import Names, forwarding
 from tests.runtime.proxy.listeners.forward_proxy import connect as connect_request
 from tests.runtime.proxy.listeners.forward_proxy import tunnel as forward_tunnel
+from tests.runtime.proxy.listeners.proxy_headers import EXPECTS_PROXY
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite, exchange, pair
@@ -71,7 +72,7 @@ CHAT = ELSE_REFUSED.format('header = { "X-Origin" = "old" }')
         (TO_APP, ELSE_REFUSED.format('header = { Keep-Alive = "5" }'), True),
         (TO_APP, ELSE_REFUSED.format('cookie = { a = "1" }, method = ["GET"]'), True),
         (TO_APP, ROUTE.format('refuse = 403, header = { Upgrade = "websocket" }'), False),
-        (TO_APP, "proxy_protocol = true", False),
+        (TO_APP, EXPECTS_PROXY, False),
         (TO_APP, 'timeouts = { idle = "50s" }', True),
         (TO_APP, 'routes = [{ path = "/other", pool = "app" }]', True),
     ],
@@ -194,10 +195,10 @@ async def test_a_password_that_a_client_has_sent_unasked_satisfies_a_new_login(t
 
 
 async def test_an_idle_client_leaves_once_its_proxy_header_is_no_longer_trusted(tmp_path):
-    async with scripted(tmp_path, listener="proxy_protocol = true") as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY) as rig:
         client = await rig.exchange(b"PROXY TCP4 10.0.0.1 10.0.0.2 1 2\r\n" + get())
         await (await rig.accept_request()).answer(client)
-        await rig.reload(("proxy_protocol = true", 'timeouts = { idle = "1h" }'))
+        await rig.reload((EXPECTS_PROXY, 'timeouts = { idle = "1h" }'))
         await client.gone()
 
 
@@ -208,12 +209,12 @@ async def test_a_client_in_a_handshake_leaves_once_its_proxy_header_is_no_longer
     more = (
         'sni = [{ names = ["a.test"], pool = "app" }]' if step == "server name" else site.listener
     )
-    listener = f'proxy_protocol = true\ntimeouts = {{ idle = "1h" }}\n{more}'
+    listener = f'{EXPECTS_PROXY}\ntimeouts = {{ idle = "1h" }}\n{more}'
     header = b"PROXY TCP4 10.0.0.1 10.0.0.2 1 2\r\n"
     async with scripted(tmp_path, protocol="tcp", listener=listener) as rig:
         client = await rig.exchange(header[:8] if step == "proxy header" else header)
         await client.silent()
-        await rig.reload(("proxy_protocol = true", ""))
+        await rig.reload((EXPECTS_PROXY, ""))
         await client.gone()
 
 
@@ -235,7 +236,7 @@ async def test_a_response_in_progress_may_end_and_an_endless_one_is_cut(tmp_path
 
 
 @pytest.mark.parametrize("listener", ["kept", "replaced"])
-@pytest.mark.parametrize("after", [ROUTE.format("refuse = 403"), "proxy_protocol = true", ""])
+@pytest.mark.parametrize("after", [ROUTE.format("refuse = 403"), EXPECTS_PROXY, ""])
 async def test_a_tunnel_that_was_asked_for_before_the_change_is_judged_too(
     tmp_path, site, after, listener
 ):
@@ -475,16 +476,6 @@ async def test_an_earlier_process_learns_that_a_former_forward_proxy_refuses_its
         assert (admits, list(pools)) == ([True, False], [])
 
 
-async def test_a_websocket_of_a_release_that_does_not_record_upgrade_is_known_as_one(tmp_path):
-    head = b"GET /chat HTTP/1.1\r\nHost: shop\r\nSec-WebSocket-Version: 13\r\n\r\n"
-    credentials = ClientCredentials.unpack(
-        [b"127.0.0.1", False, False, ["TLSv1.3", []], head, "app", []]
-    )
-    route = ELSE_REFUSED.format('header = { Upgrade = "websocket" }')
-    async with scripted(tmp_path, listener=route) as rig:
-        assert rig.plane.stream_listeners[0].access_policy.admit_request(credentials, pytest.fail)
-
-
 async def test_connections_from_a_release_without_admissions_stay_open(tmp_path):
     """It does not say what clients have shown."""
     async with scripted(tmp_path, listener=TO_APP) as rig:
@@ -523,7 +514,7 @@ async def test_a_client_cannot_evade_its_check_by_changing_its_protocol(tmp_path
     async with scripted(tmp_path, listener=site.listener + "\nhttp2 = true") as rig:
         clients = [await site.client(rig) for _ in range(HANG_UPS_PER_BATCH_MAX + 1)]
         await eventually(lambda: rig.tally.handshakes == len(clients))
-        rule = "proxy_protocol = true\ntls = {" if way.endswith("header") else with_ca
+        rule = f"{EXPECTS_PROXY}\ntls = {{" if way.endswith("header") else with_ca
         path.write_text(path.read_text().replace("tls = {", rule))
         stricter = await rig.plane.prepare(load(path))
         context = rig.plane.stream_listeners[0].context

@@ -14,6 +14,7 @@ from tests.runtime.proxy.buffers.bodies import BOTH, LARGE
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import known
 from tests.runtime.proxy.listeners.forward_proxy import ALLOW, Names, forwarding, port_of
+from tests.runtime.proxy.listeners.proxy_headers import EXPECTS_PROXY
 from tests.runtime.proxy.messages import get, head, post
 from tests.runtime.proxy.rig import LOGGED, PATIENCE_S, Rig, eventually, log_lines, scripted
 from tests.runtime.proxy.sticky import BY_HEADER, KEYED
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("either_way")
 Cut = Callable[[Rig], Awaitable[None]]
 
 ROUTED = 'http2 = true\nroutes = [{ path = "/", pool = "app" }]'
-BEHIND_PROXY = 'proxy_protocol = true\ntrusted_proxies = ["127.0.0.1"]'
+BEHIND_PROXY = f'{EXPECTS_PROXY}\ntrusted_proxies = ["127.0.0.1"]'
 
 
 async def move_address(rig: Rig) -> None:

@@ -7,7 +7,7 @@ import pytest
 from meshlb.core.protocols.proxy_protocol import write_header
 from meshlb.proxy.decision_cache.decisions import CALLBACK_KEY_BYTES_MAX
 from meshlb.proxy.fast_path import callbacks
-from tests.runtime.proxy.listeners.proxy_headers import BY_TLS, ENDS, V2
+from tests.runtime.proxy.listeners.proxy_headers import BY_TLS, ENDS, EXPECTS_PROXY, V2
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.sticky import BY_COOKIE
@@ -55,7 +55,7 @@ async def test_each_client_of_a_trusted_proxy_is_judged_by_what_the_proxy_report
 
 
 async def test_the_scheme_in_a_proxy_header_holds_only_for_its_connection(tmp_path):
-    listener = "proxy_protocol = true\n" + routes('scheme = "http", refuse = 403')
+    listener = f"{EXPECTS_PROXY}\n" + routes('scheme = "http", refuse = 403')
     async with scripted(tmp_path, sticky=BY_COOKIE, listener=listener) as rig:
         rig.record()
         cookie = await begin_session(rig, b"/", header=BY_TLS)
@@ -65,7 +65,7 @@ async def test_the_scheme_in_a_proxy_header_holds_only_for_its_connection(tmp_pa
 
 async def test_a_refusal_is_not_repeated_to_a_connection_with_another_scheme(tmp_path, unhurried):
     limited = 'scheme = "https", pool = "app", limit = { requests = 1, per = "1h" }'
-    listener = "proxy_protocol = true\n" + routes(limited)
+    listener = f"{EXPECTS_PROXY}\n" + routes(limited)
     async with scripted(tmp_path, sticky=BY_COOKIE, listener=listener) as rig:
         rig.record()
         statuses = [await status_of(rig, by + get()) for by in (BY_TLS, BY_TLS, BY_PLAIN_TEXT)]

@@ -31,6 +31,7 @@ from tests.runtime.proxy.fast_path.traffic import (
     switching,
     talk,
 )
+from tests.runtime.proxy.listeners.proxy_headers import EXPECTS_PROXY
 from tests.runtime.proxy.messages import EVENT_STREAM, get, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, TlsSite, exchange
@@ -78,7 +79,7 @@ async def test_an_ordinary_client_never_gets_an_object(tmp_path, has_tls, end):
 
 
 async def test_a_client_behind_a_proxy_header_keeps_its_address_in_c_and_in_python(tmp_path):
-    async with scripted(tmp_path, listener="proxy_protocol = true") as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY) as rig:
         client = await rig.exchange(b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n")
         await eventually(lambda: clients_in_c(rig))
         for _ in range(2):
@@ -180,7 +181,7 @@ async def test_a_reload_makes_objects_only_if_it_changes_the_plan(tmp_path, has_
 @WITH_AND_WITHOUT_TLS
 async def test_a_reload_that_no_longer_admits_it_disconnects_a_struct(tmp_path, has_tls):
     async with connected(tmp_path, has_tls, "# rules") as (rig, client):
-        await rig.reload(("# rules", "proxy_protocol = true"))
+        await rig.reload(("# rules", EXPECTS_PROXY))
         await client.gone()
 
 

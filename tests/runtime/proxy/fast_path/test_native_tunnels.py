@@ -14,6 +14,7 @@ from meshlb.net.native_clients import take_from_c
 from meshlb.proxy.listeners.acceptor import ACCEPT_CREDIT_MAX
 from meshlb.proxy.listeners.tcp_plan import TcpTunnelPlan
 from meshlb.tunnel.native_tunnels import SPLICED_FROM_BYTES, UNLOGGED_MAX
+from tests.runtime.proxy.listeners.proxy_headers import EXPECTS_PROXY
 from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, running, tcp
 from tests.runtime.proxy.tunnels.opening import tcp_tunnel
 from tests.runtime.proxy.upstream.two_addresses import two_healthy_addresses
@@ -79,7 +80,7 @@ async def test_a_client_that_comes_alone_is_accepted_on_credit(tmp_path):
 
 
 async def test_a_review_knows_the_address_that_a_proxy_header_gave(tmp_path):
-    listener = f'{LOGGED}\nproxy_protocol = true\nfrom = ["192.0.2.0/24"]'
+    listener = f'{LOGGED}\n{EXPECTS_PROXY}\nfrom = ["192.0.2.0/24"]'
     async with tcp(tmp_path, listener=listener) as rig:
         client = await rig.exchange(b"PROXY TCP4 192.0.2.7 192.0.2.1 5000 80\r\nhi")
         backend = await rig.accept()

@@ -67,7 +67,10 @@ USUAL = [
     ),
     (route('headers.default_request.X-H = "{host}"'), get(), b"X-H: shop\r\n"),
     (
-        {"listener": TRUSTED + 'headers.set_request.X-C = "{client} {request_id}"'},
+        {
+            "listener": TRUSTED + 'client_header = "Forwarded"\n'
+            'headers.set_request.X-C = "{client} {request_id}"'
+        },
         get(b"/", b"Forwarded: for=192.0.2.7", b"X-Request-ID: 7"),
         b"X-C: 192.0.2.7 7\r\n",
     ),

@@ -5,7 +5,7 @@ from meshlb.model import Address
 from tests.runtime.proxy.rig import Rig
 from tests.runtime.proxy.wire import Wire
 
-EXPECTED = "proxy_protocol = true"
+EXPECTS_PROXY = "proxy_protocol = true\nproxy_protocol_from = ['127.0.0.0/8']"
 V1, V2 = ProxyVersion
 ENDS = AddressPair(Address("192.0.2.7", 4711), Address("198.51.100.1", 443))
 BY_TLS = bytes.fromhex(

@@ -14,6 +14,7 @@ from meshlb.model import KeySource
 from meshlb.net.stream import ADDRESS_MOVE_IDLE_S
 from meshlb.proxy.listeners.first_bytes import FirstBytesHandshake, WaitOutcome
 from tests.fakes.first_packets import mqtt_connect, rdp_request, user_property
+from tests.runtime.proxy.listeners.proxy_headers import EXPECTS_PROXY
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import LOGGED, Rig, eventually, log_lines, tcp
 from tests.runtime.proxy.tls import NAME, TlsSite, pair
@@ -156,7 +157,7 @@ async def test_the_first_bytes_reach_the_next_backend_if_one_refuses(tmp_path):
 
 
 async def test_a_key_is_found_after_a_proxy_header_and_terminated_tls(tmp_path, site):
-    listener = f"proxy_protocol = true\n{site.listener}"
+    listener = f"{EXPECTS_PROXY}\n{site.listener}"
     async with brokers(tmp_path, "s1", "s2", listener=listener) as rig:
         packet = mqtt_connect("meter-7", password=b"p" * 3 * FIRST_BYTES_MAX)
         for host in (1, 2):
@@ -169,7 +170,7 @@ async def test_a_key_is_found_after_a_proxy_header_and_terminated_tls(tmp_path, 
 
 
 async def test_a_proxy_header_and_a_key_may_come_in_one_segment(tmp_path):
-    async with brokers(tmp_path, "s1", "s2", listener="proxy_protocol = true") as rig:
+    async with brokers(tmp_path, "s1", "s2", listener=EXPECTS_PROXY) as rig:
         for host in (1, 2):
             await rig.exchange(PROXY_HEADER % host + CONNECT)
             await (await rig.accept("s1")).hear(CONNECT)
@@ -269,10 +270,10 @@ async def test_a_reload_adds_and_removes_the_rule(tmp_path):
 async def test_a_waiting_client_that_a_reload_refuses_reaches_no_backend(tmp_path, site, change):
     changes = {
         "not_from": ("# more", 'not_from = ["192.0.2.1"]'),
-        "proxy_protocol": ("proxy_protocol = true", ""),
+        "proxy_protocol": (EXPECTS_PROXY, ""),
         "client_ca": ("# more", requiring_certificates(site)),
     }
-    async with brokers(tmp_path, listener="proxy_protocol = true\n# more") as rig:
+    async with brokers(tmp_path, listener=f"{EXPECTS_PROXY}\n# more") as rig:
         client = await waiting(rig, PROXY_HEADER % 1)
         await rig.reload(changes[change])
         await client.say_in_vain(CONNECT[BEFORE_KEY:])

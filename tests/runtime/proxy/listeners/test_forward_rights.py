@@ -16,6 +16,7 @@ from tests.runtime.proxy.listeners.forward_proxy import (
     refused,
     tunnel,
 )
+from tests.runtime.proxy.listeners.proxy_headers import EXPECTS_PROXY
 from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.wire import Origin
@@ -61,7 +62,7 @@ async def test_users_and_networks_reach_only_their_own_destinations(tmp_path, na
 
 async def test_an_allowed_connect_gives_no_right_to_another_user_or_address(tmp_path, names):
     rules = 'access = [{ users = ["ann"], from = ["192.0.2.1/32"], allow = ["127.0.0.1:*"] }]'
-    rules += "\nproxy_protocol = true"
+    rules += f"\n{EXPECTS_PROXY}"
     near, far = (b"PROXY TCP4 192.0.2.%d 192.0.2.9 5000 80\r\n" % each for each in (1, 2))
     async with forwarding(tmp_path, names, "[]", options=USERS + rules) as rig:
         allowed = connect(rig, "127.0.0.1", ANN)

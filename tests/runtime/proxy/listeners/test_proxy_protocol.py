@@ -17,7 +17,7 @@ from meshlb.model import Address, BackendState
 from tests.runtime.proxy.listeners.proxy_headers import (
     BY_TLS,
     ENDS,
-    EXPECTED,
+    EXPECTS_PROXY,
     V1,
     V2,
     address_pair_of,
@@ -31,7 +31,7 @@ from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING
 from tests.runtime.proxy.wire import Wire
 
 ENDS_V6 = AddressPair(Address("2001:db8::7", 4711), Address("2001:db8::1", 443))
-HASTY = EXPECTED + '\ntimeouts = { idle = "150ms" }'
+HASTY = EXPECTS_PROXY + '\ntimeouts = { idle = "150ms" }'
 
 
 async def served(client: Wire, backend: Wire) -> None:
@@ -45,7 +45,7 @@ async def served(client: Wire, backend: Wire) -> None:
 @pytest.mark.parametrize("ends", [ENDS, ENDS_V6])
 @pytest.mark.parametrize("version", ProxyVersion)
 async def test_the_announced_address_is_the_clients(tmp_path, version, ends):
-    async with scripted(tmp_path, listener=EXPECTED) as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY) as rig:
         client = await rig.exchange(write_header(version, ends) + get())
         backend = await rig.accept()
         request = await backend.message()
@@ -58,7 +58,7 @@ async def test_the_announced_address_is_the_clients(tmp_path, version, ends):
 
 @pytest.mark.parametrize("version", ProxyVersion)
 async def test_a_header_may_come_byte_by_byte(tmp_path, version):
-    async with scripted(tmp_path, listener=EXPECTED) as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY) as rig:
         client = await rig.client()
         await client.dribble(write_header(version, ENDS) + post(b"body"))
         backend = await rig.accept()
@@ -69,7 +69,7 @@ async def test_a_header_may_come_byte_by_byte(tmp_path, version):
 
 async def test_a_client_who_has_come_by_tls_comes_without_it_as_well(tmp_path):
     """Both are clients of one proxy in front, at one address, and with one cookie."""
-    async with scripted(tmp_path, listener=EXPECTED, sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY, sticky=BY_COOKIE) as rig:
         fields: tuple[bytes, ...] = ()
         backend = None
         for header, proto in ((BY_TLS, b"https"), (write_header(V2, ENDS), b"http")):
@@ -90,7 +90,7 @@ async def test_a_header_may_carry_the_whole_certificate_of_the_client(tmp_path, 
     tls = b"\x20" + (5 + len(certificate)).to_bytes(2) + b"\3" + bytes(4) + certificate
     plain = write_header(V2, ENDS)
     header = plain[:14] + (len(plain) - 16 + len(tls)).to_bytes(2) + plain[16:] + tls
-    async with scripted(tmp_path, listener=EXPECTED) as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY) as rig:
         client = await rig.client()
         await client.dribble(header + get(), size=997)
         backend = await rig.accept()
@@ -101,7 +101,7 @@ async def test_a_header_may_carry_the_whole_certificate_of_the_client(tmp_path, 
 
 
 async def test_a_client_that_came_to_the_proxy_in_front_by_tls_counts_as_https(tmp_path):
-    async with scripted(tmp_path, listener=EXPECTED, sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY, sticky=BY_COOKIE) as rig:
         for header, proto in ((BY_TLS, b"https"), (write_header(V2, ENDS), b"http")):
             client = await rig.exchange(header + get())
             backend = await rig.accept()
@@ -112,7 +112,7 @@ async def test_a_client_that_came_to_the_proxy_in_front_by_tls_counts_as_https(t
 
 
 async def test_the_announced_address_is_the_session_key(tmp_path):
-    async with scripted(tmp_path, "s1", "s2", listener=EXPECTED, sticky=BY_ADDRESS) as rig:
+    async with scripted(tmp_path, "s1", "s2", listener=EXPECTS_PROXY, sticky=BY_ADDRESS) as rig:
         for client_number in (1, 2):
             ends = AddressPair(Address(f"192.0.2.{client_number}", 1), ENDS.destination)
             for _ in range(2):
@@ -128,7 +128,7 @@ async def test_the_announced_address_is_the_session_key(tmp_path):
     "header", [b"PROXY UNKNOWN\r\n", write_header(V2, ENDS)[:12] + b"\x20\0\0\0"]
 )
 async def test_a_header_that_names_nobody_leaves_the_connections_own_address(tmp_path, header):
-    async with scripted(tmp_path, listener=EXPECTED) as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY) as rig:
         client = await rig.exchange(header + get())
         backend = await rig.accept()
         assert (await backend.message())["x-forwarded-for"] == b"127.0.0.1"
@@ -145,7 +145,7 @@ async def test_a_header_that_names_nobody_leaves_the_connections_own_address(tmp
     ],
 )
 async def test_a_connection_without_a_valid_header_is_closed_and_counted(tmp_path, begun):
-    async with scripted(tmp_path, listener=EXPECTED) as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY) as rig:
         client = await rig.exchange(begun)
         assert await client.remains() == b""
         assert rig.tally.proxy_headers_refused == 1
@@ -163,7 +163,7 @@ async def test_a_header_that_does_not_come_in_time_ends_the_connection(tmp_path,
 
 
 async def test_a_client_that_only_checks_the_port_is_not_counted(tmp_path):
-    async with scripted(tmp_path, listener=EXPECTED) as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY) as rig:
         for how in ("closes", "cuts its header", "resets"):
             client = await rig.exchange(b"PROXY" if how == "cuts its header" else b"")
             client.reset() if how == "resets" else await client.close()
@@ -173,7 +173,7 @@ async def test_a_client_that_only_checks_the_port_is_not_counted(tmp_path):
 
 
 async def test_a_tcp_listener_passes_on_what_follows_the_header(tmp_path):
-    async with scripted(tmp_path, listener=EXPECTED, protocol="tcp") as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY, protocol="tcp") as rig:
         client = await rig.exchange(write_header(V2, ENDS) + b"\x00first")
         backend = await rig.accept()
         await backend.hear(b"\x00first")
@@ -182,7 +182,7 @@ async def test_a_tcp_listener_passes_on_what_follows_the_header(tmp_path):
 
 
 async def test_a_tcp_listener_lets_in_the_clients_of_its_networks(tmp_path):
-    networks = f'{EXPECTED}\nfrom = ["192.0.2.0/24"]\nnot_from = ["192.0.2.66"]'
+    networks = f'{EXPECTS_PROXY}\nfrom = ["192.0.2.0/24"]\nnot_from = ["192.0.2.66"]'
     async with scripted(tmp_path, listener=networks, protocol="tcp") as rig:
         for host in ("198.51.100.7", "192.0.2.66"):
             ends = replace(ENDS, source=Address(host, 1))
@@ -195,7 +195,7 @@ async def test_a_tcp_listener_lets_in_the_clients_of_its_networks(tmp_path):
 
 
 async def test_a_drain_serves_clients_that_sent_a_proxy_header_and_closes_the_others(tmp_path):
-    async with scripted(tmp_path, listener=EXPECTED) as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY) as rig:
         silent = await rig.client()
         await eventually(lambda: rig.tally.connections == 1)
         client = rig.connect_now()
@@ -222,7 +222,7 @@ async def test_a_backend_gets_the_proxy_header_before_anything_else(tmp_path, ve
 
 
 async def test_what_one_proxy_said_is_passed_on_to_the_backend(tmp_path):
-    async with scripted(tmp_path, listener=EXPECTED, pool='proxy_protocol = "v2"') as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY, pool='proxy_protocol = "v2"') as rig:
         client = await rig.exchange(write_header(V1, ENDS_V6) + get())
         backend, ends = await announced(rig)
         assert ends == ENDS_V6
@@ -371,7 +371,7 @@ async def test_a_request_is_answered_with_502_where_the_backend_refuses_the_head
 
 async def test_the_header_comes_before_the_handshake_of_a_client(tmp_path):
     site = TlsSite(tmp_path)
-    async with scripted(tmp_path, listener=f"{EXPECTED}\n{site.listener}") as rig:
+    async with scripted(tmp_path, listener=f"{EXPECTS_PROXY}\n{site.listener}") as rig:
         raw = await rig.client()
         await raw.dribble(write_header(V2, ENDS))
         tls = trio.SSLStream(raw.stream, site.trust(), server_hostname=NAME)
@@ -387,7 +387,7 @@ async def test_the_header_comes_before_the_handshake_of_a_client(tmp_path):
 
 async def test_a_client_that_shakes_hands_without_a_header_is_closed(tmp_path):
     site = TlsSite(tmp_path)
-    async with scripted(tmp_path, listener=f"{EXPECTED}\n{site.listener}") as rig:
+    async with scripted(tmp_path, listener=f"{EXPECTS_PROXY}\n{site.listener}") as rig:
         raw = await rig.client()
         tls = trio.SSLStream(raw.stream, site.trust(), server_hostname=NAME)
         with pytest.raises(trio.BrokenResourceError):

@@ -2,7 +2,6 @@
 
 import pytest
 
-from meshlb.core.protocols.http.proxy_habits import DOUBT_GROWTH, DOUBT_S_MIN
 from meshlb.proxy.routing.unknown_client import ADDRESSES_TRIED_MAX
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig, scripted
@@ -18,9 +17,9 @@ AWAY = 'redirect = "https://blocked.example/"'
 USERS = 'pool = "app", users_file = "users"'
 STAFF = 'pool = "app", users_file = "staff"'
 UNKNOWN = [
-    (b"X-Forwarded-For: 127.0.0.5", b"Forwarded: for=203.0.113.7"),
     (b"X-Forwarded-For: unknown",),
     (b"Forwarded: for=_hidden",),
+    (b"X-Forwarded-For: 127.0.0.5", b"Forwarded: for=203.0.113.7"),
 ]
 
 
@@ -97,12 +96,3 @@ async def test_no_spelling_takes_an_unknown_client_past_a_deny_list(tmp_path, ta
     routes = listener(f'path = "/admin", from = {DENIED}, refuse = 403', OPEN)
     async with scripted(tmp_path, listener=routes) as rig:
         assert (await rig.response_to(get(target, *UNKNOWN[0]))).status == 403
-
-
-async def test_a_cached_client_does_not_hide_that_its_proxy_has_switched_back(tmp_path):
-    async with scripted(tmp_path, listener=listener(f"not_from = {IS_LISTED}, {OPEN}")) as rig:
-        listed, element = b"X-Forwarded-For: 203.0.113.7", b"Forwarded: for=203.0.113.7"
-        for field in (listed, listed, element, listed):
-            assert await status(rig, field) == 200
-        ((_, _, header, _, _, doubt_s),) = rig.plane.proxy_habits.pack()
-        assert (header, doubt_s) == (b"x-forwarded-for", DOUBT_S_MIN * DOUBT_GROWTH)

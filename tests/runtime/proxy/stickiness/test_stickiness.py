@@ -355,7 +355,7 @@ async def test_only_a_trusted_proxy_says_for_whom_it_asks(tmp_path, trusted):
             assert request["x-forwarded-for"] == b"192.0.2.1, 127.0.0.1"
             assert request["x-forwarded-proto"] == b"https"
             assert request["x-forwarded-host"] == b"public"
-            assert request["forwarded"] == b"for=192.0.2.1, for=127.0.0.1"
+            assert request["forwarded"] == b'for=192.0.2.1;host="public";proto=https, for=127.0.0.1'
         else:
             assert request["x-forwarded-for"] == b"127.0.0.1"
             assert request["x-forwarded-proto"] == b"http"

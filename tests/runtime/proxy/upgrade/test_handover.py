@@ -11,7 +11,7 @@ from meshlb.net.fd_passing import FdChannel
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade import handover as migration
 from meshlb.proxy.upgrade.staying_connections import REQUEST_IN_FLIGHT_S, StayingConnections
-from tests.runtime.proxy.listeners.proxy_headers import BY_TLS, ENDS, EXPECTED
+from tests.runtime.proxy.listeners.proxy_headers import BY_TLS, ENDS, EXPECTS_PROXY
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import DictTable, Rig, eventually, scripted
@@ -35,7 +35,7 @@ async def test_an_idle_client_goes_on_in_the_other_plane(rig: Rig):
 
 
 async def test_a_client_that_is_announced_as_one_of_tls_is_that_in_the_other_plane(tmp_path):
-    async with scripted(tmp_path, listener=EXPECTED) as rig:
+    async with scripted(tmp_path, listener=EXPECTS_PROXY) as rig:
         client, _ = await rig.answered(BY_TLS + get())
         async with successor_of(rig) as successor:
             assert move(rig, successor) == 1

@@ -59,6 +59,7 @@ _CLIENT_CERTIFICATES: Final[Mapping[str, Entry]] = dict.fromkeys(
 
 _LISTENER: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(("name", "bind", "http2", "sni", "split", "proxy_protocol"), Without.EFFECT),
+    "proxy_protocol_from": Without.EFFECT,
     "tls": {
         **dict.fromkeys(("cert", "key", "certificates", "acme"), Without.EFFECT),
         **dict.fromkeys(("min_version", "resumption"), Without.EFFECT),
@@ -71,7 +72,7 @@ _LISTENER: Final[Mapping[str, Entry]] = {
     "limit": dict.fromkeys(("connections", "per_s", "burst"), Without.EFFECT),
     "error_pages": (Do.ANSWER,),
     **dict.fromkeys(("pool", "routes", "first_route_wins", "ingress"), Without.PLACE),
-    **dict.fromkeys(("trusted_proxies", "max_head_bytes"), Without.READING),
+    **dict.fromkeys(("trusted_proxies", "client_header", "max_head_bytes"), Without.READING),
     **dict.fromkeys(("access_log", "access_log_format"), Without.LOG),
     "access_log_only": dict.fromkeys(("status_from", "slower_than_s"), Without.LOG),
     "tracing": {

@@ -15,6 +15,7 @@ from meshlb.proxy.routing.acme_exception import HttpsListener
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from tests.fakes.certificates import Authority
 
+EXPECTS_PROXY = "proxy_protocol = true\nproxy_protocol_from = ['127.0.0.0/8']"
 POOLS = ("app", "certbot", "intranet")
 CHALLENGE = "/.well-known/acme-challenge/token"
 REDIRECT = '{ redirect = "https://{host}" }'
@@ -153,18 +154,18 @@ LAYOUTS = {
         "app",
     ),
     "a listener behind a TCP proxy": (
-        [plain(), https("127.0.0.1:8443", "app", more="proxy_protocol = true")],
+        [plain(), https("127.0.0.1:8443", "app", more=EXPECTS_PROXY)],
         "app",
     ),
     "TLS that ends in front": ([plain(BEHIND_PROXY), https("0.0.0.0:9443", "intranet")], "app"),
     "TLS that ends in front, and another listener behind the proxy": (
-        [plain(BEHIND_PROXY), https("0.0.0.0:9443", "intranet", more="proxy_protocol = true")],
+        [plain(BEHIND_PROXY), https("0.0.0.0:9443", "intranet", more=EXPECTS_PROXY)],
         "app",
     ),
     "client_ca behind a TCP proxy, and its pool behind the redirect": (
         [
-            plain('proxy_protocol = true\npool = "app"'),
-            https("0.0.0.0:8443", "app", REQUIRED, "proxy_protocol = true"),
+            plain('proxy_protocol = true\nproxy_protocol_from = ["127.0.0.0/8"]\npool = "app"'),
+            https("0.0.0.0:8443", "app", REQUIRED, EXPECTS_PROXY),
         ],
         REDIRECTED,
     ),

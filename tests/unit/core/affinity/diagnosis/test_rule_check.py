@@ -14,7 +14,7 @@ from meshlb.core.affinity.diagnosis.rule_check import (
 from meshlb.core.affinity.diagnosis.samples import RuleFlaw, SampledExchange
 from meshlb.core.affinity.keys.session_key import KeyRule, extract_key, issued_cookies
 from meshlb.core.protocols.http.forwarded import ClientFacts, Forwarding
-from meshlb.core.protocols.http.proxy_habits import ProxyHabits
+from meshlb.core.protocols.http.forwarded_guard import ForwardedGuard
 from meshlb.core.protocols.http.request import RequestParser, find_cookie
 from meshlb.model import StickyBy
 
@@ -65,7 +65,7 @@ class SessionBackends:
             self.pins[each] = backend, self.now + self.rule.ttl_s
         jar.update(given)
         fields = "".join(f"Set-Cookie: {n}={v}; {self.attributes}\r\n" for n, v in given.items())
-        forwarding = Forwarding((), ProxyHabits(float, print), "web")
+        forwarding = Forwarding((), None, ForwardedGuard(float, print), "web")
         client, cookies = forwarding.facts(address, request), issued_cookies(fields.encode(), 0)
         client = ClientFacts(address, False, b"", True) if self.is_relayed else client
         seen = SampledExchange(request, request.host, client, self.status, cookies, [self.rule])

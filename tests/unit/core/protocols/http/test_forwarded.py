@@ -1,5 +1,7 @@
 """For whom a request is made: said by whom, and believed of whom."""
 
+from itertools import product
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,7 +14,7 @@ from meshlb.core.protocols.http.forwarded import (
     parse_address,
     with_client_address,
 )
-from meshlb.core.protocols.http.proxy_habits import PROXIES_MAX, ProxyHabits
+from meshlb.core.protocols.http.forwarded_guard import ForwardedGuard
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.protocols.tls.client_identity import TlsClient
 
@@ -25,12 +27,12 @@ def request(*lines: str, host: str = "shop.example:8080") -> RequestHead:
     return RequestParser().parse("\r\n".join(every).encode())
 
 
-def listener(*trusted: str) -> Forwarding:
-    return Forwarding(trusted, ProxyHabits(lambda: 0.0, lambda name: None), "web")
+def listener(*trusted: str, header: str | None = None) -> Forwarding:
+    return Forwarding(trusted, header, ForwardedGuard(lambda: 0.0, lambda: None), "web")
 
 
-def trusting() -> Forwarding:
-    return listener("10.0.0.0/8", "fd00::/8")
+def trusting(header: str | None = None) -> Forwarding:
+    return listener("10.0.0.0/8", "fd00::/8", header=header)
 
 
 def origin_at(writer: Forwarding, peer: bytes, head: RequestHead) -> bytes:
@@ -118,7 +120,8 @@ def test_a_disguised_identity_is_dropped_also_if_a_trusted_proxy_states_none(nam
     ],
 )
 def test_a_trusted_proxy_is_appended_to(proxy, said, lines):
-    written = trusting().facts(proxy, request(*said)).lines.split(b"\r\n")
+    header = "Forwarded" if b":" in proxy else None
+    written = trusting(header).facts(proxy, request(*said)).lines.split(b"\r\n")
     assert [line for line in lines if line not in written] == []
 
 
@@ -173,15 +176,15 @@ def test_the_origin_is_the_last_that_a_trusted_proxy_vouches_for(stated, origin)
     ],
 )
 def test_the_client_address_is_also_read_from_forwarded(stated, origin):
-    assert origin_at(trusting(), PROXY, request(f"Forwarded: {stated}")) == origin
+    assert origin_at(trusting("Forwarded"), PROXY, request(f"Forwarded: {stated}")) == origin
 
 
 def test_several_fields_are_one_list():
     said = request(
         "Forwarded: for=1.1.1.1", "FORWARDED: for=203.0.113.7", "forwarded: for=10.1.1.1"
     )
-    assert origin_at(trusting(), PROXY, said) == b"203.0.113.7"
-    lines = trusting().facts(PROXY, said).lines
+    assert origin_at(trusting("Forwarded"), PROXY, said) == b"203.0.113.7"
+    lines = trusting("Forwarded").facts(PROXY, said).lines
     assert lines.startswith(b"X-Forwarded-For: 203.0.113.7, 10.1.1.1, 10.0.0.9\r\n")
 
 
@@ -189,36 +192,82 @@ LIST, ELEMENTS = "X-Forwarded-For: 203.0.113.7", "Forwarded: for=203.0.113.7"
 
 
 @pytest.mark.parametrize(
-    ("true", "forged", "dropped"),
-    [(LIST, "Forwarded: for=1.1.1.1;host=evil", b"Forwarded: for=1"),
-     (ELEMENTS, "X-Forwarded-For: 1.1.1.1", b"1.1.1.1")],
-)  # fmt: skip
-def test_a_client_cannot_choose_its_address_by_the_field_that_its_proxy_does_not_write(
-    true, forged, dropped
+    ("header", "true", "forged"),
+    [
+        *product(
+            (None, "X-Forwarded-For"),
+            [LIST],
+            [
+                "Forwarded: for=1.1.1.1;host=evil",
+                "Forwarded: for=1.1.1.1, for=203.0.113.7",
+                "Forwarded: for=1.1.1.1, for=10.1.1.1",
+                "Forwarded: for=1.1.1.1;b",
+                "Forwarded: for=1.1.1.1;for=2.2.2.2",
+                "Forwarded: host=evil",
+            ],
+        ),
+        ("Forwarded", ELEMENTS, "X-Forwarded-For: 1.1.1.1"),
+        ("Forwarded", ELEMENTS, "X-Forwarded-For: 1.1.1.1, 203.0.113.7"),
+        ("Forwarded", ELEMENTS + ";host=a.test", "X-Forwarded-Host: evil"),
+        ("Forwarded", ELEMENTS + ";proto=http", "X-Forwarded-Proto: evil"),
+    ],
+)
+def test_a_clients_copy_of_the_other_header_has_no_effect_and_reaches_no_backend(
+    header, true, forged
 ):
-    writer = trusting()
-    both = request(forged, true)
-    assert origin_at(writer, PROXY, both) == UNKNOWN_CLIENT
-    assert b"1.1.1.1" not in writer.facts(PROXY, both).lines
+    writer = trusting(header)
+    facts = writer.facts(PROXY, request(forged, true))
+    assert facts.address == STRANGER
+    assert facts.lines.startswith(b"X-Forwarded-For: 203.0.113.7, 10.0.0.9\r\nForwarded: for=203.")
+    assert b"1.1.1.1" not in facts.lines
+    assert b"evil" not in facts.lines
     assert origin_at(writer, PROXY, request(true)) == STRANGER
-    assert origin_at(writer, PROXY, both) == STRANGER
-    lines = writer.facts(PROXY, both).lines
-    assert lines.startswith(b"X-Forwarded-For: 203.0.113.7, 10.0.0.9\r\n")
-    assert dropped not in lines
-    assert b"evil" not in lines
-    assert origin_at(writer, b"10.0.0.8", both) == UNKNOWN_CLIENT
 
 
-def test_a_proxy_that_writes_both_fields_is_believed_where_they_agree():
-    both = request(LIST, ELEMENTS + ";proto=https")
-    assert origin_at(trusting(), PROXY, both) == STRANGER
-    lines = trusting().facts(PROXY, both).lines
-    assert b"Forwarded: for=203.0.113.7;proto=https, for=10.0.0.9\r\n" in lines
+@pytest.mark.parametrize(("header", "line"), [("Forwarded", LIST), ("X-Forwarded-For", ELEMENTS)])
+def test_a_client_that_only_the_other_header_names_does_not_pass_for_its_proxy(header, line):
+    assert origin_at(trusting(header), PROXY, request(line)) == UNKNOWN_CLIENT
+
+
+def test_a_proxy_that_writes_both_headers_may_state_the_scheme_only_in_forwarded():
+    lines = trusting().facts(PROXY, request(LIST, ELEMENTS + ";proto=https")).lines
+    assert b'Forwarded: for=203.0.113.7;host="shop.example:8080";proto=https, for=10.0' in lines
     assert b"X-Forwarded-Proto: https\r\n" in lines
-    further = request("X-Forwarded-For: 203.0.113.7, 10.1.1.1", "Forwarded: for=10.1.1.1")
-    assert origin_at(trusting(), PROXY, further) == STRANGER
-    further = request("X-Forwarded-For: 10.1.1.1", "Forwarded: for=203.0.113.7, for=10.1.1.1")
-    assert origin_at(trusting(), PROXY, further) == STRANGER
+
+
+@pytest.mark.parametrize("alone", [ELEMENTS, "Forwarded: for=_hidden", "Forwarded: for=a;b"])
+@pytest.mark.parametrize("forged", ["192.168.0.1", "10.1.1.1", "192.168.0.1, 10.1.1.1", ""])
+def test_a_proxy_that_has_sent_forwarded_alone_has_only_unknown_clients(alone, forged):
+    writer = trusting()
+    for lines in ([alone], [ELEMENTS, f"X-Forwarded-For: {forged}"], [LIST]):
+        facts = writer.facts(PROXY, request(*lines))
+        assert (facts.address, b"192.168" in facts.lines) == (UNKNOWN_CLIENT, False)
+    assert origin_at(writer, PROXY, request()) == PROXY
+    assert origin_at(writer, b"10.0.0.8", request(LIST)) == STRANGER
+
+
+def test_an_outer_proxy_that_writes_forwarded_is_guarded_behind_one_that_does_not():
+    writer = trusting()
+    for listed in ("10.1.1.1", "192.168.0.1, 10.1.1.1"):
+        said = request(f"X-Forwarded-For: {listed}", ELEMENTS)
+        assert origin_at(writer, PROXY, said) == UNKNOWN_CLIENT
+    assert origin_at(writer, PROXY, request(LIST)) == STRANGER
+
+
+@pytest.mark.parametrize(
+    ("line", "client"),
+    [("Forwarded: for=10.1.1.1", b"10.1.1.1"), ("Forwarded: proto=https", PROXY)],
+)
+def test_a_health_check_does_not_trip_the_guard(line, client):
+    writer = trusting()
+    assert origin_at(writer, PROXY, request(line)) == client
+    assert origin_at(writer, PROXY, request(LIST)) == STRANGER
+
+
+def test_the_recheck_of_an_open_connection_does_not_trip_the_guard():
+    writer = trusting()
+    assert writer.facts(PROXY, request(ELEMENTS), is_new=False).address == UNKNOWN_CLIENT
+    assert origin_at(writer, PROXY, request(LIST)) == STRANGER
 
 
 @pytest.mark.parametrize(
@@ -332,15 +381,6 @@ def test_only_the_requests_of_a_trusted_proxy_are_relayed():
     ] == [1, 0]
 
 
-def test_a_proxy_that_has_sent_each_field_alone_is_believed_in_neither_if_they_differ():
-    listed, element = "X-Forwarded-For: 192.0.2.1", "Forwarded: for=192.0.2.2"
-    writer, origins = trusting(), []
-    for alone in (listed, listed, element):
-        origin_at(writer, PROXY, request(alone))
-        origins.append(origin_at(writer, PROXY, request(listed, element)))
-    assert origins == [b"192.0.2.1", b"192.0.2.1", UNKNOWN_CLIENT]
-
-
 def test_a_service_that_relies_on_the_client_address_finds_it_in_forwarded_too():
     lines = OWN + b"Forwarded: for=192.0.2.66\r\n"
     told = forwarding.with_client_address(lines, STRANGER)
@@ -359,14 +399,6 @@ def test_a_service_that_relies_on_the_client_address_finds_it_once_in_each_field
     lines = b"X-Real-IP: 192.0.2.66\r\nX-Forwarded-For: 192.0.2.66\r\n"
     told = forwarding.with_client_address(lines, STRANGER)
     assert told == b"X-Real-IP: 203.0.113.7\r\nX-Forwarded-For: 203.0.113.7\r\n"
-
-
-def test_the_habits_of_a_limited_number_of_proxies_are_remembered() -> None:
-    writer, listed, both = trusting(), request(LIST), request("Forwarded: for=1.1.1.1", LIST)
-    assert origin_at(writer, PROXY, listed) == STRANGER
-    for number in range(PROXIES_MAX):
-        origin_at(writer, b"10.1.%d.%d" % divmod(number, 256), listed)
-    assert origin_at(writer, PROXY, both) == UNKNOWN_CLIENT
 
 
 @pytest.mark.parametrize("peer", [PROXY, STRANGER])
@@ -427,7 +459,7 @@ def test_no_other_field_adds_a_parameter_to_the_element_for_a_login_service(line
     [
         (["X-Forwarded-For: 1.1.1.1, unknown, 10.1.1.1"], b"0.0.0.0, 10.1.1.1, 10.0.0.9", None),
         (
-            [LIST, "Forwarded: for=1.1.1.1;host=evil"],
+            ["X-Forwarded-For: unknown", "Forwarded: for=1.1.1.1;host=evil"],
             b"0.0.0.0, 10.0.0.9",
             b'for=0.0.0.0;host="shop.example:8080";proto=http, for=10.0.0.9',
         ),
@@ -444,50 +476,13 @@ def test_a_backend_is_told_in_each_header_that_the_client_is_not_known(said, lis
     assert (told[b"X-Forwarded-For"], told.get(b"Forwarded")) == (listed, elements)
 
 
-def test_the_health_check_of_an_outer_proxy_teaches_nothing_about_its_clients():
-    """The outer proxy writes `X-Forwarded-For`, and the inner one appends to `Forwarded`."""
-    writer = trusting()
-    assert origin_at(writer, PROXY, request("Forwarded: for=10.1.1.1")) == b"10.1.1.1"
-    forged = request(LIST, "Forwarded: for=192.168.0.1, for=10.1.1.1")
-    assert origin_at(writer, PROXY, forged) == UNKNOWN_CLIENT
-
-
-def test_the_recheck_of_an_open_connection_teaches_nothing():
-    writer = trusting()
-    assert writer.facts(PROXY, request(LIST), is_new=False).address == STRANGER
-    assert origin_at(writer, PROXY, request(LIST, "Forwarded: for=1.1.1.1")) == UNKNOWN_CLIENT
-
-
-@pytest.mark.parametrize(
-    ("said", "parameters"),
-    [
-        ("for=10.1.1.1", b""),
-        ("", b""),
-        ("for=192.168.0.1, proto=https", b";proto=https"),
-        ("for=192.168.0.1, malformed", b""),
-        ("for=10.1.1.1;host=a.test;proto=https", b';host="a.test";proto=https'),
-        ('for=10.1.1.1;host="a;for=b";proto="c;for=d"', b';host=""'),
-    ],
-)
-def test_a_forwarded_that_names_no_client_is_rewritten_for_the_backend(said, parameters):
-    lines = trusting().facts(PROXY, request(LIST, f"Forwarded: {said}")).lines
-    assert b"Forwarded: for=203.0.113.7%b, for=10.0.0.9" % parameters in lines.splitlines()
-
-
 @pytest.mark.parametrize("host", ["a;for=192.168.0.1", "a;FOR=10.1.1.1", "a;b"])
 @pytest.mark.parametrize("inner_element", ["", ", for=10.1.1.1"])
 @pytest.mark.parametrize("forged", [(), ("X-Forwarded-For: 192.168.0.1",)])
 def test_a_client_gains_no_address_by_a_host_that_its_proxy_does_not_quote(
     host, inner_element, forged
 ):
-    writer = trusting()
+    writer = trusting("Forwarded")
     line = "Forwarded: for=203.0.113.7;host={};proto=http" + inner_element
     assert origin_at(writer, PROXY, request(line.format("a"))) == STRANGER
     assert origin_at(writer, PROXY, request(line.format(host), *forged)) == UNKNOWN_CLIENT
-
-
-@pytest.mark.parametrize("said", ["for=1.1.1.1;b", "for=1.1.1.1;for=2.2.2.2"])
-def test_a_faulty_forwarded_is_ignored_if_the_proxy_writes_the_other_header(said):
-    writer = trusting()
-    assert origin_at(writer, PROXY, request(LIST)) == STRANGER
-    assert origin_at(writer, PROXY, request(LIST, f"Forwarded: {said}")) == STRANGER
