@@ -29,6 +29,7 @@ from meshlb.config.schema import Settings
 from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS, POOL_SPLIT_OR_FILES, REFUSALS
 from meshlb.config.schema.table import LABEL_CHARACTERS_MAX
 from meshlb.config.values.kinds import HEADER_NAME
+from meshlb.core.access.networks import ALL_NETWORKS
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST, Notes, SourceText
 from meshlb.foreign_config.source import SourceLine
@@ -220,6 +221,10 @@ class ListenerDraft:
         if not only_tunnels:
             timeouts["idle"] = min(max(seconds, timeouts.get("idle", DEFAULT_IDLE_S)), IDLE_S_MAX)
         timeouts["tunnel_idle"] = max(seconds, timeouts.get("tunnel_idle", DEFAULT_TUNNEL_IDLE_S))
+
+    def expect_proxy_header(self, senders: Iterable[str] = ALL_NETWORKS) -> None:
+        """Require a PROXY header, and accept it from the networks `senders`."""
+        self.options |= {"proxy_protocol": True, "proxy_protocol_from": list(senders)}
 
     def add_certificate(
         self, source_line: SourceLine, cert: str, key: str, advice: str = ""

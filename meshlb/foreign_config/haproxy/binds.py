@@ -221,7 +221,7 @@ class BindReader:
         if "h2" in protocols.split(",") and self._is_http:
             listener.options["http2"] = True
         if options.pop("accept-proxy", None) is not None:
-            listener.options["proxy_protocol"] = True
+            listener.expect_proxy_header()
         if (limit := parse_number(options.pop("maxconn", ""))) is not None and limit > 0:
             listener.options["max_connections"] = limit
         self._read_tls(line, listener, options)

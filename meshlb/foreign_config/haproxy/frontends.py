@@ -168,7 +168,7 @@ def _read_settings(
             case ("filter", "opentelemetry" | "opentracing", *_) if is_http:
                 listener.options["tracing"] = {}
             case ("tcp-request", "connection", "expect-proxy", "layer4"):
-                listener.options["proxy_protocol"] = True
+                listener.expect_proxy_header()
             case _:
                 continue
         used_lines.mark(line)

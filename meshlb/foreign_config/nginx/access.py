@@ -14,7 +14,8 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from meshlb.foreign_config.draft import Options
+from meshlb.core.access.networks import ALL_NETWORKS
+from meshlb.foreign_config.draft import Options, is_valid_option
 from meshlb.foreign_config.nginx.conditions import (
     CLIENT_ADDRESS_VARIABLES,
     clients_in_networks,
@@ -38,8 +39,8 @@ from meshlb.foreign_config.routing.criteria import (
 
 DIFFERENT_ADDRESS_ADVICE: Final = (
     "meshlb would test another address than nginx did: it reads only X-Forwarded-For, of one list "
-    "of `trusted_proxies`, and believes the PROXY header of every client. Once that is safe, add a "
-    "rule with `from`"
+    "of `trusted_proxies`, or else the PROXY header, of one list in `proxy_protocol_from`. Once "
+    "that is safe, add a rule with `from`"
 )
 
 _CLOUDFLARE_NETWORK: Final = "173.245.48.0/20"
@@ -206,6 +207,23 @@ def has_satisfy_any(scope: Scope) -> bool:
     return scope.use_value("satisfy") == "any"
 
 
+def proxy_header_senders(scopes: Iterable[Scope]) -> list[str]:
+    """Return the networks whose PROXY header any of these servers believes.
+
+    If they believe none, return all addresses: nginx serves other senders too.
+    """
+    senders = [network for scope in scopes for network in _proxy_header_senders_of(scope)]
+    return list(dict.fromkeys(senders or ALL_NETWORKS))
+
+
+def _proxy_header_senders_of(scope: Scope) -> list[str]:
+    header = "".join(entry.value.lower() for entry in scope.peek("real_ip_header"))
+    if header != "proxy_protocol" and scope.blocks[-1].name != "stream":
+        return []
+    networks = (entry.value for entry in scope.peek("set_real_ip_from"))
+    return [each for each in networks if is_valid_option("listener.*.proxy_protocol_from", each)]
+
+
 def sees_same_address(scope: Scope, listener_options: Options) -> bool:
     """Return whether meshlb's listener finds the same client address as nginx did.
 
@@ -215,9 +233,7 @@ def sees_same_address(scope: Scope, listener_options: Options) -> bool:
     proxies = {entry.value for entry in scope.peek("set_real_ip_from")} - {"unix:"}
     header = "".join(entry.value.lower() for entry in scope.peek("real_ip_header"))
     if "proxy_protocol" in listener_options:
-        # meshlb believes every PROXY header, but nginx only those from `set_real_ip_from`.
-        nginx_reads_header = header == "proxy_protocol" or scope.blocks[-1].name == "stream"
-        return nginx_reads_header and "0.0.0.0/0" in proxies
+        return set(listener_options["proxy_protocol_from"]) <= set(_proxy_header_senders_of(scope))
     if scope.blocks[-1].name == "stream" or not proxies:
         return True
     if proxies != set(listener_options.get("trusted_proxies", ())):
@@ -242,7 +258,6 @@ def forgeable_address_criteria(scope: Scope, listener_options: Options) -> Itera
     """
     if not (proxies := listener_options.get("trusted_proxies")):
         return
-    yield Criterion("header", "*", "Forwarded")
     reads_forwarded_for = scope.use_value("real_ip_header").lower() == "x-forwarded-for"
     if not scope.peek("set_real_ip_from"):  # Only other servers trust these proxies.
         yield Criterion("header", "*", "X-Forwarded-For")

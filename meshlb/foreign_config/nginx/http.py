@@ -35,7 +35,11 @@ from meshlb.foreign_config.draft import (
     refusal_option,
 )
 from meshlb.foreign_config.nginx import stream as nginx_stream
-from meshlb.foreign_config.nginx.access import may_refuse, status_for_everybody
+from meshlb.foreign_config.nginx.access import (
+    may_refuse,
+    proxy_header_senders,
+    status_for_everybody,
+)
 from meshlb.foreign_config.nginx.conditions import host_criterion, host_patterns, lookup_order
 from meshlb.foreign_config.nginx.directives import LostAccessRule, advice_for, as_lost_rule
 from meshlb.foreign_config.nginx.locations import all_locations_in
@@ -74,7 +78,7 @@ ROUTES_MAX: Final = 200_000
 Thousands of sites need some tens of thousands of routes; an import beyond the limit fails.
 """
 
-_SUPPORTED_REAL_IP_HEADERS: Final = ("forwarded", "proxy_protocol", "x-forwarded-for")
+_SUPPORTED_REAL_IP_HEADERS: Final = ("proxy_protocol", "x-forwarded-for")
 """The values of `real_ip_header` for which meshlb has a counterpart."""
 _ENVIRONMENT_VARIABLE: Final = re.compile(
     r"\$(?:([A-Z][A-Z0-9_]*)\b|\{([A-Z][A-Z0-9_]*)\})", re.ASCII
@@ -365,7 +369,9 @@ class _HttpReader:
         if socket.has_http2:
             listener.options["http2"] = True
         if socket.has_proxy_protocol:
-            listener.options["proxy_protocol"] = True
+            listener.expect_proxy_header(
+                proxy_header_senders(server.scope for server in socket.servers)
+            )
             real_ip_rules = [server.scope.use_all("set_real_ip_from") for server in socket.servers]
             if () in real_ip_rules:
                 advice = "meshlb takes the address in the PROXY header for that of the client"
@@ -373,7 +379,7 @@ class _HttpReader:
                     socket.source_line, "proxy_protocol without set_real_ip_from", advice
                 )
         elif trusted := self._trusted_proxies(socket):
-            listener.options["trusted_proxies"] = trusted
+            listener.options |= {"trusted_proxies": trusted, "client_header": "X-Forwarded-For"}
 
         # nginx has the following settings for each server, but meshlb for the whole listener.
         scopes = [server.scope for server in socket.servers]
@@ -519,8 +525,8 @@ class _HttpReader:
                 and header.text.lower().split()[-1] not in _SUPPORTED_REAL_IP_HEADERS
             ):
                 advice = (
-                    "meshlb reads the client's address from X-Forwarded-For or Forwarded: have "
-                    "the proxy in front send one of these"
+                    "meshlb reads the client's address from X-Forwarded-For: have the proxy in "
+                    "front send that header, or see `client_header`"
                 )
                 self.notes.add_for_line(header, advice)
         return list(proxies)

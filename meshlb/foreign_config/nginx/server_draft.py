@@ -65,9 +65,8 @@ snippet. A snippet that needs more is too large.
 """
 
 _FORGEABLE_ADDRESS_ADVICE: Final = (
-    "meshlb also reads `Forwarded`, and skips all `trusted_proxies` in X-Forwarded-For, so "
-    "requests in which a client could name its address are refused: have the proxy in front "
-    "replace both"
+    "meshlb skips all `trusted_proxies` in X-Forwarded-For, so requests in which a client could "
+    "name its address are refused: have the proxy in front replace that header"
 )
 UNCONDITIONAL: Final = IfCondition(ALWAYS, ALWAYS)
 """The condition of a directive that is not inside an `if`."""

@@ -25,6 +25,7 @@ from meshlb.foreign_config.nginx.access import (
     DIFFERENT_ADDRESS_ADVICE,
     listener_address_lists,
     may_refuse,
+    proxy_header_senders,
     sees_same_address,
 )
 from meshlb.foreign_config.nginx.checks import HealthChecks
@@ -207,7 +208,7 @@ class _StreamReader:
             if address.host == "0.0.0.0" and addresses[0].host == "::":
                 self.draft.mapped_ipv4_binds.add(address)
             if "proxy_protocol" in flags and protocol == "tcp":
-                listener.options["proxy_protocol"] = True
+                listener.expect_proxy_header(proxy_header_senders([scope]))
             self._read_access_rules(scope, listener)
 
             if "ssl" in flags:

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from meshlb.core.access.networks import ALL_NETWORKS
 from meshlb.foreign_config.addresses import listener_addresses
 from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule
 from meshlb.foreign_config.notes import NO_COUNTERPART
@@ -10,7 +11,7 @@ from meshlb.foreign_config.squid.access import AccessRows
 from meshlb.foreign_config.squid.acls import Acls
 from meshlb.foreign_config.squid.directives import note_unconverted_directives
 from meshlb.foreign_config.squid.parents import read_parents
-from meshlb.foreign_config.squid.request_sets import EVERYTHING
+from meshlb.foreign_config.squid.request_sets import EVERYTHING, AclTest, RequestSet
 from meshlb.foreign_config.squid.syntax import SquidFile, SquidLine
 from meshlb.foreign_config.squid.users import SquidUsers
 
@@ -76,18 +77,31 @@ def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Dra
     title = f"{line.name} {address_text}"
     listener = draft.add_listener(line.place, f"proxy-{bind.port}", bind, title, **options)
     if port_options.pop("require-proxy-header", None) is not None:
-        listener.options["proxy_protocol"] = True
-        if acls.allowed_by(source.lines_named("proxy_protocol_access")) != EVERYTHING:
-            # Squid accepted the PROXY header only from some clients. That rule cannot be
-            # converted, so the listener will refuse everybody until the user has dealt with it.
-            advice = "anybody who can connect could claim any address: use a firewall"
-            draft.lost.append(
-                LostRule(line.place, "require-proxy-header", advice, lambda: [listener])
-            )
+        _expect_proxy_header(
+            listener, acls.allowed_by(source.lines_named("proxy_protocol_access")), draft
+        )
     if line.name == "https_port":
         _read_tls_options(listener, port_options, source)
     for key in port_options:
         draft.notes.add(line.place, f"{key} of {line.name}", NO_COUNTERPART)
+
+
+def _expect_proxy_header(listener: ListenerDraft, allowed: RequestSet, draft: Draft) -> None:
+    """Require a PROXY header from the `allowed` senders; close the port if they are no list."""
+    senders: list[str] = []
+    for tests in allowed.certain:
+        match tests:
+            case (AclTest("from", networks, True),):
+                senders += networks
+            case _:
+                senders = []
+                break
+    listener.expect_proxy_header(dict.fromkeys(senders or ALL_NETWORKS))
+    if not senders and allowed != EVERYTHING:
+        advice = "list the proxies that may send the header in `proxy_protocol_from`"
+        draft.lost.append(
+            LostRule(listener.place, "require-proxy-header", advice, lambda: [listener])
+        )
 
 
 def _read_tls_options(listener: ListenerDraft, options: dict[str, str], source: SquidFile) -> None:

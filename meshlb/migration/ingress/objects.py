@@ -40,7 +40,7 @@ from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import other_controllers
 from meshlb.kubernetes.translation.annotations import PREFIXES, TABLE, Annotations
-from meshlb.kubernetes.translation.config_map import ControllerConfig
+from meshlb.kubernetes.translation.config_map import REAL_IP_FLAGS, ControllerConfig
 from meshlb.kubernetes.translation.drafts import HostDraft, RouteDraft, service_port_of
 from meshlb.kubernetes.translation.host import translate_host
 from meshlb.kubernetes.translation.listener_headers import ingress_nginx_headers
@@ -97,9 +97,6 @@ _restricts_nobody = re.compile(
 
 _CHART_LABELS: Final = ("helm.sh/chart", "app.kubernetes.io/name")
 """The labels that name the program to which an object belongs."""
-
-_REAL_IP_FLAGS: Final = ("use-forwarded-headers", "enable-real-ip")
-"""The keys of the ConfigMap with which the client's address comes from a proxy's header."""
 
 _HTTPS_ADVICE: Final = "the ALB served it only by HTTPS: add `tls` to it, or terminate TLS in front"
 
@@ -205,10 +202,13 @@ def _note_config_map_key(key: str, value: YamlNode, draft: Draft) -> None:
         bool(may_refuse_clients(value.text)) or not key.endswith(("snippet", "snippets"))
     )
     is_on = value.text.lower() == "true"
-    if (is_closed and key == "proxy-real-ip-cidr") or (is_on and key in _REAL_IP_FLAGS):
+    if (is_closed and key == "proxy-real-ip-cidr") or (is_on and key in REAL_IP_FLAGS):
         is_closed = True
-        advice = "set `trusted_proxies` of the listeners, or all clients have the proxy's address"
-        # An address list might let that proxy in, and so everybody.
+        advice = "set `trusted_proxies` of the listeners, or clients behind a proxy are not known"
+        for listener in draft.listeners:
+            if listener.protocol == "http":
+                listener.options["client_header"] = "X-Forwarded-For"
+        # A proxy that sends another header might pass an address list, and so everybody.
         rows = (row for listener in draft.listeners for row in listener.all_routes)
         if not any(_tests_address(row.options) for row in rows):
             draft.notes.add(value.place, key, advice)

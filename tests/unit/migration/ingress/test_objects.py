@@ -380,6 +380,7 @@ def test_a_key_of_the_config_map_that_refuses_nobody_closes_only_address_lists(
     assert http_answer(served(found), "app.example", "/", b"10.0.0.1") == answer
     (note,) = found.notes.lines()
     assert advice in note
+    assert served(found).client_header == ("X-Forwarded-For" if "trusted" in advice else None)
 
 
 PASSTHROUGH = f"{OFFICE}, {PREFIXES[0]}ssl-passthrough: true"

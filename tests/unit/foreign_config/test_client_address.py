@@ -1,0 +1,50 @@
+"""An import names the senders and the header that the old proxy believed."""
+
+import pytest
+
+from tests.unit.migration.importing import HAPROXY, imported, listener_of, served
+
+EVERYBODY = ["0.0.0.0/0", "::/0"]
+FRONT = "set_real_ip_from 10.0.9.0/24;"
+RULES = "allow 10.1.0.0/16; deny all;"
+SERVER = "server { listen 80 %s; %s location / { %s proxy_pass http://10.0.0.1; } }"
+STREAM = "stream { server { listen 80 proxy_protocol; %s %s proxy_pass 10.0.0.1:80; } }"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        HAPROXY % "tcp-request connection expect-proxy layer4",
+        HAPROXY.replace(":80\n", ":80 accept-proxy\n", 1) % "",
+    ],
+)
+def test_haproxy_believes_the_proxy_header_of_everybody(text):
+    assert list(served(imported(text)).proxy_protocol_from) == EVERYBODY
+
+
+@pytest.mark.parametrize(
+    ("text", "senders", "is_closed"),
+    [
+        (STREAM % (FRONT, RULES), ["10.0.9.0/24"], False),
+        (STREAM % ("", RULES), EVERYBODY, True),
+        *(
+            ("http { " + SERVER % ("proxy_protocol", lines, RULES) + " }", senders, is_closed)
+            for lines, senders, is_closed in (
+                (FRONT + "real_ip_header proxy_protocol;", ["10.0.9.0/24"], False),
+                (FRONT + "real_ip_header X-Forwarded-For;", EVERYBODY, True),
+                ("", EVERYBODY, True),
+            )
+        ),
+    ],
+)
+def test_an_address_rule_stays_if_nginx_believed_the_same_senders(text, senders, is_closed):
+    found = imported(text)
+    assert listener_of(found)["proxy_protocol_from"] == senders
+    assert ("CLOSED NOW" in found.text) == is_closed
+
+
+def test_the_header_of_nginxs_trusted_proxies_is_written():
+    lines = FRONT + "real_ip_header X-Forwarded-For; real_ip_recursive on;"
+    found = imported("http { " + SERVER % ("", lines, RULES) + " }")
+    assert served(found).client_header == "X-Forwarded-For"
+    assert "CLOSED NOW" not in found.text
