@@ -179,7 +179,8 @@ def test_further_lines_give_a_valid_file(tmp_path: Path) -> None:
     lines = {
         "node": "workers = 2",
         "kubernetes": "shared_hosts = false\n",
-        "listeners": 'trusted_proxies = ["10.0.0.0/8"]\nproxy_protocol = true',
+        "listeners": 'trusted_proxies = ["10.0.0.0/8"]\nproxy_protocol = true\n'
+        'proxy_protocol_from = ["10.0.0.0/8"]',
         "tls": 'min_version = "1.3"',
         "tables": '[pool.own]\ndiscover = "k8s:shop/app:http"',
     }

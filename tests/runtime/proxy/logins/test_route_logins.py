@@ -417,9 +417,9 @@ async def test_the_pages_of_the_service_hear_the_same_address(tmp_path):
     asks = ASKS + '[[listener.routes]]\npath = "/login"\npool = "login"\n'
     async with asking(tmp_path, asks=asks) as rig:
         _, _, page = await asked(
-            rig, get(b"/login", b"X-Real-IP: 10.0.0.1", b"Client-IP: 10.0.0.1")
+            rig, get(b"/login", b"X-Real-IP: 10.0.0.1", b"True-Client-IP: 10.0.0.1")
         )
-        assert page["x-real-ip"] == page["client-ip"] == b"127.0.0.1"
+        assert page["x-real-ip"] == page["true-client-ip"] == b"127.0.0.1"
 
 
 async def test_a_client_cannot_forge_the_fields_that_the_login_service_sets(rig: Rig):
