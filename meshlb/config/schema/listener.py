@@ -306,8 +306,7 @@ class ListenerSettings(DeclaredTable):
     """Require a PROXY protocol header, version 1 or 2, at the start of every connection, and close
     connections without one. The client address in the header is used for stickiness and
     `X-Forwarded-For`. If the header has none (`LOCAL`, `UNKNOWN`), the connection's source address
-    is used. Anybody who can connect can claim any address, so let only your own proxies reach such
-    a listener.
+    is used. `proxy_protocol_from` says who may send the header.
 
     If the proxy in front terminates TLS, have it report that in a version 2 header (HAProxy:
     `send-proxy-v2-ssl`). Then `X-Forwarded-Proto` is `https`, and meshlb's cookie is `Secure`.
@@ -315,7 +314,8 @@ class ListenerSettings(DeclaredTable):
 
     proxy_protocol_from: NetworkList = option_for(HTTP + TCP + FORWARD, default=())
     """The proxies that may send a PROXY header; `proxy_protocol` requires it. Connections from any
-    other address are closed."""
+    other address are closed. Each of these proxies can claim any address, so if you list all
+    addresses, `["0.0.0.0/0", "::/0"]`, let only your own proxies reach the listener."""
 
     trusted_proxies: NetworkList = option_for(
         HTTP,
@@ -329,16 +329,21 @@ class ListenerSettings(DeclaredTable):
     clients. With a login service, the outermost proxy must [replace
     `X-Forwarded-Host`](security.md#logins-behind-a-proxy).
 
-    A proxy that writes only one of `X-Forwarded-For` and `Forwarded` may pass on the other one
-    unchecked. If the two name different clients, meshlb uses the header that it has seen this proxy
-    send alone lately. Until then, or if the proxy writes a word such as `unknown`, [the client is
-    not known](security.md#clients-that-a-proxy-does-not-name), and has the address `0.0.0.0`.
+    Only they can send `X-Real-IP` to backends.
     """
 
     client_header: Literal["X-Forwarded-For", "Forwarded"] | None = option_for(
         HTTP, shown="`X-Forwarded-For`"
     )
-    """The header in which the `trusted_proxies` name the client."""
+    """The header in which the `trusted_proxies` name the client. A client's copy of the other one
+    reaches no backend.
+
+    If a proxy names the client only in the other header, or writes a word such as `unknown`, [the
+    client is not known](security.md#clients-that-a-proxy-does-not-name), and has the address
+    `0.0.0.0`. While this option is unset, that holds for all clients of a proxy that has sent
+    `Forwarded` alone. If it is set without `trusted_proxies`, it holds for every request with this
+    header.
+    """
 
     login_host: Literal["host", "forwarded"] | None = option_for(HTTP)
     """The host that a login service judges behind `trusted_proxies`."""

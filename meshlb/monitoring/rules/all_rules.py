@@ -26,6 +26,7 @@ from meshlb.monitoring.rules import (
     storage,
     symptoms,
 )
+from meshlb.monitoring.rules.client_header import client_header_findings
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.fallbacks import fallback_findings
 from meshlb.monitoring.rules.fitness import with_sick_members
@@ -130,6 +131,11 @@ RULES: Final = (
     Rule(
         from_live_node=lambda sources, _: transparency_findings(
             sources.serving.plane.listeners.transparency_faults()
+        )
+    ),
+    Rule(
+        from_live_node=lambda sources, _: client_header_findings(
+            sources.serving.plane.forwarded_guard.listed()
         )
     ),
     # These are configured IP addresses that the machine does not have.

@@ -34,6 +34,7 @@ HANDLED: dict[str, Collection[str]] = {
     "on_unusable_store": {"stop", "empty"},
     "HealthSettings.protocol": {"tcp", "grpc", "udp"},
     "ListenerSettings.protocol": {"http", "tcp", "udp", "forward"},
+    "ListenerSettings.client_header": {"X-Forwarded-For", "Forwarded"},
     "OldProxySettings.hash": {"nginx", "nginx-consistent", "haproxy"},
     "OldProxySettings.hash_of": {"address", "binary-address", "key"},
     "OldProxySettings.part": {"whole", "prefix", "suffix"},
