@@ -98,7 +98,6 @@ def _warnings_for_merged_settings(settings: Settings) -> Iterator[str]:
     yield from _open_proxies(settings)
     yield from _udp_source_address_mistakes(settings)
     yield from _proxy_tlvs_without_tls(settings)
-    yield from _auth_without_path(settings)
     yield from _redirecting_error_pages(settings)
     yield from _unmatchable_certificate_conditions(settings)
     yield from _log_files_named_by_mistake(settings)
@@ -570,17 +569,6 @@ def _proxy_tlvs_without_tls(settings: Settings) -> Iterator[str]:
                 f"pool.{name}.proxy_tlvs: backends learn no name, as no listener with `tls` uses"
                 " the pool; what a proxy in front reports is not passed on"
             )
-
-
-def _auth_without_path(settings: Settings) -> Iterator[str]:
-    for listener_index, listener in enumerate(settings.listeners):
-        for route_index, route in enumerate(listener.routes):
-            if route.auth is not None and route.auth.path is None:
-                yield (
-                    f"listener[{listener_index}].routes[{route_index}].auth: has no `path`, "
-                    "so / is requested, which may be a public page; set the path at which the "
-                    'service checks logins, such as "/oauth2/auth", or "/" if that is right'
-                )
 
 
 # Files -------------------------------------------------------------------------------------

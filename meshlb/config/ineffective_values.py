@@ -234,7 +234,7 @@ def _mistakes_in_auth(route: RouteSettings, listener: ListenerSettings) -> Mista
     yield from _foreign_variables(("path",), auth.path)
     yield from _foreign_variables(("sign_in",), auth.sign_in)
     yield from _wildcards_in_names("fields", auth.fields)
-    for name in _find_placeholders(auth.path or ""):
+    for name in _find_placeholders(auth.path):
         if name not in LOGIN_URL_PLACEHOLDERS.values:
             yield (
                 ("path",),

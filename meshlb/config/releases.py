@@ -18,6 +18,7 @@ _ADDED_AFTER_0_10_0: Final = (
     "listener.*.client_header",
     "listener.*.login_host",
     "listener.*.proxy_protocol_from",
+    "listener.*.trusted_headers",
     "node.ephemeral",
 )
 

@@ -156,7 +156,7 @@ def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
     )
     return [
         *(message for message in found if not message.startswith(invalid_table_prefixes)),
-        *map(from_error, details),
+        *(from_error(error) for error in details if not _is_reported(error, found)),
         *(
             f"{paths.show(inner_path)}: {advice}"
             for error in details
@@ -164,6 +164,15 @@ def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
             for inner_path, advice in placement.for_keys_inside(error["loc"], error["input"])
         ),
     ]
+
+
+def _is_reported(error: ErrorDetails, found: list[str]) -> bool:
+    """Return whether `error` is a missing option about which `found` has better advice."""
+    location = error["loc"]
+    return error["type"] == "missing" and any(
+        message.startswith(f"{paths.show(location[:-1])}: has no `{location[-1]}`")
+        for message in found
+    )
 
 
 def _is_table(option_path: OptionPath) -> bool:

@@ -31,11 +31,13 @@ from meshlb.config.values.kinds import (
     ATTACHED_FILE,
     DESTINATION,
     FLAG,
+    HEADER_NAME,
     PROXY_URL,
     NetworkList,
     duration,
     ip_port,
     one_of,
+    public_text,
     size,
     whole_number,
 )
@@ -57,6 +59,8 @@ listener serves. No name in a file can contain this character.
 
 _ADMIT_NETWORKS: Final = "to admit only some networks, use `from`"
 _ADMIT_OR_REFUSE_NETWORKS: Final = f"{_ADMIT_NETWORKS}; to refuse some networks, use `not_from`"
+
+_HEADER_NAME: Final = public_text(HEADER_NAME, "the name of a header")
 
 
 class TimeoutSettings(Table):
@@ -326,8 +330,7 @@ class ListenerSettings(DeclaredTable):
     """The proxies whose `X-Forwarded-*` and `Forwarded` headers are trusted, both for the client's
     address and for the scheme (`X-Forwarded-Proto: https`). These headers are dropped if they come
     from any other address. List the proxies in front of this node, never a whole network of
-    clients. With a login service, the outermost proxy must [replace
-    `X-Forwarded-Host`](security.md#logins-behind-a-proxy).
+    clients. With a login service, also set `login_host`.
 
     A proxy that writes only one of `X-Forwarded-For` and `Forwarded` may pass on the other one
     unchecked. If the two name different clients, meshlb uses the header that it has seen this proxy
@@ -341,7 +344,19 @@ class ListenerSettings(DeclaredTable):
     """The header in which the `trusted_proxies` name the client."""
 
     login_host: Literal["host", "forwarded"] | None = option_for(HTTP)
-    """The host that a login service judges behind `trusted_proxies`."""
+    """The host that a route's `auth` service judges behind `trusted_proxies`, and that its backends
+    get. Use `"host"` if the proxy in front keeps `Host`. Use `"forwarded"` only if it sends an
+    internal name there, and [replaces `X-Forwarded-Host`](security.md#logins-behind-a-proxy).
+
+    It is required with `trusted_proxies` and `auth`. While it is not set, the login of an Ingress
+    refuses a request whose two hosts differ, with 403.
+    """
+
+    trusted_headers: tuple[Annotated[str, _HEADER_NAME], ...] = option_for(HTTP, default=())
+    """Headers that the `trusted_proxies` set themselves, such as `["X-Original-URL"]` or
+    `["Remote-User"]`. Backends get them from these proxies, even where [they are otherwise
+    removed](security.md#headers-that-clients-cannot-send). The proxies must drop a client's copy.
+    """
 
     abort_on_close: Annotated[bool, FLAG] = option_for(
         HTTP + FORWARD, default=True, elsewhere=OnOtherProtocols.IGNORED

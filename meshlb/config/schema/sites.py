@@ -16,6 +16,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Final, TypeVar
 
+from meshlb.config.schema.auth import AuthSettings
+from meshlb.config.schema.guarded_fields import PoolFields, fields_guarded_by
 from meshlb.config.schema.route import RouteSettings
 from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.config.values.pool_weights import PoolWeights
@@ -68,7 +70,8 @@ class Site:
     has_only_challenges: bool = False
 
     @property
-    def _routes(self) -> tuple[RouteSettings, ...]:
+    def routes(self) -> tuple[RouteSettings, ...]:
+        """The routes for all clients."""
         return (*self.plain, *self.secure)
 
     @cached_property
@@ -79,23 +82,33 @@ class Site:
     @cached_property
     def unsplit_pools(self) -> frozenset[PoolName]:
         """The pools that the site uses directly, rather than through a weighted split."""
-        direct_pools = (self.passthrough, *(route.pool for route in self._routes))
+        direct_pools = (self.passthrough, *(route.pool for route in self.routes))
         return self.auth_pools.union(filter(None, direct_pools))
 
     @cached_property
+    def logins(self) -> frozenset[AuthSettings]:
+        """The external `auth` services that authorize the site's requests."""
+        return frozenset(route.auth for route in self.routes if route.auth is not None)
+
+    @cached_property
     def auth_pools(self) -> frozenset[PoolName]:
-        """The pools of the external `auth` services that authorize the site's requests."""
-        return frozenset(route.auth.pool for route in self._routes if route.auth is not None)
+        """The pools of those services."""
+        return frozenset(auth.pool for auth in self.logins)
+
+    @cached_property
+    def guarded_fields(self) -> tuple[PoolFields, ...]:
+        """The headers that clients must not freely send to the site's pools."""
+        return tuple({*fields_guarded_by(self.routes)})
 
     @cached_property
     def protected_pools(self) -> frozenset[PoolName]:
         """The pools of the routes that require authorization by an `auth` service."""
-        return frozenset(pool for route in self._routes if route.auth for pool in route.pools)
+        return frozenset(pool for route in self.routes if route.auth for pool in route.pools)
 
     @cached_property
     def users_files(self) -> frozenset[Path]:
         """The `htpasswd` files of the routes that require a login."""
-        return frozenset(route.users_file for route in self._routes if route.users_file)
+        return frozenset(route.users_file for route in self.routes if route.users_file)
 
     @property
     def access_control_files(self) -> frozenset[Path]:
@@ -107,7 +120,7 @@ class Site:
     @cached_property
     def splits(self) -> tuple[PoolWeights, ...]:
         """The weighted splits between pools in the site's routes, without duplicates."""
-        return tuple(dict.fromkeys(route.split for route in self._routes if route.split))
+        return tuple(dict.fromkeys(route.split for route in self.routes if route.split))
 
     @cached_property
     def is_simple(self) -> bool:

@@ -45,20 +45,6 @@ def test_an_unreachable_sticky_rule_gets_a_warning():
     assert advice("http", HEADER, ADDRESS) == advice("http", COOKIE, HEADER, ADDRESS) == []
 
 
-def test_an_auth_service_without_a_path_gets_a_warning():
-    text = """
-[[listener]]
-name = "web"
-bind = "127.0.0.1:8080"
-routes = [{{ pool = "app", auth = {{ pool = "app"{path} }} }}]
-[pool.app]
-backend = [{{ name = "s1", address = "127.0.0.1:9001" }}]
-"""
-    [line] = warnings(parse(text.format(path=""), directory=Path()))
-    assert line.startswith("listener[0].routes[0].auth: has no `path`")
-    assert list(warnings(parse(text.format(path=', path = "/"'), directory=Path()))) == []
-
-
 def test_cluster_addresses_of_another_family_get_a_warning():
     text = f"""
 [cluster]

@@ -176,15 +176,15 @@ refuse = 403; redirect = "https://a.example"
     but found `redirect` and `refuse`
 refuse = 403; strip_prefix = "/a"
     .strip_prefix: requires `pool` or `files`
-refuse = 403; auth = { pool = "app" }
+refuse = 403; auth = { pool = "app", path = "/v" }
     : `auth` has no effect with `refuse`; remove it
 pool = "app"; realm = "a"
     .realm: requires `users_file`
 pool = "app"; headers = { set_request = { "X-User" = "{user}" } }
     .headers.set_request.X-User: uses {user}, which requires `users_file` in the route
-pool = "app"; auth = { pool = "apt" }
+pool = "app"; auth = { pool = "apt", path = "/v" }
     .auth.pool = "apt": there is no such pool; did you mean "app"?
-pool = "app"; auth = { pool = "app", fields = ["Set-Cookie"] }
+pool = "app"; auth = { pool = "app", path = "/v", fields = ["Set-Cookie"] }
     .auth.fields[0] = "Set-Cookie": expected the name of a header that the proxy does not manage
     itself, such as "Remote-User", or "X-User=Remote-User" to rename it
 """

@@ -29,6 +29,7 @@ HANDLED: dict[str, Collection[str]] = {
     "flush": {"always", "second"},
     "hash_by": {"path", "target"},
     "kernel_relay": {"auto", "off", "required"},
+    "login_host": {"host", "forwarded"},
     "mode": {"safe", "available", "strict"},
     "on_sickness": {"hand-over", "report"},
     "on_unusable_store": {"stop", "empty"},

@@ -260,7 +260,7 @@ def test_a_route_has_one_login(tmp_path: Path) -> None:
     (tmp_path / "users").write_text(f"ali:{HASH}\n")
     text = MINIMAL + '[[listener.routes]]\npool = "app"\nusers_file = "users"\n'
     parse(text, directory=tmp_path)
-    assert faults_of(text + 'auth = { pool = "app" }\n', tmp_path) == [
+    assert faults_of(text + 'auth = { pool = "app", path = "/v" }\n', tmp_path) == [
         "listener[0].routes[0]: has both `users_file` and `auth`; expected only one of them"
     ]
 
