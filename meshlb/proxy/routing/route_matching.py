@@ -60,7 +60,6 @@ from meshlb.proxy.route_parts.host_path import (
 from meshlb.proxy.routing.acme_exception import HttpsTargets, redirects_challenge
 from meshlb.proxy.routing.address_rules import AddressRules
 from meshlb.proxy.routing.closed_paths import CLOSING_REASONS, closes_by_conditions, strictest_route
-from meshlb.proxy.routing.named_hosts import NamedHosts
 from meshlb.proxy.routing.regex_budget import RegexBudget, TooCostlyError, regex_work_per_byte
 from meshlb.proxy.routing.route import NOT_FOUND_ROUTE, Route
 from meshlb.proxy.routing.unknown_client import UnknownClientRouting
@@ -132,7 +131,6 @@ class RouteTable:
         "_exact_hosts",
         "_further_routes_of",
         "_indexes_by_host",
-        "_named_hosts",
         "_ordered_routes",
         "_pattern_hosts",
         "_route_cache",
@@ -171,7 +169,6 @@ class RouteTable:
         self.not_found_route = not_found_route
         self._further_routes_of = further_routes_of
         self._routes = routes
-        self._named_hosts: NamedHosts | None = None
         """Made at the first use, because only a login service behind a proxy needs it."""
         self.address_rules: AddressRules | None = None
         self.certificate_checks: ClientChecksByHost | None = None
@@ -258,19 +255,6 @@ class RouteTable:
         """Return whether the request's host and the TLS server name have different client CAs."""
         checks = self.certificate_checks
         return checks is not None and checks.differ(host_of(request.host), server_name_of(client))
-
-    def host_patterns_of(self, authority: bytes) -> set[bytes]:
-        """Return the hosts and host patterns in routes that match the `Host` field `authority`.
-
-        They tell whether different routes serve two host names; see `public_host.HostPatterns`.
-        """
-        if self._named_hosts is None:
-            self._named_hosts = NamedHosts(self._routes)
-        host = host_of(authority)
-        found = self._named_hosts.matching(host)
-        if self._further_routes_of is not None:
-            found |= NamedHosts(self._further_routes_of(host)).matching(host)
-        return found
 
     def refusal_route(self, status: int) -> Route:
         """Return a route that refuses with `status`, with the listener's headers and pages."""
