@@ -478,7 +478,9 @@ NOT_MEASURED = {
         *("listener.routes.unless.certificate", "listener.routes.unless.certificate_regex"),
         "pool.sticky.by = certificate",
     ),
-    "Python carries these requests": ("pool.tls.use_request_host",),
+    "Python carries these requests": (
+        *("pool.tls.use_request_host", "listener.login_host", "listener.trusted_headers"),
+    ),
     "These affect only probes": (
         *("pool.health.scheme", "pool.health.port", "pool.health.protocol"),
         *("pool.health.method", "pool.health.headers", "pool.health.body", "pool.health.status"),

@@ -60,11 +60,7 @@ class AuthSettings(Table):
     `-For`, `X-Original-URL`, `-URI` and `-Method`, and `X-Real-IP`. They contain the path as the
     backend will get it and the client's real address, whatever the client sent in them.
 
-    **Behind `trusted_proxies`, let the outermost proxy replace `X-Forwarded-Host`**; by default,
-    HAProxy and nginx pass on a client's. The service judges the host in that header, or `Host` if
-    different routes of the listener name the two. So a client can still have another host judged
-    if one of the two has no route of its own, or if one wildcard route takes both. See [logins
-    behind a proxy](security.md#logins-behind-a-proxy).
+    Behind `trusted_proxies`, the listener's `login_host` says which host the service judges.
 
     The login page needs a route of its own, without `auth`. See [an
     example](common-jobs.md#a-login-in-front).
@@ -73,11 +69,13 @@ class AuthSettings(Table):
     pool: Annotated[PoolName, LABEL]
     """The pool in which the service runs."""
 
-    path: Annotated[str, _PATH] | None = if_unset("`/`")
-    """The path to request from the service: `/oauth2/auth` for oauth2-proxy,
-    `/api/authz/forward-auth` for Authelia. If it is not set, `/` is requested. Many services show a
-    public page there, so an HTML response then admits nobody. It may have the placeholders of
-    `sign_in`."""
+    path: Annotated[str, _PATH]
+    """The path at which the service checks logins: `/oauth2/auth` for oauth2-proxy,
+    `/api/authz/forward-auth` for Authelia. It may have the placeholders of `sign_in`, as in
+    `/check{target}`.
+
+    Many services show their login page at `/`, so an HTML response to that path admits nobody. If
+    only users who have logged in get that page, write `/?`."""
 
     method: Annotated[str, _METHOD] = "GET"
     """The method of the request to the service, which never has a body."""
@@ -85,8 +83,8 @@ class AuthSettings(Table):
     fields: tuple[Annotated[str, _COPIED_HEADER], ...] = ()
     """Headers to copy from the service's response into the request to the backend, such as
     `["Remote-User", "Remote-Groups"]`. `"X-User=Remote-User"` copies `Remote-User` as `X-User`.
-    Headers that the client sent under these or similar names are always dropped, and so are the
-    service's other headers."""
+    Clients [cannot send these headers](security.md#headers-that-clients-cannot-send) on any route
+    to the same pool. List every header that the backend trusts."""
 
     host: Annotated[str, _HOST_HEADER] | None = if_unset("the host that the client asks for")
     """The `Host` header to send to the service. Set it if the service hosts several sites."""

@@ -287,7 +287,7 @@ def _read_auth_request(scope: Scope, directive: Directive, server: ServerAccess)
         if if_block.find_last("return"):
             http.notes.add_for_line(if_block, "the login service is asked about these requests too")
 
-    auth: Options = {"pool": pool.name, "path": path}
+    auth: Options = {"pool": pool.name, "path": auth_path_of(path)}
     # Unless a directive sets another `Host`, nginx sends the host from `proxy_pass`.
     headers = (
         header for header in location.peek("proxy_set_header") if "$proxy_host" not in header.words
@@ -355,6 +355,13 @@ def _read_subrequest(
     A change that cannot be converted, and that may affect the service's decision, is recorded as a
     lost access rule.
     """
+    if "trusted_proxies" in listener_options:
+        # The forwarded host is judged only if every login of the listener asks for that.
+        headers = (" ".join(header.words).lower() for header in location.peek("proxy_set_header"))
+        is_forwarded = "x-forwarded-host $http_x_forwarded_host" in headers
+        if listener_options.get("login_host") != "host":
+            listener_options["login_host"] = "forwarded" if is_forwarded else "host"
+
     for directive in location.use_all("proxy_set_header"):
         name = directive.value.lower()
         value = "".join(directive.words[1:])
@@ -505,6 +512,11 @@ def _read_sign_in(
         auth["sign_in"] = sign_in
     else:
         notes.add_for_line(page, _SIGN_IN_ADVICE)
+
+
+def auth_path_of(path: str) -> str:
+    """Return `auth.path` for a service at `path`. nginx takes a page at `/` for approval too."""
+    return "/?" if path == "/" else path
 
 
 def with_placeholders(url: str) -> str:

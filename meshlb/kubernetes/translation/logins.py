@@ -10,7 +10,7 @@ from typing import Final
 
 from meshlb.config.schema import RouteSettings
 from meshlb.foreign_config.addresses import backend_address
-from meshlb.foreign_config.nginx.logins import sign_in_of, with_placeholders
+from meshlb.foreign_config.nginx.logins import auth_path_of, sign_in_of, with_placeholders
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.objects import (
@@ -138,7 +138,7 @@ def login_service(
         annotations.add_finding(Finding("auth-url", advice, url, is_access_rule=True))
         return None
 
-    options: Options = {"path": path}
+    options: Options = {"path": auth_path_of(path)}
     if annotations.has("auth-url"):
         always_sets_cookie = annotations.flag("auth-always-set-cookie")
     else:

@@ -20,8 +20,8 @@ from meshlb.proxy.data_plane.listener_resources import ListenerResources
 from meshlb.proxy.data_plane.reload_preparation import DataPlaneFactory, PreparedChange
 from meshlb.proxy.listeners.listener import StreamListener
 from meshlb.proxy.listeners.listener_set import ListenerSet
-from meshlb.proxy.rewriting.certificate_fields import identity_fields_of
 from meshlb.proxy.routing.acme_exception import HttpsListener
+from meshlb.proxy.routing.guarded_fields import GuardedFields, guarded_fields_of
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.upstream.pool import Pool
 
@@ -56,6 +56,7 @@ class RouteBuilder:
         self._limits = limits
         self._splits = splits
         self._settings = settings
+        self._last_guarded: tuple[Settings, GuardedFields] | None = None
         self.nursery: trio.Nursery | None = None
 
     def for_listener(
@@ -81,7 +82,7 @@ class RouteBuilder:
             admin=settings.admin,
             splits=self._splits,
             sites=settings.sites,
-            identity_fields=identity_fields_of(settings),
+            guarded_fields=self._guarded_fields_of(settings),
             https_listeners=self._https_listeners,
         )
 
@@ -102,11 +103,9 @@ class RouteBuilder:
             return trio.from_thread.run_sync(self._make_internal_pool, route, pages)
 
         sites_change = change.sites_change
-        identity_fields = identity_fields_of(change.settings)
+        guarded_fields = self._guarded_fields_of(change.settings)
         listeners = change.settings.listeners
-        # The identity fields are the headers that tell backends about client certificates. If they
-        # have changed, even a partial reload affects every listener.
-        if sites_change is not None and identity_fields == identity_fields_of(self._settings()):
+        if sites_change is not None:
             # Skip the unaffected listeners: hundreds of Kubernetes Gateways must not make each
             # change of a route slow. A scope selects the sites of a Gateway; others have "".
             changed_scopes = {"", *(split_key(key)[0] for key in sites_change.hosts)}
@@ -117,6 +116,7 @@ class RouteBuilder:
                 or each.name in sites_change.listeners
                 # It uses a changed pool.
                 or before[each.name].by_name.keys() & sites_change.pools.keys()
+                or before[each.name].pools_guarded_otherwise(guarded_fields)
             )
         by_listener = {}
         for listener in listeners:
@@ -137,10 +137,17 @@ class RouteBuilder:
                 splits=self._splits,
                 sites=change.settings.sites,
                 before=to_update,
-                identity_fields=identity_fields,
+                guarded_fields=guarded_fields,
                 https_listeners=self._https_listeners,
             )
         return by_listener
+
+    def _guarded_fields_of(self, settings: Settings) -> GuardedFields:
+        """Return the guarded headers of all pools, computed only once for all listeners."""
+        last = self._last_guarded
+        if last is None or last[0] is not settings:
+            last = self._last_guarded = settings, guarded_fields_of(settings)
+        return last[1]
 
     def _https_listeners(self) -> list[HttpsListener]:
         """Return the HTTP listeners in force that terminate TLS."""

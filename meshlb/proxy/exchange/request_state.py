@@ -29,6 +29,7 @@ from meshlb.core.affinity.dispatch import (
     Dispatch,
 )
 from meshlb.core.affinity.split import Split
+from meshlb.core.protocols.http.fields import hyphenated
 from meshlb.core.protocols.http.forwarded import ClientFacts, as_ip
 from meshlb.core.protocols.http.framing import may_be_request_trailer
 from meshlb.core.protocols.http.placeholders import NO_VARIABLES, RequestVariables
@@ -43,6 +44,7 @@ from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.proxy.exchange.backends.retries import Retries
 from meshlb.proxy.exchange.bodies.buffered_request import BufferedRequest
+from meshlb.proxy.filters.judged_host import JudgedHost
 from meshlb.proxy.logins.route_login import LoginProof
 from meshlb.proxy.logs import reasons
 from meshlb.proxy.logs.access_line import AccessLine
@@ -339,9 +341,13 @@ class RequestState:
             self._facts_request = request
         return self._client_facts
 
-    def host_patterns_of(self, authority: bytes) -> set[bytes]:
-        """Return the host patterns of the listener's routes that match a `Host` field."""
-        return self.context.routes.host_patterns_of(authority)
+    def has_stricter_route(self, request: RequestHead) -> bool:
+        """Return whether `request` would be refused, or need a login that `route` does not have."""
+        other = self.find_route(request)
+        if other.action.refuses or other.settings is None:
+            return True
+        login = self.route.login
+        return other.login is not None and (login is None or login.key != other.login.key)
 
     def find_route(self, request: RequestHead) -> Route:
         """Return the route of `request`, which need not be the current request yet."""
@@ -394,7 +400,9 @@ class RequestState:
 
     def backend_host(self, request: RequestHead) -> str:
         """Return the host that the backend gets for `request`; empty unless it is a DNS name."""
-        host = host_of(self.route.backend_host or request.host).decode("latin-1")
+        judged = self.route.filters.find(JudgedHost)
+        requested = request.host if judged is None else judged.host_for_backend(self, request)
+        host = host_of(self.route.backend_host or requested).decode("latin-1")
         return host if _is_dns_name(host) and as_ip(host) is None else ""
 
     def allows_trailer(self, name: bytes) -> bool:
@@ -402,7 +410,9 @@ class RequestState:
 
         Some servers merge trailers into the header fields, and so into those that the route sets.
         """
-        return may_be_request_trailer(name) and not self.route.filters.withholds(name)
+        is_from_login = hyphenated(name) in self.known_variables.service_fields
+        is_withheld = is_from_login or self.route.filters.withholds(name)
+        return may_be_request_trailer(name) and not is_withheld
 
     def current_pool(self) -> Pool:
         """Return the request's pool, or the pool that has taken its place after a reload."""

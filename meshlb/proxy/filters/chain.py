@@ -110,7 +110,7 @@ class FilterChain:
         # A trusted proxy may have passed on `X-Forwarded-*` fields that its client has written.
         lines += client_lines
         for route_filter in self.edit_client_fields:
-            lines = route_filter.edit_client_fields(request, lines)
+            lines = route_filter.edit_client_fields(state, request, lines)
         for route_filter in self.edit_request:
             lines = route_filter.edit_request(state, request, lines)
         head = b"%b%b%b\r\n" % (request_line, lines, request.upgrade_lines)

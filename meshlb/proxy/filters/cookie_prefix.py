@@ -9,7 +9,7 @@ from typing import Self
 from meshlb.config.schema import RouteSettings
 from meshlb.core.affinity.migration.old_proxy import without_prefix
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.proxy.filters.filter import Filter
+from meshlb.proxy.filters.filter import Filter, FilteredRequest
 from meshlb.proxy.plans.steps import Do, Step
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
 from meshlb.proxy.route_parts.route_source import RouteSource
@@ -32,7 +32,9 @@ class CookiePrefix(Filter):
         }
         return cls(tuple(sorted(names))) if names else None
 
-    def edit_client_fields(self, request: RequestHead, lines: bytes) -> bytes:
+    def edit_client_fields(
+        self, state: FilteredRequest, request: RequestHead, lines: bytes
+    ) -> bytes:
         for name in self.names:
             lines = without_prefix(lines, name)
         return lines

@@ -78,8 +78,8 @@ class FilteredRequest(Protocol):
     def client_of(self, request: RequestHead) -> ClientFacts:
         """Return the client's address and scheme, as far as trusted proxies state them."""
 
-    def host_patterns_of(self, authority: bytes) -> set[bytes]:
-        """Return the host patterns of the listener's routes that match a `Host` field."""
+    def has_stricter_route(self, request: RequestHead) -> bool:
+        """Return whether `request` would be refused, or need a login that this one has not."""
 
     def variables(self) -> RequestVariables:
         """Return `known_variables`, after computing them if that has not been done yet."""
@@ -214,7 +214,9 @@ class Filter(ABC):
         """Return the request target for the backend, or None to leave it to the next filter."""
         return None
 
-    def edit_client_fields(self, request: RequestHead, lines: bytes) -> bytes:
+    def edit_client_fields(
+        self, state: FilteredRequest, request: RequestHead, lines: bytes
+    ) -> bytes:
         """Edit the client's header `lines` and `X-Forwarded-*`, before any filter adds its own."""
         return lines
 

@@ -5,17 +5,13 @@
 
 from dataclasses import replace
 from functools import partial
-from typing import Self
+from typing import Final, Self
 
 from meshlb.config.schema import RouteSettings
-from meshlb.core.protocols.http.fields import filter_fields
-from meshlb.core.protocols.http.public_host import (
-    host_for_login,
-    with_consistent_forwarded_host,
-    with_forwarded_host,
-)
+from meshlb.core.protocols.http.fields import without_fields
+from meshlb.core.protocols.http.judged_host import LoginHost, judged_host
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.errors import UpstreamError
+from meshlb.errors import DownstreamError, UpstreamError
 from meshlb.outcomes import Reason
 from meshlb.proxy.filters.filter import AdmissionResult, Filter, FilteredRequest, WaitingClient
 from meshlb.proxy.filters.prefix import target_without_prefix
@@ -37,21 +33,29 @@ from meshlb.proxy.route_parts.plan_draft import (
 from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.records import dataclass
 
+_UNCLEAR_HOST: Final = (
+    "the host for the login service is unclear: `X-Forwarded-Host` is malformed, or differs from"
+    " `Host` while the listener has no `login_host`"
+)
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Login(Filter):
     """Admits or refuses requests according to `login`, a password check or a login service."""
 
     login: RouteLogin
+    login_host: LoginHost = "host"
 
     @classmethod
     def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if settings.users_file is None and settings.auth is None:
             return None
-        listener_headers = source.listener.headers
-        return cls(
-            login_of(settings, listener_headers, source.pools, source.users, source.identity_fields)
+        listener = source.listener
+        login = login_of(
+            settings, listener.headers, source.pools, source.users, source.guarded_fields
         )
+        # A password is valid at every host.
+        return cls(login, listener.login_host) if settings.auth else cls(login)
 
     def admit(self, state: FilteredRequest, request: RequestHead) -> AdmissionResult:
         # If the login has no cached decision, the request waits for one in a task.
@@ -71,13 +75,16 @@ class Login(Filter):
         has a response or has disconnected.
         """
         client = state.client_of(request)
-        host = host_for_login(client, request.host, state.host_patterns_of)
+        host = judged_host(client, request.host, self.login_host)
+        if host is None:
+            refusal = LoginDecision(status=403, error=DownstreamError(403, _UNCLEAR_HOST))
+            return _apply_decision(refusal, state) or False
         decision = await self.login.decide(
             LoginRequest(
                 request=request,
                 client=client.address,
                 host=host,
-                forwarding_lines=with_forwarded_host(client.lines, host),
+                forwarding_lines=client.lines,
                 secure=client.secure,
                 variables=state.variables(),
                 fd=waiting.fd,
@@ -125,19 +132,15 @@ class Login(Filter):
         is_path_checked = self.login.checks_paths and target != ASTERISK_TARGET
         return target_without_prefix(b"", target) if is_path_checked else None
 
-    def edit_client_fields(self, request: RequestHead, lines: bytes) -> bytes:
+    def edit_client_fields(
+        self, state: FilteredRequest, request: RequestHead, lines: bytes
+    ) -> bytes:
         # Drop the fields that only the login, and never a client, may send to the backend.
-        return filter_fields(lines, self.login.withholds)
+        names = state.known_variables.service_fields
+        return without_fields(lines, names, include_lookalikes=True) if names else lines
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
-        if self.login.checks_paths and request.forwarding_headers:
-            # The backend must serve the host that the service has checked, so `Forwarded` may not
-            # name another one than `X-Forwarded-Host`.
-            lines = with_consistent_forwarded_host(lines)
         return lines + state.known_variables.request_lines
-
-    def withholds(self, name: bytes) -> bool:
-        return self.login.withholds(name)
 
     def plan(self, draft: PlanDraft) -> None:
         """Have the C code cache the user's name by the value of `Authorization`."""
@@ -166,6 +169,7 @@ def _apply_decision(decision: LoginDecision, state: FilteredRequest) -> LocalRes
         state.variables(),
         user=decision.user.encode(),
         request_lines=decision.request_lines,
+        service_fields=decision.service_fields,
         response_lines=decision.response_lines,
         adds_to_errors=decision.adds_to_errors,
     )

@@ -14,8 +14,9 @@ from meshlb.proxy.filters.compression import Compression
 from meshlb.proxy.filters.cookie_prefix import CookiePrefix
 from meshlb.proxy.filters.cors import Cors
 from meshlb.proxy.filters.error_pages import ErrorPage
+from meshlb.proxy.filters.field_guard import FieldGuard, MethodGuard
 from meshlb.proxy.filters.filter import Filter
-from meshlb.proxy.filters.forwarded_host import ForwardedHost
+from meshlb.proxy.filters.judged_host import JudgedHost
 from meshlb.proxy.filters.login import Login
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.filters.rate_limit import RateLimit
@@ -30,9 +31,11 @@ from meshlb.proxy.route_parts.route_source import RouteSource
 FILTERS: Final[tuple[type[Filter], ...]] = (
     # First, so that a refused request has a span, too.
     Tracing,
+    # Before all filters that add headers, which it must not remove.
+    FieldGuard,
     # These come before the header rules. The rules may replace `X-Forwarded-Host` and
     # `X-Forwarded-Prefix`, and `Prefix` must not rewrite a `Location` or cookie that they set.
-    ForwardedHost,
+    JudgedHost,
     Rewrite,
     Prefix,
     CookiePrefix,
@@ -42,6 +45,7 @@ FILTERS: Final[tuple[type[Filter], ...]] = (
     # Before the other filters that refuse requests, so that a client without a certificate does not
     # count towards a limit.
     ClientCertificate,
+    MethodGuard,
     # After the header rules, whose CORS fields it replaces. Before the limits and the login,
     # because browsers send a preflight without credentials.
     Cors,

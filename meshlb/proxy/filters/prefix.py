@@ -95,7 +95,9 @@ class Prefix(Filter):
     def edit_target(self, target: bytes) -> bytes | None:
         return target_without_prefix(self.strip_prefix, target) if self.strip_prefix else None
 
-    def edit_client_fields(self, request: RequestHead, lines: bytes) -> bytes:
+    def edit_client_fields(
+        self, state: FilteredRequest, request: RequestHead, lines: bytes
+    ) -> bytes:
         """Of several cookies with the same name, keep the first: it is the one for the prefix."""
         return (
             without_duplicate_cookies(lines, request)

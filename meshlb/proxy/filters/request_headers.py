@@ -1,6 +1,6 @@
 """Changes the headers of requests: `headers.set_request` and the options next to it.
 
-It also removes login and certificate fields that a client has forged. See `rewriting.headers`.
+`rewriting.headers` has the edits.
 """
 
 from typing import Final, Self
@@ -9,7 +9,6 @@ from meshlb.config.schema import HeaderSettings, RouteSettings
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.filters.filter import Filter, FilteredRequest
 from meshlb.proxy.logins.login_settings import edits_with_login
-from meshlb.proxy.rewriting.certificate_fields import removing_identity_fields
 from meshlb.proxy.rewriting.headers import HeaderEdits
 from meshlb.proxy.route_parts.header_steps import header_steps
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
@@ -32,9 +31,6 @@ class RequestHeaders(Filter):
             return None
         # The route may lead to the pages of a login service, which relies on the client's address.
         is_service = bool(source.login_pools) and not source.login_pools.isdisjoint(settings.pools)
-        if source.identity_fields:
-            # Remove the fields in which these pools expect the details of a client's certificate.
-            settings = removing_identity_fields(settings, source.identity_fields)
         if settings.files and not settings.pools and source.error_pages_of(settings):
             # The error pages for static files show the request's `X-Request-ID`. Overwrite that
             # field, so that clients cannot choose the text.

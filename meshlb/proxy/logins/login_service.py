@@ -15,17 +15,17 @@ The service is reached like any backend: `upstream` has its connections, health 
 `_send_subrequest` sends it, with retries. An `AuthRequest` receives the response, and either keeps
 it for the decision or streams it to the client.
 
-The service reports who the user is in fields such as `Remote-User`. If a client sends such a field,
-it is withheld from the backend, which could take it for a statement of the service.
+The service reports who the user is in fields such as `Remote-User`. The backend does not get the
+client's copy of a field in that response, which it could take for a statement of the service.
 """
 
 import re
 from dataclasses import replace
+from itertools import product
 from typing import Final
 
 import trio
 
-from meshlb.bounded import empty_if_over
 from meshlb.config.schema import AuthSettings
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import (
@@ -35,9 +35,10 @@ from meshlb.core.affinity.dispatch import (
 from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.fields import filter_fields, hyphenated, without_fields
 from meshlb.core.protocols.http.forwarded import with_client_address
+from meshlb.core.protocols.http.judged_host import with_only_host, with_safe_scheme
+from meshlb.core.protocols.http.overrides import USER_PREFIXES, as_overridden, is_ordinary_field
 from meshlb.core.protocols.http.path_readings import TooManyReadingsError, readings_for_login
 from meshlb.core.protocols.http.placeholders import ReturnAddress, login_url
-from meshlb.core.protocols.http.public_host import with_safe_scheme
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.errors import UpstreamError
@@ -68,29 +69,6 @@ _is_omitted_field = re.compile(
 ).fullmatch
 """Matches fields that a subrequest omits: those about a body, a cached copy or the connection."""
 
-_is_identity_field = re.compile(
-    rb"(?:remote|x-(?:auth-request|authentik|pomerium|vouch))-.+"
-).fullmatch
-"""Matches the fields by which Authelia, oauth2-proxy and others tell applications who a user is.
-
-This includes fields that they leave out, for example for a user without groups.
-"""
-
-_is_ordinary_field = re.compile(
-    rb"accept(?:-.+)?|authorization|cache-control|connection|content-.+|cookie|date|expect|host"
-    rb"|if-.+|keep-alive|origin|pragma|priority|range|referer|sec-.+|te|trace(?:parent|state)"
-    rb"|trailer|transfer-encoding|upgrade(?:-.+)?|user-agent|via"
-    rb"|x-(?:correlation-id|csrf-token|request-id|requested-with|xsrf-token)"
-    rb"|forwarded|x-forwarded-(?:for|host|method|port|prefix|proto(?:col)?|scheme|server|ssl|uri)"
-).fullmatch
-"""Matches ordinary fields that clients may send even if the service's response has them too.
-
-They neither name the user nor prove an identity.
-"""
-
-WITHHELD_MAX: Final = 256
-"""The most field names from the service that are remembered; with more, the set starts over."""
-
 BODY_START_BYTES: Final = 64
 """How much of a response's body is examined: enough to recognise an HTML page."""
 
@@ -108,33 +86,14 @@ class ServiceLogin:
 
     def __init__(self, settings: AuthSettings, pool: Pool, edits: HeaderEdits | None) -> None:
         """`edits` are the listener's header rules, which also apply to requests to the service."""
-        self.key: tuple[str | None, ...] = settings.pool, settings.path, settings.host
+        self._path = "/" if settings.path == "/?" else settings.path
+        self.key: tuple[str | None, ...] = settings.pool, self._path, settings.host
         """The identity of the service; logins with equal keys admit the same requests."""
         if settings.method != "GET":
             self.key += (settings.method,)
         self._settings = settings
         self._pool = pool
         self._edits = edits
-        listed_names = (hyphenated(name.encode()) for _, name in settings.copied_headers)
-        self._listed_fields = {name for name in listed_names if _is_ordinary_field(name) is None}
-        """The service's names of the fields in `auth.fields`, which it may not have sent yet."""
-        self._service_fields: set[bytes] = set()
-        """The names of the fields that the service has sent: in lower case, with a hyphen for each
-        special character, since applications may not tell `X_User` from `X-User`.
-        """
-
-    def withholds(self, name: bytes) -> bool:
-        """Return whether a client's field `name` is kept from the backend.
-
-        That applies to well-known identity fields, to those that the option `auth.fields` lists,
-        and to all others that the service has sent.
-        """
-        normalised = hyphenated(name)
-        return (
-            normalised in self._listed_fields
-            or normalised in self._service_fields
-            or _is_identity_field(normalised) is not None
-        )
 
     def proof_of(self, user: str) -> LoginProof:
         """Return the proof that this service has admitted the client, for a later `recheck`."""
@@ -150,17 +109,17 @@ class ServiceLogin:
         Return whether that decision still holds, which requires the same service and the same
         `auth.fields`.
         """
-        if not isinstance(previous, ServiceLogin) or previous.key != self.key:
-            return False
-        # The client must not send these fields either.
-        self._service_fields |= previous._service_fields
-        return previous._settings.fields == self._settings.fields
+        return (
+            isinstance(previous, ServiceLogin)
+            and previous.key == self.key
+            and previous._settings.fields == self._settings.fields
+        )
 
     def cached_decision(self, request: RequestHead) -> None:
         """Return None: decisions are not cached, because the service decides on each request."""
 
     async def decide(self, login_request: LoginRequest) -> LoginDecision | None:
-        """Ask the service about each reading of the path, until one is refused.
+        """Ask the service about each reading of the path and the method, until one is refused.
 
         Return None if the service's response is being forwarded to the client.
         """
@@ -170,20 +129,31 @@ class ServiceLogin:
         except TooManyReadingsError:
             return LoginDecision(status=403)
 
+        # The backend may take the method from a header.
+        if (overridden := as_overridden(login_request.request)) is None:
+            return LoginDecision(status=403)
+        by_method = [login_request]
+        if overridden is not login_request.request:
+            by_method.insert(0, replace(login_request, request=overridden))
+
         login_decision = LoginDecision()
         cookie_lines: list[bytes] = []
-        for reading in readings:
-            decision = await self._decide_on_target(login_request, reading + question_mark + query)
+        service_fields: frozenset[bytes] = frozenset()
+        for question, reading in product(by_method, readings):
+            decision = await self._decide_on_target(question, reading + question_mark + query)
             if decision is None:
                 return None
             login_decision = decision
+            service_fields |= decision.service_fields
             # The service may renew the login only once, so keep the cookies of each response.
             lines = decision.response_lines.splitlines(keepends=True)
             cookie_lines = [line for line in cookie_lines if line not in lines] + lines
             # A decision has a status only if it does not admit the request.
             if decision.status:
                 break
-        return replace(login_decision, response_lines=b"".join(cookie_lines))
+        return replace(
+            login_decision, response_lines=b"".join(cookie_lines), service_fields=service_fields
+        )
 
     async def _decide_on_target(
         self, login_request: LoginRequest, target: bytes
@@ -235,7 +205,8 @@ class ServiceLogin:
             )
 
         # The request is admitted. The backend gets the fields that `auth.fields` lists.
-        self._remember_fields(response)
+        lines = response.lines_to_forward.split(b"\r\n")[:-1]
+        names = (hyphenated(line.partition(b":")[0]) for line in lines)
         copied_fields = [
             (name, response.field(source_name.lower().encode()))
             for name, source_name in settings.copied_headers
@@ -244,27 +215,21 @@ class ServiceLogin:
             request_lines=b"".join(
                 b"%b: %b\r\n" % (name.encode(), value) for name, value in copied_fields if value
             ),
+            service_fields=frozenset(name for name in names if not is_ordinary_field(name)),
             response_lines=response_lines,
             adds_to_errors=settings.cookies_on_errors,
         )
 
-    def _remember_fields(self, response: ResponseHead) -> None:
-        """Remember the names of the fields in `response`, so that clients cannot send them."""
-        lines = response.lines_to_forward.split(b"\r\n")[:-1]
-        names = {hyphenated(line.partition(b":")[0]) for line in lines}
-        empty_if_over(self._service_fields, WITHHELD_MAX)
-        self._service_fields |= {name for name in names if _is_ordinary_field(name) is None}
-
     def _is_login_page(self, subrequest: "AuthRequest") -> bool:
         """Return whether a response looks like a login page.
 
-        Such a page does not count as approval. The check is skipped if `auth.path` is set, because
-        the page there may be one that only logged-in users see.
+        Such a page does not count as approval. Only the path `/` is checked, because the page at
+        any other one may be a page that only logged-in users see.
         """
         assert subrequest.response is not None
         # A compressed body cannot be examined, so it is treated as a page.
         is_encoded = subrequest.response.field(b"content-encoding") is not None
-        return not self._settings.path and (
+        return self._settings.path == "/" and (
             is_encoded or _is_html(subrequest.body_start) is not None
         )
 
@@ -275,11 +240,14 @@ class ServiceLogin:
 
         def is_dropped(name: bytes) -> bool:
             normalised = hyphenated(name)
-            is_reserved = normalised in _RESERVED_FIELDS or _is_identity_field(normalised)
-            return bool(is_reserved or _is_omitted_field(name))
+            is_reserved = normalised in _RESERVED_FIELDS or normalised.startswith(USER_PREFIXES)
+            # `_is_login_page` cannot examine a compressed body.
+            hides_page = normalised == b"accept-encoding" and settings.path == "/"
+            return bool(is_reserved or hides_page or _is_omitted_field(name))
 
         fields = filter_fields(request.lines_to_forward, is_dropped)
         fields += with_safe_scheme(login_request.forwarding_lines, secure=login_request.secure)
+        fields = with_only_host(fields, login_request.host)
         fields = with_client_address(without_fields(fields, _RESERVED_FIELDS), login_request.client)
         if self._edits is not None:
             fields = self._edits.edit_request(fields, login_request.variables)
@@ -287,7 +255,7 @@ class ServiceLogin:
             fields = without_fields(fields, (b"host",))
 
         site = _requested_origin(login_request)
-        path = (settings.path or "/").encode()
+        path = self._path.encode()
         if b"{" in path:  # The path has placeholders, such as `{url}`.
             path = login_url(path, ReturnAddress(site, target, request.method))
         return b"".join(

@@ -13,13 +13,16 @@ from meshlb.core.protocols.http.forwarded import (
     is_client_address_header,
     with_client_address,
 )
-from meshlb.core.protocols.http.placeholders import USER, RequestVariables
+from meshlb.core.protocols.http.placeholders import (
+    USER,
+    RequestVariables,
+    find_certificate_placeholder,
+)
 from meshlb.errors import ConfigError
 from meshlb.model import PoolName
 from meshlb.proxy.logins.login_service import ServiceLogin
 from meshlb.proxy.logins.password_check import Users, users_in
 from meshlb.proxy.logins.route_login import PasswordLogin, RouteLogin
-from meshlb.proxy.rewriting.certificate_fields import IdentityFields, for_login_service
 from meshlb.proxy.rewriting.headers import HeaderEdits, edits_for_backends
 from meshlb.upstream.pool import Pool
 
@@ -58,11 +61,11 @@ def login_of(
     listener_headers: HeaderSettings,
     pools: Mapping[PoolName, Pool],
     users: Mapping[Path, Users],
-    identity_fields: IdentityFields,
+    guarded_fields: Mapping[PoolName, frozenset[bytes]],
 ) -> RouteLogin:
     """Return the login of a route that has `users_file` or `auth`.
 
-    `identity_fields` has the header fields by which each pool is told about client certificates.
+    `guarded_fields` has the headers that clients must not freely send to each pool.
     """
     if settings.users_file is not None:
         file = settings.users_file
@@ -70,7 +73,12 @@ def login_of(
     assert settings.auth is not None
     # Subrequests to the service follow the listener's header rules, and the route's rules for the
     # fields that describe a client's certificate.
-    levels = listener_headers, for_login_service(settings, identity_fields)
+    set_request = settings.headers.set_request
+    route_rules = HeaderSettings.model_construct(
+        set_request=tuple(rule for rule in set_request if find_certificate_placeholder(rule[1])),
+        remove_request=tuple(name.decode() for name in guarded_fields.get(settings.auth.pool, ())),
+    )
+    levels = listener_headers, route_rules
     edits = edits_for_backends(
         *(_without_login_fields(level, (), knows_user=False) for level in levels)
     )

@@ -35,6 +35,8 @@ class LoginDecision:
         location: where the client is redirected.
         user: the user's name; empty if it is not known.
         request_lines: additional field lines for the backend, each with its CRLF.
+        service_fields: the `hyphenated` names in the service's response; the backend does not get
+            the client's fields of these names.
         response_lines: additional field lines for the client's response, whatever its source.
         adds_to_errors: whether error responses get `response_lines` too.
     """
@@ -44,6 +46,7 @@ class LoginDecision:
     location: bytes = b""
     user: str = ANONYMOUS
     request_lines: bytes = b""
+    service_fields: frozenset[bytes] = frozenset()
     response_lines: bytes = b""
     adds_to_errors: bool = True
 
@@ -54,7 +57,7 @@ class LoginRequest:
 
     Attributes:
         client: the client's own address.
-        host: the host that the client has requested, perhaps at a proxy in front.
+        host: the host that a login service is to judge.
         forwarding_lines: `X-Forwarded-For` and the other header lines that describe the client,
             with CRLFs.
         secure: whether the client uses TLS.
@@ -97,12 +100,6 @@ class RouteLogin(Protocol):
     def checks_paths(self) -> bool:
         """Whether the login may admit a client at one path and refuse it at another."""
 
-    def withholds(self, name: bytes) -> bool:
-        """Return whether only the login, and never a client, may send a backend the field `name`.
-
-        This does not cover the fields that the route's header rules remove or replace.
-        """
-
     def adopt(self, previous: "RouteLogin | None") -> bool:
         """Take over a request that the login `previous` has admitted before a reload.
 
@@ -137,10 +134,6 @@ class PasswordLogin:
         self.key = file
         self._users = users
         self._challenge = f'WWW-Authenticate: Basic realm="{realm}", charset="UTF-8"\r\n'.encode()
-
-    def withholds(self, name: bytes) -> bool:
-        """Return False: no field comes from this login; see `RouteLogin`."""
-        return False
 
     def adopt(self, previous: RouteLogin | None) -> bool:
         """Return False, because a password can be checked again, and may have changed."""

@@ -45,6 +45,8 @@ class Do(IntEnum):
 
     A WebSocket handshake stays in C, since Python sees every response to it except a 101 anyway.
     """
+    LEAVE_IF_FIELD = auto()
+    """Fall back if the request has a field in `first`, or a lookalike; `second` is the `Count`."""
     READ_SOAP = auto()
     """Read `Fact.SOAP_ELEMENTS`, or fall back if the SOAP Header is incomplete.
 
@@ -60,7 +62,7 @@ class Do(IntEnum):
     `ASK`.
     """
     REMOVE = auto()
-    """Remove the header fields whose names are in `first`."""
+    """Remove the header fields whose names are in `first`, or begin with a text in `second`."""
     PREPEND = auto()
     """Insert the header lines of the template `first` before all others."""
     ADD = auto()

@@ -12,7 +12,6 @@ from meshlb.core.load.rate_limits import LimitPlan, Limits
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.model import PoolName
 from meshlb.proxy.logins.password_check import Users
-from meshlb.proxy.rewriting.certificate_fields import IdentityFields
 from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
@@ -38,7 +37,7 @@ class RouteSource:
         limits: creates or finds the rate limits.
         users: the users in each `users_file`.
         login_pools: the pools that are login services.
-        identity_fields: the header fields by which each pool is told about client certificates.
+        guarded_fields: the headers that clients must not freely send to each pool.
     """
 
     listener: ListenerSettings
@@ -48,7 +47,7 @@ class RouteSource:
     limits: Limits | LimitPlan
     users: Mapping[Path, Users]
     login_pools: frozenset[PoolName]
-    identity_fields: IdentityFields
+    guarded_fields: Mapping[PoolName, frozenset[bytes]]
     _shared: dict[Hashable, Any] = field(default_factory=dict)
 
     def shared(self, key: Hashable, make: Callable[..., T], *arguments: object) -> T:
@@ -57,6 +56,11 @@ class RouteSource:
         if found is _MISSING:
             found = self._shared[key] = make(*arguments)
         return found
+
+    def guarded_fields_of(self, settings: RouteSettings) -> frozenset[bytes]:
+        """Return the headers that are guarded for any pool of a route."""
+        names: frozenset[bytes] = frozenset()
+        return names.union(*(self.guarded_fields.get(pool, ()) for pool in settings.pools))
 
     def error_pages_of(self, settings: RouteSettings) -> tuple[ErrorPages, ...]:
         """Return the error pages of a route, and then those of its listener."""

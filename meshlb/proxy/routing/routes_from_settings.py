@@ -48,7 +48,6 @@ from meshlb.proxy.filters.order import filters_of, ordered_chain
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.filters.tracing import Tracing
 from meshlb.proxy.logins.password_check import Users
-from meshlb.proxy.rewriting.certificate_fields import IdentityFields
 from meshlb.proxy.route_parts.host_path import (
     HostPath,
     host_matches,
@@ -60,6 +59,7 @@ from meshlb.proxy.route_parts.route_source import InternalPoolFactory, RouteSour
 from meshlb.proxy.routing.acme_exception import HttpsListener, HttpsTargets
 from meshlb.proxy.routing.address_rules import REFUSAL_NAME, AddressRules
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions, UnlessConditions
+from meshlb.proxy.routing.guarded_fields import GuardedFields
 from meshlb.proxy.routing.route import Route
 from meshlb.proxy.routing.route_matching import (
     HostPathMatcher,
@@ -110,7 +110,7 @@ class ListenerPools:
         splits: SplitRegistry | None = None,
         sites: Sites = NO_SITES,
         before: "tuple[ListenerPools, SitesChange] | None" = None,
-        identity_fields: IdentityFields = MappingProxyType({}),
+        guarded_fields: GuardedFields = MappingProxyType({}),
         https_listeners: Callable[[], Iterable[HttpsListener]] = tuple,
     ) -> None:
         """Find the pools that `settings` name, and build the routes.
@@ -128,7 +128,7 @@ class ListenerPools:
             sites: the sites from Kubernetes, which are served if the listener has `ingress`.
             before: the listener's current `ListenerPools`, and the change of sites since then. The
                 routes that this change does not affect are reused. None: all routes are built.
-            identity_fields: the header fields by which each pool is told about client certificates.
+            guarded_fields: the headers that clients must not freely send to each pool.
             https_listeners: returns the listeners in force to which redirects to HTTPS may lead.
         """
         self.forward_proxy_routes = forward_proxy_routes
@@ -138,7 +138,7 @@ class ListenerPools:
         self._sites = sites = sites.in_scope(settings.scope) if settings.ingress else NO_SITES
         self._find_pools(settings, pools)
         self._login_pools = _login_pools(settings, sites)
-        self._identity_fields = identity_fields
+        self._guarded_fields = guarded_fields
         self._certificate_checks = (
             None if settings.tls is None else ClientChecksByHost(settings.tls, sites)
         )
@@ -162,7 +162,7 @@ class ListenerPools:
             limits=limits or Limits(),
             users=users,
             login_pools=self._login_pools,
-            identity_fields=identity_fields,
+            guarded_fields=guarded_fields,
         )
         if old is not None and stale_pools.isdisjoint(settings.pools):
             self._configured_routes: list[Route] = old._configured_routes
@@ -198,10 +198,16 @@ class ListenerPools:
     def _stale_pools(self, old: "ListenerPools", change: SitesChange) -> set[PoolName]:
         """Return the names of the pools whose routes in `old` have to be rebuilt."""
         # A pool is stale if it has changed, or if it has become or ceased to be a login service.
-        return {*change.pools, *(old._login_pools ^ self._login_pools)} & old.by_name.keys()
+        changed = {*change.pools, *(old._login_pools ^ self._login_pools)}
+        return (changed & old.by_name.keys()) | old.pools_guarded_otherwise(self._guarded_fields)
+
+    def pools_guarded_otherwise(self, guarded_fields: GuardedFields) -> set[PoolName]:
+        """Return the pools whose routes here guard other headers than `guarded_fields` lists."""
+        own = self._guarded_fields
+        return {pool for pool in self.by_name if own.get(pool) != guarded_fields.get(pool)}
 
     def _certificate_checks_differ(self, old: "ListenerPools") -> bool:
-        """Return whether sites have changed the checks of client certificates, or their headers."""
+        """Return whether sites have changed the checks of client certificates."""
         old_checks, new_checks = (
             {} if pools._certificate_checks is None else pools._certificate_checks.from_sites
             for pools in (old, self)
@@ -214,11 +220,7 @@ class ListenerPools:
             {*filter(sites.has_regular_site, sites.hosts)} for sites in (old._sites, self._sites)
         )
         hosts_change_check = wildcard_has_check and next(host_sets) != next(host_sets)
-        return (
-            hosts_change_check
-            or old_checks != new_checks
-            or old._identity_fields != self._identity_fields
-        )
+        return hosts_change_check or old_checks != new_checks
 
     def _make_splits(
         self,

@@ -29,6 +29,7 @@ LISTENER = """
 name = "web{number}"
 bind = "0.0.0.0:{port}"
 trusted_proxies = ["127.0.0.1"]
+login_host = "host"
 routes = [
     {{ path = "/admin", not_from = ["127.0.0.0/24"], refuse = 403 }},
     {{ path = "/health", from = ["127.0.0.1"], answer = {{ text = "ok" }} }},

@@ -18,16 +18,16 @@ CLIENT = "127.0.0.77"
 """Unlike the proxies at 127.0.0.1, this address is not trusted."""
 ADMIN, WWW = "admin.example.com", "www.example.com"
 
-NODE = """
+LISTENER = """
 [[listener]]
-name = "web"
-bind = "0.0.0.0:80"
+name = "{login_host}"
+bind = "0.0.0.0:{port}"
 trusted_proxies = ["127.0.0.1"]
-routes = [
-    {{ host = "admin.example.com", {guarded} }},
-    {{ host = "www.example.com", {guarded} }},
-    {{ {guarded} }},
-]
+login_host = "{login_host}"
+routes = [{{ {guarded} }}]
+"""
+LISTENER_PORTS = {"host": 80, "forwarded": 81}
+POOLS = """
 [pool.app]
 backend = [{{ name = "app", address = "127.0.0.1:{app}" }}]
 [pool.login]
@@ -90,28 +90,31 @@ def httpd(preserves_host: str, more: str = "") -> Proxy:
 KEEPS_HOST = "proxy_set_header Host $host;"
 REPLACES = "proxy_set_header X-Forwarded-Host $host;"
 CHAINS = {
-    "HAProxy": [haproxy()],
-    "nginx": [nginx(KEEPS_HOST)],
-    "nginx with an internal Host": [nginx(REPLACES)],
-    "Apache": [httpd("On")],
-    "Apache with an internal Host": [httpd("Off")],
-    "HAProxy, nginx": [haproxy(), nginx(KEEPS_HOST)],
-    "HAProxy, Apache": [haproxy(), httpd("On")],
-    "nginx, Apache": [nginx(REPLACES), httpd("On")],
-    "nginx with an upstream block, Apache": [nginx(REPLACES, by_name=True), httpd("On")],
-    "nginx, Apache with an internal Host": [nginx(REPLACES), httpd("Off")],
-    "Apache with an internal Host, Apache": [httpd("Off"), httpd("On")],
-    "Apache, HAProxy": [httpd("On"), haproxy()],
-    "Apache as the manual says, with an internal Host, HAProxy": [
-        httpd("Off", "RequestHeader unset X-Forwarded-Host\n"),
-        haproxy(),
-    ],
-    "HAProxy as the manual says, Apache with an internal Host": [
-        haproxy("http-request set-header X-Forwarded-Host %[req.hdr(host)]"),
-        httpd("Off"),
-    ],
+    "HAProxy": ("host", [haproxy()]),
+    "nginx": ("host", [nginx(KEEPS_HOST)]),
+    "nginx with an internal Host": ("forwarded", [nginx(REPLACES)]),
+    "Apache": ("host", [httpd("On")]),
+    "Apache with an internal Host": ("forwarded", [httpd("Off")]),
+    "HAProxy, nginx": ("host", [haproxy(), nginx(KEEPS_HOST)]),
+    "HAProxy, Apache": ("host", [haproxy(), httpd("On")]),
+    "nginx, Apache": ("forwarded", [nginx(REPLACES), httpd("On")]),
+    "nginx with an upstream block, Apache": (
+        "forwarded",
+        [nginx(REPLACES, by_name=True), httpd("On")],
+    ),
+    "nginx, Apache with an internal Host": ("forwarded", [nginx(REPLACES), httpd("Off")]),
+    "Apache with an internal Host, Apache": ("forwarded", [httpd("Off"), httpd("On")]),
+    "Apache, HAProxy": ("host", [httpd("On"), haproxy()]),
+    "Apache as the manual says, with an internal Host, HAProxy": (
+        "forwarded",
+        [httpd("Off", "RequestHeader unset X-Forwarded-Host\n"), haproxy()],
+    ),
+    "HAProxy as the manual says, Apache with an internal Host": (
+        "forwarded",
+        [haproxy("http-request set-header X-Forwarded-Host %[req.hdr(host)]"), httpd("Off")],
+    ),
 }
-"""The proxies in front of the node, the outermost first."""
+"""The `login_host` for the proxies in front of the node, and these, the outermost first."""
 FORGERIES = [{}, {"X-Forwarded-Host": WWW}, {"Forwarded": f"for=127.0.0.1;host={WWW}"}]
 
 
@@ -122,11 +125,16 @@ def test_users_return_to_their_site_and_cannot_have_another_one_judged(
     require("haproxy", "nginx", "apache2")
     app, login = (python_backend(kind, kind, tmp_path) for kind in ("plain", "login"))
     backends.start([app, login])
-    tables = Tables(NODE.format(guarded=GUARDED, app=app.port, login=login.port))
-    (node_port,) = tables.ports(start_mesh(tables=tables.tables, size=1), 80)
+    listeners = "".join(
+        LISTENER.format(login_host=login_host, port=port, guarded=GUARDED)
+        for login_host, port in LISTENER_PORTS.items()
+    )
+    tables = Tables(listeners + POOLS.format(app=app.port, login=login.port))
+    mesh = start_mesh(tables=tables.tables, size=1)
     wrong = {}
-    for number, (name, chain) in enumerate(CHAINS.items()):
-        port, proxies = node_port, []
+    for number, (name, (login_host, chain)) in enumerate(CHAINS.items()):
+        (port,) = tables.ports(mesh, LISTENER_PORTS[login_host])
+        proxies = []
         for depth, make in enumerate(reversed(chain)):
             folder = tmp_path / f"proxy{number}-{depth}"
             folder.mkdir()
@@ -161,4 +169,5 @@ def hosts_seen(port: int, fields: dict[str, str]) -> dict[str, str]:
         "judged URL": asked["x-original-url"].split("/")[2],
         "judged host": asked["x-forwarded-host"],
         "backend": served["x-forwarded-host"],
+        "backend's Host": served["host"],
     }

@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import json
 import os
 import shutil
 import signal
@@ -27,6 +28,7 @@ name = "web"
 bind = "0.0.0.0:80"
 access_log = "{log}"
 routes = [
+    {{ path = "/request", pool = "app" }},
     {{ path = "/users", pool = "app", users_file = "{users}" }},
     {{ pool = "app", auth = {{ pool = "login", path = "/oauth2/auth" }} }},
 ]
@@ -69,6 +71,16 @@ class Asked:
 
         return asyncio.run(ask())
 
+    def users_named_at_open_route(self) -> set[str]:
+        """Return the names that the application gets in the `Remote-User` of strangers."""
+
+        async def ask() -> set[str]:
+            answers = [fetch(self.port, "/request", {"Remote-User": "eve"}) for _ in range(CLIENTS)]
+            heard = [json.loads(answer.body)["fields"] for answer in await asyncio.gather(*answers)]
+            return {value for fields in heard for name, value in fields if "remote" in name.lower()}
+
+        return asyncio.run(ask())
+
     def knows(self, credentials: str) -> bool:
         """Whether a name and a password are right, for all workers alike."""
         (status,) = self.statuses("/users", basic(credentials))
@@ -104,6 +116,8 @@ def test_all_workers_let_in_the_same_people(start_mesh: StartMesh, tmp_path: Pat
         False,
         True,
     ]
+
+    assert asked.users_named_at_open_route() == set()
 
     users.write_text(hashes(ali="second"))
     assert asked.knows("ali:first")

@@ -71,6 +71,8 @@ class RequestVariables:
         client, host, request_id, user: the values of the placeholders with these names. `client` is
             an address; it may be of a subclass of bytes that also carries the client's certificate.
         request_lines: header lines that the login adds to the request, each with its CRLF.
+        service_fields: the `hyphenated` names in the service's response, which the client's
+            request loses.
         response_lines: header lines that the login adds to the response.
         adds_to_errors: whether `response_lines` are also added if the status is 400 or higher.
     """
@@ -80,6 +82,7 @@ class RequestVariables:
     request_id: bytes
     user: bytes = b""
     request_lines: bytes = b""
+    service_fields: frozenset[bytes] = frozenset()
     response_lines: bytes = b""
     adds_to_errors: bool = True
 

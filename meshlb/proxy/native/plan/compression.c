@@ -53,7 +53,7 @@ adjust_head_for_compression(EditedHead *head, PyObject *names, Buffer buffer)
     Writer etag_line = writer_of(buffer);
     write_weak_etag(&etag_line, lines_of(head));
     head->text.has_overflowed |= etag_line.has_overflowed;
-    remove_fields(head, names);
+    remove_fields(head, names, Py_None);
     replace_text(&head->text, (Span){lines_of(head).at, 0}, written(&etag_line));
     APPEND(&head->text, CHUNKED_LINE);
 }

@@ -35,14 +35,27 @@ has_field(Span lines, PyObject *names, int matches_lookalikes)
     return 0;
 }
 
+/* Returns whether a header `line` begins with one of the `prefixes`, or with a lookalike. */
+static int
+has_prefix(Span line, PyObject *prefixes)
+{
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(prefixes); i++) {
+        Span prefix = span_at(prefixes, i);
+        if (line.size > prefix.size && equals_hyphenated((Span){line.at, prefix.size}, prefix))
+            return 1;
+    }
+    return 0;
+}
+
 void
-remove_fields(EditedHead *head, PyObject *names)
+remove_fields(EditedHead *head, PyObject *names, PyObject *prefixes)
 {
     Span lines = lines_of(head), line;
     /* Move the lines that stay towards the start, in place. */
     char *write_at = head->text.end - lines.size;
     while (next_part(&lines, '\n', &line) && line.size)
-        if (!is_name_among(before_first(line, ':'), names, head->is_request)) {
+        if (!is_name_among(before_first(line, ':'), names, head->is_request) &&
+            (prefixes == Py_None || !has_prefix(line, prefixes))) {
             if (write_at != line.at)
                 memmove(write_at, line.at, line.size + 1);
             write_at += line.size + 1;
@@ -126,7 +139,7 @@ run_head_step(Scratch *scratch, Facts *facts, EditedHead *head, PyObject *step)
     case DO_SET_TARGET:
         return set_target(scratch, facts, head, argument);
     case DO_REMOVE:
-        remove_fields(head, argument);
+        remove_fields(head, argument, PyTuple_GET_ITEM(step, STEP_SECOND));
         return 0;
     case DO_PREPEND:
         return replace_with_template(scratch, facts, head, (Span){lines_of(head).at, 0}, argument);

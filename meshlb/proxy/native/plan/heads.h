@@ -49,8 +49,10 @@ may_grow(const EditedHead *head, size_t added_bytes, size_t removed_bytes)
  */
 int has_field(Span lines, PyObject *names, int matches_lookalikes);
 
-/* Removes the fields that have one of `names`; in a request, also their lookalikes. */
-void remove_fields(EditedHead *head, PyObject *names);
+/* Removes the fields that have one of `names`; in a request, also their lookalikes. `prefixes` is
+ * None, or has the starts of further names.
+ */
+void remove_fields(EditedHead *head, PyObject *names, PyObject *prefixes);
 
 /* Replaces the line `Transfer-Encoding: chunked` by `text`, which must not be longer. Returns 1, or
  * 0 if there is no such line.

@@ -337,6 +337,9 @@ run_request_step(FastPath *self, PlanRun *run, PyObject *step)
          */
         result = request->opens_websocket || !request_line_contains(facts->head, first);
         return result ? 1 : count_request(facts, integer_of(second));
+    case DO_LEAVE_IF_FIELD:
+        result = !has_field(lines_of(&run->head), first, 1);
+        return result ? 1 : count_request(facts, integer_of(second));
     case DO_ASK_IF_COOKIES_REPEAT: /* To ASK is to have Python write the head, and continue in C. */
         run->head.needs_python |= may_repeat_cookie(facts->head);
         return 1;

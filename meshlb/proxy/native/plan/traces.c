@@ -95,7 +95,7 @@ void
 write_traceparent(EditedHead *head, const Trace *trace)
 {
     /* A new trace also drops the client's `tracestate`. */
-    remove_fields(head, trace->is_continued ? PARENT_FIELD_OBJECT : TRACE_FIELDS_OBJECT);
+    remove_fields(head, trace->is_continued ? PARENT_FIELD_OBJECT : TRACE_FIELDS_OBJECT, Py_None);
     APPEND(&head->text, TRACEPARENT_LINE_START);
     append(&head->text, (Span){trace->traceparent, TRACEPARENT_BYTES});
     APPEND(&head->text, "\r\n");

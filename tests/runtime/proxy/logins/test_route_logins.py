@@ -8,7 +8,7 @@ from h2.errors import ErrorCodes
 from structlog.testing import capture_logs
 
 from meshlb.core.load.rate_limits import LimitSharing
-from meshlb.proxy.logins.login_service import TRIES_MAX, WITHHELD_MAX, AuthRequest
+from meshlb.proxy.logins.login_service import TRIES_MAX, AuthRequest
 from meshlb.upstream.queueing import Queue
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.http2_end import accepted
@@ -381,6 +381,7 @@ async def test_each_client_stays_at_its_own_backend_of_the_service(tmp_path):
 
 
 CLOSES = (b"Connection: close",)
+BEHIND_PROXY = 'trusted_proxies = ["127.0.0.1"]\nlogin_host = "host"\n'
 
 
 async def let_in(rig: Rig, request: bytes, answer: bytes) -> Message:
@@ -405,7 +406,7 @@ async def test_the_service_hears_of_the_clients_address_from_the_node_alone(rig:
 
 async def test_the_service_hears_no_address_that_a_trusted_proxy_has_only_passed_on(tmp_path):
     """Such proxies append to what a client has written, and services take the first address."""
-    asks = 'trusted_proxies = ["127.0.0.1"]\n' + ASKS
+    asks = BEHIND_PROXY + ASKS
     listed, elements = b"X-Forwarded-For: 10.0.0.1, 192.0.2.7", b"Forwarded: for=192.0.2.7;host=a"
     async with asking(tmp_path, asks=asks) as rig:
         _, _, question = await asked(rig, get(b"/app", listed, elements))
@@ -433,11 +434,20 @@ async def test_a_client_cannot_forge_the_fields_that_the_login_service_sets(rig:
         b"no-cache",
         b"2",
     )
-    # Nor where it has nothing to say of that, or has said very much since.
-    assert "x-role" not in await let_in(rig, get(b"/app", b"X-Role: boss"), ok(b"", *CLOSES))
-    much = [b"X-Field-%d: a" % number for number in range(WITHHELD_MAX)]
-    told = await let_in(rig, get(b"/app", b"X-Field-7: boss"), ok(b"", *CLOSES, *much))
-    assert "x-field-7" not in told
+
+
+async def test_what_the_service_has_said_of_one_request_does_not_affect_the_next(rig: Rig):
+    await let_in(rig, get(b"/app"), ok(b"", *CLOSES, b"X-Theme: light"))
+    told = await let_in(rig, get(b"/app", b"X-Theme: dark"), ok(b"", *CLOSES))
+    assert told["x-theme"] == b"dark"
+
+
+@pytest.mark.parametrize("name", [b"X_Role", b"Remote-User"])
+async def test_a_trailer_cannot_have_a_field_of_the_service(rig: Rig, name):
+    request = post_chunked(b"a", path=b"/app").removesuffix(b"\r\n")
+    client, service, _ = await asked(rig, request + name + b": boss\r\n\r\n")
+    await service.say(ok(b"", *CLOSES, b"X-Role: guest"))
+    assert (await client.message()).status == 400
 
 
 async def test_a_client_cannot_forge_the_fields_of_the_service_through_a_trusted_proxy(tmp_path):
@@ -445,7 +455,7 @@ async def test_a_client_cannot_forge_the_fields_of_the_service_through_a_trusted
     listed = b"X-Forwarded-For: 192.0.2.7"
     forged = b"X-Forwarded-User: boss", b"X-Forwarded-Team_Name: boss"
     identity = b"X-Forwarded-User: ali", b"X-Forwarded-Team-Name: guests"
-    async with asking(tmp_path, asks='trusted_proxies = ["127.0.0.1"]\n' + ASKS) as rig:
+    async with asking(tmp_path, asks=BEHIND_PROXY + ASKS) as rig:
         request = get(b"/app", *described, listed, *forged, b"X-Forwarded-Other: a")
         told = await let_in(rig, request, ok(b"", *CLOSES, *identity, *described, listed))
     assert b"boss" not in b"".join(value for _, value in told.fields)
@@ -457,12 +467,6 @@ async def test_a_client_cannot_forge_the_fields_of_the_service_through_a_trusted
 async def test_a_renamed_field_is_withheld_before_the_service_has_ever_sent_it(rig: Rig):
     told = await let_in(rig, get(b"/app", b"X-Name: boss", b"X_Name: boss"), ok(b"", *CLOSES))
     assert b"boss" not in b"".join(value for _, value in told.fields)
-
-
-async def test_names_of_fields_beyond_the_limit_are_forgotten_at_the_next_response(rig: Rig):
-    names = [b"X-Field-%d: a" % number for number in range(WITHHELD_MAX + 1)]
-    await let_in(rig, get(b"/app"), ok(b"", *CLOSES, *names))
-    assert "x-field-7" in await let_in(rig, get(b"/app", b"X-Field-7: a"), ok(b"", *CLOSES))
 
 
 @pytest.mark.parametrize(
@@ -548,10 +552,8 @@ PAGE = b"<!doctype html><title>Who are you?</title>"
         (ok(b""), True),
     ],
 )
-async def test_a_page_for_everybody_is_no_permission_where_no_path_is_named(
-    tmp_path, answer, lets_in
-):
-    async with asking(tmp_path, asks=ASKS.replace('path = "/verify?a", ', "")) as rig:
+async def test_a_page_for_everybody_is_no_permission_at_the_root(tmp_path, answer, lets_in):
+    async with asking(tmp_path, asks=ASKS.replace("/verify?a", "/")) as rig:
         client, asked_at, question = await asked(rig, get(b"/app"))
         assert question.line == b"GET / HTTP/1.1"
         await asked_at.say(answer)
@@ -652,7 +654,7 @@ TWO_PROXIES = b"X-Forwarded-For: 192.0.2.1:4711, 10.0.0.5"
     ],
 )
 async def test_a_service_learns_the_clients_url_but_no_forged_host_or_user(tmp_path, hosts):
-    asks = 'trusted_proxies = ["127.0.0.1", "10.0.0.5"]\n' + ASKS
+    asks = 'trusted_proxies = ["127.0.0.1", "10.0.0.5"]\nlogin_host = "forwarded"\n' + ASKS
     rule = 'set_request.X-Forwarded-For = "{{client}}"'
     asks = asks.replace('set_response = {{ "Cache-Control" = "max-age=60" }}', rule)
     assert rule in asks
@@ -670,11 +672,11 @@ async def test_a_service_learns_the_clients_url_but_no_forged_host_or_user(tmp_p
         assert b"forged" not in request["forwarded"]
 
 
-def with_routes(*places: str) -> str:
+def with_routes(*places: str, login_host: str = "host") -> str:
     """Return a listener behind a proxy, with a route that asks the service for each place."""
     auth = 'pool = "app"\nauth = {{ pool = "login", path = "/verify" }}'
     routes = [f"[[listener.routes]]\n{place}\n{auth}\n" for place in places]
-    return 'trusted_proxies = ["127.0.0.1"]\n' + "".join(routes)
+    return BEHIND_PROXY.replace('"host"', f'"{login_host}"') + "".join(routes)
 
 
 async def hosts_told(rig: Rig, host: bytes, *fields: bytes) -> tuple[Message, Message]:
@@ -698,12 +700,8 @@ NAMES_WWW = b"X-Forwarded-Host: www.test"
         ((ADMIN, WWW), b"X-Forwarded_Host: www.test"),
         ((ADMIN, WWW), b"X_Forwarded_Host: www.test"),
         ((ADMIN, WWW), b"Forwarded: for=192.0.2.1;host=www.test"),
-        ((ADMIN, WWW + '\npath = "/public"'), NAMES_WWW),
-        ((ADMIN, 'host = "*.test"'), NAMES_WWW),
-        (('host = "**.test"', WWW), NAMES_WWW),
-        (('host_regex = "admin|site"', WWW), NAMES_WWW),
-        (('host_regex = "^admin"', 'host_regex = "^www"'), NAMES_WWW),
-        (('also = [{{ host = "admin.test" }}]', WWW), NAMES_WWW),
+        ((ANY_HOST,), NAMES_WWW),
+        (('host = "*.test"',), NAMES_WWW),
     ],
 )
 async def test_a_forwarded_host_does_not_open_the_route_of_another_host(tmp_path, places, forged):
@@ -740,39 +738,44 @@ async def test_a_forwarded_scheme_names_no_host_to_the_service(tmp_path):
         assert question.all("x-forwarded-proto") == [b"http"]
 
 
-@pytest.mark.parametrize(
-    "places",
-    [
-        (ANY_HOST,),
-        (WWW, ANY_HOST),
-        (WWW, 'host_regex = ".+"'),
-        ('host = "origin.test"',),
-        ('host = "origin.test"', ADMIN, ANY_HOST),
-        ('host = "*.test"',),
-    ],
-)
-async def test_the_public_host_is_judged_behind_a_proxy_with_an_internal_host(tmp_path, places):
-    async with asking(tmp_path, asks=with_routes(*places)) as rig:
-        question, request = await hosts_told(rig, b"origin.test", NAMES_WWW)
+async def test_service_and_backend_get_only_the_forwarded_host_if_that_is_judged(tmp_path):
+    async with asking(tmp_path, asks=with_routes(ANY_HOST, login_host="forwarded")) as rig:
+        stated = NAMES_WWW, b"X-Forwarded-For: 192.0.2.1", b"Forwarded: host=origin.test"
+        question, request = await hosts_told(rig, b"origin.test", *stated)
         assert question["x-original-url"] == b"http://www.test/"
-        assert question["x-forwarded-host"] == request["x-forwarded-host"] == b"www.test"
+        for told in (question, request):
+            assert told.all("host") == told.all("x-forwarded-host") == [b"www.test"]
+            assert b"origin" not in b"".join(value for _, value in told.fields)
 
 
-async def test_a_reload_that_names_the_forwarded_host_applies_to_the_next_request(tmp_path):
-    async with asking(tmp_path, asks=with_routes(ADMIN, 'host = "shop.test"')) as rig:
+async def test_a_reload_of_login_host_applies_to_the_next_request(tmp_path):
+    async with asking(tmp_path, asks=with_routes(ANY_HOST, login_host="forwarded")) as rig:
         request = head(b"GET / HTTP/1.1", b"Host: admin.test", NAMES_WWW)
         client, service, question = await asked(rig, request)
         assert question["x-forwarded-host"] == b"www.test"
         await service.say(head(b"HTTP/1.1 401 X", b"Content-Length: 0", b"Connection: close"))
         await client.message()
-        await rig.reload(("shop.test", "www.test"))
+        await rig.reload(('"forwarded"', '"host"'))
         _, _, question = await asked(rig, request)
         assert question["x-forwarded-host"] == b"admin.test"
 
 
+@pytest.mark.parametrize(("login_host", "judged"), [("host", b"a"), ("forwarded", b"www.test")])
+async def test_login_host_applies_to_http2(tmp_path, login_host, judged):
+    asks = "http2 = true\n" + with_routes(ANY_HOST, login_host=login_host)
+    async with asking(tmp_path, asks=asks) as rig:
+        client = await Http2Client.at(rig)
+        target = (":method", "GET"), (":scheme", "http"), (":authority", "a"), (":path", "/")
+        await client.send_fields([*target, ("x-forwarded-host", "www.test")])
+        service = await rig.accept("l1")
+        assert (await service.message())["x-forwarded-host"] == judged
+        await service.say(LETS_IN)
+        assert (await (await rig.accept()).message())["host"] == judged
+
+
 async def test_a_backend_gets_no_forged_host_through_a_proxy_that_states_none(tmp_path):
     stated = b"X-Forwarded-For: 192.0.2.1", b"Forwarded: host=forged.test"
-    async with asking(tmp_path, asks='trusted_proxies = ["127.0.0.1"]\n' + ASKS) as rig:
+    async with asking(tmp_path, asks=BEHIND_PROXY + ASKS) as rig:
         _, service, _ = await asked(rig, get(b"/app", *stated))
         await service.say(LETS_IN)
         backend = await rig.origins["s1"].accept()
@@ -781,7 +784,7 @@ async def test_a_backend_gets_no_forged_host_through_a_proxy_that_states_none(tm
 
 @pytest.mark.parametrize(("said", "status"), [(300, 300), (401, 302), (403, 403), (200, 503)])
 async def test_the_first_refusal_is_final_and_only_a_401_leads_to_sign_in(tmp_path, said, status):
-    asks = ASKS.replace('path = "/verify?a", ', "")
+    asks = ASKS.replace("/verify?a", "/")
     async with asking(tmp_path, ', sign_in = "/start"', asks=asks) as rig:
         client, service, _ = await asked(rig, get(b"/app/two;readings"))
         await service.say(head(b"HTTP/1.1 %d X" % said, b"Content-Length: %d" % len(PAGE)))
@@ -794,6 +797,30 @@ async def test_a_page_at_the_named_path_admits_a_request_in_the_form_that_was_ju
         request = await let_in(rig, get(b"/app/a/../%62", ALI), ok(PAGE))
         assert (request.line, request["authorization"]) == (b"GET /app/b HTTP/1.1", ALI[15:])
         assert rig.backend("l1", "login").failures == 0
+
+
+async def test_a_page_at_the_root_admits_a_request_if_the_path_says_so(tmp_path):
+    async with asking(tmp_path, asks=ASKS.replace("/verify?a", "/?")) as rig:
+        _, service, question = await asked(rig, get(b"/app"))
+        assert question.line == b"GET / HTTP/1.1"
+        await service.say(ok(PAGE))
+        await rig.accept_request()
+
+
+async def test_the_root_is_asked_for_an_uncompressed_response(tmp_path):
+    async with asking(tmp_path, asks=ASKS.replace("/verify?a", "/")) as rig:
+        _, _, question = await asked(rig, get(b"/app", b"Accept-Encoding: gzip"))
+        assert "accept-encoding" not in question
+
+
+async def test_the_service_judges_the_method_in_a_header_too(rig: Rig):
+    request = post(b"a", b"X-HTTP-Method-Override: delete", path=b"/app")
+    _, service, question = await asked(rig, request)
+    assert question["x-forwarded-method"] == b"DELETE"
+    await service.say(LETS_IN)
+    assert (await service.message())["x-forwarded-method"] == b"POST"
+    await service.say(LETS_IN)
+    assert (await (await rig.accept()).message())["x-http-method-override"] == b"delete"
 
 
 async def test_a_password_login_leaves_the_path_as_it_is(tmp_path):

@@ -150,12 +150,3 @@ async def test_the_listener_of_a_gateway_comes_and_goes_without_a_reload(tmp_pat
         assert (await hosts.ask(b"a.test")).status == 201
         await plane.apply(settings)
         assert [each.pools.lineage for each in plane.stream_listeners] == [lineage]
-
-
-async def test_the_hosts_of_sites_count_as_named_for_a_login_service(tmp_path: Path) -> None:
-    async with ingress_hosts(tmp_path) as hosts:
-        await hosts.put("a.test", pool="one")
-        await hosts.put("*.b.test", pool="two")
-        routes = hosts.rig.plane.stream_listeners[0].context.routes
-        found = [routes.host_patterns_of(each) for each in (b"A.test:80", b"x.b.test", b"c.test")]
-        assert found == [{b"a.test"}, {b"*.b.test"}, set()]

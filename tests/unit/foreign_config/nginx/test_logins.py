@@ -136,3 +136,33 @@ def test_a_login_is_kept_next_to_a_directive_that_lacks_arguments(line: str) -> 
         f" proxy_pass http://10.0.1.1; }} location @bare {{ return; }} {SERVICE}"
     )
     assert "/oauth2/auth" in found.text
+
+
+BEHIND_PROXY = """
+server {
+    listen 80;
+    set_real_ip_from 10.0.0.5;
+    real_ip_header X-Forwarded-For;
+    real_ip_recursive on;
+    location / { auth_request /auth; proxy_pass http://10.0.1.1; }
+    location = /auth { internal; %s proxy_pass http://10.0.2.1:4180/; }
+}
+"""
+
+
+@pytest.mark.parametrize(
+    ("line", "login_host"),
+    [
+        ("", "host"),
+        ("proxy_set_header X-Forwarded-Host $host;", "host"),
+        ("proxy_set_header X-Forwarded-Host $http_x_forwarded_host;", "forwarded"),
+    ],
+)
+def test_a_service_judges_the_same_host_and_may_approve_with_a_page(
+    tmp_path: Path, line: str, login_host: str
+) -> None:
+    path = str(tmp_path / "n.conf")
+    found = convert_text(BEHIND_PROXY % line, path, None, directory=tmp_path, secrets=tmp_path)
+    (listener,) = parse(found.text, directory=tmp_path).listeners
+    assert listener.login_host == login_host
+    assert [route.auth.path for route in listener.routes if route.auth] == ["/?"]

@@ -80,6 +80,8 @@ _LISTENER: Final[Mapping[str, Entry]] = {
     },
     "timeouts": dict.fromkeys(("head_s", "idle_s", "tunnel_idle_s"), Without.TIMER),
     "abort_on_close": Without.TIMER,
+    "login_host": (Do.LEAVE, Do.ASK),
+    "trusted_headers": (Do.ASK_IF_FIELD, Do.REMOVE, Do.LEAVE_IF_FIELD),
     "headers": _HEADERS,
     "compress": (Do.COMPRESS,),
 }
