@@ -13,7 +13,13 @@ from meshlb.errors import ConfigError
 
 MARK: Final = "#0.11:"
 
-MARKED_OPTIONS: Final = ("client_header", "ephemeral", "login_host", "proxy_protocol_from")
+MARKED_OPTIONS: Final = (
+    "client_header",
+    "ephemeral",
+    "login_host",
+    "proxy_protocol_from",
+    "trusted_headers",
+)
 """The options that may follow the mark: those that 0.10.0 lacks.
 
 Any other one would hide from the checks of a 0.10.0 node that passes the file on.

@@ -27,7 +27,9 @@ def faults(document: Mapping[str, Any]) -> Iterator[str]:
 def _proxy_header_has_senders(
     option_path: paths.OptionPath, listener: Mapping[str, Any]
 ) -> Iterator[str]:
-    if listener.get("proxy_protocol") is True and not listener.get("proxy_protocol_from"):
+    # For UDP, `checks` refuses the option itself.
+    reads_header = listener.get("proxy_protocol") is True and listener.get("protocol") != "udp"
+    if reads_header and not listener.get("proxy_protocol_from"):
         yield (
             f"{paths.show(option_path, 'proxy_protocol')}: anybody could claim any address; name"
             ' the proxies that may send the header, as in `proxy_protocol_from = ["192.0.2.0/24"]`,'
