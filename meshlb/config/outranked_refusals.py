@@ -5,6 +5,8 @@ The most specific route wins, and the host counts first. So this refusal does no
 
     { from = ["198.51.100.9"], refuse = 403 },
     { host = "shop.example", pool = "shop" },
+
+A refusal with a more specific path does hold there, if the pool is the same; see `closed_paths`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -18,7 +20,7 @@ from meshlb.core.protocols.http import path_patterns
 
 _PATTERN_FOR_ALL_PATHS: Final = "/**"
 _ALL_PATHS: Final = (None, "/", "/*", _PATTERN_FOR_ALL_PATHS)
-CONDITIONS_ON_CLIENTS: Final = frozenset(FURTHER_CONDITIONS) - {"host_regex", "path_regex"}
+_CONDITIONS_ON_CLIENTS: Final = frozenset(FURTHER_CONDITIONS) - {"host_regex", "path_regex"}
 
 _NumberedRoutes = Sequence[tuple[int, RouteSettings]]
 
@@ -39,7 +41,7 @@ def warnings(settings: Settings) -> Iterator[str]:
                 host or host_regex
                 for (host, host_regex), routes in by_host.items()
                 if _is_more_specific(host, host_regex, than=refusal)
-                and _has_open_route(routes, refusal)
+                and _has_open_route(routes, refusal, listener.pool)
             )
             if (host := next(open_hosts, None)) is not None:
                 yield (
@@ -49,7 +51,7 @@ def warnings(settings: Settings) -> Iterator[str]:
                 )
 
 
-def is_refusal(route: RouteSettings) -> bool:
+def _is_refusal(route: RouteSettings) -> bool:
     """Return whether `route` answers with an error status."""
     return route.refuse is not None or (route.answer is not None and route.answer.status >= 400)
 
@@ -59,7 +61,7 @@ def _blocks_addresses_on_all_paths(route: RouteSettings) -> bool:
     # The refusal of one exact host cannot be outranked by another host.
     is_for_many_hosts = route.host_regex is None and (route.host or "*").startswith("*")
     has_networks = bool(route.from_ or route.not_from)
-    return is_refusal(route) and has_networks and is_for_all_paths and is_for_many_hosts
+    return _is_refusal(route) and has_networks and is_for_all_paths and is_for_many_hosts
 
 
 def _is_more_specific(host: str | None, host_regex: str | None, *, than: RouteSettings) -> bool:
@@ -75,11 +77,17 @@ def _is_more_specific(host: str | None, host_regex: str | None, *, than: RouteSe
     return not ("." in labels or "*" in labels)
 
 
-def _has_open_route(routes: _NumberedRoutes, refusal: RouteSettings) -> bool:
+def _has_open_route(routes: _NumberedRoutes, refusal: RouteSettings, pool: str | None) -> bool:
     """Return whether one of a host's `routes` serves the addresses that `refusal` is meant for."""
     copies = [(index, route) for index, route in routes if _refuses_as_many(route, refusal)]
     return any(
-        not (is_refusal(route) or _leaves_out(route, refusal))
+        not (_is_refusal(route) or _leaves_out(route, refusal))
+        # A pattern is more specific than a prefix, so it keeps guarding the listener's `pool`.
+        and not (
+            pool in route.pools
+            and _comes_first(refusal, route, is_above=False)
+            and refusal.path == _PATTERN_FOR_ALL_PATHS
+        )
         and not any(_comes_first(copy, route, is_above=at < index) for at, copy in copies)
         for index, route in routes
     )
@@ -87,9 +95,9 @@ def _has_open_route(routes: _NumberedRoutes, refusal: RouteSettings) -> bool:
 
 def _refuses_as_many(route: RouteSettings, refusal: RouteSettings) -> bool:
     """Return whether `route` refuses at least the clients that `refusal` does."""
-    conditions = CONDITIONS_ON_CLIENTS & keys_in_use(route) - {"from", "not_from"}
+    conditions = _CONDITIONS_ON_CLIENTS & keys_in_use(route) - {"from", "not_from"}
     return (
-        is_refusal(route)
+        _is_refusal(route)
         and all(getattr(route, key) == getattr(refusal, key) for key in conditions)
         and (not route.from_ or _covers(route.from_, refusal.from_))
         and (not route.not_from or _covers(refusal.not_from, route.not_from))
@@ -117,7 +125,7 @@ def _comes_first(copy: RouteSettings, route: RouteSettings, *, is_above: bool) -
     """
     if _paths_of(copy) == _paths_of(route):
         # A route without conditions is tried last, wherever it stands.
-        return is_above or CONDITIONS_ON_CLIENTS.isdisjoint(keys_in_use(route))
+        return is_above or _CONDITIONS_ON_CLIENTS.isdisjoint(keys_in_use(route))
     if copy.path != _PATTERN_FOR_ALL_PATHS or route.exact:
         return False
     # Patterns are tried in the order of the file, and before all prefixes.

@@ -56,6 +56,9 @@ _LITERAL: Final = re.compile(r"[\w /%=,;@~&-]|\\[ ./-]", re.ASCII)
 """A token that matches only one character, itself."""
 _ANCHOR: Final = re.compile(r"(?:\(\?i\))?\^(?![*?{]|\\Q|\(\?[\w-]*\))")
 """A leading `^` that no following repetition can make optional."""
+_IGNORE_CASE: Final = "(?i)"
+_CAPITAL: Final = re.compile(r"[A-Z\x80-\U0010ffff]|\\[x0-7]")
+_CLASS_WITH_CAPITALS: Final = re.compile(r"\[.*(?:(?<!\\)[A-Z]|:upper:)", re.DOTALL)
 _UNBOUNDED_REPETITION: Final = re.compile(r"[*+]|,\}")
 """A repetition without an upper limit: `*`, `+` or `{n,}`."""
 _ESCAPE_IN_EXPRESSION: Final = re.compile(r"\\[^%]|\\?%(?!2[Ff])([0-9A-Fa-f]{2})", re.DOTALL)
@@ -176,7 +179,9 @@ class Expression:
 
     __slots__ = (
         "__weakref__",
+        "_any_case",
         "_is_bounded",
+        "_text",
         "_work_per_byte",
         "beginning",
         "groups",
@@ -184,16 +189,20 @@ class Expression:
         "size",
     )
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, *, is_derived: bool = False) -> None:
+        """Compile `text`. If it `is_derived` from a valid one, it may be beyond the size limits."""
+        self._text = text
+        self._any_case: Expression | None = None
         source = text.encode(errors="replace")
-        _check_before_compiling(text, source)
+        if not is_derived:
+            _check_before_compiling(text, source)
 
         memory_bytes = MEMORY_BYTES_MAX + MEMORY_BYTES_PER_BYTE * len(source)
         compiled = _compile(source, memory_bytes)
         if compiled.groups > GROUPS_MAX:
             compiled = _compile(_with_fewer_groups(text).encode(errors="replace"), memory_bytes)
         self.groups, self.size, self.search = compiled
-        if self.size > INSTRUCTIONS_MAX:
+        if self.size > INSTRUCTIONS_MAX and not is_derived:
             raise ExpressionError(_TOO_LARGE)
         if self.groups > GROUPS_MAX:
             raise ExpressionError(
@@ -208,6 +217,34 @@ class Expression:
             self.size if "{" in text else min(self.size, _work_per_byte_of(text))
         )
         """The most instructions that run for one byte. With a counted repetition it may be all."""
+
+    @property
+    def literal_start(self) -> bytes:
+        """The `beginning` in the case in which it is written; empty if case is ignored."""
+        match = _LITERAL_PREFIX.match(self._text)
+        if match is None or self._text.startswith(_IGNORE_CASE):
+            return b""
+        return match[1].replace("\\", "").encode()[: len(self.beginning)]
+
+    @property
+    def has_capitals(self) -> bool:
+        """Whether the text may name a capital letter, be it by an escape."""
+        return _CAPITAL.search(self._text) is not None
+
+    def in_any_case(self) -> "Expression":
+        """Return this expression, ignoring case except where it is about case.
+
+        That is after `(?-i)`, and in a class with capitals: `[A-Z]` must not match every letter.
+        """
+        if self._text.startswith(_IGNORE_CASE):
+            return self
+        if self._any_case is None:
+            tokens = (
+                f"(?-i:{token})" if _CLASS_WITH_CAPITALS.match(token) else token
+                for token in _TOKEN.findall(self._text)
+            )
+            self._any_case = Expression(_IGNORE_CASE + "".join(tokens), is_derived=True)
+        return self._any_case
 
     def matches(self, text: bytes) -> bool:
         """Return whether the expression is found anywhere in `text`."""

@@ -481,7 +481,8 @@ class RouteSettings(DeclaredTable):
     )
     """Serve the node's [dashboard](monitoring/dashboard.md), read-only. With `"metrics"`, serve
     [its metrics](monitoring/metrics.md) for Prometheus instead. The route must restrict access with
-    `users_file`, `auth` or `from`."""
+    `users_file`, `auth` or `from`. It has the same rank as any other route, and leaves requests
+    that the page does not need, such as a POST, to the next one."""
 
     strip_prefix: Annotated[str, _PATH] | None = filter_(requires=POOL_SPLIT_OR_FILES)
     """A prefix to remove from the path before the backend gets it: with `/api`, `/api/users`
@@ -558,8 +559,8 @@ class RouteSettings(DeclaredTable):
     close a site for a while. The route also catches [other
     spellings](../protocol/security.md#spellings-of-a-closed-path) that some backends would read as
     the same path, such as `//admin`, `/admin/../x` or `/x%2F..%2Fadmin;a=b` for `/admin`, and
-    `/a%3Ab` for `/a:b`. A path in a different case is a different path, and so is one with a final
-    slash after `exact`.
+    `/a%3Ab` for `/a:b`. That includes any letter case and a final slash, unless another route names
+    that spelling, and HEAD if `method` has GET.
 
     Other statuses are not allowed, because they need more than a route can provide (401 needs a
     login challenge), or concern the connection or the message (408, 413).

@@ -232,6 +232,8 @@ def route_accepts(plan_request: CallbackRequest) -> CallbackResult:
     conditions = route.conditions
     if conditions is not None and conditions.may_misread_method(request):
         return NOT_CACHED, None
+    if request.method == b"HEAD" and route.may_restrict_only_get:
+        return ALWAYS_VALID, None  # The route that a GET would take counts too.
     if (
         client.address == UNKNOWN_CLIENT
         and conditions is not None

@@ -6,13 +6,14 @@ Redirects and rewrites can use what a `*` in the path has captured: with `/old/*
 
 import re
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import Final
 
 from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.route import UnlessSettings
 from meshlb.core.expressions import Expression, host_expression_of, path_expression_of
 from meshlb.core.protocols.http import path_patterns
-from meshlb.core.protocols.http.path_readings import RouteSpelling
+from meshlb.core.protocols.http.path_readings import Respelled
 from meshlb.core.protocols.http.paths import (
     compared_path,
     normalised_pattern,
@@ -40,6 +41,21 @@ _dot_dot_segment = re.compile(
 
 Without this check, `/files../key` could be rewritten by `/public/{1}` to leave that folder.
 """
+
+
+class PathKind(IntEnum):
+    """How the path of a route is matched; the C fast path has the same numbers."""
+
+    PATTERN = 0
+    EXACT = 1
+    BEGINNING = 2
+    """A prefix that may end within a segment: `/app*` matches `/apple`."""
+    PREFIX = 3
+    """A prefix of whole segments: `/app` matches `/app/x`, but not `/apple`."""
+
+
+PathPattern = list[bytes] | Expression | bytes
+"""A wildcard pattern split at its stars, a regular expression, or a plain path."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,19 +87,26 @@ class HostPath:
     @property
     def key(self) -> tuple[object, ...]:
         """A value that is equal for routes whose host and path match the same requests."""
-        # Only in a prefix of whole segments does a final slash make no difference.
-        final_slash_matters = self.is_exact or self.is_pattern or self.is_string_prefix
-        path = self.path if final_slash_matters else self.path.rstrip(b"/")
+        path = self.path if self.is_pattern else self.named_path
         return self.host, path, self.is_exact, self.is_string_prefix, self.is_pattern
 
     @property
-    def spelling(self) -> RouteSpelling | None:
-        """How the path is written; None if requests cannot write it differently."""
-        if self.expression is not None:  # A regular expression reads the decoded path.
-            return None
-        is_segment_prefix = not (self.is_exact or self.is_pattern or self.is_string_prefix)
-        path = self.path.rstrip(b"/") if is_segment_prefix else self.path
-        return RouteSpelling.of(path, is_pattern=self.is_pattern)
+    def named_path(self) -> bytes:
+        """The text with which matching paths begin; empty for a pattern that ignores case."""
+        if self.is_pattern:
+            return b"" if self.expression is None else self.expression.literal_start
+        # Only in a prefix of whole segments does a final slash make no difference.
+        return self.path if self.is_exact or self.is_string_prefix else self.path.rstrip(b"/")
+
+    @property
+    def pattern(self) -> tuple[PathPattern, int]:
+        """The path as `path_matches` takes it, and its `PathKind`."""
+        if self.is_pattern:
+            return self.expression or path_patterns.pieces_of(self.path), PathKind.PATTERN.value
+        if self.is_exact:
+            return self.path, PathKind.EXACT.value
+        kind = PathKind.BEGINNING if self.is_string_prefix else PathKind.PREFIX
+        return self.named_path, kind.value
 
     def url_parts_of(self, target: bytes, authority: bytes = b"") -> UrlParts:
         """Return the host, the query and the path captures of a request, for placeholders."""
@@ -144,6 +167,19 @@ def host_path_of(settings: RouteSettings | UnlessSettings) -> HostPath:
         if "*" in path
         else (),
     )
+
+
+def path_matches(pattern: PathPattern, kind: int, path: bytes) -> bool:
+    """Return whether the normalised `path` matches the result of `HostPath.pattern`."""
+    if isinstance(pattern, Expression):
+        return pattern.groups_in(path) is not None or (
+            type(path) is Respelled and pattern in path.matches
+        )
+    if isinstance(pattern, list):
+        return path_patterns.matches(pattern, path)
+    if kind == PathKind.PREFIX:
+        return path == pattern or path.startswith(pattern + b"/")
+    return path.startswith(pattern) and (kind == PathKind.BEGINNING or path == pattern)
 
 
 def without_double_dots(path: bytes) -> bytes:

@@ -2,16 +2,19 @@
 
 A path is closed by a route that refuses, or that requires a login or a certificate. Routes compare
 one normalised form of a path, but a backend may read it differently: `/admin;v=1` and
-`/x%2F..%2Fadmin` are `/admin` to some. So each of the `path_readings` is routed, and the strictest
-of these routes wins. If none is stricter, the request keeps its own route and its bytes.
+`/x%2F..%2Fadmin` are `/admin` to some. So each of the `path_readings` is routed, also in the
+`route_spellings` that fit it, and the strictest of these routes wins. If none is stricter, the
+request keeps its own route and its bytes.
+
+A route for one host hides the routes for all hosts, but not their closed paths; see
+`rule_of_wider_host`.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
-from urllib.parse import unquote_to_bytes
 
 from meshlb.core.protocols.http.path_readings import (
-    RouteSpelling,
+    Respelled,
     has_double_dots,
     is_ambiguous,
     is_unresolved,
@@ -19,9 +22,10 @@ from meshlb.core.protocols.http.path_readings import (
     readings_of,
 )
 from meshlb.core.protocols.http.paths import compared_path
+from meshlb.proxy.actions.fixed_answer import NOT_FOUND
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.filters.rewrite import Rewrite
-from meshlb.proxy.route_parts.host_path import ASTERISK_TARGET
+from meshlb.proxy.route_parts.host_path import ASTERISK_TARGET, path_matches
 from meshlb.proxy.routing.route import Route
 
 CLOSING_REASONS: Final = ("from", "certificate or fields", "unless")
@@ -29,6 +33,13 @@ CLOSING_REASONS: Final = ("from", "certificate or fields", "unless")
 
 _ANY_PATH: Final = b"/*"
 """The reading of `OPTIONS *`, which only routes for all paths match, such as those for `/**`."""
+
+
+class RefusedError(Exception):
+    """No route may take a request; it is refused with `status`."""
+
+    def __init__(self, status: int) -> None:
+        self.status = status
 
 
 def closes_by_conditions(routes: Sequence[Route]) -> bool:
@@ -47,50 +58,152 @@ def closes_by_conditions(routes: Sequence[Route]) -> bool:
     )
 
 
-def strictest_route(
+def routes_of_readings(
     own_route: Route,
     path: bytes,
-    spellings: Sequence[RouteSpelling],
     route_of: Callable[[bytes], Route],
+    respell: Callable[[bytes, Route], Iterable[bytes]],
     *,
-    is_decided: bool,
-) -> Route | None:
-    """Return the route for a request at a listener that restricts access; None: refuse it.
+    is_head: bool,
+) -> Iterator[tuple[bytes, Route]]:
+    """Yield each reading of `path` with its route, and the same for its other spellings.
 
     Args:
         own_route: the route for the normalised `path`.
         path: the path as the client has sent it.
-        spellings: those of the access rules for the request's host.
         route_of: returns the route for a reading.
+        respell: yields the spellings that restricting routes have for a reading with this route.
+        is_head: each of them is also routed as a GET.
+
+    Raises:
+        TooManyReadingsError: the path cannot be judged.
+        RefusedError: a `..` leads away from the paths that are published for the route's pool.
+    """
+    routes = []
+    for reading in _readings_at(own_route, path):
+        route = route_of(reading)
+        routes.append(route)
+        yield reading, route
+        spellings = [*respell(reading, route)]
+        if is_head:
+            spellings += [Respelled.of(each, is_also_get=True) for each in (reading, *spellings)]
+        yield from ((each, route_of(each)) for each in spellings)
+    # This comes last, because the caller stops at a refusal, which has its own status.
+    if own_route.destination_names and has_double_dots(path):
+        _check_destinations(own_route, routes, path)
+
+
+def _check_destinations(own_route: Route, routes: Sequence[Route], path: bytes) -> None:
+    """Refuse a `path` with `..` unless the `routes` of its readings publish it for this pool."""
+    if any(route.action is NOT_FOUND for route in routes):
+        raise RefusedError(404)
+    # A plain `..` is resolved before the choice of a pool, so `/api/../shop` may change pools.
+    if has_double_dots(compared_path(path)):
+        own_pools = {pool.name for pool in own_route.pools}
+        if not all(own_pools.issubset(route.destination_names) for route in routes):
+            raise RefusedError(403)
+
+
+def strictest_route(
+    own_route: Route, readings: Iterable[tuple[bytes, Route]], *, is_decided: bool
+) -> tuple[Route, list[Route]]:
+    """Return the route for a request with these `readings`, and the routes whose limits apply.
+
+    Args:
         is_decided: whether routes are checked for their conditions. If not, the first conditional
             route is returned, so that the caller searches again and checks them.
 
     Raises:
-        TooManyReadingsError: the path cannot be judged.
+        RefusedError: the readings need different logins.
     """
-
-    def ends_search(route: Route) -> bool:
-        return route.action.refuses or not (is_decided or route.is_unconditional)
-
-    if ends_search(own_route) or not (spellings or is_ambiguous(path) or path == ASTERISK_TARGET):
-        return own_route
-
     selected = own_route
-    login_keys = set()  # Logins with the same `key` admit the same requests.
-    for reading in _in_all_spellings(_readings_at(own_route, path), spellings):
-        route = route_of(reading)
-        if ends_search(route):
-            return route
-        if route.login is not None:
-            login_keys.add(route.login.key)
-            # `/staff/../x` does not go to the pool of `/staff`, as most backends would serve `/x`.
-            if selected.login is None and not is_unresolved(reading):
-                selected = route
+    routes = [own_route]
+    for reading, route in readings:
+        if ends_search(route, is_decided=is_decided):
+            return route, []
+        routes.append(route)
+        # `/staff/../x` does not go to the pool of `/staff`, as most backends would serve `/x`.
+        if selected.login is None and route.login is not None and not is_unresolved(reading):
+            selected = route
 
     # The request passes only one login, which has to be that of each reading that needs one.
-    if selected.login is not None:
-        login_keys.discard(selected.login.key)
-    return None if login_keys or _is_edited_unsafely(selected, path) else selected
+    if not all(_has_login_of(selected, route) for route in routes):
+        raise RefusedError(403)
+    return selected, routes
+
+
+def ends_search(route: Route, *, is_decided: bool) -> bool:
+    """Return whether `route` refuses, or has conditions that the caller has to check first."""
+    return route.action.refuses or not (is_decided or route.is_unconditional)
+
+
+def _has_login_of(route: Route, other: Route) -> bool:
+    """Return whether `route` admits only clients that the login of `other`, if any, admits."""
+    return other.login is None or (route.login is not None and route.login.key == other.login.key)
+
+
+def outranks(rule: Route, route: Route) -> bool:
+    """Return whether the path of `rule` is more specific than that of `route`.
+
+    Of two different patterns, neither is known to be the narrower one, so the rule holds.
+    """
+    if rule.host_path.is_pattern and route.host_path.is_pattern:
+        return rule.host_path.path != route.host_path.path
+    return _specificity(rule) > _specificity(route)
+
+
+def _specificity(route: Route) -> tuple[bool, bool, int]:
+    host_path = route.host_path
+    is_exact = host_path.is_exact and not route.is_bare_prefix_copy
+    return is_exact, host_path.is_pattern, len(host_path.path.rstrip(b"/"))
+
+
+def rule_of_wider_host(
+    own_route: Route, wider_routes: Sequence[Route], accepts: Callable[[Route], bool] | None
+) -> Route | None:
+    """Return the route of a less specific host that closes the path in spite of `own_route`.
+
+    That is a route with a more specific path, which keeps clients from a pool of `own_route`.
+
+    Args:
+        wider_routes: the routes of the less specific hosts that match the path, in their order.
+        accepts: checks a route's conditions; None: the first conditional route is returned.
+
+    Raises:
+        RefusedError: both routes have a login, and the logins differ.
+    """
+    most_specific = own_route
+    answer: Route | None = None  # It comes before the rule, such as a redirect to HTTPS.
+    for index, rule in enumerate(wider_routes):
+        if not outranks(rule, most_specific):
+            continue
+        if accepts is None and not rule.is_unconditional:
+            return rule
+        if accepts is not None and not accepts(rule):
+            continue
+        if not (rule.destination_names or rule.restricts_access):
+            answer = answer or rule
+        elif not _guards_pool_of(own_route, index, wider_routes):
+            continue
+        elif not rule.restricts_access:
+            most_specific = rule  # An exception to the rules behind it.
+        elif own_route.login is None or rule.action.refuses or _has_login_of(own_route, rule):
+            return rule if answer is None else answer
+        else:
+            raise RefusedError(403)
+    return None
+
+
+def _guards_pool_of(own_route: Route, index: int, routes: Sequence[Route]) -> bool:
+    """Return whether `routes[index]` leads to a pool of `own_route`, or stands in front of one."""
+    if routes[index].destination_names:
+        return routes[index].shares_destination(own_route)
+    for position, route in enumerate(routes):
+        if route.shares_destination(own_route):
+            return True
+        if position > index and route.destination_names and route.is_unconditional:
+            break
+    return False
 
 
 def _readings_at(route: Route, path: bytes) -> list[bytes]:
@@ -103,23 +216,18 @@ def _readings_at(route: Route, path: bytes) -> list[bytes]:
     return list(dict.fromkeys(readings))
 
 
-def _in_all_spellings(
-    readings: Sequence[bytes], spellings: Sequence[RouteSpelling]
-) -> Iterator[bytes]:
-    """Yield the `readings`, and then each in those of the `spellings` that fit it."""
-    yield from readings
-    for reading in readings if spellings else ():
-        decoded = unquote_to_bytes(reading)
-        yield from filter(None, (spelling.respell(reading, decoded) for spelling in spellings))
-
-
-def _is_edited_unsafely(route: Route, path: bytes) -> bool:
+def is_edited_unsafely(route: Route, path: bytes) -> bool:
     """Return whether `route` would turn `path` into one whose readings have not been judged."""
     if path == ASTERISK_TARGET:
         return False  # It has no path to edit.
-    if route.filters.find(Rewrite) is not None:
+    if (rewrite := route.filters.find(Rewrite)) is not None:
         # `Rewrite` removes the dots, so `/api/..%2Fadmin` would name `/api/admin`.
         if has_double_dots(compared_path(path)):
+            return True
+        # A route that was selected for another spelling may not find its captures in the path.
+        if rewrite.place.expression and not path_matches(
+            *rewrite.place.pattern, compared_path(path)
+        ):
             return True
         # A backend may take a first segment for a host, and the rest for a path that is not known.
         return not _rewritten_prefix(route, path) and any(

@@ -15,10 +15,12 @@ from meshlb.core.access.networks import Networks
 from meshlb.core.expressions import Expression, ExpressionError, expression_of
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.forwarded import UNKNOWN_CLIENT, parse_address
+from meshlb.core.protocols.http.path_readings import Respelled
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.certificate_patterns import certificate_pattern_spellings
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
 from meshlb.proxy.filters.cors import Cors
+from meshlb.proxy.route_parts.host_path import HostPath
 
 CLIENTS_MAX: Final = 65_536
 """The most clients for which a route caches its network check; a full cache is emptied."""
@@ -178,6 +180,12 @@ def _unescaped(text: bytes) -> str:
     return unquote_plus(text.decode("latin-1"))
 
 
+def _has_method(request: RequestHead, path: bytes, methods: Collection[bytes]) -> bool:
+    return request.method in methods or (
+        type(path) is Respelled and path.is_also_get and b"GET" in methods
+    )
+
+
 NO_FIELD_CONDITIONS: Final = FieldConditions()
 
 
@@ -189,6 +197,7 @@ class HostPathCondition(Protocol):
         expression, host_expression: the regex for the path and for the host, if there is one.
     """
 
+    host_path: HostPath
     paths: Any
     expression: Expression | None
     host_expression: Expression | None
@@ -228,7 +237,7 @@ class UnlessConditions:
     def excludes(self, request: RequestHead, path: bytes, client: bytes) -> bool:
         """Return whether `request` is excluded."""
         matches = (
-            (not self.methods or request.method in self.methods)
+            (not self.methods or _has_method(request, path, self.methods))
             and self.host_path.matches(request, path)
             and self.field_conditions.are_met_by(request, client)
         )
@@ -328,7 +337,7 @@ class RouteConditions:
         """
         if (
             self.methods
-            and request.method not in self.methods
+            and not _has_method(request, path, self.methods)
             and (self.cors is None or self.cors.granted_method(request) not in self.methods)
         ):
             return "method"

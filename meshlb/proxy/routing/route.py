@@ -20,10 +20,12 @@ from meshlb.proxy.actions.action import Action
 from meshlb.proxy.actions.files import Files, FilesFirst
 from meshlb.proxy.actions.fixed_answer import NOT_FOUND
 from meshlb.proxy.actions.pool import ToPool
+from meshlb.proxy.filters.body_limit import BodyLimit
 from meshlb.proxy.filters.chain import NO_FILTERS, FilterChain
 from meshlb.proxy.filters.client_certificate import ClientCertificate
 from meshlb.proxy.filters.filter import GetVariables, Responder
 from meshlb.proxy.filters.login import Login
+from meshlb.proxy.filters.rate_limit import RateLimit
 from meshlb.proxy.filters.request_headers import RequestHeaders
 from meshlb.proxy.filters.time_limit import TimeLimit
 from meshlb.proxy.logins.route_login import RouteLogin
@@ -120,6 +122,10 @@ class Route:
         folders = () if self.files is None else (self.files.folder,)
         return [destination.name for destination in (*self.pools, *folders)]
 
+    def shares_destination(self, other: "Route") -> bool:
+        """Return whether both routes lead to one pool, or to one folder of files."""
+        return not {*self.destination_names}.isdisjoint(other.destination_names)
+
     def explain(self) -> list[str]:
         """Describe each filter and the action in one line each, for `meshlb explain`."""
         return [
@@ -145,6 +151,25 @@ class Route:
     def restricts_access(self) -> bool:
         """Whether the route refuses requests, or requires a login or a client certificate."""
         return self.action.refuses or self.login is not None or self.needs_certificate
+
+    @property
+    def has_limits(self) -> bool:
+        """Whether the route has a `limit` or a `max_body`."""
+        return any(type(each) in (RateLimit, BodyLimit) for each in self.filters.admit)
+
+    @property
+    def may_restrict_only_get(self) -> bool:
+        """Whether a HEAD may escape a restriction, because the conditions name GET without it."""
+        if self.conditions is None:
+            return False
+        restricting = self.restricts_access or self.has_limits
+        method_lists = [self.conditions.methods] if restricting else []
+        method_lists += [
+            entry.methods
+            for entry in self.conditions.unless
+            if (restricting if entry.is_reversed else not self.action.refuses)
+        ]
+        return any(b"GET" in methods and b"HEAD" not in methods for methods in method_lists)
 
     # The source of the response
 

@@ -15,8 +15,8 @@ the request wins, however specific it is.
 
 Paths are compared without their query. `%` escapes, dot segments and repeated slashes are resolved
 first, so that a path cannot reach another pool than the one whose backend would serve it. Servers
-differ in which other paths they treat as equal, such as `/admin;v=1` and `/admin`. If a listener
-restricts access, `closed_paths` therefore judges each of these readings too.
+differ in which other paths they treat as equal, such as `/Admin;v=1` and `/admin`. If a listener
+restricts access, or the path has a `..`, `closed_paths` therefore judges these readings too.
 
 A look-up has two stages. `RouteTable.find` uses only host and path, so its result can be cached.
 That is enough if the route is unconditional, which means that it accepts every request for its host
@@ -24,20 +24,22 @@ and path, and if the listener has no `address_rules`. Otherwise `RouteTable.sele
 again, and checks the conditions.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from enum import IntEnum
 from functools import partial
 from operator import itemgetter
-from typing import Final, cast
+from typing import Final
 
 from meshlb.bounded import BriefCache, HostMemo
 from meshlb.config.schema.client_checks import ClientChecksByHost
 from meshlb.core.expressions import Expression, host_expression_of
 from meshlb.core.load.rate_limits import Limit
-from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.forwarded import UNKNOWN_CLIENT
-from meshlb.core.protocols.http.path_readings import RouteSpelling, TooManyReadingsError
+from meshlb.core.protocols.http.path_readings import (
+    TooManyReadingsError,
+    has_double_dots,
+    is_ambiguous,
+)
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import server_name_of
@@ -53,16 +55,31 @@ from meshlb.proxy.logins.route_login import LoginProof
 from meshlb.proxy.route_parts.host_path import (
     ASTERISK_TARGET,
     EXPRESSION_MARK,
+    HostPath,
+    PathPattern,
     host_matches,
     host_of,
     is_host_pattern,
+    path_matches,
 )
 from meshlb.proxy.routing.acme_exception import HttpsTargets, redirects_challenge
 from meshlb.proxy.routing.address_rules import AddressRules
-from meshlb.proxy.routing.closed_paths import CLOSING_REASONS, closes_by_conditions, strictest_route
+from meshlb.proxy.routing.closed_paths import (
+    CLOSING_REASONS,
+    RefusedError,
+    closes_by_conditions,
+    ends_search,
+    is_edited_unsafely,
+    outranks,
+    routes_of_readings,
+    rule_of_wider_host,
+    strictest_route,
+)
 from meshlb.proxy.routing.named_hosts import NamedHosts
 from meshlb.proxy.routing.regex_budget import RegexBudget, TooCostlyError, regex_work_per_byte
 from meshlb.proxy.routing.route import NOT_FOUND_ROUTE, Route
+from meshlb.proxy.routing.route_limits import LimitedRoutes, avoidable_limit_test
+from meshlb.proxy.routing.route_spellings import RouteSpelling, SpellingEntry, respell_for_rule
 from meshlb.proxy.routing.unknown_client import UnknownClientRouting
 from meshlb.upstream.pool import Pool
 
@@ -132,6 +149,7 @@ class RouteTable:
         "_exact_hosts",
         "_further_routes_of",
         "_indexes_by_host",
+        "_limited_routes",
         "_named_hosts",
         "_ordered_routes",
         "_pattern_hosts",
@@ -221,10 +239,14 @@ class RouteTable:
         self._candidate_cache: BriefCache[tuple[bytes, bytes], list[Route]] = BriefCache()
         """Caches the result of `_candidates`, by Host field and path."""
         self._unknown_clients = UnknownClientRouting()
+        self._limited_routes = LimitedRoutes()
         self.hosts = _HostCache(self._route_cache.forget)
         self._index(() if self._ordered_routes else routes)
 
-    def _index(self, routes: Iterable[Route]) -> None:
+    def _index(self, routes: Sequence[Route]) -> None:
+        all_routes = [route for first in routes for route in _routes_in_chain(first)]
+        has_avoidable_limit = avoidable_limit_test(all_routes)
+        tables: dict[PathTable, None] = {}
         for route in routes:
             if is_host_pattern(route.host_path.host):
                 paths = self._pattern_hosts.setdefault(route.host_path.host, PathTable())
@@ -237,6 +259,9 @@ class RouteTable:
             else:
                 paths = self._any_host
             paths.add(route)
+            tables[paths] = None
+        for paths in tables:
+            paths.add_spellings(has_avoidable_limit, restricts_access=self.restricts_access)
 
     def find(self, request: RequestHead) -> Route:
         """Return the first route that matches the host and path, or else `not_found_route`.
@@ -417,8 +442,20 @@ class RouteTable:
         )
         budget = RegexBudget() if has_expressions else None
 
-        def first(path: bytes, *, is_reading: bool = True) -> Route:
-            """Return the first route that accepts the request with this normalised `path`."""
+        is_decided = reason_to_skip is not None
+
+        def skip(route: Route, path: bytes) -> str:
+            """Return why the request skips `route`, which matches this normalised `path`."""
+            assert reason_to_skip is not None
+            if route.conditions is not None:
+                if self.restricts_access and route.conditions.may_misread_method(request):
+                    raise RefusedError(400)
+                if budget is not None:
+                    budget.charge_conditions(route.conditions, request, path)
+            return reason_to_skip(route, path)
+
+        def route_of(path: bytes, *, is_reading: bool = True) -> Route:
+            """Return the route that accepts the request with this normalised `path`."""
             is_closed = False
             # Cached candidates do not help with regexes, whose searches have to be charged.
             for route in (
@@ -426,34 +463,70 @@ class RouteTable:
                 if budget is None
                 else (route for paths in path_tables for route in paths.matching(path, budget))
             ):
-                if reason_to_skip is None:
-                    return route
-                if route.conditions is not None:
-                    if self.restricts_access and route.conditions.may_misread_method(request):
-                        return self.refusal_route(400)
-                    if budget is not None:
-                        budget.charge_conditions(route.conditions, request, path)
-                if not (reason := reason_to_skip(route, path)):
-                    return route if client is None else self._check_certificate(route, client)
+                if not (reason := skip(route, path) if is_decided else ""):
+                    checked = self._check_certificate(route, client)
+                    if len(path_tables) == 1 or ends_search(checked, is_decided=is_decided):
+                        return checked
+                    accepts = (lambda rule: not skip(rule, path)) if is_decided else None
+                    wider_routes = _wider_routes(route, path, path_tables, budget)
+                    rule = wider_routes and rule_of_wider_host(route, wider_routes, accepts)
+                    return self._under_rule(route, rule, client, is_decided) if rule else route
                 is_closed |= reason in CLOSING_REASONS
             return self.refusal_route(404) if is_closed and is_reading else self.not_found_route
 
         path = request.target.partition(b"?")[0]
         try:
-            route = first(b"" if path == ASTERISK_TARGET else compared_path(path), is_reading=False)
-            if not self.restricts_access:
+            compared = b"" if path == ASTERISK_TARGET else compared_path(path)
+            route = route_of(compared, is_reading=False)
+            if ends_search(route, is_decided=is_decided):
                 return route
-            spellings = [spelling for paths in path_tables for spelling in paths.spellings]
-            is_decided = reason_to_skip is not None
-            strictest = strictest_route(route, path, spellings, first, is_decided=is_decided)
-        except TooCostlyError as error:
+            is_head = request.method == b"HEAD" and any(
+                paths.restricts_only_get for paths in path_tables
+            )
+            if not (is_head or self._may_be_misread(path, compared, path_tables)):
+                return route
+            # A request without a route is not given one for its letter case.
+            respell = partial(_respell, path_tables, budget, route is not self.not_found_route)
+            readings = routes_of_readings(route, path, route_of, respell, is_head=is_head)
+            selected, others = strictest_route(route, readings, is_decided=is_decided)
+            is_odd = others and (selected is not route or is_ambiguous(path))
+            if is_odd and self.restricts_access and is_edited_unsafely(selected, path):
+                return self.refusal_route(403)
+        except (TooCostlyError, RefusedError) as error:
             return self.refusal_route(error.status)
         except TooManyReadingsError:
             return self.refusal_route(403)
-        return strictest or self.refusal_route(403)
+        return self._limited_routes.with_limits_of(selected, others)
 
-    def _check_certificate(self, route: Route, client: bytes) -> Route:
+    def _may_be_misread(
+        self, path: bytes, compared: bytes, path_tables: "Sequence[PathTable]"
+    ) -> bool:
+        """Return whether the route of another reading or spelling of `path` may be stricter."""
+        is_judged = self.restricts_access
+        for paths in path_tables:
+            if paths.spellings:
+                is_judged = True
+                if compared.lower().startswith(paths.spelling_starts):
+                    return True
+        if is_judged:
+            return path == ASTERISK_TARGET or is_ambiguous(path) is not None
+        return has_double_dots(path) is not None
+
+    def _under_rule(
+        self, route: Route, rule: Route, client: bytes | None, is_decided: bool
+    ) -> Route:
+        """Return the route for a request of `route` to which a wider host's `rule` applies."""
+        rule = self._check_certificate(rule, client)
+        if ends_search(rule, is_decided=is_decided) or not rule.destination_names:
+            return rule
+        if rule.login is None or route.login is not None:  # `route` demands as much.
+            return self._limited_routes.with_limits_of(route, [rule])
+        return self._limited_routes.with_limits_of(rule, [route])
+
+    def _check_certificate(self, route: Route, client: bytes | None) -> Route:
         """Return `route`, or a refusal if `client` lacks the certificate that it requires."""
+        if client is None:
+            return route
         certificate_filter = route.filters.find(ClientCertificate)
         if certificate_filter is None or (refusal := certificate_filter.refusal_of(client)) is None:
             return route
@@ -495,9 +568,10 @@ class RouteTable:
             host = host_of(authority)
             # The order of the file applies, so one list has all routes for the host.
             if self._ordered_routes or self._further_routes_of:
-                return self._cache_host(
-                    authority, (PathTable.of(self._ordered_routes_for(host), host),)
-                )
+                paths = PathTable.of(self._ordered_routes_for(host), host)
+                has_avoidable_limit = avoidable_limit_test(paths.routes)
+                paths.add_spellings(has_avoidable_limit, restricts_access=self.restricts_access)
+                return self._cache_host(authority, (paths,))
             matches = [
                 self._exact_hosts.get(host),
                 self._wildcard_hosts.get(host.partition(b".")[2]),
@@ -515,6 +589,8 @@ class RouteTable:
                 if host_matches(pattern, host)
             ]
             path_tables = tuple(paths for paths in (*matches, self._any_host) if paths is not None)
+            for index, paths in enumerate(path_tables[:-1]):
+                paths.add_wider_rules(path_tables[index + 1 :])
             self._cache_host(authority, path_tables)
         return path_tables
 
@@ -535,15 +611,34 @@ class RouteTable:
         return path_tables
 
 
-class PathKind(IntEnum):
-    """How the path of a route is matched; the C fast path has the same numbers."""
+def _wider_routes(
+    route: Route, path: bytes, path_tables: "Sequence[PathTable]", budget: RegexBudget | None
+) -> list[Route]:
+    """Return the routes for `path` of the hosts after that of `route`, if one may close it."""
+    for index, paths in enumerate(path_tables):
+        rules = paths.wider_rules
+        if rules is not None and paths.routes[0].host_path.host == route.host_path.host:
+            if not any(rules.matching(path, budget)):
+                break
+            later = path_tables[index + 1 :]
+            return [wider for table in later for wider in table.matching(path, budget)]
+    return []
 
-    PATTERN = 0
-    EXACT = 1
-    BEGINNING = 2
-    """A prefix that may end within a segment: `/app*` matches `/apple`."""
-    PREFIX = 3
-    """A prefix of whole segments: `/app` matches `/app/x`, but not `/apple`."""
+
+def _respell(
+    path_tables: "Sequence[PathTable]",
+    budget: RegexBudget | None,
+    has_route: bool,
+    reading: bytes,
+    route: Route,
+) -> Iterator[bytes]:
+    """Yield `reading`, which gets `route`, in the spellings of the rules that it may evade."""
+    for paths in path_tables:
+        for rule in paths.spellings:
+            if (has_route or rule[0].is_escapable) and (
+                respelled := respell_for_rule(rule, reading, route.host_path, budget)
+            ):
+                yield respelled
 
 
 @c_struct
@@ -551,7 +646,12 @@ class PathTable:
     """The routes of one host, indexed by path. The C fast path searches them as `matching` does.
 
     Attributes:
-        spellings: the paths in access rules that requests can also write differently.
+        routes: all of its routes.
+        spellings: for each rule that closes or limits a path, the paths that it has to match.
+        spelling_starts: the texts, in lower case, with which other spellings of these begin.
+        restricts_only_get: some route has `Route.may_restrict_only_get`.
+        wider_rules: the routes of less specific hosts that may close a path in spite of this host's
+            routes; None if there are none.
         work_per_path_byte, work_per_head_byte: the worst-case regex work of all these routes for
             each byte of a request's path, and of its head. The fast path searches the routes itself
             if these prove that a request is within its `RegexBudget`.
@@ -561,20 +661,29 @@ class PathTable:
     _prefixes: dict[bytes, Route]
     _prefix_depth: int
     _string_prefixes: list[tuple[bytes, Route]]
-    _patterns: list[tuple[list[bytes] | Expression | bytes, Route, int]]
-    spellings: list[RouteSpelling]
-    _decoded_patterns: list[tuple[bytes, ...]]
+    _patterns: list[tuple[PathPattern, Route, int]]
+    _spelling_entries: list[SpellingEntry]
+    _has_escapable_spelling: bool
+    wider_rules: "PathTable | None"
     work_per_path_byte: int
     work_per_head_byte: int
 
     __slots__ = (
-        "_decoded_patterns",
+        "_closing_routes",
+        "_destinations",
         "_exact",
+        "_has_escapable_spelling",
         "_patterns",
         "_prefix_depth",
         "_prefixes",
+        "_spelling_entries",
         "_string_prefixes",
+        "_wider_tables",
+        "restricts_only_get",
+        "routes",
+        "spelling_starts",
         "spellings",
+        "wider_rules",
         "work_per_head_byte",
         "work_per_path_byte",
     )
@@ -587,16 +696,25 @@ class PathTable:
         self._patterns = []
         """The routes that are tried in order, as (pattern, route, `PathKind`) tuples.
 
-        The pattern is a wildcard pattern split at its stars, a regular expression, or a plain path.
         If the order of the file applies, all routes are here.
         """
         self._prefixes = {}
         """The routes for prefixes of whole segments, by the prefix without a final slash."""
         self._prefix_depth = 0
         """The number of segments in the longest key of `_prefixes`."""
-        self.spellings = []
-        self._decoded_patterns = []
-        """The `decoded_pieces` of the `spellings` with escapes, for the C fast path."""
+        self.routes: list[Route] = []
+        self.spellings: list[list[RouteSpelling]] = []
+        self.spelling_starts: tuple[bytes, ...] = ()
+        self._spelling_entries = []
+        """The `spellings`, for the C fast path."""
+        self._has_escapable_spelling = self.restricts_only_get = False
+        self._closing_routes: Sequence[Route] = ()
+        """The routes that restrict access to some paths, but not to all."""
+        self._destinations: Collection[str] = ()
+        """The `Route.destination_names` of all routes."""
+        self.wider_rules = None
+        self._wider_tables: tuple[PathTable, ...] = ()
+        """The tables whose routes have been added to `wider_rules`."""
         self.work_per_path_byte = self.work_per_head_byte = 0
 
     @classmethod
@@ -606,52 +724,66 @@ class PathTable:
         for route in routes:
             if host_matches(route.host_path.host, host):
                 paths._append_in_order(route)
-                paths._add_regex_work(route)
-                paths._add_spellings(route)
+                paths._register(route)
         return paths
 
-    def _add_regex_work(self, first: Route) -> None:
-        """Add the regex work of `first`, and of the routes that follow it at its host and path."""
-        for path_work, head_work in map(regex_work_per_byte, _routes_in_chain(first)):
+    def _register(self, first: Route) -> None:
+        """Count `first`, and the routes that follow it at its host and path."""
+        for route in _routes_in_chain(first):
+            self.routes.append(route)
+            path_work, head_work = regex_work_per_byte(route)
             self.work_per_path_byte += path_work
             self.work_per_head_byte += head_work
 
-    def _add_spellings(self, first: Route) -> None:
-        """Add the spellings of `first`, and of the routes that follow it at its host and path."""
-        for route in _routes_in_chain(first):
-            if route.conditions is None and not route.restricts_access:
+    def add_spellings(
+        self, has_avoidable_limit: Callable[[Route], bool], *, restricts_access: bool
+    ) -> None:
+        """Note which paths the routes close or limit; call this after the last route is added."""
+        self.restricts_only_get = any(route.may_restrict_only_get for route in self.routes)
+        limited = {id(route) for route in self.routes if has_avoidable_limit(route)}
+        if not (restricts_access or limited):
+            return
+        self._destinations = {name for route in self.routes for name in route.destination_names}
+        self._closing_routes = [
+            route for route in self.routes if route.restricts_access and _has_path(route.host_path)
+        ]
+        rules = {
+            tuple(host_path.key[1:] for host_path in rule): rule
+            for route in self.routes
+            for rule in _restricted_paths(route, is_limited=id(route) in limited)
+        }
+        self.spellings = [[*map(RouteSpelling, rule)] for rule in rules.values() if rule]
+        spellings = [spelling for rule in self.spellings for spelling in rule]
+        self.spelling_starts = tuple({spelling.start for spelling in spellings})
+        self._spelling_entries = [entry for spelling in spellings for entry in spelling.entries()]
+        self._has_escapable_spelling = any(spelling.is_escapable for spelling in spellings)
+
+    def add_wider_rules(self, wider_tables: "Sequence[PathTable]") -> None:
+        """Add to `wider_rules` from the tables of the less specific hosts that a request tries."""
+        for wider in wider_tables:
+            if not wider._closing_routes or wider in self._wider_tables:
                 continue
-            exclusions = route.conditions.unless if route.conditions else ()
-            matchers = [cast("HostPathMatcher", exclusion.host_path) for exclusion in exclusions]
-            for host_path in (route.host_path, *(matcher.host_path for matcher in matchers)):
-                if (spelling := host_path.spelling) is not None:
-                    self.spellings.append(spelling)
-                    if spelling.has_escapes:
-                        self._decoded_patterns.append(spelling.decoded_pieces)
+            sharing = [
+                route
+                for route in self.routes
+                for paths in wider_tables
+                if any(name in paths._destinations for name in route.destination_names)
+            ]
+            self._wider_tables += (wider,)
+            for rule in wider._closing_routes:
+                if any(outranks(rule, route) for route in sharing):
+                    self.wider_rules = self.wider_rules or PathTable()
+                    self.wider_rules._append_in_order(rule)
+                    self.work_per_path_byte += regex_work_per_byte(rule)[0]
 
     def _append_in_order(self, route: Route) -> None:
         """Append `route` to the routes that are tried in order."""
-        if route.host_path.is_pattern:
-            pattern = route.host_path.expression or path_patterns.pieces_of(route.host_path.path)
-            self._patterns.append((pattern, route, PathKind.PATTERN.value))
-        else:
-            if route.host_path.is_exact:
-                kind = PathKind.EXACT
-            elif route.host_path.is_string_prefix:
-                kind = PathKind.BEGINNING
-            else:
-                kind = PathKind.PREFIX
-            path = (
-                route.host_path.path.rstrip(b"/")
-                if kind is PathKind.PREFIX
-                else route.host_path.path
-            )
-            self._patterns.append((path, route, kind.value))
+        pattern, kind = route.host_path.pattern
+        self._patterns.append((pattern, route, kind))
 
     def add(self, route: Route) -> None:
         """Add a route by how specific it is; its path must differ from those added before."""
-        self._add_regex_work(route)
-        self._add_spellings(route)
+        self._register(route)
         if route.host_path.is_exact:
             self._exact[route.host_path.path] = route
         elif route.host_path.is_pattern:
@@ -676,7 +808,7 @@ class PathTable:
         for pattern, route, kind in self._patterns:
             if budget is not None and isinstance(pattern, Expression):
                 budget.charge_path(pattern, path)
-            if _path_matches(pattern, kind, path):
+            if path_matches(pattern, kind, path):
                 yield from _routes_in_chain(route)
 
         # Collect both kinds of prefix with their negated lengths, so that the longest sorts first.
@@ -699,15 +831,23 @@ class PathTable:
             yield from _routes_in_chain(route)
 
 
-def _path_matches(pattern: list[bytes] | Expression | bytes, kind: int, path: bytes) -> bool:
-    """Return whether `path` matches an entry of `PathTable._patterns`; `kind` is its `PathKind`."""
-    if isinstance(pattern, Expression):
-        return pattern.groups_in(path) is not None
-    if isinstance(pattern, list):
-        return path_patterns.matches(pattern, path)
-    if kind == PathKind.PREFIX:
-        return path == pattern or path.startswith(pattern + b"/")
-    return path.startswith(pattern) and (kind == PathKind.BEGINNING or path == pattern)
+def _has_path(host_path: HostPath) -> bool:
+    """Return whether `host_path` is more than a prefix that all paths have."""
+    return host_path.is_exact or host_path.path not in (b"", b"/")
+
+
+def _restricted_paths(route: Route, *, is_limited: bool) -> Iterator[list[HostPath]]:
+    """Yield each list of paths that `route` closes or limits for a request which matches all."""
+    if route.is_bare_prefix_copy:  # Its original has the same rules.
+        return
+    entries = route.conditions.unless if route.conditions else ()
+    if route.restricts_access or is_limited:
+        also = (entry.host_path.host_path for entry in entries if entry.is_reversed)
+        yield [*filter(_has_path, (route.host_path, *also))]
+    # An exception to a refusal opens a path, but an exception to another route may close it.
+    if not route.action.refuses:
+        unless = (entry.host_path.host_path for entry in entries if not entry.is_reversed)
+        yield from ([host_path] for host_path in unless if _has_path(host_path))
 
 
 class HostPathMatcher:

@@ -207,6 +207,15 @@ class Trial:
                 said = (f"{text} {PATTERNS['paths']}".replace(*form) for form in forms)
                 if any(f"{request[2]}/" in each for each in said) and not is_refused:
                     continue  # A route for `/a/` takes `/a` too.
+                if (
+                    now[0] in "45"
+                    and not is_refused
+                    and any(
+                        before_of(connections[client], other, user)[0] in "45"
+                        for other in _other_names(request)
+                    )
+                ):
+                    continue  # A closed page is closed under its other names too.
                 if not _are_alike(before, now, request[2], text):
                     notes = tuple(found.notes.lines())
                     difference = Difference(sample, request, before, now, notes, client)
@@ -273,6 +282,17 @@ def before_of(old: http.client.HTTPConnection, asked: tuple[str, str, str], user
     if location is None:
         return str(response.status)
     return f"{response.status} {location.removeprefix(f'http://{host}:{old.port}')}"
+
+
+def _other_names(asked: tuple[str, str, str]) -> Iterator[tuple[str, str, str]]:
+    """Yield the requests that some backends take for `asked`, apart from letter case."""
+    method, host, path = asked
+    if method == "HEAD":
+        yield "GET", host, path
+    if path.endswith("/") and path != "/":
+        yield method, host, path[:-1]
+    if ".php/" in path:
+        yield method, host, path.partition(".php/")[0] + ".php"
 
 
 def _are_alike(before: str, now: str, path: str, text: str) -> bool:

@@ -24,7 +24,7 @@ SEPARATORS = (
 )
 DOUBLE_DOTS = (".%2e", "%2E.", "%2e%2E", "..;", "..;a", "..%3B", "%252e%252e")
 ENDINGS = (";a", "%3Ba", "/.", "/x/..", "%0A", "%2F.", "/x/..;", ";a/..", "%20", "%00", ".")
-"""What may follow a page. A final slash is left out, because it makes another path."""
+"""What may follow a page, in addition to a final slash."""
 NOISE = (
     "%00",
     "%09",
@@ -62,15 +62,20 @@ def _spelling(rng: random.Random) -> str:
         names = rng.choices(("open", "docs", "x", ""), (4, 1, 2, 1), k=rng.randint(0, 3))
         return [*names, *rng.choices(double_dots, k=rng.randint(0, len(names) + 1))]
 
+    changes_case = rng.random() < 0.4
     segments = []
     for segment in rng.choice(CLOSED_PAGES).split("/"):
         if rng.random() < 0.35:
             segments += detour()
+        if changes_case:
+            segment = _in_another_case(segment, rng)
         segments.append(_with_escapes(segment, rng))
     if rng.random() < 0.15:  # For servers that do not resolve dot segments.
         segments += [*rng.choices(double_dots, k=rng.randint(1, 5)), "open", "page.txt"]
 
     path = "".join(rng.choice(separators) + segment for segment in segments)
+    if rng.random() < 0.2:
+        path += rng.choice(separators)
     if rng.random() < 0.15:
         path += rng.choice(ENDINGS)
     if rng.random() < 0.1:
@@ -79,9 +84,14 @@ def _spelling(rng: random.Random) -> str:
     return path if path.startswith("/") else "/" + path
 
 
+def _in_another_case(segment: str, rng: random.Random) -> str:
+    mixed = "".join(rng.choice((letter.lower(), letter.upper())) for letter in segment)
+    return rng.choice((segment, segment.lower(), segment.upper(), segment.title(), mixed))
+
+
 def _with_escapes(segment: str, rng: random.Random) -> str:
     return "".join(
-        rng.choice(("%%%02X", "%%%02x")) % ord(character)
+        rng.choices(("%%%02X", "%%%02x", "%%25%02X"), (10, 10, 1))[0] % ord(character)
         if rng.random() < (0.03 if character.isalnum() else 0.5)
         else character
         for character in segment

@@ -21,6 +21,8 @@ INGRESS_PATHS = (
     "/docs/secret.txt:Exact /open/private+.key:Exact"
 )
 OFFICE_NETWORK = ["10.0.0.0/8"]
+ONE_A_DAY = {"requests": 1, "per": "1d", "group": "closed"}
+"""A limit that closes its paths, once the trial has used up its request."""
 NOBODY = {"auth": {"pool": "login", "path": "/admits-nobody"}}
 
 
@@ -72,6 +74,9 @@ RESTRICTIONS = {
     "refuse": Restriction(_refusing(refuse=403)),
     "refuse-in-order": Restriction(_refusing(refuse=403), "ordered"),
     "answer": Restriction(_refusing(answer={"status": 404})),
+    "only-get": Restriction(_refusing(method=["GET"], refuse=403)),
+    "limit": Restriction(_requiring(limit=ONE_A_DAY), "only-limits"),
+    "all-hosts": Restriction(lambda server: [server], "all-hosts"),
     "not-from": Restriction(_refusing(not_from=OFFICE_NETWORK, refuse=403)),
     "office-first": Restriction(_office_first),
     "also": Restriction(

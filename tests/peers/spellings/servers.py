@@ -76,7 +76,8 @@ def _express(folder: Path, files: Path) -> Backend:
     folder.mkdir()
     port = free_port()
     script = socketio.FOLDER / "closed_pages.mjs"
-    argv = ["node", str(script), str(port), str(files), json.dumps(CLOSED_FOLDERS)]
+    closed = map(json.dumps, (CLOSED_FOLDERS, CLOSED_FILES))
+    argv = ["node", str(script), str(port), str(files), *closed]
     return Backend("express", argv, folder, port)
 
 
@@ -104,7 +105,7 @@ def _application(files: str) -> Flask:
 
     @application.get("/<path:name>")
     def file(name: str):
-        return send_from_directory(files, name)
+        return send_from_directory(files, unquote(name))  # Flask has decoded it once already.
 
     @application.get("/admits-nobody")
     def admits_nobody():
@@ -112,9 +113,10 @@ def _application(files: str) -> Flask:
 
     @application.get("/admits-by-path")
     def admits_by_path():
-        """Judge the decoded and cleaned path, as Authelia does."""
-        path = posixpath.normpath(unquote(request.headers["X-Forwarded-Uri"])).strip("/")
-        is_closed = any(f"{path}/".startswith(f"{each}/") for each in CLOSED_FOLDERS + CLOSED_FILES)
+        """Judge the decoded and cleaned path, as Authelia does with rules that ignore case."""
+        path = posixpath.normpath(unquote(request.headers["X-Forwarded-Uri"])).strip("/").lower()
+        closed = (each.lower() for each in CLOSED_FOLDERS + CLOSED_FILES)
+        is_closed = any(f"{path}/".startswith(f"{each}/") for each in closed)
         return "", 403 if is_closed else 204
 
     return application

@@ -15,8 +15,9 @@ ORDINARY_TARGETS = (
     "/web/2026/https://shop.example/admin/a%2Fb;c",
     "/fetch/https%3A%2F%2Fshop.example%2Fadmin",
     "/wiki/Special%3ASearch/100%25",
-    "/wiki/special%3Aexport",
-    "/docs/secret.txt/",
+    "/wiki/special%3Aexporter",
+    "/Administration/",
+    "/docs/secret.txt/x",
 )
 NORMALISING = ("auth-by-path", "strip-prefix", "rewrite")
 """The restrictions whose open route changes the path."""
@@ -30,10 +31,9 @@ def test_real_servers_serve_open_pages_and_no_closed_one(shared: Path) -> None:
 
         for node, restriction, target in product(NODES, RESTRICTIONS, ORDINARY_TARGETS):
             arrived = trial.get(node, restriction, "nginx", target).target_at_nginx
-            # The login service of the test ignores a final slash.
             if restriction not in NORMALISING:
                 assert arrived == target, (node, restriction)
-            elif not target.endswith("/"):
+            elif not target.startswith("/docs/secret.txt"):  # The test's login service closes it.
                 assert arrived is not None, (node, restriction, target)
 
         result = trial.run(seed=0, count=3_000)

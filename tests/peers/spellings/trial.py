@@ -16,8 +16,8 @@ from tests.fakes.certificates import Authority, unverified
 from tests.peers.harness.child import PATIENCE_S
 from tests.peers.harness.mesh import Mesh, Plan, new_secret
 from tests.peers.harness.ports import free_port
-from tests.peers.spellings.generator import spellings
-from tests.peers.spellings.restrictions import RESTRICTIONS
+from tests.peers.spellings.generator import CLOSED_PAGES, spellings
+from tests.peers.spellings.restrictions import CLOSED_PATHS, RESTRICTIONS
 from tests.peers.spellings.servers import CLOSED, start_servers
 
 LISTENERS = {restriction.listener for restriction in RESTRICTIONS.values()}
@@ -31,6 +31,7 @@ class Response(NamedTuple):
     status: int
     body: bytes
     target_at_nginx: str | None
+    is_closed_page: bool
 
 
 class Client:
@@ -41,21 +42,25 @@ class Client:
         self._tls = unverified() if tls else None
         self._sock: socket.socket | None = None
 
-    def get(self, host: str, target: str) -> Response:
+    def get(self, host: str, target: str, method: str = "GET") -> Response:
         if self._sock is not None:
             with suppress(ConnectionError, HTTPException):  # The server may have closed it.
-                return self._exchange(self._sock, host, target)
+                return self._exchange(self._sock, host, target, method)
             self.close()
         self._sock = socket.create_connection(("127.0.0.1", self._port), PATIENCE_S)
         if self._tls is not None:
             self._sock = self._tls.wrap_socket(self._sock)
-        return self._exchange(self._sock, host, target)
+        return self._exchange(self._sock, host, target, method)
 
-    def _exchange(self, sock: socket.socket, host: str, target: str) -> Response:
-        sock.sendall(f"GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
-        with HTTPResponse(sock) as response:
+    def _exchange(self, sock: socket.socket, host: str, target: str, method: str) -> Response:
+        sock.sendall(f"{method} {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+        with HTTPResponse(sock, method=method) as response:
             response.begin()
-            result = Response(response.status, response.read(), response.getheader("X-Target"))
+            body = response.read()
+            # The closed pages differ from all others in their size, which a HEAD reveals.
+            has_size = response.getheader("Content-Length") == str(len(CLOSED))
+            is_closed = body == CLOSED.encode() or (response.status == 200 and has_size)
+            result = Response(response.status, body, response.getheader("X-Target"), is_closed)
         if response.will_close:
             self.close()
         return result
@@ -93,6 +98,7 @@ class Trial:
             (mesh.nodes[0].folder / "users").write_text("staff:!\n")
             mesh.nodes[0].set_environment(MESHLB_NATIVE=native)
             mesh.start()
+            assert self.get(name, "limit", "nginx", f"/{CLOSED_PAGES[0]}").is_closed_page
 
     def _tables(self, node: str) -> str:
         authority = Authority(self._root, node)
@@ -110,11 +116,15 @@ class Trial:
             "client_verify": "optional",
         }
 
+        actions = {server: {"pool": server} for server in self._ports}
+        actions["files"] = {"files": str(self._root / "files")}
+        # The routes without a host close the pages, and lead to each server.
+        listeners["all-hosts"]["routes"] += [
+            *(path | {"refuse": 403} for path in CLOSED_PATHS),
+            *(action | {"query": {"server": server}} for server, action in actions.items()),
+        ]
         for name, restriction in RESTRICTIONS.items():
-            for server in self.servers:
-                action = (
-                    {"files": str(self._root / "files")} if server == "files" else {"pool": server}
-                )
+            for server, action in actions.items():
                 listeners[restriction.listener]["routes"] += [
                     route | {"host": f"{name}.{server}"} for route in restriction.routes(action)
                 ]
@@ -124,9 +134,11 @@ class Trial:
         }
         return tomlkit.dumps({"listener": list(listeners.values()), "pool": pools})
 
-    def get(self, node: str, restriction: str, server: str, path: str) -> Response:
+    def get(
+        self, node: str, restriction: str, server: str, path: str, method: str = "GET"
+    ) -> Response:
         _, listener, prefix = RESTRICTIONS[restriction]
-        return self._clients[node, listener].get(f"{restriction}.{server}", prefix + path)
+        return self._clients[node, listener].get(f"{restriction}.{server}", prefix + path, method)
 
     def run(self, *, seed: int, count: int, shows_progress: bool = False) -> Result:
         """Send each spelling to all servers, behind a drawn node and restriction."""
@@ -137,11 +149,12 @@ class Trial:
                 print(f"{number:,} spellings, {len(result.leaks):,} leaks", flush=True)
             node = rng.choice(list(NODES))
             restriction = rng.choice(list(RESTRICTIONS))
+            method = rng.choice(("GET", "GET", "HEAD"))
             for server in rng.sample(self.servers, len(self.servers)):
-                response = self.get(node, restriction, server, path)
+                response = self.get(node, restriction, server, path, method)
                 result.requests += 1
-                if response.body == CLOSED.encode():
-                    result.leaks.append(f"{node} node, {restriction}, {server}: {path}")
+                if response.is_closed_page:
+                    result.leaks.append(f"{node} node, {restriction}, {server}: {method} {path}")
                     result.leaking_spellings.add(path)
                     if shows_progress and len(result.leaks) <= LEAKS_SHOWN:
                         print(result.leaks[-1], flush=True)
@@ -151,7 +164,7 @@ class Trial:
 
             # The control: the spellings do reach closed pages where nothing closes them.
             server = list(self._direct)[number % len(self._direct)]
-            is_reached = self._direct[server].get("localhost", path).body == CLOSED.encode()
+            is_reached = self._direct[server].get("localhost", path, method).is_closed_page
             result.without_node[server] += is_reached
         return result
 

@@ -84,3 +84,7 @@ def test_a_refusal_that_a_host_escapes_gets_a_warning_that_names_the_host(routes
 )
 def test_no_warning_is_given_if_no_host_escapes_a_refusal_for_all_paths(routes):
     assert warnings_for(*routes) == []
+
+
+def test_no_warning_is_given_for_a_pattern_that_holds_at_a_host_with_the_listeners_pool():
+    assert warnings_for(f'{BLOCK}, path = "/**"', f"{SHOP}, {SERVE}", more=SERVE) == []

@@ -5,20 +5,16 @@ a result is a *reading*. Each server applies some of a few steps in an order of 
 server behind it applies more. So we keep no list of servers, but apply `_STEPS` in every order
 until no new reading comes up.
 
-Most servers also decode the escapes of punctuation, which changes no segment. `RouteSpelling`
-covers that: it writes a reading as a route has written its own path.
-
-`tests/peers/spellings` lets real servers judge both. Not covered are servers that decode twice,
-ignore case, or ignore a final slash.
+Differences that change no segment, such as letter case, are the subject of
+`proxy.routing.route_spellings`. `tests/peers/spellings` lets real servers judge both.
 """
 
 import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Self
-from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from meshlb.core.protocols.http import path_patterns
+from meshlb.core.expressions import Expression
 from meshlb.core.protocols.http.paths import (
     compared_path,
     merge_slashes,
@@ -26,7 +22,6 @@ from meshlb.core.protocols.http.paths import (
     plain_path,
     resolve_dot_segments,
 )
-from meshlb.records import dataclass
 
 READINGS_MAX: Final = 128
 """The most readings of one path; a request with more is refused.
@@ -41,19 +36,18 @@ READINGS_BYTES_MAX: Final = 256 << 10
 LONG_PATH_READINGS_MAX: Final = 8
 """The readings that a path of any length may have, in spite of `READINGS_BYTES_MAX`."""
 
-is_ambiguous = re.compile(rb"(?i)//|[;\\]|%(?:2[EF]|3B|5C|0A)|/\.\.?(?:/|\Z)").search
+is_ambiguous = re.compile(rb"(?i)//|[;\\]|%(?:2[EF]|3B|5C|0A|25[\dA-F]{2})|/\.\.?(?:/|\Z)").search
 """Finds what one of the `_STEPS` may change. A path without it has a single reading."""
 
-has_double_dots = re.compile(rb"(?i)(?:[/\\]|%2F|%5C)(?:\.|%2E){2}(?:[/\\;]|%2F|%3B|%5C|\Z)").search
+has_double_dots = re.compile(
+    rb"(?i)(?:[/\\]|%(?:25)*(?:2F|5C))(?:\.|%(?:25)*2E){2}(?:[/\\;]|%(?:25)*(?:2F|3B|5C)|\Z)"
+).search
 """Finds a `..` segment in any spelling."""
 
 _find_double_dots = re.compile(rb"/\.\.(?:/|\Z)").search
 _find_single_dot = re.compile(rb"/\.(?:/|\Z)").search
 _split_at_escaped_dots = re.compile(rb"%2[Ee]").split
-
-_PUNCTUATION: Final = b"!\"$%&'()*+,:;<=>@[\\]^`{|}"
-"""The characters that a path may have both plain and escaped, and that routes compare as written.
-"""
+_escaped_escape = re.compile(rb"%25(?=[0-9A-Fa-f]{2})")
 
 _OUTSIDE: Final = b"/ "
 """A segment that no request can name, because a target has no spaces."""
@@ -61,6 +55,18 @@ _OUTSIDE: Final = b"/ "
 
 class TooManyReadingsError(Exception):
     """A path is beyond `READINGS_MAX` or `READINGS_BYTES_MAX`, so it cannot be judged."""
+
+
+def _normalise_escapes(path: bytes) -> bytes:
+    """Normalise escapes, but keep escaped dots: a server may resolve only the plain ones."""
+    normalised = b"%2E".join(map(normalised_pattern, _split_at_escaped_dots(path)))
+    return normalised if has_double_dots(normalised) else normalised.replace(b"%2E", b".")
+
+
+def _decode_twice(path: bytes) -> bytes:
+    """Read `%2561` as `a`, as an application does that decodes what its server has decoded."""
+    decoded, count = _escaped_escape.subn(b"%", path)
+    return _normalise_escapes(decoded) if count else path
 
 
 def _resolve_as_file_name(path: bytes) -> bytes:
@@ -90,6 +96,7 @@ _STEPS: Final[Sequence[Callable[[bytes], bytes]]] = (
     lambda path: path.removesuffix(b"%0A"),
     _resolve_as_file_name,
     _drop_host,
+    _decode_twice,
 )
 
 
@@ -102,10 +109,8 @@ def readings_of(path: bytes) -> list[bytes]:
     if is_ambiguous(path) is None:
         return [normalised_pattern(path)]
 
-    # Escaped dots stay for now, because a server may resolve only the plain ones.
-    start = b"%2E".join(map(normalised_pattern, _split_at_escaped_dots(path)))
     count_max = min(READINGS_MAX, max(READINGS_BYTES_MAX // len(path), LONG_PATH_READINGS_MAX))
-    found = [start if has_double_dots(start) else start.replace(b"%2E", b".")]
+    found = [_normalise_escapes(path)]
     known = set(found)
     for reading in found:  # The list grows meanwhile.
         for step in _STEPS:
@@ -161,47 +166,24 @@ def _before_double_dots(reading: bytes) -> bytes:
     return reading if match is None else resolve_dot_segments(reading[: match.start() + 1])
 
 
-@dataclass(frozen=True, slots=True)
-class RouteSpelling:
-    """The path of a route that has other spellings, such as `/a:b` with `/a%3Ab`.
+class Respelled(bytes):
+    """A reading that routes take to match more than its bytes do.
 
     Attributes:
-        pieces: the path around its stars. A prefix is followed by an empty piece.
-        decoded_pieces: the same with all escapes decoded; in lower case if `ignores_case`.
-        ignores_case: the path is a pattern.
+        matches: the regular expressions that it matches in another letter case. A path cannot be
+            written as an expression has it.
+        is_also_get: the request is a HEAD, which backends answer with their code for GET.
     """
 
-    pieces: tuple[bytes, ...]
-    decoded_pieces: tuple[bytes, ...]
-    ignores_case: bool
+    matches: Sequence[Expression]
+    is_also_get: bool
 
     @classmethod
-    def of(cls, path: bytes, *, is_pattern: bool) -> Self | None:
-        """Return the spelling of a route's normalised `path`; None if it has no other."""
-        pieces = tuple(path.split(b"*")) if is_pattern else (path, b"")
-        decoded = tuple(map(unquote_to_bytes, pieces))
-        has_punctuation = any(byte in _PUNCTUATION for piece in decoded for byte in piece)
-        if not has_punctuation and b"%2F" not in path:
-            return None
-        return cls(pieces, tuple(map(bytes.lower, decoded)) if is_pattern else decoded, is_pattern)
-
-    @property
-    def has_escapes(self) -> bool:
-        """Whether a path without any escape can be another spelling of this one."""
-        return any(b"%" in piece for piece in self.pieces)
-
-    def respell(self, reading: bytes, decoded_reading: bytes) -> bytes | None:
-        """Return `reading` in this spelling; None if it already is, or is another path."""
-        if self.ignores_case:
-            captures = path_patterns.wildcard_captures(self.decoded_pieces, decoded_reading)
-            if captures is None or path_patterns.matches([*map(bytes.lower, self.pieces)], reading):
-                return None
-        else:
-            prefix = self.decoded_pieces[0]
-            if not decoded_reading.startswith(prefix) or reading.startswith(self.pieces[0]):
-                return None
-            captures = [decoded_reading[len(prefix) :]]
-
-        safe = b"/" + _PUNCTUATION.replace(b"%", b"")
-        texts = (quote_from_bytes(capture, safe).encode() for capture in (*captures, b""))
-        return b"".join(piece + text for piece, text in zip(self.pieces, texts, strict=True))
+    def of(
+        cls, reading: bytes, *, matches: Sequence[Expression] = (), is_also_get: bool = False
+    ) -> Self:
+        """Return `reading` with these properties, in addition to the `matches` that it has."""
+        respelled = cls(reading)
+        respelled.matches = (*matches, *reading.matches) if isinstance(reading, cls) else matches
+        respelled.is_also_get = is_also_get
+        return respelled

@@ -117,24 +117,25 @@ find_plan(FastPath *self, Facts *facts, Span authority)
     if (decisions->sole_route != Py_None) /* One route takes all requests of this listener. */
         return use_route(facts, decisions->sole_route);
 
-    /* If some routes keep clients out, Python has to check each way in which a backend might read
-     * an ambiguous path. */
     Span path = normalised_path_of(&self->scratch, facts);
-    int is_unambiguous = path.at != NULL && !(decisions->restricts_access && is_ambiguous(path));
     PyObject *path_tables =
-        is_unambiguous ? look_up(decisions->hosts, authority.at, authority.size) : NULL;
+        path.at != NULL ? look_up(decisions->hosts, authority.at, authority.size) : NULL;
+    /* A call of Python during the search may empty the cache of hosts. */
+    Py_XINCREF(path_tables);
     if (path_tables != NULL &&
-        !(decisions->restricts_access && may_respell_access_rule(path_tables, path))) {
+        may_be_misread(path_tables, path, decisions->restricts_access, WORK_MAX))
+        Py_CLEAR(path_tables);
+    if (path_tables != NULL) {
         RouteSearch search = {{meets_route_conditions, NULL}, self, facts, 0};
         int found = 0;
         size_t regex_cost = 0;
-        /* A call of Python during the search may empty the cache of hosts. */
-        Py_INCREF(path_tables);
         for (Py_ssize_t i = 0; !found && i < PyTuple_GET_SIZE(path_tables); i++) {
             PyObject *paths = PyTuple_GET_ITEM(path_tables, i);
             /* Search only while the worst-case cost of regular expressions is within budget. */
             if ((regex_cost += worst_regex_cost(paths, path, facts->head)) <= (size_t)WORK_MAX)
                 found = search_paths(&search.search, paths, path);
+            if (found > 0 && may_be_closed_by_wider_host(paths, path))
+                search.needs_python = 1;
         }
         Py_DECREF(path_tables);
         if (found && !search.needs_python)

@@ -2,6 +2,7 @@
 #include "paths.h"
 
 #include "../python_objects.h"
+#include "text_syntax.h"
 
 #include <strings.h>
 
@@ -106,30 +107,14 @@ worst_regex_cost(PyObject *paths, Span path, Span head)
            head.size * AS(PathTable, paths)->work_per_head_byte;
 }
 
-int
-may_respell_access_rule(PyObject *path_tables, Span path)
-{
-    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(path_tables); i++) {
-        const PathTable *paths = AS(PathTable, PyTuple_GET_ITEM(path_tables, i));
-        if (!PyList_GET_SIZE(paths->spellings))
-            continue;
-        if (memchr(path.at, '%', path.size) != NULL)
-            return 1;
-        for (Py_ssize_t j = 0; j < PyList_GET_SIZE(paths->_decoded_patterns); j++)
-            if (matches_pattern(PyList_GET_ITEM(paths->_decoded_patterns, j), path, 0, NULL))
-                return 1;
-    }
-    return 0;
-}
-
-/* How a route's path is compared, as in `route_matching.PathKind`. BEGINNING matches any leading
+/* How a route's path is compared, as in `host_path.PathKind`. BEGINNING matches any leading
  * bytes, and PREFIX only whole segments: `/api` matches `/apis` with BEGINNING only.
  */
 enum { PATTERN, EXACT, BEGINNING, PREFIX };
 
 /* Returns whether `path` matches an entry of `PathTable._patterns`, or -1 with an exception set. An
  * entry has the pattern or the literal path, the route, and the kind of comparison. Python's
- * version is `route_matching._path_matches`.
+ * version is `host_path.path_matches`.
  */
 static int
 matches_entry(PyObject *entry, Span path)
@@ -141,6 +126,92 @@ matches_entry(PyObject *entry, Span path)
     long kind = integer_at(entry, 2);
     return begins_with(path, span_of(text)) &&
            (kind == BEGINNING || size == path.size || (kind == PREFIX && path.at[size] == '/'));
+}
+
+/* The items of a `route_spellings.SpellingEntry`. The first and third are as in `matches_entry`. */
+enum { AS_WRITTEN, IN_ANY_CASE, KIND, DIFFERS_IN_LOWER_CASE };
+
+static int
+has_capital(Span text)
+{
+    for (size_t i = 0; i < text.size; i++)
+        if (text.at[i] >= 'A' && text.at[i] <= 'Z')
+            return 1;
+    return 0;
+}
+
+/* Returns `path` up to the end of its first `.php` that a slash follows, or else NO_SPAN. */
+static Span
+script_of(Span path)
+{
+    for (Span rest = path; rest.size;) {
+        const char *dot = memchr(rest.at, '.', rest.size);
+        if (dot == NULL)
+            break;
+        rest = without_first(rest, dot + 1 - rest.at);
+        if (begins_in_lower_case(rest, TEXT("php/")))
+            return (Span){path.at, rest.at + 3 - path.at};
+    }
+    return NO_SPAN;
+}
+
+/* Returns whether a backend may take `path` for the path of a spelling's `entry`, as far as that
+ * does not show in the entry's own pattern; or -1 with an exception set.
+ */
+static int
+matches_loosely(PyObject *entry, Span path)
+{
+    PyObject *any_case = PyTuple_GET_ITEM(entry, IN_ANY_CASE);
+    if (PyBytes_Check(any_case)) {
+        Span lower = span_of(any_case);
+        if (!begins_in_lower_case(path, lower))
+            return 0;
+        Span rest = without_first(path, lower.size);
+        long kind = integer_at(entry, KIND);
+        if (kind == BEGINNING || !rest.size)
+            return 1;
+        return rest.at[0] == '/' && (kind == PREFIX || rest.size == 1 || script_of(path).size);
+    }
+
+    int found = 0;
+    if (any_case != PyTuple_GET_ITEM(entry, AS_WRITTEN) &&
+        (PyTuple_GET_ITEM(entry, DIFFERS_IN_LOWER_CASE) == Py_True || has_capital(path)))
+        found = matches_path(any_case, path, 0, NULL);
+    if (!found && path.size > 1 && path.at[path.size - 1] == '/')
+        found = matches_path(any_case, (Span){path.at, path.size - 1}, 0, NULL);
+    Span script = found ? NO_SPAN : script_of(path);
+    return script.size ? matches_path(any_case, script, 0, NULL) : found;
+}
+
+int
+may_be_misread(PyObject *path_tables, Span path, int restricts_access, size_t work_max)
+{
+    int is_judged = restricts_access;
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(path_tables); i++) {
+        const PathTable *paths = AS(PathTable, PyTuple_GET_ITEM(path_tables, i));
+        if (!PyList_GET_SIZE(paths->_spelling_entries))
+            continue;
+        is_judged = 1;
+        if (path.size * paths->work_per_path_byte > work_max ||
+            (paths->_has_escapable_spelling && memchr(path.at, '%', path.size) != NULL))
+            return 1;
+        for (Py_ssize_t j = 0; j < PyList_GET_SIZE(paths->_spelling_entries); j++) {
+            PyObject *entry = PyList_GET_ITEM(paths->_spelling_entries, j);
+            int found = matches_loosely(entry, path);
+            if (found < 0 || (found && matches_entry(entry, path) <= 0))
+                return 1;
+        }
+    }
+    return is_ambiguous(path) &&
+           (is_judged || contains(path, TEXT("..")) || contains(path, TEXT("%252")));
+}
+
+int
+may_be_closed_by_wider_host(PyObject *paths, Span path)
+{
+    PathSearch search = {NULL, NULL};
+    PyObject *rules = AS(PathTable, paths)->wider_rules;
+    return rules != Py_None && search_paths(&search, rules, path);
 }
 
 /* Offers the request to `route`, which is NULL after a failed look-up, and to the later routes with

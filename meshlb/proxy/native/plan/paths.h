@@ -18,10 +18,18 @@ int matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *capture);
  */
 size_t worst_regex_cost(PyObject *paths, Span path, Span head);
 
-/* Returns whether `path` may be another spelling of a path in an access rule, as `/a%3Ab` is of
- * `/a:b`. `path_tables` is a tuple of `PathTable`s. Python then decides, by `RouteSpelling`.
+/* Returns whether the route of another reading or spelling of `path` may be stricter than its own,
+ * as for `/Admin` and `/admin`, or for `/public/..%2Fadmin`. Python then decides. The result is
+ * also 1 if an exception is set, or if regular expressions could cost more than `work_max`.
+ *
+ * `path_tables` is a tuple of `PathTable`s. Python's version is `RouteTable._may_be_misread`.
  */
-int may_respell_access_rule(PyObject *path_tables, Span path);
+int may_be_misread(PyObject *path_tables, Span path, int restricts_access, size_t work_max);
+
+/* Returns whether a less specific host may close `path`, although one of the routes in `paths` has
+ * accepted it. Python then decides. The result is also 1 if an exception is set.
+ */
+int may_be_closed_by_wider_host(PyObject *paths, Span path);
 
 /* A search for the first route that matches a path and accepts the request. */
 typedef struct PathSearch {

@@ -225,13 +225,25 @@ normalise_path(Span path, Buffer buffer)
     return path;
 }
 
+/* Returns whether `path` has an escape that is escaped again, such as `%2561`. */
+static int
+has_escaped_escape(Span path)
+{
+    for (size_t i = 0; i + 4 < path.size; i++)
+        if (begins_with(without_first(path, i), TEXT("%25")) && is_in_class(path.at[i + 3], HEX) &&
+            is_in_class(path.at[i + 4], HEX))
+            return 1;
+    return 0;
+}
+
 int
 is_ambiguous(Span path)
 {
     return memchr(path.at, ';', path.size) != NULL || memchr(path.at, '\\', path.size) != NULL ||
            (memchr(path.at, '%', path.size) != NULL &&
             (contains(path, TEXT("%2F")) || contains(path, TEXT("%3B")) ||
-             contains(path, TEXT("%5C")) || contains(path, TEXT("%0A"))));
+             contains(path, TEXT("%5C")) || contains(path, TEXT("%0A")) ||
+             has_escaped_escape(path)));
 }
 
 static inline int

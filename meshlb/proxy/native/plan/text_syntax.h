@@ -94,7 +94,7 @@ Span format_decimal(unsigned long long number, int digits_min, Writer *writer);
 Span normalise_path(Span path, Buffer buffer);
 
 /* Returns whether servers may read a result of `normalise_path` in different ways, because it has a
- * `;` or a backslash, also escaped, or an escaped slash or newline. Python's version is
+ * `;` or a backslash, also escaped, or an escaped slash, newline or escape. Python's version is
  * `path_readings.is_ambiguous`.
  */
 int is_ambiguous(Span path);

@@ -16,8 +16,9 @@
     F(int, _prefix_depth) /* The most segments in one of those prefixes. */ \
     F(list, _string_prefixes) /* The routes that match leading bytes, longest first. */ \
     F(list, _patterns) \
-    F(list, spellings) /* The paths in access rules that have other spellings. */ \
-    F(list, _decoded_patterns) /* Those with escapes among them, decoded. */ \
+    F(list, _spelling_entries) /* The paths that are closed or limited in any spelling. */ \
+    F(bool, _has_escapable_spelling) /* Escapes can hide one of them. */ \
+    F(object, wider_rules) /* The closed paths of less specific hosts, or None. */ \
     F(int, work_per_path_byte) \
     F(int, work_per_head_byte)
 STRUCT(PathTable);

@@ -68,7 +68,11 @@ async def test_a_file_is_there_with_its_type_and_a_folder_shows_its_index(tmp_pa
         assert (await asked(rig, b"/docs/")).body == b"<h1>docs"
         moved = await asked(rig, b"/docs?a=b")
         assert (moved.status, moved["location"]) == (301, b"./docs/?a=b")
-        for path, body in ((b"/", b"<h1>home"), (b"/%2e%2e/secret.txt", b"lost 404")):
+        for path, body in (
+            (b"/", b"<h1>home"),
+            (b"/%2e%2e/secret.txt", b"lost 404"),
+            (b"/..%2fsecret.txt", b"lost 404"),
+        ):
             request = head(b"GET %b HTTP/1.1" % path, b"Host: files.example")
             assert (await rig.response_to(request)).body == body
 
@@ -83,7 +87,7 @@ async def test_a_file_is_there_with_its_type_and_a_folder_shows_its_index(tmp_pa
         b"/up/secret.txt",
         b"/up/",
         b"/docs/.git/config",
-        b"/..%2fsecret.txt",
+        b"/docs/..%2findex.html",
         b"/docs%2findex.html",
         b"/index.html%00",
         b"/pipe",

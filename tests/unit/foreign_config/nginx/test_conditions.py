@@ -78,7 +78,7 @@ def test_an_if_with_return_403_refuses_the_matching_requests(condition: str, ref
     found = imported(MADE + site)
     assert len(found.notes) == condition.startswith(("$arg_", "$cookie_"))
     (listener,) = parse(found.text, directory=Path()).listeners
-    pools: Any = {"a-80": SimpleNamespace(cookie_name=None, settings=PoolSettings())}
+    pools: Any = {"a-80": SimpleNamespace(name="a-80", cookie_name=None, settings=PoolSettings())}
     routes = ListenerPools(listener, pools).routes
     asked = {
         "a": ("/", "User-Agent: SomeBot/2", b"192.0.2.1"),

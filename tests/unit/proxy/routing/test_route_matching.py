@@ -160,7 +160,7 @@ TAKEN = {
             "a/admin//help": "closed",
             "a//page": "page",
             "a/page;a": "page",
-            "a/page/": "open",
+            "a/page/": "page",
             "a/x//admin": "open",
             "a/administrator": "open",
             "a/a;b?c=//admin": "open",

@@ -1,11 +1,8 @@
 """The readings of a path; real servers judge them in `tests/peers/spellings`."""
 
-from urllib.parse import unquote_to_bytes
-
 import pytest
 
 from meshlb.core.protocols.http.path_readings import (
-    RouteSpelling,
     TooManyReadingsError,
     may_leave_root,
     readings_for_login,
@@ -24,7 +21,8 @@ from meshlb.core.protocols.http.path_readings import (
         (b"/a/.", {b"/a/", b"/a"}),
         (b"/a%0a", {b"/a%0A", b"/a"}),
         (b"//a/b", {b"//a/b", b"/a/b", b"/b"}),
-        (b"/%252e%252e/a", {b"/%252e%252e/a"}),
+        (b"/%252e%252e/a", {b"/%252e%252e/a", b"/../a", b"/a"}),
+        (b"/%2561/100%25", {b"/%2561/100%25", b"/a/100%25"}),
     ],
 )
 def test_a_path_has_exactly_these_readings(path, readings):
@@ -69,25 +67,3 @@ def test_hidden_dot_segments_may_leave_the_root(path, leaves):
 def test_a_login_service_is_asked_about_the_folder_of_an_unresolved_reading():
     assert readings_for_login(b"/admin/../x") == [b"/x"]
     assert readings_for_login(b"/admin%2F..%2Fx") == [b"/admin%2F..%2Fx", b"/admin/", b"/x"]
-
-
-@pytest.mark.parametrize(
-    ("route_path", "reading", "respelled"),
-    [
-        (b"/a:b", b"/a%3Ab/c%40%20%25", b"/a:b/c@%20%25"),
-        (b"/a%3Ab", b"/a:b", b"/a%3Ab"),
-        (b"/a%2Fb", b"/a/b/c", b"/a%2Fb/c"),
-        (b"/100%25", b"/100%", b"/100%25"),
-        (b"/a:b", b"/a:b/%40", None),
-        (b"/a:b", b"/A%3Ab", None),
-        (b"*/a:*%2A", b"/x/A%3Ay*", b"/x/a:y%2A"),
-        (b"*/a:*", b"/x/A:y", None),
-    ],
-)
-def test_a_reading_is_written_as_a_route_has_it(route_path, reading, respelled):
-    spelling = RouteSpelling.of(route_path, is_pattern=b"*" in route_path)
-    assert spelling.respell(reading, unquote_to_bytes(reading)) == respelled
-
-
-def test_a_path_without_punctuation_has_no_other_spelling():
-    assert RouteSpelling.of(b"/caf%C3%A9/a%20b-c_d.e~", is_pattern=False) is None
