@@ -16,9 +16,9 @@ _ACTION_FACTORIES: Final = (
     Files.of,  # First, because a route with files may have a pool or a split as well.
     ToPool.of,
     ToSplit.of,
+    StatusPage.of,  # Before `Redirect`, because a dashboard has a redirect of its own.
     Redirect.of,
     FixedAnswer.of,
-    StatusPage.of,
 )
 """Each returns its action if the route's settings select it, and otherwise None."""
 

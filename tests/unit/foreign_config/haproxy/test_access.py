@@ -41,7 +41,8 @@ def is_refused(found: Conversion, text: str) -> bool:
             )
             for name in listener.pools
         }
-        routes = ListenerPools(listener, pools).routes
+        admin: Any = SimpleNamespace(name="admin")
+        routes = ListenerPools(listener, pools, make_internal_pool=lambda *_: admin).routes
     return routes.select_route(request, client=b"192.168.0.1", secure=False).action.refuses
 
 
