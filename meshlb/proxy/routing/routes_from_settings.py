@@ -248,7 +248,7 @@ class ListenerPools:
         settings = source.listener
         all_settings = [
             *_misdirected_routes(settings),
-            *with_status_pages(settings.routes, admin, first_route_wins=settings.first_route_wins),
+            *with_status_pages(settings.routes, admin),
         ]
         if settings.pool is not None:
             all_settings.append(RouteSettings(pool=settings.pool))
