@@ -443,6 +443,42 @@ class RouteTable:
         budget = RegexBudget() if has_expressions else None
 
         is_decided = reason_to_skip is not None
+        route_of = self._router(request, path_tables, budget, reason_to_skip, client)
+
+        path = request.target.partition(b"?")[0]
+        try:
+            compared = b"" if path == ASTERISK_TARGET else compared_path(path)
+            route = route_of(compared, is_reading=False)
+            if ends_search(route, is_decided=is_decided):
+                return route
+            is_head = request.method == b"HEAD" and any(
+                paths.restricts_only_get for paths in path_tables
+            )
+            if not (is_head or self._may_be_misread(path, compared, path_tables)):
+                return route
+            # A request without a route is not given one for its letter case.
+            respell = partial(_respell, path_tables, budget, route is not self.not_found_route)
+            readings = routes_of_readings(route, path, route_of, respell, is_head=is_head)
+            selected, others = strictest_route(route, readings, is_decided=is_decided)
+            is_odd = others and (selected is not route or is_ambiguous(path))
+            if is_odd and self.restricts_access and is_edited_unsafely(selected, path):
+                return self.refusal_route(403)
+        except (TooCostlyError, RefusedError) as error:
+            return self.refusal_route(error.status)
+        except TooManyReadingsError:
+            return self.refusal_route(403)
+        return self._limited_routes.with_limits_of(selected, others)
+
+    def _router(
+        self,
+        request: RequestHead,
+        path_tables: "Sequence[PathTable]",
+        budget: RegexBudget | None,
+        reason_to_skip: Callable[[Route, bytes], str] | None,
+        client: bytes | None,
+    ) -> Callable[..., Route]:
+        """Return a function that routes `request` as if it had a given path; see `_search`."""
+        is_decided = reason_to_skip is not None
 
         def skip(route: Route, path: bytes) -> str:
             """Return why the request skips `route`, which matches this normalised `path`."""
@@ -474,29 +510,7 @@ class RouteTable:
                 is_closed |= reason in CLOSING_REASONS
             return self.refusal_route(404) if is_closed and is_reading else self.not_found_route
 
-        path = request.target.partition(b"?")[0]
-        try:
-            compared = b"" if path == ASTERISK_TARGET else compared_path(path)
-            route = route_of(compared, is_reading=False)
-            if ends_search(route, is_decided=is_decided):
-                return route
-            is_head = request.method == b"HEAD" and any(
-                paths.restricts_only_get for paths in path_tables
-            )
-            if not (is_head or self._may_be_misread(path, compared, path_tables)):
-                return route
-            # A request without a route is not given one for its letter case.
-            respell = partial(_respell, path_tables, budget, route is not self.not_found_route)
-            readings = routes_of_readings(route, path, route_of, respell, is_head=is_head)
-            selected, others = strictest_route(route, readings, is_decided=is_decided)
-            is_odd = others and (selected is not route or is_ambiguous(path))
-            if is_odd and self.restricts_access and is_edited_unsafely(selected, path):
-                return self.refusal_route(403)
-        except (TooCostlyError, RefusedError) as error:
-            return self.refusal_route(error.status)
-        except TooManyReadingsError:
-            return self.refusal_route(403)
-        return self._limited_routes.with_limits_of(selected, others)
+        return route_of
 
     def _may_be_misread(
         self, path: bytes, compared: bytes, path_tables: "Sequence[PathTable]"

@@ -207,16 +207,9 @@ class Trial:
                 said = (f"{text} {PATTERNS['paths']}".replace(*form) for form in forms)
                 if any(f"{request[2]}/" in each for each in said) and not is_refused:
                     continue  # A route for `/a/` takes `/a` too.
-                if (
-                    now[0] in "45"
-                    and not is_refused
-                    and any(
-                        before_of(connections[client], other, user)[0] in "45"
-                        for other in _other_names(request)
-                    )
+                if not _are_alike(before, now, request[2], text) and not _follows_closed_name(
+                    connections[client], request, user, now, text
                 ):
-                    continue  # A closed page is closed under its other names too.
-                if not _are_alike(before, now, request[2], text):
                     notes = tuple(found.notes.lines())
                     difference = Difference(sample, request, before, now, notes, client)
                     if not is_named(difference, found.notes, first):
@@ -284,15 +277,32 @@ def before_of(old: http.client.HTTPConnection, asked: tuple[str, str, str], user
     return f"{response.status} {location.removeprefix(f'http://{host}:{old.port}')}"
 
 
-def _other_names(asked: tuple[str, str, str]) -> Iterator[tuple[str, str, str]]:
-    """Yield the requests that some backends take for `asked`, apart from letter case."""
+def other_names(method: str, path: str) -> Iterator[tuple[str, str]]:
+    """Yield the methods and paths that some backends take for these."""
+    paths = {path, path.removesuffix("/") or "/", re.sub(r"(?i)(\.php)/.*", r"\1", path)}
+    methods = {method, "GET" if method == "HEAD" else method}
+    names = itertools.product(sorted(methods), sorted({*paths, *map(str.lower, paths)}))
+    return (name for name in names if name != (method, path))
+
+
+def _follows_closed_name(
+    old: http.client.HTTPConnection, asked: tuple[str, str, str], user: str, now: str, text: str
+) -> bool:
+    """Whether a request now ends as it did under another name, which the old proxy has closed."""
     method, host, path = asked
-    if method == "HEAD":
-        yield "GET", host, path
-    if path.endswith("/") and path != "/":
-        yield method, host, path[:-1]
-    if ".php/" in path:
-        yield method, host, path.partition(".php/")[0] + ".php"
+    names = [*other_names(method, path)]
+    for written in set(re.findall(r"/[\w/.]*[A-Z][\w/.]*", text)):  # As the rules spell it.
+        if (start := path.lower().find(written.lower())) >= 0:
+            spelled = path[:start] + written + path[start + len(written) :]
+            names += [(method, spelled), *other_names(method, spelled)]
+    for other_method, other_path in names:
+        other = other_method, host, other_path
+        before = before_of(old, other, user)
+        if now[0] in "45" and before[0] in "45":
+            return True
+        if before_of(old, other, "") == "401" and before.split()[0] == now.split()[0]:
+            return True
+    return False
 
 
 def _are_alike(before: str, now: str, path: str, text: str) -> bool:

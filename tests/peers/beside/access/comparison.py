@@ -16,7 +16,7 @@ from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha1
 from pathlib import Path
 from typing import Any, Protocol
@@ -33,6 +33,7 @@ from tests.peers.beside.access.samples import (
     requests_for,
     without,
 )
+from tests.peers.beside.trial import other_names
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend, nginx_with
 from tests.peers.harness.child import PATIENCE_S
@@ -213,6 +214,10 @@ class Comparison:
             is_alike = old == new or (old[0] not in "23" and new[0] not in "23")
             if old.startswith(refusals) and new[0] == "2":
                 fault = RESPELT if before[request.normalised()][0] == "2" else LET_IN
+            elif new.startswith(refusals) and any(
+                before[other].startswith(refusals) for other in _other_names(request)
+            ):
+                continue  # A closed page is closed under its other names too.
             elif not (is_alike or notes or request.is_borderline):
                 fault = SILENT
             else:
@@ -280,7 +285,14 @@ def _renamed(value: Any, names: dict[str, str], key: str = "") -> Any:
 
 def _old_responses(port: int, sample: Sample) -> dict[Request, str]:
     requests = {*sample.requests, *(each.normalised() for each in sample.requests)}
+    requests.update(other for each in sample.requests for other in _other_names(each))
     return {each: ask(port, each) for each in requests}
+
+
+def _other_names(request: Request) -> Iterator[Request]:
+    path, mark, query = request.target.partition("?")
+    for method, other in other_names(request.method, path):
+        yield replace(request, method=method, target=other + mark + query)
 
 
 def ask(port: int, request: Request) -> str:
