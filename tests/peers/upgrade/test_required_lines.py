@@ -3,8 +3,12 @@
 import asyncio
 import shutil
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
+from meshlb.config import load
+from meshlb.errors import ConfigError
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASES, extract
@@ -77,3 +81,46 @@ def test_a_marked_line_serves_both_releases_with_a_restart_after_each_step(tmp_p
     install(old)
     restart(second)
     assert second.status()["version"] == "0.10.0"
+
+
+MARKED_LINES = {
+    'proxy_protocol_from = ["10.0.9.0/24", "::1"]': True,
+    'proxy_protocol_from = ["10.0.9.5/24"]': False,
+    'proxy_protocol_from = "10.0.9.0/24"': False,
+    'client_header = "Forwarded"': True,
+    'client_header = "forwarded"': False,
+    'login_host = "Host"': False,
+    'trusted_headers = ["Remote-User"]': True,
+    'trusted_headers = ["Remote User"]': False,
+    "ephemeral = true": False,
+}
+"""Lines for an HTTP listener, and whether they are right."""
+
+
+def test_the_package_refuses_the_marked_lines_that_the_node_would(tmp_path: Path) -> None:
+    installed = extract(RELEASES["0.10.0"], tmp_path / "installed", "meshlb")
+    script = (REPOSITORY / "docker/debian/check_lines.py").read_text()
+    for module, name in ("marked_lines", "unmarked"), ("required_lines", "faults"):
+        source = (REPOSITORY / f"meshlb/config/{module}.py").read_text()
+        script = script.replace(f"from meshlb.config.{module} import {name}\n", source)
+    pool = '[pool.app]\nbackend = [{ name = "a", address = "127.0.0.1:9" }]\n'
+    start = f'{pool}[[listener]]\nname = "web"\nbind = "127.0.0.1:80"\npool = "app"\n'
+    header = '#0.11: client_header = "Forwarded"\n'
+    texts = {
+        **{f"{start}#0.11: {line}": is_right for line, is_right in MARKED_LINES.items()},
+        f"[node]\n#0.11: ephemeral = true\n{start}": True,
+        f"{start}[listener.timeouts]\n{header}": False,
+        f'{start}protocol = "tcp"\n{header}': False,
+    }
+    config = tmp_path / "node.toml"
+    for text, is_right in texts.items():
+        config.write_text(text)
+        try:
+            load(config)
+        except ConfigError:
+            assert not is_right, text
+        else:
+            assert is_right, text
+        command = sys.executable, "-c", script, str(config)
+        done = subprocess.run(command, cwd=installed, capture_output=True, text=True, check=False)
+        assert (done.returncode, done.stderr) == (0 if is_right else 2, ""), text
