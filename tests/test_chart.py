@@ -311,6 +311,24 @@ def test_redis_data_needs_volumes_or_the_choice_to_lose_it(
     assert is_accepted or "set controller.persistence.enabled" in done.stderr
 
 
+@pytest.mark.parametrize(
+    ("line", "is_accepted"),
+    [
+        ("", False),
+        ('# proxy_protocol_from = ["10.0.0.0/8"]', False),
+        ('proxy_protocol_from = ["10.0.0.0/8"]', True),
+        ('#0.11: proxy_protocol_from = ["10.0.0.0/8"]', True),
+    ],
+)
+def test_a_proxy_header_needs_its_senders_before_a_pod_is_replaced(
+    line: str, is_accepted: bool
+) -> None:
+    values = {"extraToml": {"listeners": f"proxy_protocol = true\n{line}"}}
+    done = template(json.dumps({"controller": values}))
+    assert (done.returncode == 0) == is_accepted, done.stderr
+    assert is_accepted or 'proxy_protocol_from = ["0.0.0.0/0", "::/0"]' in done.stderr
+
+
 def test_the_monitor_leads_to_the_admin_port_and_the_rules_are_those_of_the_manual() -> None:
     metrics = {each: {"enabled": True} for each in ("serviceMonitor", "prometheusRule")}
     objects = render(json.dumps({"controller": {"metrics": metrics}}))

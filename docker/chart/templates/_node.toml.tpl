@@ -11,6 +11,11 @@
 {{- $isEphemeral := regexMatch `(?m)^\s*["']?ephemeral["']?\s*=\s*true\b` $extra }}
 {{- if and $hasRedis (not (or $controller.persistence.enabled $storesNothing $isEphemeral)) }}
 {{- fail "[redis] needs a volume for each pod, or its data ends with the pods: set controller.persistence.enabled (only possible at the installation), or accept that loss with `ephemeral = true` in controller.extraToml.node" }}
+{{- end }}
+{{- $readsProxyHeader := regexMatch `(?m)^\s*["']?proxy_protocol["']?\s*=\s*true\b` $controller.extraToml.listeners }}
+{{- $hasSenders := regexMatch `(?m)^\s*(#0\.11:\s*)?["']?proxy_protocol_from["']?\s*=` $controller.extraToml.listeners }}
+{{- if and $readsProxyHeader (not $hasSenders) }}
+{{- fail "expected the senders of the PROXY header in controller.extraToml.listeners, or the pods do not start; add a line such as `proxy_protocol_from = [\"192.0.2.0/24\"]`, or allow all by `proxy_protocol_from = [\"0.0.0.0/0\", \"::/0\"]`" }}
 {{- end -}}
 # The entry point of the image fills in ${NODE_NAME} and ${NODE_ADDRESS}.
 
