@@ -10,12 +10,13 @@ converted. A lost rule is a directive that may have refused clients, and cannot 
 
 import ipaddress
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
 from meshlb.core.access.networks import ALL_NETWORKS
-from meshlb.foreign_config.draft import Options, is_valid_option
+from meshlb.foreign_config.draft import ListenerDraft, Options, is_valid_option
 from meshlb.foreign_config.nginx.conditions import (
     CLIENT_ADDRESS_VARIABLES,
     clients_in_networks,
@@ -26,6 +27,7 @@ from meshlb.foreign_config.nginx.conditions import (
 from meshlb.foreign_config.nginx.directives import as_lost_rule
 from meshlb.foreign_config.nginx.redirects import is_error_return
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
     NEVER,
@@ -207,21 +209,33 @@ def has_satisfy_any(scope: Scope) -> bool:
     return scope.use_value("satisfy") == "any"
 
 
-def proxy_header_senders(scopes: Iterable[Scope]) -> list[str]:
-    """Return the networks whose PROXY header any of these servers believes.
+def expect_proxy_header(listener: ListenerDraft, scopes: Iterable[Scope], notes: Notes) -> None:
+    """Accept the PROXY header of the networks that any of these servers believes.
 
-    If they believe none, return all addresses: nginx serves other senders too.
+    If they believe none, accept that of all addresses: nginx serves other senders too.
     """
-    senders = [network for scope in scopes for network in _proxy_header_senders_of(scope)]
-    return list(dict.fromkeys(senders or ALL_NETWORKS))
+    entries = {entry: network for scope in scopes for entry, network in _senders_of(scope)}
+    senders = list(dict.fromkeys(filter(None, entries.values()))) or ALL_NETWORKS
+    listener.expect_proxy_header(senders)
+    for entry, network in entries.items():
+        if network is None and entry.value != "unix:":
+            notes.add_for_line(entry, "write its addresses into `proxy_protocol_from`")
+    if all((":" in network) != (":" in listener.bind.host) for network in senders):
+        advice = f"no sender can reach {listener.bind}: add its proxies to `proxy_protocol_from`"
+        notes.add_for_line(next(iter(entries)), advice)
 
 
-def _proxy_header_senders_of(scope: Scope) -> list[str]:
+def _senders_of(scope: Scope) -> Iterator[tuple[Directive, str | None]]:
+    """Yield each `set_real_ip_from` for the PROXY header, with its network; None for a name."""
     header = "".join(entry.value.lower() for entry in scope.peek("real_ip_header"))
-    if header != "proxy_protocol" and scope.blocks[-1].name != "stream":
-        return []
-    networks = (entry.value for entry in scope.peek("set_real_ip_from"))
-    return [each for each in networks if is_valid_option("listener.*.proxy_protocol_from", each)]
+    if header == "proxy_protocol" or scope.blocks[-1].name == "stream":
+        for entry in scope.peek("set_real_ip_from"):
+            network = entry.value
+            with suppress(ValueError):
+                if "/" in network:  # nginx ignores the host bits.
+                    network = str(ipaddress.ip_network(network, strict=False))
+            is_valid = is_valid_option("listener.*.proxy_protocol_from", network)
+            yield entry, network if is_valid else None
 
 
 def sees_same_address(scope: Scope, listener_options: Options) -> bool:
@@ -233,7 +247,8 @@ def sees_same_address(scope: Scope, listener_options: Options) -> bool:
     proxies = {entry.value for entry in scope.peek("set_real_ip_from")} - {"unix:"}
     header = "".join(entry.value.lower() for entry in scope.peek("real_ip_header"))
     if "proxy_protocol" in listener_options:
-        return set(listener_options["proxy_protocol_from"]) <= set(_proxy_header_senders_of(scope))
+        believed = {network for _, network in _senders_of(scope)}
+        return set(listener_options["proxy_protocol_from"]) <= believed
     if scope.blocks[-1].name == "stream" or not proxies:
         return True
     if proxies != set(listener_options.get("trusted_proxies", ())):

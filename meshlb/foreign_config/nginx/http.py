@@ -36,8 +36,8 @@ from meshlb.foreign_config.draft import (
 )
 from meshlb.foreign_config.nginx import stream as nginx_stream
 from meshlb.foreign_config.nginx.access import (
+    expect_proxy_header,
     may_refuse,
-    proxy_header_senders,
     status_for_everybody,
 )
 from meshlb.foreign_config.nginx.conditions import host_criterion, host_patterns, lookup_order
@@ -369,9 +369,7 @@ class _HttpReader:
         if socket.has_http2:
             listener.options["http2"] = True
         if socket.has_proxy_protocol:
-            listener.expect_proxy_header(
-                proxy_header_senders(server.scope for server in socket.servers)
-            )
+            expect_proxy_header(listener, (server.scope for server in socket.servers), self.notes)
             real_ip_rules = [server.scope.use_all("set_real_ip_from") for server in socket.servers]
             if () in real_ip_rules:
                 advice = "meshlb takes the address in the PROXY header for that of the client"

@@ -23,9 +23,9 @@ from meshlb.foreign_config.draft import (
 )
 from meshlb.foreign_config.nginx.access import (
     DIFFERENT_ADDRESS_ADVICE,
+    expect_proxy_header,
     listener_address_lists,
     may_refuse,
-    proxy_header_senders,
     sees_same_address,
 )
 from meshlb.foreign_config.nginx.checks import HealthChecks
@@ -208,7 +208,7 @@ class _StreamReader:
             if address.host == "0.0.0.0" and addresses[0].host == "::":
                 self.draft.mapped_ipv4_binds.add(address)
             if "proxy_protocol" in flags and protocol == "tcp":
-                listener.expect_proxy_header(proxy_header_senders([scope]))
+                expect_proxy_header(listener, [scope], self.draft.notes)
             self._read_access_rules(scope, listener)
 
             if "ssl" in flags:

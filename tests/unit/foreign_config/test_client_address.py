@@ -43,6 +43,29 @@ def test_an_address_rule_stays_if_nginx_believed_the_same_senders(text, senders,
     assert ("CLOSED NOW" in found.text) == is_closed
 
 
+@pytest.mark.parametrize(
+    ("sender", "written", "note"),
+    [
+        ("10.0.8.5/24", ["10.0.8.0/24"], None),
+        ("unix:", [], None),
+        ("lb.internal", [], "lb.internal: write its addresses into `proxy_protocol_from`"),
+    ],
+)
+def test_no_sender_of_nginx_is_dropped_in_silence(sender, written, note):
+    lines = f"{FRONT} set_real_ip_from {sender};"
+    server = SERVER % ("proxy_protocol", f"{lines} real_ip_header proxy_protocol;", "")
+    for text in STREAM % (lines, ""), f"http {{ {server} }}":
+        found = imported(text)
+        assert listener_of(found)["proxy_protocol_from"] == ["10.0.9.0/24", *written]
+        notes = "\n".join(found.notes.lines())
+        assert note in notes if note else "proxy_protocol_from" not in notes
+
+
+def test_a_listener_that_no_sender_can_reach_has_a_note():
+    found = imported(STREAM.replace("listen 80", "listen [::]:80") % (FRONT, ""))
+    assert "no sender can reach [::]:80" in "\n".join(found.notes.lines())
+
+
 def test_the_header_of_nginxs_trusted_proxies_is_written():
     lines = FRONT + "real_ip_header X-Forwarded-For; real_ip_recursive on;"
     found = imported("http { " + SERVER % ("", lines, RULES) + " }")
