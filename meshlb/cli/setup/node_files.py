@@ -81,7 +81,9 @@ def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> I
             if old.mode is not None:
                 # If everybody could read the file, the node may be neither its owner nor its group.
                 was_exposed = old.mode & ~mode & stat.S_IROTH
-                new = new._replace(owner=new.owner or old.owner) if was_exposed else old
+                # A folder of root's group tells nothing about the node's user.
+                new_owner = new.owner if new.owner and new.owner[1] != 0 else old.owner
+                new = new._replace(owner=new_owner) if was_exposed else old
             new_files[folder / name] = new
         with drafts((node_folder or folder) / CONFIG_FILE, new_files) as staged:
             yield

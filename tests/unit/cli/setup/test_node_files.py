@@ -58,6 +58,17 @@ def test_an_import_is_private_but_the_node_can_read_it(invoke, home: Path, mode:
     assert (new.stat().st_mode & 0o777, access(new)) == (0o660, 6)
 
 
+def test_the_nodes_own_file_stays_readable_in_a_folder_of_root(invoke, home: Path):
+    (old := home.parent / "haproxy.cfg").write_text("listen a\n bind :80\n server a 10.0.0.1:80\n")
+    config = home / "node.toml"
+    os.chown(config, 0, home.stat().st_gid)
+    config.chmod(0o644)
+    os.chown(home, 0, 0)
+    home.chmod(0o755)
+    assert invoke("import", str(old), "--force", "--output", str(config)).exit_code == 0
+    assert (config.stat().st_mode & 0o777, access(config)) == (0o660, 6)
+
+
 def test_init_makes_a_secret_private_that_was_there_before(invoke, home: Path):
     (home / "node.toml").unlink()
     secret = (home / "secret").read_text()
