@@ -32,6 +32,7 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.http.fields import hyphenated
 from meshlb.core.protocols.http.forwarded import ClientFacts, as_ip
 from meshlb.core.protocols.http.framing import may_be_request_trailer
+from meshlb.core.protocols.http.overrides import with_original_target
 from meshlb.core.protocols.http.placeholders import NO_VARIABLES, RequestVariables
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
@@ -348,6 +349,23 @@ class RequestState:
             return True
         login = self.route.login
         return other.login is not None and (login is None or login.key != other.login.key)
+
+    def may_keep_original_url(self, request: RequestHead) -> bool:
+        """Return whether `X-Original-URL` opens nothing, even if the backend serves its path."""
+        own = self.route.settings
+        original = with_original_target(request)
+        if own is None or original is None or own.strip_prefix or own.rewrite:
+            return False
+        other = self.find_route(original).settings
+        if other == own:  # The client could request that path, unless a login service refuses it.
+            return own.auth is None or original.target == request.target
+        # The path belongs to another pool, whose login sends such requests.
+        return (
+            other is not None
+            and other.auth is not None
+            and request.target.startswith(other.auth.path.partition("{")[0].encode())
+            and set(other.pools).isdisjoint(own.pools)
+        )
 
     def find_route(self, request: RequestHead) -> Route:
         """Return the route of `request`, which need not be the current request yet."""

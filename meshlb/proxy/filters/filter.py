@@ -81,6 +81,9 @@ class FilteredRequest(Protocol):
     def has_stricter_route(self, request: RequestHead) -> bool:
         """Return whether `request` would be refused, or need a login that this one has not."""
 
+    def may_keep_original_url(self, request: RequestHead) -> bool:
+        """Return whether `X-Original-URL` opens nothing, even if the backend serves its path."""
+
     def variables(self) -> RequestVariables:
         """Return `known_variables`, after computing them if that has not been done yet."""
 

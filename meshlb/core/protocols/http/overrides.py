@@ -47,6 +47,23 @@ is_ordinary_field = re.compile(
 
 _is_method = re.compile(rb"[A-Z_-]+").fullmatch
 
+_match_url = re.compile(rb"https?://[\w\[][\w.:\]-]*(/[^\s#]*)").fullmatch
+
+
+def is_login_subrequest(request: RequestHead) -> bool:
+    """Return whether `request` has the headers with which a node asks a login service."""
+    return all(map(request.field, (b"x-original-method", b"x-original-uri", b"x-original-url")))
+
+
+def with_original_target(request: RequestHead) -> RequestHead | None:
+    """Return `request` with the target in its `X-Original-URL`; None unless that is one URL."""
+    url = _match_url(request.field(b"x-original-url") or b"")
+    if url is None:
+        return None
+    original = copy(request)
+    original.target = url[1]
+    return original
+
 
 def as_overridden(request: RequestHead) -> RequestHead | None:
     """Return `request` with the method in its `METHOD_OVERRIDES`, or itself if it has none.

@@ -97,11 +97,14 @@ async def test_only_a_trusted_proxy_may_send_the_trusted_headers(tmp_path, proxy
             assert ("remote-user" in request) == ("x-original-url" in request) == is_kept
 
 
-async def test_a_login_service_behind_the_same_listener_learns_the_url_to_judge(tmp_path):
+@pytest.mark.parametrize("condition", ['host = "login.test"', "host_regex = '^login'", ""])
+async def test_a_login_service_behind_the_same_listener_learns_the_url_to_judge(
+    tmp_path, condition
+):
     """The listener is the backend of `auth.pool`, and the service has a closed path itself."""
     routes = f"""{REFUSAL}
 [[listener.routes]]
-host = "login.test"
+{condition}
 pool = "login"
 [[listener.routes]]
 path = "/app"
@@ -122,6 +125,33 @@ pool = "app"
             assert b"forged" not in (await backend.message()).raw
             await backend.answer(client, b"", b"Connection: close")
         await rig.reload((auth, ""), (own, ""))  # This closes the connection to the listener.
+
+
+def subrequest(path: bytes, *urls: bytes) -> bytes:
+    lines = [b"X-Original-URL: " + url for url in urls]
+    return get(path, b"X-Original-Method: GET", b"X-Original-URI: /a", *lines)
+
+
+async def test_the_subrequest_of_a_node_with_another_file_keeps_its_url(tmp_path):
+    async with with_routes(tmp_path, REFUSAL) as rig:
+        for request in await heard(rig, subrequest(b"/verify", b"https://shop.test/a?b")):
+            assert request.all("x-original-url") == [b"https://shop.test/a?b"]
+
+
+async def test_an_imitated_subrequest_opens_no_closed_path(tmp_path):
+    stripped = '[[listener.routes]]\npath = "/wiki"\npool = "app"\nstrip_prefix = "/wiki"\n'
+    urls = b"/admin", b"http://a/admin", b"http://a/b/../admin", b"http://a/%61dmin"
+    urls += b"http://a/account", b"http://../admin", b"http://a//admin", b"http://a/admin#"
+    requests = [subrequest(b"/", url) for url in urls]
+    requests += subrequest(b"/", b"http://a/b", b"/admin"), subrequest(b"/wiki/", b"http://a/wiki/")
+    async with with_routes(tmp_path, REFUSAL + PASSWORD + stripped) as rig:
+        for request in requests:
+            _, client = await sent_on(rig, get(b"/"))
+            assert (await client.response_to(request)).status == 403, request
+        client = await Http2Client.at(rig)
+        fields = [(f"x-original-{name}", "http://a/admin") for name in ("method", "uri", "url")]
+        assert (await client.answer(await client.ask("GET", "/", *fields))).status == 403
+        await rig.origins["s1"].nobody()
 
 
 CLOSED_METHODS = [
