@@ -79,7 +79,7 @@ def _login_services(settings: Settings) -> Iterator[PoolName]:
 
     protected = {pool for route in configured if route.auth for pool in route.pools}
     scopes = [settings.sites.in_scope(scope) for scope in {x.scope for x in settings.listeners}]
-    for authority, target in {(auth.host or "", auth.path) for auth in logins}:
+    for pool, authority, target in {(auth.pool, auth.host or "", auth.path) for auth in logins}:
         host = host_of(authority.encode())
         path = target.partition("?")[0]
         routes = [route for route in configured if route.auth is None]
@@ -87,10 +87,30 @@ def _login_services(settings: Settings) -> Iterator[PoolName]:
             if key := sites.best_match(host.decode()):
                 routes += (route for route in sites.hosts[key].routes if route.auth is None)
         taking = [route for route in routes if _names_service(route, host, path, protected)]
+        # A service that is asked directly, at `/api/verify`, has nothing to do with a route for
+        # `/api`. If a request for it does take such a route, `filters.field_guard` judges that.
+        if not _leads_to_listener(pool, settings):
+            taking = [
+                route
+                for route in taking
+                if (route.host or "").lower().encode() == host != b""
+                or _path_prefix(route) == path.rstrip("/")
+            ]
         longest = max(map(len, map(_path_prefix, taking)), default=0)
         for route in taking:
             if len(_path_prefix(route)) == longest:
                 yield from route.pools
+
+
+def _leads_to_listener(pool: PoolName, settings: Settings) -> bool:
+    """Return whether a backend of `pool` is evidently one of this node's listeners."""
+    own = {
+        (host, each.bind.port)
+        for each in settings.listeners
+        for host in (("127.0.0.1", "::1") if each.bind.is_wildcard else (each.bind.host,))
+    }
+    backends = settings.pools[pool].backends if pool in settings.pools else ()
+    return any((each.address.host, each.address.port) in own for each in backends)
 
 
 def _names_service(route: RouteSettings, host: bytes, path: str, protected: set[PoolName]) -> bool:

@@ -99,6 +99,14 @@ def test_an_application_is_no_login_service_because_it_has_a_route_for_the_same_
     assert pools_without(b"x-original-url", settings) == {"app"}
 
 
+@pytest.mark.parametrize("condition", ['path = "/api"', 'host = "*.test"'])
+def test_a_service_that_is_asked_directly_lifts_no_guard_of_a_similar_route(condition) -> None:
+    auth = 'auth = { pool = "login", path = "/api/verify", host = "login.test" }'
+    routes = f'pool = "app", {auth}', f'{condition}, pool = "other"'
+    settings = settings_with('path = "/api/admin", refuse = 403', *routes)
+    assert pools_without(b"x-original-url", settings) == {"app", "other"}
+
+
 def with_sites(settings: Settings, **routes: dict) -> Settings:
     """Add a site for each pool, whose host is the last word of the pool's name."""
     hosts = {}
