@@ -1,4 +1,4 @@
-"""Lines that are settings from 0.11.0 on, and comments for earlier releases.
+"""Lines that are settings from 0.11.0 on, and comments for releases up to 0.10.0.
 
     #0.11: login_host = "host"
 

@@ -32,7 +32,7 @@ spec:
       authorization:
         credentials: { name: {{ include "meshlb.secret" . | toYaml }}, key: read-token }
       relabelings:
-        # The pods of releases up to 0.10.0 have no TLS, and would seem to be down during an upgrade.
+        # Pods without the chart's CA: those of releases up to 0.10.0, or with `[admin.tls]` of their own.
         - sourceLabels: [__meta_kubernetes_pod_name, __meta_kubernetes_pod_annotation_meshlb_io_admin_scheme]
           regex: .+;
           action: replace

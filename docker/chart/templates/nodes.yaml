@@ -81,7 +81,9 @@ spec:
       {{- end }}
       annotations:
         {{- with $controller.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- if contains "/run/secrets/meshlb-ca/issuer.pem" $file }}
         meshlb.io/admin-scheme: https
+        {{- end }}
         meshlb.io/node.toml: |
           {{- nindent 10 $file }}
     spec:

@@ -3,16 +3,22 @@
 `tomllib` keeps no positions, so the text is scanned again if there is an error to report.
 """
 
+from __future__ import annotations
+
 import re
 import tomllib
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from meshlb.config import paths
 from meshlb.config.marked_lines import unmarked
 from meshlb.config.own_file import LAST_PART, OwnFile
-from meshlb.config.paths import OptionPath
+
+# A running node of a release up to 0.3.1 may import this module from a newer installation, and the
+# `paths` that it has already loaded lacks `OptionPath`.
+if TYPE_CHECKING:
+    from meshlb.config.paths import OptionPath
 
 _TOKEN: Final = re.compile(
     r"""

@@ -20,6 +20,7 @@ POOL = '[pool.app]\nsticky = [{ by = "cookie" }]\n'
 
 
 class StandInPool:
+    name = "app"
     cookie_name = None
     settings = PoolSettings()
 

@@ -412,6 +412,23 @@ def import_closes_for_rules_in_the_config_map(case: Case) -> bool:
     return case.is_import and bool(case.controller.config) and not case.reaches_pods
 
 
+def closed_path_is_closed_in_other_spellings(case: Case) -> bool:
+    """`/API/a` and `/api/` are treated like `/api/a` and `/api`, if those have access rules."""
+    for path in {case.path.lower(), case.path.rstrip("/") or "/"} - {case.path}:
+        respelled = replace(case, path=path)
+        location = respelled.location
+        has_rules = location is not None and (
+            location.annotations.keys() & ACCESS_RULES or respelled.server.rivals_of(location)
+        )
+        if (
+            has_rules
+            and is_as_stated(respelled)
+            and (not case.reaches_pods or case.passes_location())
+        ):
+            return True
+    return False
+
+
 DIFFERENCES = (
     both_spellings_share_a_prefix,
     double_slash_counts_as_one,
@@ -427,6 +444,7 @@ DIFFERENCES = (
     node_passes_a_wildcard_through,
     canary_of_another_namespace_is_left_out,
     import_closes_for_rules_in_the_config_map,
+    closed_path_is_closed_in_other_spellings,
 )
 
 

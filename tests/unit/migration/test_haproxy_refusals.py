@@ -49,12 +49,12 @@ def answers(found: Conversion, *places: str) -> list[str]:
         ("use_backend off if { path_beg /a/ }", "x/a/b", "x/b"),
         ("http-request allow if { path_beg /b/ }\n    http-request deny", "x/a", "x/b/"),
         ("http-request deny if { path_beg /a/ } or office", "x/a/b", "x/b"),
-        ("http-request deny if { path_end .php }", "x/a.php", "x/a.php/b"),
+        ("http-request deny if { path_end .php }", "x/a.php", "x/a.phpx"),
         (
             "http-request deny deny_status 404 if { path_beg /Img }\n"
             "    http-request deny if { path_end .c .d }",
             "x/Img/a",
-            "x/img/a",
+            "x/images/a",
         ),
         ("http-request deny if { path_beg -i /Admin }", "x/ADMIN/a", "x/a/admin"),
         ("http-request deny if { path_sub /.git }", "x/a/.git/config", "x/git"),
