@@ -256,6 +256,16 @@ def no_redirect_adds_a_slash(case: Case) -> bool:
     has_prefix = any(each.path == slash and not each.is_exact for each in case.server.locations)
     if has_prefix and is_as_stated(replace(case, path=f"{slash}below")):
         return True
+    # An exact `/api/` with access rules closes `/api` too.
+    with_slash = replace(case, path=slash)
+    closing = with_slash.location
+    if (
+        closing
+        and closing.is_exact
+        and closing.annotations.keys() & ACCESS_RULES
+        and is_as_stated(with_slash)
+    ):
+        return True
     return is_as_stated(case.with_locations(others))
 
 
@@ -416,15 +426,16 @@ def closed_path_is_closed_in_other_spellings(case: Case) -> bool:
     """`/API/a` and `/api/` are treated like `/api/a` and `/api`, if those have access rules."""
     for path in {case.path.lower(), case.path.rstrip("/") or "/"} - {case.path}:
         respelled = replace(case, path=path)
-        location = respelled.location
-        has_rules = location is not None and (
-            location.annotations.keys() & ACCESS_RULES or respelled.server.rivals_of(location)
+        rules = respelled.location.annotations if respelled.location else {}
+        logins = {each.get("auth-url") for each in (rules, case.location.annotations)}
+        if case.actual == "403" and len(logins - {None}) > 1:
+            return True  # No request can pass two different logins.
+        is_tightened = (
+            rules.keys() & ACCESS_RULES and case.passes_location()
+            if case.reaches_pods
+            else case.actual in ("401", "403")
         )
-        if (
-            has_rules
-            and is_as_stated(respelled)
-            and (not case.reaches_pods or case.passes_location())
-        ):
+        if is_tightened and is_as_stated(respelled):
             return True
     return False
 
