@@ -10,7 +10,7 @@ A route for one host hides the routes for all hosts, but not their closed paths;
 `rule_of_wider_host`.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from meshlb.core.protocols.http.path_readings import (
@@ -79,10 +79,9 @@ def routes_of_readings(
         TooManyReadingsError: the path cannot be judged.
         RefusedError: a `..` leads away from the paths that are published for the route's pool.
     """
-    routes = []
+    routes = {}
     for reading in _readings_at(own_route, path):
-        route = route_of(reading)
-        routes.append(route)
+        route = routes[reading] = route_of(reading)
         yield reading, route
         spellings = [*respell(reading, route)]
         if is_head:
@@ -93,14 +92,15 @@ def routes_of_readings(
         _check_destinations(own_route, routes, path)
 
 
-def _check_destinations(own_route: Route, routes: Sequence[Route], path: bytes) -> None:
+def _check_destinations(own_route: Route, routes: Mapping[bytes, Route], path: bytes) -> None:
     """Refuse a `path` with `..` unless the `routes` of its readings publish it for this pool."""
-    if any(route.action is NOT_FOUND for route in routes):
+    if any(route.action is NOT_FOUND for route in routes.values()):
         raise RefusedError(404)
     # A plain `..` is resolved before the choice of a pool, so `/api/../shop` may change pools.
-    if has_double_dots(compared_path(path)):
-        own_pools = {pool.name for pool in own_route.pools}
-        if not all(own_pools.issubset(route.destination_names) for route in routes):
+    is_hidden = has_double_dots(compared_path(path))
+    own_pools = {pool.name for pool in own_route.pools}
+    for reading, route in routes.items():
+        if (is_hidden or not is_unresolved(reading)) and own_pools - {*route.destination_names}:
             raise RefusedError(403)
 
 
