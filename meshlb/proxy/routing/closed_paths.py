@@ -21,7 +21,7 @@ from meshlb.core.protocols.http.path_readings import (
     may_leave_root,
     readings_of,
 )
-from meshlb.core.protocols.http.paths import compared_path
+from meshlb.core.protocols.http.paths import compared_path, normalised_pattern
 from meshlb.proxy.actions.fixed_answer import NOT_FOUND
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.filters.rewrite import Rewrite
@@ -88,7 +88,7 @@ def routes_of_readings(
             spellings += [Respelled.of(each, is_also_get=True) for each in (reading, *spellings)]
         yield from ((each, route_of(each)) for each in spellings)
     # This comes last, because the caller stops at a refusal, which has its own status.
-    if own_route.destination_names and has_double_dots(path):
+    if own_route.destination_names and has_double_dots(normalised_pattern(path)):
         _check_destinations(own_route, routes, path)
 
 

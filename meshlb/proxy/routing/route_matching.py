@@ -40,7 +40,7 @@ from meshlb.core.protocols.http.path_readings import (
     has_double_dots,
     is_ambiguous,
 )
-from meshlb.core.protocols.http.paths import compared_path
+from meshlb.core.protocols.http.paths import compared_path, normalised_pattern
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import server_name_of
 from meshlb.model import PoolName
@@ -508,7 +508,7 @@ class RouteTable:
                     return True
         if is_judged:
             return path == ASTERISK_TARGET or is_ambiguous(path) is not None
-        return has_double_dots(path) is not None
+        return has_double_dots(normalised_pattern(path)) is not None
 
     def _under_rule(
         self, route: Route, rule: Route, client: bytes | None, is_decided: bool

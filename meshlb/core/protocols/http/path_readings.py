@@ -36,13 +36,18 @@ READINGS_BYTES_MAX: Final = 256 << 10
 LONG_PATH_READINGS_MAX: Final = 8
 """The readings that a path of any length may have, in spite of `READINGS_BYTES_MAX`."""
 
-is_ambiguous = re.compile(rb"(?i)//|[;\\]|%(?:2[EF]|3B|5C|0A|25[\dA-F]{2})|/\.\.?(?:/|\Z)").search
-"""Finds what one of the `_STEPS` may change. A path without it has a single reading."""
+is_ambiguous = re.compile(
+    rb"(?i)//|[;\\]|%(?:2[EF]|3B|5C|0A|25[\dA-F]{2}|3\d|[46][1-6])|/\.\.?(?:/|\Z)"
+).search
+"""Finds what one of the `_STEPS` may change. A path without it has a single reading.
+
+An escaped hex digit counts, because it may be part of a second escape, as in `%25%36%31`.
+"""
 
 has_double_dots = re.compile(
     rb"(?i)(?:[/\\]|%(?:25)*(?:2F|5C))(?:\.|%(?:25)*2E){2}(?:[/\\;]|%(?:25)*(?:2F|3B|5C)|\Z)"
 ).search
-"""Finds a `..` segment in any spelling."""
+"""Finds a `..` segment in any spelling, if no hex digit of an escape is itself escaped."""
 
 _find_double_dots = re.compile(rb"/\.\.(?:/|\Z)").search
 _find_single_dot = re.compile(rb"/\.(?:/|\Z)").search
@@ -139,7 +144,7 @@ def may_leave_root(path: bytes) -> bool:
     Raises:
         TooManyReadingsError: as `readings_of` does.
     """
-    return has_double_dots(path) is not None and not all(
+    return has_double_dots(normalised_pattern(path)) is not None and not all(
         reading.startswith(_OUTSIDE) for reading in readings_of(_OUTSIDE + path)
     )
 
