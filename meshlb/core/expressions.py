@@ -283,7 +283,7 @@ class Expression:
         return None if match_span[0] < 0 else [path[start:end] for start, end in spans]
 
 
-@lru_cache(1)  # Hundreds of expressions may read the same path, one after the other.
+@lru_cache(4)  # Hundreds of expressions may read the same path, and its shorter names, in turn.
 def _decode(path: bytes) -> tuple[bytes, Sequence[int]]:
     """Percent-decode `path`; return the result, and the offset in `path` of each of its bytes.
 

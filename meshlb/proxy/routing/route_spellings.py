@@ -12,6 +12,7 @@ Spec: protocol/security.md, "Spellings of a closed path".
 
 import re
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from typing import Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
@@ -116,9 +117,8 @@ class RouteSpelling:
                 return None
             return Respelled.of(name, matches=(self._pattern,))
 
-        decoded = unquote_to_bytes(name)
+        decoded, text = _decoded_and_folded(name)
         if self._kind == PathKind.PATTERN:
-            text = decoded if decoded.isascii() else _fold(decoded)
             captures = path_patterns.wildcard_captures(self._folded_pieces, text)
         else:
             size = len(self._folded_pieces[0])
@@ -158,6 +158,13 @@ def _names_of(path: bytes) -> Iterator[bytes]:
         yield path[:-1]
     if script := _find_script(path):
         yield path[: script.end()]
+
+
+@lru_cache(4)  # Each rule reads the same `_names_of` a path, one rule after the other.
+def _decoded_and_folded(name: bytes) -> tuple[bytes, bytes]:
+    """Return `name` without escapes, and the same as patterns compare it."""
+    decoded = unquote_to_bytes(name)
+    return decoded, decoded if decoded.isascii() else _fold(decoded)
 
 
 def _fold(text: bytes) -> bytes:

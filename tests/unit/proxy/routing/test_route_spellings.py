@@ -3,7 +3,9 @@
 import pytest
 
 from meshlb.config.schema import RouteSettings
+from meshlb.core import expressions
 from meshlb.proxy.route_parts.host_path import host_path_of, path_matches
+from meshlb.proxy.routing import route_spellings
 from meshlb.proxy.routing.route_spellings import RouteSpelling
 
 
@@ -49,3 +51,17 @@ def test_an_expression_ignores_case_unless_it_is_about_case(regex, reading, is_r
     host_path = host_path_of(RouteSettings(path_regex=regex))
     respelled = RouteSpelling(host_path).respell(reading)
     assert (respelled is not None and path_matches(*host_path.pattern, respelled)) is is_respelled
+
+
+@pytest.mark.parametrize(
+    ("option", "text", "decode"),
+    [
+        ("path", "*.x%d", route_spellings._decoded_and_folded),
+        ("path_regex", "x%d$", expressions._decode),
+    ],
+)
+def test_all_rules_share_the_decoding_of_a_path_and_its_shorter_names(option, text, decode):
+    rules = [RouteSpelling(host_path_of(RouteSettings(**{option: text % n}))) for n in range(20)]
+    decode.cache_clear()
+    assert not any(rule.respell(b"/%C3%89.php/a/") for rule in rules)
+    assert decode.cache_info().misses == 3
