@@ -10,7 +10,7 @@ A route for one host hides the routes for all hosts, but not their closed paths;
 `rule_of_wider_host`.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from meshlb.core.protocols.http.path_readings import (
@@ -21,7 +21,7 @@ from meshlb.core.protocols.http.path_readings import (
     may_leave_root,
     readings_of,
 )
-from meshlb.core.protocols.http.paths import compared_path
+from meshlb.core.protocols.http.paths import compared_path, normalised_pattern
 from meshlb.proxy.actions.fixed_answer import NOT_FOUND
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.filters.rewrite import Rewrite
@@ -79,28 +79,28 @@ def routes_of_readings(
         TooManyReadingsError: the path cannot be judged.
         RefusedError: a `..` leads away from the paths that are published for the route's pool.
     """
-    routes = []
+    routes = {}
     for reading in _readings_at(own_route, path):
-        route = route_of(reading)
-        routes.append(route)
+        route = routes[reading] = route_of(reading)
         yield reading, route
         spellings = [*respell(reading, route)]
         if is_head:
             spellings += [Respelled.of(each, is_also_get=True) for each in (reading, *spellings)]
         yield from ((each, route_of(each)) for each in spellings)
     # This comes last, because the caller stops at a refusal, which has its own status.
-    if own_route.destination_names and has_double_dots(path):
+    if own_route.destination_names and has_double_dots(normalised_pattern(path)):
         _check_destinations(own_route, routes, path)
 
 
-def _check_destinations(own_route: Route, routes: Sequence[Route], path: bytes) -> None:
+def _check_destinations(own_route: Route, routes: Mapping[bytes, Route], path: bytes) -> None:
     """Refuse a `path` with `..` unless the `routes` of its readings publish it for this pool."""
-    if any(route.action is NOT_FOUND for route in routes):
+    if any(route.action is NOT_FOUND for route in routes.values()):
         raise RefusedError(404)
     # A plain `..` is resolved before the choice of a pool, so `/api/../shop` may change pools.
-    if has_double_dots(compared_path(path)):
-        own_pools = {pool.name for pool in own_route.pools}
-        if not all(own_pools.issubset(route.destination_names) for route in routes):
+    is_hidden = has_double_dots(compared_path(path))
+    own_pools = {pool.name for pool in own_route.pools}
+    for reading, route in routes.items():
+        if (is_hidden or not is_unresolved(reading)) and own_pools - {*route.destination_names}:
             raise RefusedError(403)
 
 
