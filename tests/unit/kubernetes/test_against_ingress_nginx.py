@@ -430,11 +430,14 @@ def closed_path_is_closed_in_other_spellings(case: Case) -> bool:
         logins = {each.get("auth-url") for each in (rules, case.location.annotations)}
         if case.actual == "403" and len(logins - {None}) > 1:
             return True  # No request can pass two different logins.
-        is_tightened = (
-            rules.keys() & ACCESS_RULES and case.passes_location()
-            if case.reaches_pods
-            else case.actual in ("401", "403")
-        )
+        if case.reaches_pods:
+            is_tightened = case.passes_location() and any(
+                each.service in case.actual
+                and case.controller.settings(owner).keys() & ACCESS_RULES
+                for owner, each in case.paths()
+            )
+        else:
+            is_tightened = case.actual in ("401", "403")
         if is_tightened and is_as_stated(respelled):
             return True
     return False
