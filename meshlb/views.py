@@ -635,6 +635,8 @@ class StatusView(KeepsJson):
     """The members that only vote."""
     cost_of_leaving: str = ""
     """What the others could not do without this node."""
+    rooms_depend_on: str = ""
+    """The one of two nodes without which the other may refuse rooms; empty if there is none."""
     duties_given_up: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """The duties that each sick member leaves to others."""
     addresses: Mapping[str, FloatingAddressView] = field(default_factory=dict)

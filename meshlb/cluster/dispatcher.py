@@ -362,7 +362,10 @@ class Dispatcher(LinkEvents, TieWatch):
         """
         if effects := self._membership.review_ties(self.fitness.unreachable_peers(), self._now()):
             self._perform(effects)
-        self.fitness.tie = self._membership.ties.tie
+        if self.fitness.tie != self._membership.ties.tie:
+            self.fitness.tie = self._membership.ties.tie
+            with Contained("rooms"):
+                self.on_view_changed.notify()
         self._pins.claims.has_tie = bool(self.fitness.tie.losers)
 
     @fatal("the member loop")

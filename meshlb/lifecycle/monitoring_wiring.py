@@ -146,6 +146,7 @@ def _status_sources(node: Node) -> StatusSources:
             rotator=node.rotator,
         ),
         readiness=node.readiness,
+        room_fence=node.room_fence,
         limits=ReachedLimits(limited),
         addresses=node.addresses,
         address_watch=new_address_watch(node.addresses, mesh, serving),

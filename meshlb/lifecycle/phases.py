@@ -319,6 +319,7 @@ class Phases:
             addresses=node.addresses.held_history(),
             used_addresses=node.addresses.addresses_in_use(),
             is_drained=node.addresses.is_away,
+            are_rooms_fenced=node.serving.plane.are_rooms_fenced,
             pinged=[*node.sensors.pings.ever_worked],
             backends=node.serving.plane.backend_watch.pack(),
             admitted=node.serving.limits.bucket_levels(),

@@ -37,7 +37,7 @@ from meshlb.core.consensus.value import NO_VOTERS
 from meshlb.core.fitness.checks import Duty
 from meshlb.lifecycle.stage import Stage
 from meshlb.lifecycle.upgrade_start import UpgradeStart
-from meshlb.model import HashKey, MemberState
+from meshlb.model import HashKey, MemberState, NodeName
 from meshlb.monitoring.event_survey import EventSurvey
 from meshlb.monitoring.facts.client_outcomes import (
     BuiltinServices,
@@ -71,6 +71,7 @@ from meshlb.node.redis.redis_service import RedisService
 from meshlb.node.sensors.serving_sensors import ServingSensors
 from meshlb.node.serving import Serving, workers_wanted
 from meshlb.node.sessions.claim_policy import NodeClaimPolicy
+from meshlb.node.sessions.room_fence import RoomFence
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
 from meshlb.node.upgrade.on_request import UPGRADING, RequestedUpgrades
@@ -299,10 +300,20 @@ class Node:
             is_in_use=self.serving.backend_counts.is_in_use,
         )
         self._busy_backends = BusyBackends(self.mesh, lambda: plane.pools, plane.backend_watch)
-        policy = NodeClaimPolicy(self.mesh, self.serving, self.store, self._peer_health)
+        self.room_fence = RoomFence(
+            self.mesh, self.serving, self.settings.cluster, self._casting_voter
+        )
+        self.serving.fence_rooms(is_fenced=self.parts.state.are_rooms_fenced)
+        policy = NodeClaimPolicy(
+            self.mesh, self.serving, self.store, self._peer_health, self.room_fence
+        )
         self.mesh.claim_policy.bind(policy)
         with Contained("monitoring"):
             self.parts.monitoring.restore_faults(self.parts.state)
+
+    def _casting_voter(self) -> NodeName | None:
+        """Return the one of two voters that goes on without the other, if there is one."""
+        return None if self.voting is None else self.voting.shared.consensus.casting_voter
 
     def _new_tags(self) -> tuple[Tag, Tag]:
         """Return the tags by which members announce their release and their zone, in this order."""
@@ -660,6 +671,7 @@ class Node:
             keep("fitness checks", self.sensors.run)
         if cluster is None or not cluster.witness:
             keep("checks before a session moves", self._peer_health.run)
+            keep("rooms", self.room_fence.run)
             keep("reports of busy backends", self._busy_backends.run)
         if self.config_pusher is not None and self.rotator is not None:
             keep("pushed configuration", self.config_pusher.participant.run)

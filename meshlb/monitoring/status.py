@@ -39,6 +39,7 @@ from meshlb.node.config.parts import ConfigParts
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.readiness import Readiness
 from meshlb.node.serving import Serving
+from meshlb.node.sessions.room_fence import RoomFence
 from meshlb.node.upgrade.upgrading import Upgrader
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.records import dataclass
@@ -78,6 +79,7 @@ class StatusSources:
     config: ConfigParts
     """The components that change the configuration, such as by a reload."""
     readiness: Readiness
+    room_fence: RoomFence
     limits: ReachedLimits
     addresses: FloatingAddresses
     """The floating IP addresses, which move between the members."""
@@ -131,6 +133,7 @@ def status_view(
         ),
         # This is a warning if the others would lose the majority without this node.
         cost_of_leaving=cost_of_leaving(sources.mesh.membership),
+        rooms_depend_on=sources.room_fence.indispensable_node,
         duties_given_up={
             member.name: duties
             for member in sources.mesh.members()

@@ -43,6 +43,7 @@ from meshlb.workers.messages import (
     Certificates,
     CookieClock,
     EarlierConnections,
+    FenceRooms,
     MergeRoomNames,
     OverrideSplits,
     SampleMore,
@@ -352,6 +353,11 @@ class Serving:
             self._planes.notify(MergeRoomNames(merges))
             self.rooms.review_all()
             self._merges_room_names = merges
+
+    def fence_rooms(self, *, is_fenced: bool) -> None:
+        """Close and refuse the connections of all rooms, or serve them again; see `room_fence`."""
+        self._planes.notify(FenceRooms(is_fenced))
+        self.rooms.review_all()
 
     def postpone_merging_room_names(self) -> None:
         """Do not merge room names until `run` accepts clients.

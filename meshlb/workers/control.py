@@ -27,6 +27,7 @@ from meshlb.workers.messages import (
     CutAddresses,
     DrainAddresses,
     EarlierConnections,
+    FenceRooms,
     FindLongRequests,
     KeepConnections,
     KnownProxies,
@@ -51,6 +52,7 @@ Notice = (
     | EarlierConnections
     | OverrideSplits
     | MergeRoomNames
+    | FenceRooms
     | CookieClock
     | SampleMore
     | KnownProxies
@@ -108,6 +110,8 @@ def apply_notice(plane: DataPlane, notice: Notice) -> None:
                 listener.clients.accept_credit = 0
         case MergeRoomNames(merges):
             plane.merge_names(merges=merges)
+        case FenceRooms(is_fenced):
+            plane.fence_rooms(is_fenced=is_fenced)
         case SampleMore(pool_names):
             # The sticky rules of these pools may be faulty; samples of requests help to find out.
             for suspect_pool in filter(None, map(plane.pools.get, pool_names)):

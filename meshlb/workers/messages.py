@@ -234,6 +234,12 @@ class MergeRoomNames(NamedTuple):
     merges: bool
 
 
+class FenceRooms(NamedTuple):
+    """A notice of whether the node refuses rooms, as it may when it lacks the majority."""
+
+    is_fenced: bool
+
+
 class SampleMore(NamedTuple):
     """A command to sample more requests of these pools, whose sticky rules may be faulty."""
 
@@ -490,6 +496,7 @@ Message = (
     | EarlierConnections
     | OverrideSplits
     | MergeRoomNames
+    | FenceRooms
     | Linger
     | Pause
     | SendConnections
@@ -527,6 +534,7 @@ EssentialMessage = (
     Reload
     | Secrets
     | MergeRoomNames
+    | FenceRooms
     | StartAccepting
     | Pause
     | Resume

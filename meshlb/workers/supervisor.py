@@ -470,6 +470,7 @@ class Supervisor:
             self._cookie_clock,
             self._split_overrides,
             self._room_name_merging,
+            messages.FenceRooms(self._running_plane.are_rooms_fenced),
             messages.KnownProxies(tuple(self._running_plane.proxy_habits.pack())),
         )
 

@@ -24,7 +24,7 @@ from meshlb.cli.identifiers import (
 )
 from meshlb.cli.inspect import health, nagios, show, split_wording
 from meshlb.cli.options import admin_options, pool_option, secret_argument
-from meshlb.cli.pair_wording import describe_casting_vote
+from meshlb.cli.pair_wording import describe_casting_vote, describe_rooms_of_pair
 from meshlb.cli.queries import fetch_grouped_status, fetch_routes, fetch_status
 from meshlb.monitoring.decoded_views import decode, decode_each
 
@@ -122,6 +122,7 @@ def _cluster_rows(node_status: views.StatusView) -> dict[str, str | None]:
         "stick table": show.describe_stick_table(node_status),
         "values": _describe_redis_data(node_status.values),
         "casting vote": _describe_casting_vote(node_status.values),
+        "rooms": describe_rooms_of_pair(node_status.rooms_depend_on),
     }
 
 

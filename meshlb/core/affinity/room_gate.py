@@ -47,13 +47,16 @@ class RoomGate:
 
     Attributes:
         wait_s: how long the requests of a room wait after a move; 0 in a pool without rooms.
+        is_fenced: whether the node refuses all rooms, which it does by refusing their claims; see
+            `node.sessions.room_fence`.
     """
 
-    __slots__ = ("_confirmed", "_departures", "wait_s")
+    __slots__ = ("_confirmed", "_departures", "is_fenced", "wait_s")
 
     def __init__(self, save_s: float = 0.0) -> None:
         """Start without waits; `save_s` is the longest `save_time` of the shared rules, or 0."""
         self.wait_s = save_s and CLOSING_S + save_s
+        self.is_fenced = False
         self._departures: dict[BackendName, Departure] = {}
         """The waits from `close`, by backend; that for `NO_BACKEND` applies to the whole pool."""
         self._confirmed: dict[SessionKey, tuple[int, int]] = {}
@@ -85,7 +88,7 @@ class RoomGate:
         # A pin with an epoch above 0 has replaced another one, so its room may have moved.
         if self.wait_s and pin.epoch and self._confirmed.get(key) != (pin.epoch, pin.stamp_ms):
             return True
-        return bool(self._departures and self.departures(pin, now))
+        return self.is_fenced or bool(self._departures and self.departures(pin, now))
 
     def confirm(self, key: SessionKey, pin: Pin) -> None:
         """Note that a claim has ended with `pin`, so that its wait is over."""

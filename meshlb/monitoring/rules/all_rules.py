@@ -32,6 +32,7 @@ from meshlb.monitoring.rules.fitness import with_sick_members
 from meshlb.monitoring.rules.internal_errors import bug_findings
 from meshlb.monitoring.rules.outages import outage_findings
 from meshlb.monitoring.rules.stickiness import (
+    ROOMS_REFUSED,
     duplicate_id_findings,
     other_protocol_findings,
     split_room_findings,
@@ -150,6 +151,11 @@ RULES: Final = (
     Rule(
         from_live_node=lambda sources, _: split_room_findings(
             sources.serving.rooms.misplaced_counts()
+        )
+    ),
+    Rule(
+        from_live_node=lambda sources, _: (
+            [ROOMS_REFUSED()] if sources.serving.plane.are_rooms_fenced else []
         )
     ),
     Rule(from_live_node=lambda sources, _: sources.webhook.findings()),

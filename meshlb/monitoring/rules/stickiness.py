@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from meshlb.core.affinity.diagnosis.rule_check import RuleCheck
 from meshlb.core.affinity.diagnosis.samples import RuleFlaw
 from meshlb.core.affinity.keys.session_key import KeyRule
-from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
+from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingType
 
 if TYPE_CHECKING:  # A witness loads the rules, but has no pools.
     from meshlb.upstream.pool import Pool
@@ -76,6 +76,14 @@ SPLIT_ROOM_NOT_CLOSED: Final = SPLIT_ROOM.stage(
     WARNING,
     SPLIT_ROOM.text,
     detail="{count} at this node could not be closed; look for a stuck process",
+)
+
+ROOMS_REFUSED: Final = FindingType(
+    "rooms_refused",
+    ERROR,
+    "This node refuses rooms, because it is cut off from other nodes and from a backend",
+    detail="the others may have moved these rooms; repair the network, or run `meshlb forget` for"
+    " nodes that will not return",
 )
 
 SPLIT_ROOM_DELAY_S: Final = 10.0

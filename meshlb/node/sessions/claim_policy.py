@@ -6,6 +6,7 @@ from meshlb.core.pins.pin import Proposal
 from meshlb.model import BackendName, BackendState, PoolName
 from meshlb.node.backends.peer_health import PeerHealthChecks
 from meshlb.node.serving import Serving
+from meshlb.node.sessions.room_fence import RoomFence
 from meshlb.node.sessions.session_balancing import SessionBalancer
 from meshlb.node.sessions.shared_keys import SharedKeys
 from meshlb.store import LmdbPins
@@ -15,12 +16,19 @@ class NodeClaimPolicy(ClaimPolicy):
     """Passes each question of the stick table to the part of the node that answers it."""
 
     def __init__(
-        self, mesh: Mesh, serving: Serving, store: LmdbPins, peer_health: PeerHealthChecks
+        self,
+        mesh: Mesh,
+        serving: Serving,
+        store: LmdbPins,
+        peer_health: PeerHealthChecks,
+        room_fence: RoomFence,
     ) -> None:
         self._serving = serving
         self._peer_health = peer_health
         self._balancer = SessionBalancer(mesh, serving.plane, store, peer_health)
-        self._shared_keys = SharedKeys(mesh, serving.plane, peer_health, self._balancer)
+        self._shared_keys = SharedKeys(
+            mesh, serving.plane, peer_health, self._balancer, is_losing_tie=room_fence.is_losing_tie
+        )
 
     def claim_shared(self, proposal: Proposal, on_done: OnClaimed) -> None:
         self._serving.rooms.waits.claim(self._shared_keys, proposal, on_done)

@@ -113,7 +113,9 @@ class RoomWaits:
         # A claim that neither moves the room nor has a free choice of backend only asks whether the
         # wait is over. If the pin is known here, the cluster need not be asked.
         is_only_checking = not (proposal.moved_from or proposal.by_hash)
-        if is_only_checking and (pin := self._renewed_pin(proposal)) is not None:
+        if self._plane.are_rooms_fenced:
+            on_done(NoQuorumError("this node is cut off, and the others may move its rooms"))
+        elif is_only_checking and (pin := self._renewed_pin(proposal)) is not None:
             self._answer_or_hold(proposal, on_done, pin)
         else:
             shared_keys.claim(proposal, partial(self._answer_or_hold, proposal, on_done))

@@ -324,6 +324,8 @@ class Rooms:
         ):
             # The secret or the sticky rule has changed, so a new client may get another key.
             return self._register.is_shared(room_backend.pool, room_backend.rule)
+        if self._plane.are_rooms_fenced:
+            return self._register.is_shared(room_backend.pool, room_backend.rule)
         if pin is None:
             return False
         if pin.backend != room_backend.backend:
@@ -353,7 +355,7 @@ class Rooms:
         self._recheck_at = min(self._recheck_at, trio.current_time() + RECHECK_S)
 
     def _log_closing(self, room_backend: RoomBackend) -> None:
-        if trio.current_time() >= self._next_log_at:
+        if trio.current_time() >= self._next_log_at and not self._plane.are_rooms_fenced:
             self._next_log_at = trio.current_time() + LOG_EVERY_S
             log.info(
                 "closing connections whose shared pin has moved",

@@ -14,6 +14,7 @@ whether the proposed backend may be replaced, for example `ANY_BACKEND` if any w
 Spec: protocol/spec/pins.md, "Shared keys".
 """
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -31,8 +32,15 @@ class SharedKeys:
     """Delays or changes the claim of a shared key before it goes to the cluster."""
 
     def __init__(
-        self, mesh: Mesh, plane: DataPlane, peer_health: PeerHealthChecks, balancer: SessionBalancer
+        self,
+        mesh: Mesh,
+        plane: DataPlane,
+        peer_health: PeerHealthChecks,
+        balancer: SessionBalancer,
+        *,
+        is_losing_tie: Callable[[], bool],
     ) -> None:
+        self._is_losing_tie = is_losing_tie
         self._mesh = mesh
         self._plane = plane
         self._balancer = balancer
@@ -47,7 +55,9 @@ class SharedKeys:
 
         If the room may not move yet, `on_done` gets the very pin that the proposal wants to leave.
         """
-        if proposal.moved_from:
+        if self._is_losing_tie():
+            on_done(NoQuorumError("only the other side of the partition opens or moves rooms"))
+        elif proposal.moved_from:
             on_checked = partial(self._on_move_checked, proposal, on_done)
             self._peer_health.check_move(
                 proposal.pool, proposal.moved_from, on_checked, is_room=True

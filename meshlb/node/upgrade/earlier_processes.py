@@ -318,7 +318,14 @@ class EarlierProcesses:
         self, process: EarlierProcessRecord, queries: dict[int, PinQuery]
     ) -> None:
         await self._plane.accepting.wait()  # Before that, the table may not be in sync.
-        process.channel.put("pins", answers=await answer_queries(self._plane.stick_table, queries))
+        # A process that finds no pin claims one, and so gets the refusal of a fenced node.
+        hidden_pools = (
+            {name for name, pool in self._plane.pools.items() if pool.has_rooms}
+            if self._plane.are_rooms_fenced
+            else ()
+        )
+        answers = await answer_queries(self._plane.stick_table, queries, hidden_pools)
+        process.channel.put("pins", answers=answers)
 
     def _check_processes(self) -> None:
         """Enforce the time limits of the earlier processes, and the validity of their logins."""

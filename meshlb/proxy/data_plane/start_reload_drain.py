@@ -115,6 +115,7 @@ class DataPlane:
 
     Attributes:
         accepting: the event that is set once clients are accepted.
+        are_rooms_fenced: whether the node refuses rooms; see `fence_rooms`.
         stick_table: the stick table, which all parts share.
         clients: all connections, UDP flows and tunnels.
         access_review: rechecks connected clients when access rules change.
@@ -261,6 +262,7 @@ class DataPlane:
         self._nursery: trio.Nursery | None = None
         self.accepting = trio.Event()
         self.draining = False
+        self.are_rooms_fenced = False
         self.access_review = AccessReview(
             self.listeners, self.clients, self._resources, lambda: self._settings
         )
@@ -531,6 +533,7 @@ class DataPlane:
         self._factory.buffers.settings = change.settings.node.buffers
         for pool in changed_pools:
             pool.merge_room_names(merges=self._factory.merges_room_names)
+            pool.chooser.room_gate.is_fenced = self.are_rooms_fenced
         with Contained("rooms"):
             if close_room_gates(old_settings, old_pools, change, self.stick_table.now()):
                 # A route of rooms has changed. Have the clients of every listener rechecked, which
@@ -707,6 +710,16 @@ class DataPlane:
             if pool.rules != old_rules and (merges or self.accepting.is_set()):
                 # The session keys of the pool's rooms have changed, so the rooms may move.
                 pool.chooser.room_gate.close(self.stick_table.now())
+        for listener in self.stream_listeners:
+            listener.context.cache.clear()
+
+    def fence_rooms(self, *, is_fenced: bool) -> None:
+        """Choose whether each request of a room has to ask the main process, which refuses it."""
+        if is_fenced == self.are_rooms_fenced:
+            return
+        self.are_rooms_fenced = is_fenced
+        for pool in self.pools.values():
+            pool.chooser.room_gate.is_fenced = is_fenced
         for listener in self.stream_listeners:
             listener.context.cache.clear()
 

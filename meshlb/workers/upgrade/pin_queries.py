@@ -18,7 +18,7 @@ counts how often a key was pinned again, and a rank says who has agreed on the p
 of a machine.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -81,13 +81,24 @@ def _unpack_proposal(key: SessionKey, packed: Sequence[Any]) -> Proposal:
 
 
 async def answer_queries(
-    table: PinsDuringUpgrade, queries: Mapping[int, PinQuery]
+    table: PinsDuringUpgrade, queries: Mapping[int, PinQuery], hidden_pools: Collection[str] = ()
 ) -> list[list[Any]]:
-    """Submit `queries` to `table`, wait for all answers, and pack them for a message."""
+    """Submit `queries` to `table`, wait for all answers, and pack them for a message.
+
+    Look-ups find no pin of the `hidden_pools`.
+    """
     answers: list[Any] = await await_callbacks(
         [partial(table.submit, query) for query in queries.values()]
     )
-    return [[number, _pack_answer(answer)] for number, answer in zip(queries, answers, strict=True)]
+    packed: list[list[Any]] = []
+    for (number, query), answer in zip(queries.items(), answers, strict=True):
+        is_hidden = (
+            query.verb is PinVerb.LOOK_UP
+            and isinstance(answer, Pin)
+            and answer.pool in hidden_pools
+        )
+        packed.append([number, None if is_hidden else _pack_answer(answer)])
+    return packed
 
 
 def _pack_answer(answer: PinAnswer) -> list[Any] | str | None:

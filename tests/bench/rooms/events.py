@@ -139,6 +139,22 @@ async def partition(site: RoomSite, *, are_old: bool) -> Outcome:
     return await rooms.verdict()
 
 
+async def rack_cut(site: RoomSite, *, are_old: bool) -> Outcome:
+    """Cut off one node and one server, for longer than a room stays at a server that is down."""
+    rooms = await site.rooms().open() if are_old else site.rooms()
+    lone_server, *other_servers = (backend.host for backend in site.backends.values())
+    site.network.cut([site.alive[0], lone_server], [*site.alive[1:], *other_servers])
+    for pause_s in 10, 25:
+        await sleep(pause_s)
+        for node in site.alive[:2]:
+            await rooms.join(node=node)
+    await sleep(MOMENT_S + 1)
+    site.network.heal()
+    await site.wait_in_service()
+    await rooms.join()
+    return await rooms.verdict()
+
+
 async def node_killed(site: RoomSite) -> Outcome:
     rooms = await site.rooms().open()
     site.kill_last_node()
@@ -167,6 +183,8 @@ EVENTS: dict[str, Callable[[RoomSite], Awaitable[Outcome]]] = {
     "one node loses a backend for 6 s": unreachable,
     "partition, rooms from before": partial(partition, are_old=True),
     "partition, rooms that begin in it": partial(partition, are_old=False),
+    "rack cut off, rooms from before": partial(rack_cut, are_old=True),
+    "rack cut off, rooms that begin in it": partial(rack_cut, are_old=False),
     "node killed": node_killed,
 }
 

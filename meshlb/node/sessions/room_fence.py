@@ -1,0 +1,197 @@
+"""Stops a node without the majority from serving rooms that the majority may move.
+
+A room is a session that many clients share, such as a document. Suppose one link fails, and leaves
+lb-3 with the server s2, and lb-1 and lb-2 with s1. The majority moves the rooms of s2 to s1, after
+`STALL_S_MAX`. If lb-3 went on serving them at s2, each would be edited at two servers.
+
+lb-3 cannot see what the majority does. But it has lost s1 in the same moment, so it *fences* itself
+within seconds: it closes the connections of all rooms, and refuses their clients. If it still
+reaches every backend, the fault is only between nodes, and nobody has a reason to move a room.
+
+Spec: protocol/spec/pins.md, F16 and F17.
+"""
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import structlog
+import trio
+
+from meshlb.cluster.addresses.silent_machine import is_proven_silent
+from meshlb.cluster.asking import unreachable_nodes
+from meshlb.cluster.mesh import Mesh
+from meshlb.config.schema import ClusterSettings
+from meshlb.core.addresses.network_vote import TWO_VOTERS
+from meshlb.errors import UpstreamError
+from meshlb.model import Address, BackendState, NodeName
+from meshlb.net import own_time
+from meshlb.net.sockets.connecting import connect_unseen
+from meshlb.node.serving import Serving
+from meshlb.outcomes import Reason
+from meshlb.upstream.backend import Backend
+
+REVIEW_EVERY_S: Final = 1.0
+
+CONNECT_S_MAX: Final = 3.5
+"""How long a backend's machine may take to answer. The kernel sends its SYN three times or more."""
+
+CONNECTS_MAX: Final = 64
+"""How many backends are tried at a time."""
+
+NOTICE_S_MAX: Final = 10.0
+"""How long a node may take to notice a cut. A backend that was down earlier says nothing of it."""
+
+COMPARISON_S_MAX: Final = 10.0
+"""How long a node that is back in the majority waits for the pins of every other member."""
+
+log = structlog.get_logger()
+
+
+class RoomFence:
+    """Decides whether this node may serve rooms, and open or move them."""
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        serving: Serving,
+        cluster: ClusterSettings | None,
+        casting_voter: Callable[[], NodeName | None],
+    ) -> None:
+        """Store the dependencies; the caller has to start `run`.
+
+        `casting_voter` returns the one of two voters that goes on alone, if there is one.
+        """
+        self._mesh = mesh
+        self._serving = serving
+        self._mode = "available" if cluster is None else cluster.mode
+        self._casting_voter = casting_voter
+        self._partner_host = ""
+        """The last known IP address of the other one of two voters."""
+        self._view_changed = trio.Event()
+        mesh.watch_view(self._on_view_changed)
+
+    def _on_view_changed(self) -> None:
+        self._view_changed.set()
+        for member in self._mesh.members()[1:]:
+            if member.name in self._mesh.membership.voters:
+                self._partner_host = member.address.host
+
+    def is_losing_tie(self) -> bool:
+        """Return whether members out of reach have a majority too, and have won the tie-break."""
+        losers = self._mesh.membership.ties.tie.losers
+        return self._mode != "available" and self._mesh.name in losers
+
+    @property
+    def indispensable_node(self) -> str:
+        """The one of two nodes without which the other may refuse rooms; empty if there is none."""
+        voter = self._casting_voter()
+        has_rooms = voter and any(pool.has_rooms for pool in self._serving.plane.pools.values())
+        return voter if voter and has_rooms else ""
+
+    def _others_may_move_rooms(self) -> bool:
+        """Return whether members that this node cannot reach may be moving rooms."""
+        mesh = self._mesh
+        if self.is_losing_tie() or mesh.membership.me.stands_aside:
+            return True
+        if self._mode == "available" or mesh.is_quorate:
+            return False
+        is_pair = len(mesh.membership.voters) == TWO_VOTERS
+        if is_pair and (self._mode == "strict" or self._casting_voter() == mesh.name):
+            return False  # With "strict", neither of two nodes moves a pin alone.
+        return any(name not in mesh.exited_members for name in unreachable_nodes(mesh))
+
+    async def run(self) -> None:
+        """Raise and lift the fence until cancelled."""
+        # What was down before the start is not known, so every backend counts at first.
+        down_before_cut = set[Address]()
+        while True:
+            while self._others_may_move_rooms():
+                await self._review(down_before_cut)
+                await trio.sleep(REVIEW_EVERY_S)
+            if self._serving.plane.are_rooms_fenced:
+                await self._wait_for_pins()
+                if not self._others_may_move_rooms():
+                    self._lift()
+
+            had_majority = False
+            while not self._others_may_move_rooms():
+                had_majority |= self._mesh.is_quorate
+                self._view_changed = trio.Event()
+                # Without the majority, more than the view matters: a process may have started.
+                with trio.move_on_after(math.inf if self._mesh.is_quorate else REVIEW_EVERY_S):
+                    await self._view_changed.wait()
+            if had_majority:
+                cut_at = time.monotonic() - NOTICE_S_MAX
+                down_before_cut = {
+                    server.address
+                    for server in self._room_servers()
+                    if not server.healthy and server.state_since < cut_at
+                }
+
+    async def _review(self, down_before_cut: set[Address]) -> None:
+        """Raise or lift the fence while other members are out of reach.
+
+        A backend that answers again lifts no fence, because its rooms may have moved meanwhile.
+        """
+        if self._serving.plane.are_rooms_fenced:
+            if await self._is_partner_silent():
+                self._lift()
+            return
+        servers = {server.address for server in self._room_servers()} - down_before_cut
+        lost = await _first_unreachable(servers)
+        if lost and not await self._is_partner_silent() and self._others_may_move_rooms():
+            log.error("refusing rooms without the majority", unreachable_backend=str(lost))
+            self._serving.fence_rooms(is_fenced=True)
+
+    def _lift(self) -> None:
+        log.info("serving rooms again")
+        self._serving.fence_rooms(is_fenced=False)
+
+    async def _is_partner_silent(self) -> bool:
+        """Return whether the machine of the other one of two voters is proven to be off."""
+        is_pair = len(self._mesh.membership.voters) == TWO_VOTERS
+        return is_pair and bool(self._partner_host) and await is_proven_silent(self._partner_host)
+
+    async def _wait_for_pins(self) -> None:
+        """Wait until this node knows where the others have moved rooms."""
+        with trio.move_on_after(COMPARISON_S_MAX):
+            while True:
+                await trio.sleep(REVIEW_EVERY_S / 10)
+                if not self._mesh.pins.claims.missing_markers:
+                    return
+
+    def _room_servers(self) -> Iterator[Backend]:
+        """Yield each backend that can have rooms, or its endpoints if it has a host name."""
+        for pool in self._serving.plane.pools.values():
+            for backend in pool.backends.values() if pool.has_rooms else ():
+                if backend.admin_state is not BackendState.MAINTENANCE:
+                    yield from backend.endpoints or (backend,)
+
+
+async def _first_unreachable(addresses: set[Address]) -> Address | None:
+    """Return an address whose machine neither accepts nor refuses a connection, or None."""
+    lost: list[Address] = []
+
+    async def connect_to_each() -> None:
+        while addresses and not lost:
+            address = addresses.pop()
+            if not await _answers(address):
+                lost.append(address)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(min(len(addresses), CONNECTS_MAX)):
+            nursery.start_soon(connect_to_each)
+    return lost[0] if lost else None
+
+
+async def _answers(address: Address) -> bool:
+    with own_time.move_on_after(CONNECT_S_MAX):
+        try:
+            if (sock := await connect_unseen(address)) is not None:
+                sock.close()
+        except UpstreamError as error:
+            return error.outcome is Reason.CONNECT_REFUSED
+        return True
+    return False
