@@ -263,7 +263,7 @@ def no_redirect_adds_a_slash(case: Case) -> bool:
         closing
         and closing.is_exact
         and closing.annotations.keys() & ACCESS_RULES
-        and is_as_stated(with_slash)
+        and with_slash.is_alike
     ):
         return True
     return is_as_stated(case.with_locations(others))
@@ -437,7 +437,7 @@ def closed_path_is_closed_in_other_spellings(case: Case) -> bool:
                 for owner, each in case.paths()
             )
         else:
-            is_tightened = case.actual in ("401", "403")
+            is_tightened = case.actual in ("401", "403", "503")  # 503: its Ingress is rejected.
         if is_tightened and is_as_stated(respelled):
             return True
     return False
