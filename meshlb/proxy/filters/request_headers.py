@@ -6,9 +6,10 @@
 from typing import Final, Self
 
 from meshlb.config.schema import HeaderSettings, RouteSettings
+from meshlb.core.protocols.http.placeholders import USER
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.filters.filter import Filter, FilteredRequest
-from meshlb.proxy.logins.login_settings import edits_with_login
+from meshlb.proxy.logins.login_settings import EditsForService, edits_with_login
 from meshlb.proxy.rewriting.headers import HeaderEdits
 from meshlb.proxy.route_parts.header_steps import header_steps
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
@@ -20,10 +21,15 @@ _REQUEST_ID: Final = ("X-Request-ID", "{request_id}")
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RequestHeaders(Filter):
-    """Applies `edits` to requests. `backend_host` is the fixed `Host` that they set, or empty."""
+    """Applies `edits` to requests. `backend_host` is the fixed `Host` that they set, or empty.
+
+    `settings` and `listener_headers` have the rules from which the edits are made.
+    """
 
     edits: HeaderEdits
     backend_host: bytes
+    settings: RouteSettings
+    listener_headers: HeaderSettings
 
     @classmethod
     def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
@@ -58,7 +64,30 @@ class RequestHeaders(Filter):
         edits = edits_with_login(settings, listener_headers, is_service=is_service)
         if edits is None:
             return None
-        return cls(edits, backend_host_in(settings.headers, listener_headers))
+        backend_host = backend_host_in(settings.headers, listener_headers)
+        return cls(edits, backend_host, settings, listener_headers)
+
+    def joined_to(self, own: Self | None) -> Self | None:
+        """Return the filter for a route with `own` that gets the login of this filter's route.
+
+        The rules of both apply. `own` decides on `Host`, and on each header that both set, unless
+        the login fills it.
+        """
+        own_rules = HeaderSettings() if own is None else own.settings.headers
+        rules = self.settings.headers
+        joined: dict[str, object] = {
+            "remove_request": (*own_rules.remove_request, *rules.remove_request)
+        }
+        for action in ("set_request", "add_request", "default_request"):
+            added = [rule for rule in getattr(rules, action) if rule[0].lower() != "host"]
+            # The last rule for a name applies.
+            kept = getattr(own_rules, action)
+            first = [rule for rule in added if USER not in rule[1] and rule not in kept]
+            last = [rule for rule in added if USER in rule[1]]
+            joined[action] = (*first, *(rule for rule in kept if rule not in last), *last)
+        settings = self.settings.model_copy(update={"headers": own_rules.model_copy(update=joined)})
+        is_service = own is not None and isinstance(own.edits, EditsForService)
+        return self._make(settings, self.listener_headers, is_service)
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
         return self.edits.edit_request(lines, state.variables())

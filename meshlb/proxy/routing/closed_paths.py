@@ -106,8 +106,10 @@ def _check_destinations(own_route: Route, routes: Mapping[bytes, Route], path: b
 
 def strictest_route(
     own_route: Route, readings: Iterable[tuple[bytes, Route]], *, is_decided: bool
-) -> tuple[Route, list[Route]]:
+) -> tuple[Route, list[Route], bool]:
     """Return the route for a request with these `readings`, and the routes whose limits apply.
+
+    The third result says that the request keeps `own_route`, and gets only that route's login.
 
     Args:
         is_decided: whether routes are checked for their conditions. If not, the first conditional
@@ -118,18 +120,21 @@ def strictest_route(
     """
     selected = own_route
     routes = [own_route]
+    adds_login = False
     for reading, route in readings:
         if ends_search(route, is_decided=is_decided):
-            return route, []
+            return route, [], False
         routes.append(route)
         # `/staff/../x` does not go to the pool of `/staff`, as most backends would serve `/x`.
         if selected.login is None and route.login is not None and not is_unresolved(reading):
             selected = route
+            is_same_request = isinstance(reading, Respelled) or route.has_added_login
+            adds_login = is_same_request and route.shares_destination(own_route)
 
     # The request passes only one login, which has to be that of each reading that needs one.
     if not all(_has_login_of(selected, route) for route in routes):
         raise RefusedError(403)
-    return selected, routes
+    return selected, routes, adds_login
 
 
 def ends_search(route: Route, *, is_decided: bool) -> bool:

@@ -55,6 +55,7 @@ class Route:
         is_for_any_address: it also answers clients that the listener's address rules refuse.
         is_bare_prefix_copy: it is a copy of a less specific route, for an exact path such as
             `/app`, and so comes after the configured routes for that exact path.
+        has_added_login: it is a copy with the login of another route; see `route_limits`.
         next_at_host_path: the next route with the same host and path, tried if this one is skipped.
         pool: the action's pool, copied here for quick access on each request.
         split: the action's weighted split between several pools, copied likewise.
@@ -77,6 +78,7 @@ class Route:
     settings: RouteSettings | None = field(default=None, compare=False)
     is_for_any_address: bool = False
     is_bare_prefix_copy: bool = False
+    has_added_login: bool = False
     next_at_host_path: "Route | None" = None
     pool: Pool | None = field(init=False)
     split: Split[Pool] | None = field(init=False)

@@ -443,15 +443,22 @@ class RouteTable:
             # A request without a route is not given one for its letter case.
             respell = partial(_respell, path_tables, budget, route is not self.not_found_route)
             readings = routes_of_readings(route, path, route_of, respell, is_head=is_head)
-            selected, others = strictest_route(route, readings, is_decided=is_decided)
+            selected, others, adds_login = strictest_route(route, readings, is_decided=is_decided)
             is_odd = others and (selected is not route or is_ambiguous(path))
-            if is_odd and self.restricts_access and is_edited_unsafely(selected, path):
+            editing = (selected, route) if adds_login else (selected,)
+            if (
+                is_odd
+                and self.restricts_access
+                and any(is_edited_unsafely(each, path) for each in editing)
+            ):
                 return self.refusal_route(403)
         except (TooCostlyError, RefusedError) as error:
             return self.refusal_route(error.status)
         except TooManyReadingsError:
             return self.refusal_route(403)
-        return self._limited_routes.with_limits_of(selected, others)
+        if adds_login:
+            return self._limited_routes.joined(route, others, selected)
+        return self._limited_routes.joined(selected, others)
 
     def _router(
         self,
@@ -517,9 +524,8 @@ class RouteTable:
         rule = self._check_certificate(rule, client)
         if ends_search(rule, is_decided=is_decided) or not rule.destination_names:
             return rule
-        if rule.login is None or route.login is not None:  # `route` demands as much.
-            return self._limited_routes.with_limits_of(route, [rule])
-        return self._limited_routes.with_limits_of(rule, [route])
+        adds_login = rule.login is not None and route.login is None
+        return self._limited_routes.joined(route, [rule], rule if adds_login else None)
 
     def _check_certificate(self, route: Route, client: bytes | None) -> Route:
         """Return `route`, or a refusal if `client` lacks the certificate that it requires."""

@@ -922,3 +922,54 @@ async def test_the_host_of_the_service_replaces_one_that_the_listener_sets(tmp_p
     async with asking(tmp_path, ', host = "login.example"', asks=asks) as rig:
         _, _, question = await asked(rig, get(b"/app/a"))
         assert question.all("host") == [b"login.example"]
+
+
+OWN_ROUTE = """http2 = true
+headers = { add_request = { X-Via = "node" }, set_request = { X-Site = "any" } }
+[[listener.routes]]
+HOST
+path = "/*"
+pool = "app"
+rewrite = "/shop/{1}"
+limit = { requests = 4, per = "1h" }
+headers = { set_request = { X-Site = "shop", X-User = "guest" }, remove_request = ["X-Debug"] }
+[[listener.routes]]
+path = "/admin"
+pool = "app"
+"""
+RULE_HEADERS = 'X-User = "{user}", X-Site = "all", X-Role = "staff", Host = "inner"'
+FORGED = b"X-Site: eve", b"X-Debug: 1", b"X-User: eve", b"X-Role: eve"
+WAYS_TO_A_LOGIN = [('host = "shop"', b"/admin"), ('host = "shop"', b"/Admin"), ("", b"/Admin")]
+
+
+@pytest.mark.usefixtures("either_way")
+@pytest.mark.parametrize(("host", "path"), [*WAYS_TO_A_LOGIN, ('host = "shop"', b"/admin;a")])
+async def test_a_request_keeps_its_own_route_under_the_password_of_another(tmp_path, host, path):
+    (tmp_path / "users").write_text(USERS)
+    login = f'users_file = "users"\nheaders.set_request = {{ {RULE_HEADERS} }}'
+    async with scripted(tmp_path, listener=OWN_ROUTE.replace("HOST", host) + login) as rig:
+        assert (await refusal(rig, get(path))).status == 401
+        for _ in range(2):  # Checked, and then known.
+            request = await heard(rig, get(path, ALI, *FORGED))
+            assert request.line == b"GET /shop%b HTTP/1.1" % path
+            names = "host", "x-site", "x-user", "x-role", "x-via", "x-debug", "authorization"
+            values = [b",".join(request.all(name)) for name in names]
+            assert values == [b"shop", b"shop", b"ali", b"staff", b"node", b"", b""]
+        assert [(await refusal(rig, get(path))).status for _ in range(2)] == [401, 429]
+
+
+@pytest.mark.usefixtures("either_way")
+@pytest.mark.parametrize(("host", "path"), WAYS_TO_A_LOGIN)
+async def test_a_request_keeps_its_own_route_under_the_service_of_another(tmp_path, host, path):
+    routes = OWN_ROUTE.replace("HOST", host)
+    routes += 'auth = { pool = "login", path = "/verify", fields = ["X-User"] }'
+    async with asking(tmp_path, asks=routes.replace("{", "{{").replace("}", "}}")) as rig:
+        for _ in range(2):
+            client, service, _ = await asked(rig, get(path, *FORGED))
+            await service.say(ok(b"", b"X-User: ali", b"Connection: close"))
+            backend = await rig.accept()
+            request = await backend.message()
+            await backend.answer(client, b"", b"Connection: close")
+            assert request.line == b"GET /shop%b HTTP/1.1" % path
+            values = [request.all(name) for name in ("x-site", "x-user", "x-debug")]
+            assert values == [[b"shop"], [b"ali"], []]
