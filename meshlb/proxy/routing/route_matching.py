@@ -94,6 +94,8 @@ LABELS_MAX: Final = 128
 _REFUSAL_ID: Final = b"refuses"
 """The `Route.id` of the refusals that the search itself makes, and that belong to no route."""
 
+_NO_TABLES: Final["frozenset[PathTable]"] = frozenset()
+
 CLIENT_DEPENDENT_REASONS: Final = (
     "from",
     "scheme",
@@ -717,7 +719,7 @@ class PathTable:
         self._destinations: Collection[str] = ()
         """The `Route.destination_names` of all routes."""
         self.wider_rules = None
-        self._wider_tables: tuple[PathTable, ...] = ()
+        self._wider_tables: frozenset[PathTable] = _NO_TABLES
         """The tables whose routes have been added to `wider_rules`."""
         self.work_per_path_byte = self.work_per_head_byte = 0
 
@@ -764,21 +766,29 @@ class PathTable:
 
     def add_wider_rules(self, wider_tables: "Sequence[PathTable]") -> None:
         """Add to `wider_rules` from the tables of the less specific hosts that a request tries."""
-        for wider in wider_tables:
-            if not wider._closing_routes or wider in self._wider_tables:
-                continue
-            sharing = [
-                route
-                for route in self.routes
-                for paths in wider_tables
-                if any(name in paths._destinations for name in route.destination_names)
-            ]
-            self._wider_tables += (wider,)
-            for rule in wider._closing_routes:
-                if any(outranks(rule, route) for route in sharing):
-                    self.wider_rules = self.wider_rules or PathTable()
-                    self.wider_rules._append_in_order(rule)
-                    self.work_per_path_byte += regex_work_per_byte(rule)[0]
+        has_rules = any(wider._closing_routes for wider in wider_tables)
+        if not has_rules or self._wider_tables.issuperset(wider_tables):
+            return
+        # One table may have the rule and another the pool, and hosts try different sets of them.
+        tables = self._wider_tables = self._wider_tables.union(wider_tables)
+        sharing = [
+            route
+            for route in self.routes
+            if any(
+                name in paths._destinations for paths in tables for name in route.destination_names
+            )
+        ]
+        rules = PathTable()
+        for rule in (rule for wider in tables for rule in wider._closing_routes):
+            if any(outranks(rule, route) for route in sharing):
+                rules._append_in_order(rule)
+                rules.work_per_path_byte += regex_work_per_byte(rule)[0]
+        if rules._patterns:
+            self.work_per_path_byte += rules.work_per_path_byte
+            self.work_per_path_byte -= (
+                self.wider_rules.work_per_path_byte if self.wider_rules else 0
+            )
+            self.wider_rules = rules
 
     def _append_in_order(self, route: Route) -> None:
         """Append `route` to the routes that are tried in order."""

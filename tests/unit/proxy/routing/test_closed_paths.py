@@ -1,5 +1,7 @@
 """Which route gets another spelling of a path; `tests/peers/spellings` tries generated ones."""
 
+from itertools import permutations
+
 import pytest
 
 from tests.unit.proxy.routing.tables import OFFICE_IP, ask, routes_of
@@ -89,3 +91,21 @@ def test_another_spelling_of_a_host_or_a_method_opens_no_route(closed, request_)
     table = routes_of(f"routes = [{{ {closed}, refuse = 403 }}, {OPEN}]")
     assert table.select_route(request_, client=b"192.0.2.1", secure=False).action.refuses
     assert b"%61dmin.example" not in table.hosts
+
+
+@pytest.mark.parametrize("hosts", [*permutations(("a.example", "b.example", "c.example"))])
+def test_a_wider_rule_holds_whichever_host_is_requested_first(hosts):
+    routes = (
+        '{ host = "*.example", pool = "app" }',
+        '{ host = "b*", pool = "app" }',
+        '{ host = "c*", path = "/other", refuse = 403 }',
+        '{ path = "/admin", refuse = 403 }',
+    )
+    table = routes_of(f"routes = [{', '.join(routes)}]")
+    # Only at `b.example` does the refusal stand in front of a route to the pool.
+    refused = [
+        host
+        for host in hosts
+        if table.select_route(ask("/admin", host), secure=False).action.refuses
+    ]
+    assert refused == ["b.example"]
