@@ -152,6 +152,7 @@ class RouteTable:
         "_indexes_by_host",
         "_limited_routes",
         "_ordered_routes",
+        "_ordered_tables",
         "_pattern_hosts",
         "_route_cache",
         "_routes",
@@ -237,6 +238,7 @@ class RouteTable:
         """Caches the result of `find`, by Host field and target."""
         self._candidate_cache: BriefCache[tuple[bytes, bytes], list[Route]] = BriefCache()
         """Caches the result of `_candidates`, by Host field and path."""
+        self._ordered_tables: BriefCache[tuple[int, ...], PathTable] = BriefCache()
         self._unknown_clients = UnknownClientRouting()
         self._limited_routes = LimitedRoutes()
         self.hosts = _HostCache(self._route_cache.forget)
@@ -574,10 +576,7 @@ class RouteTable:
             host = host_of(authority)
             # The order of the file applies, so one list has all routes for the host.
             if self._ordered_routes or self._further_routes_of:
-                paths = PathTable.of(self._ordered_routes_for(host), host)
-                has_avoidable_limit = avoidable_limit_test(paths.routes)
-                paths.add_spellings(has_avoidable_limit, restricts_access=self.restricts_access)
-                return self._cache_host(authority, (paths,))
+                return self._cache_host(authority, (self._ordered_table_of(host),))
             matches = [
                 self._exact_hosts.get(host),
                 self._wildcard_hosts.get(host.partition(b".")[2]),
@@ -599,6 +598,17 @@ class RouteTable:
                 paths.add_wider_rules(path_tables[index + 1 :])
             self._cache_host(authority, path_tables)
         return path_tables
+
+    def _ordered_table_of(self, host: bytes) -> "PathTable":
+        """Return the table for `host`. Clients choose it, so hosts with equal routes share one."""
+        candidates = self._ordered_routes_for(host)
+        routes = [route for route in candidates if host_matches(route.host_path.host, host)]
+        key = tuple(map(id, routes))  # The table keeps its routes, so their ids stay unique.
+        if (paths := self._ordered_tables.get(key)) is None:
+            paths = self._ordered_tables.keep(key, PathTable.of(routes, host), CACHED_ROUTES_MAX)
+            has_avoidable_limit = avoidable_limit_test(paths.routes)
+            paths.add_spellings(has_avoidable_limit, restricts_access=self.restricts_access)
+        return paths
 
     def _ordered_routes_for(self, host: bytes) -> Iterator[Route]:
         """Yield the routes that may match `host`, in order, skipping those of other exact hosts."""

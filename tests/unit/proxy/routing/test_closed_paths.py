@@ -109,3 +109,12 @@ def test_a_wider_rule_holds_whichever_host_is_requested_first(hosts):
         if table.select_route(ask("/admin", host), secure=False).action.refuses
     ]
     assert refused == ["b.example"]
+
+
+def test_hosts_with_the_same_ordered_routes_share_their_spellings():
+    routes = f'{{ host = "*.test", path = "/app", pool = "app" }}, {CLOSED_IN_APP}, {OPEN}'
+    table = routes_of(f"first_route_wins = true\nroutes = [{routes}]")
+    hosts = "a.test", "b.test:81", "a.example", "b.example"
+    refused = [table.find(ask("/app/Admin", host)).action.refuses for host in hosts]
+    assert refused == [False, False, True, True]
+    assert len({table.hosts[host.encode()] for host in hosts}) == 2
