@@ -34,6 +34,8 @@ CLOSING_REASONS: Final = ("from", "certificate or fields", "unless")
 _ANY_PATH: Final = b"/*"
 """The reading of `OPTIONS *`, which only routes for all paths match, such as those for `/**`."""
 
+Respell = Callable[[bytes, Route], Iterable[bytes]]
+
 
 class RefusedError(Exception):
     """No route may take a request; it is refused with `status`."""
@@ -62,7 +64,7 @@ def routes_of_readings(
     own_route: Route,
     path: bytes,
     route_of: Callable[[bytes], Route],
-    respell: Callable[[bytes, Route], Iterable[bytes]],
+    respell: Respell,
     *,
     is_head: bool,
 ) -> Iterator[tuple[bytes, Route]]:

@@ -4,9 +4,11 @@ RE2 takes linear time, but a tenant may write large expressions, and a client ma
 Each search is first charged its worst-case cost, and most requests stay within `WORK_MAX`. Beyond
 that, searches are charged their measured CPU time, usually a hundredth of the worst case. A request
 over budget gets 414 or 431. Only the routes that are tried for a request are charged to it.
+
+The spellings of a path with several readings are charged too, as each rule reads each of them.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from time import thread_time
 from typing import Final, TypeVar
 
@@ -25,6 +27,9 @@ A search cannot be interrupted, so a single one that may need more than this is 
 
 WORK_PER_EXTRA_VALUE: Final = 250
 """The cost, in instructions, of one more call of RE2. A head may repeat a name very often."""
+
+WORK_PER_RESPELLED_BYTE: Final = 8
+"""The cost, in instructions, of comparing one byte of a reading with the spellings of one rule."""
 
 INSTRUCTION_S: Final = 8e-9
 """The most time that is charged per instruction, so that a GC pause causes no refusal."""
@@ -46,10 +51,10 @@ class TooCostlyError(Exception):
 class RegexBudget:
     """The regex work that one request may still cause. Its methods raise `TooCostlyError`."""
 
-    __slots__ = ("_time_left_s", "_work_left")
+    __slots__ = ("_spelling_work_left", "_time_left_s", "_work_left")
 
     def __init__(self) -> None:
-        self._work_left = WORK_MAX
+        self._work_left = self._spelling_work_left = WORK_MAX
         self._time_left_s = TIMED_S_MAX
 
     def charge_path(self, expression: Expression, path: bytes) -> None:
@@ -69,6 +74,19 @@ class RegexBudget:
                 work = sum(expression.worst_case_work(len(text)) for text in texts)
                 work += WORK_PER_EXTRA_VALUE * max(0, len(texts) - 1)
                 self._charge(work, 431, any, map(expression.matches, texts))
+
+    def charge_spellings(self, rule_bytes: int, respelled: Iterable[bytes]) -> list[bytes]:
+        """Return `respelled`, for which rules read `rule_bytes`; once over budget, time that."""
+        work = rule_bytes * WORK_PER_RESPELLED_BYTE
+        self._spelling_work_left -= work
+        if self._spelling_work_left >= 0:
+            return [*respelled]
+        started_at = thread_time()
+        spellings = [*respelled]
+        self._time_left_s -= min(thread_time() - started_at, work * INSTRUCTION_S)
+        if self._time_left_s < 0:
+            raise TooCostlyError(414)
+        return spellings
 
     def _charge(self, work: int, status: int, search: Callable[[T], object], text: T) -> None:
         """Charge a search its worst-case `work`; once over budget, run it and charge its time.

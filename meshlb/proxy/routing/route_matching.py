@@ -67,6 +67,7 @@ from meshlb.proxy.routing.address_rules import AddressRules
 from meshlb.proxy.routing.closed_paths import (
     CLOSING_REASONS,
     RefusedError,
+    Respell,
     closes_by_conditions,
     ends_search,
     is_edited_unsafely,
@@ -445,7 +446,11 @@ class RouteTable:
             if not (is_head or self._may_be_misread(path, compared, path_tables)):
                 return route
             # A request without a route is not given one for its letter case.
-            respell = partial(_respell, path_tables, budget, route is not self.not_found_route)
+            respell: Respell = partial(
+                _respell, path_tables, budget, route is not self.not_found_route
+            )
+            if is_ambiguous(path):
+                respell = partial(_respell_within, budget or RegexBudget(), path_tables, respell)
             readings = routes_of_readings(route, path, route_of, respell, is_head=is_head)
             selected, others, adds_login = strictest_route(route, readings, is_decided=is_decided)
             is_odd = others and (selected is not route or is_ambiguous(path))
@@ -655,6 +660,19 @@ def _respell(
                 respelled := respell_for_rule(rule, reading, route.host_path, budget)
             ):
                 yield respelled
+
+
+def _respell_within(
+    budget: RegexBudget,
+    path_tables: "Sequence[PathTable]",
+    respell: Respell,
+    reading: bytes,
+    route: Route,
+) -> list[bytes]:
+    """Return what `respell` yields, and charge for the rules that have to read all of `reading`."""
+    starts = (rule[0].start for paths in path_tables for rule in paths.spellings)
+    rule_count = sum(map(reading.lower().startswith, starts))
+    return budget.charge_spellings(rule_count * len(reading), respell(reading, route))
 
 
 @c_struct

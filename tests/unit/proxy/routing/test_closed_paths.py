@@ -1,9 +1,10 @@
 """Which route gets another spelling of a path; `tests/peers/spellings` tries generated ones."""
 
-from itertools import permutations
+from itertools import count, permutations
 
 import pytest
 
+from meshlb.proxy.routing import regex_budget
 from tests.unit.proxy.routing.tables import OFFICE_IP, ask, routes_of
 
 OPEN = '{ pool = "app" }'
@@ -118,3 +119,12 @@ def test_hosts_with_the_same_ordered_routes_share_their_spellings():
     refused = [table.find(ask("/app/Admin", host)).action.refuses for host in hosts]
     assert refused == [False, False, True, True]
     assert len({table.hosts[host.encode()] for host in hosts}) == 2
+
+
+@pytest.mark.parametrize("rule", ['path = "*.e%d"', "path_regex = 'x%d$'"])
+def test_the_spellings_of_a_costly_path_end_with_the_budget(monkeypatch, rule):
+    monkeypatch.setattr(regex_budget, "thread_time", count().__next__)  # All that is timed is slow.
+    routes = [*(f"{{ {rule % n}, refuse = 403 }}" for n in range(40)), OPEN]
+    assert result_of(routes, "/a//b%2Fc%5Cd\\e;f/" + "a" * 1_800 + ".php/x/") == 414
+    for path in ("/A" * 900, "/group%2Fproject/" + "a" * 1_800, "/to/https://a.example/b%2Fc;d"):
+        assert result_of(routes, path) == path
