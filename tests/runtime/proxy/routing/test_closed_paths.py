@@ -101,6 +101,15 @@ CASES: dict[str, tuple[list[str], dict[str, int]]] = {
         ],
         {"/Admin/x": SERVED, "/ADMIN": 403, "/Admin/keys": 403, "/export/": SERVED, "/a%3Ab": 403},
     ),
+    "only an exact path or a star names a final slash": (
+        [
+            *(f'path = "/{name}", exact = true, {REFUSE}' for name in ("export", "star", "plain")),
+            f'path = "/export/", exact = true, {APP}',
+            f'path = "/star/*", {APP}',
+            f'path = "/plain/", {APP}',
+        ],
+        {"/export/": SERVED, "/export": 403, "/Export/": 403, "/star/": SERVED, "/plain/": 403},
+    ),
     "HEAD": (
         [
             f'{ADMIN}, method = ["GET"]',
