@@ -58,7 +58,12 @@ _ANCHOR: Final = re.compile(r"(?:\(\?i\))?\^(?![*?{]|\\Q|\(\?[\w-]*\))")
 """A leading `^` that no following repetition can make optional."""
 _IGNORE_CASE: Final = "(?i)"
 _CAPITAL: Final = re.compile(r"[A-Z\x80-\U0010ffff]|\\[x0-7]")
-_CLASS_WITH_CAPITALS: Final = re.compile(r"\[.*(?:(?<!\\)[A-Z]|:upper:)", re.DOTALL)
+_CLASS_WITH_CAPITALS: Final = re.compile(
+    r"\[(?:\\x\{\w*\}|\\x\w\w|\\[^x]|[^\\])*?"
+    r"(?:[A-Z]|:upper:|\\x(?:\{0*)?(?i:4[1-9a-f]|5[0-9a])|\\1(?:0[1-7]|[12][0-7]|3[0-2]))",
+    re.DOTALL,
+)
+"""Matches a class with a capital letter, which may be a hexadecimal or an octal escape."""
 _UNBOUNDED_REPETITION: Final = re.compile(r"[*+]|,\}")
 """A repetition without an upper limit: `*`, `+` or `{n,}`."""
 _ESCAPE_IN_EXPRESSION: Final = re.compile(r"\\[^%]|\\?%(?!2[Ff])([0-9A-Fa-f]{2})", re.DOTALL)
