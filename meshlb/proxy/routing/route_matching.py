@@ -67,6 +67,7 @@ from meshlb.proxy.routing.address_rules import AddressRules
 from meshlb.proxy.routing.closed_paths import (
     CLOSING_REASONS,
     RefusedError,
+    Respell,
     closes_by_conditions,
     ends_search,
     is_edited_unsafely,
@@ -93,6 +94,8 @@ LABELS_MAX: Final = 128
 
 _REFUSAL_ID: Final = b"refuses"
 """The `Route.id` of the refusals that the search itself makes, and that belong to no route."""
+
+_NO_TABLES: Final["frozenset[PathTable]"] = frozenset()
 
 CLIENT_DEPENDENT_REASONS: Final = (
     "from",
@@ -150,6 +153,7 @@ class RouteTable:
         "_indexes_by_host",
         "_limited_routes",
         "_ordered_routes",
+        "_ordered_tables",
         "_pattern_hosts",
         "_route_cache",
         "_routes",
@@ -235,6 +239,7 @@ class RouteTable:
         """Caches the result of `find`, by Host field and target."""
         self._candidate_cache: BriefCache[tuple[bytes, bytes], list[Route]] = BriefCache()
         """Caches the result of `_candidates`, by Host field and path."""
+        self._ordered_tables: BriefCache[tuple[int, ...], PathTable] = BriefCache()
         self._unknown_clients = UnknownClientRouting()
         self._limited_routes = LimitedRoutes()
         self.hosts = _HostCache(self._route_cache.forget)
@@ -441,17 +446,28 @@ class RouteTable:
             if not (is_head or self._may_be_misread(path, compared, path_tables)):
                 return route
             # A request without a route is not given one for its letter case.
-            respell = partial(_respell, path_tables, budget, route is not self.not_found_route)
+            respell: Respell = partial(
+                _respell, path_tables, budget, route is not self.not_found_route
+            )
+            if is_ambiguous(path):
+                respell = partial(_respell_within, budget or RegexBudget(), path_tables, respell)
             readings = routes_of_readings(route, path, route_of, respell, is_head=is_head)
-            selected, others = strictest_route(route, readings, is_decided=is_decided)
+            selected, others, adds_login = strictest_route(route, readings, is_decided=is_decided)
             is_odd = others and (selected is not route or is_ambiguous(path))
-            if is_odd and self.restricts_access and is_edited_unsafely(selected, path):
+            editing = (selected, route) if adds_login else (selected,)
+            if (
+                is_odd
+                and self.restricts_access
+                and any(is_edited_unsafely(each, path) for each in editing)
+            ):
                 return self.refusal_route(403)
         except (TooCostlyError, RefusedError) as error:
             return self.refusal_route(error.status)
         except TooManyReadingsError:
             return self.refusal_route(403)
-        return self._limited_routes.with_limits_of(selected, others)
+        if adds_login:
+            return self._limited_routes.joined(route, others, selected)
+        return self._limited_routes.joined(selected, others)
 
     def _router(
         self,
@@ -517,9 +533,8 @@ class RouteTable:
         rule = self._check_certificate(rule, client)
         if ends_search(rule, is_decided=is_decided) or not rule.destination_names:
             return rule
-        if rule.login is None or route.login is not None:  # `route` demands as much.
-            return self._limited_routes.with_limits_of(route, [rule])
-        return self._limited_routes.with_limits_of(rule, [route])
+        adds_login = rule.login is not None and route.login is None
+        return self._limited_routes.joined(route, [rule], rule if adds_login else None)
 
     def _check_certificate(self, route: Route, client: bytes | None) -> Route:
         """Return `route`, or a refusal if `client` lacks the certificate that it requires."""
@@ -566,10 +581,7 @@ class RouteTable:
             host = host_of(authority)
             # The order of the file applies, so one list has all routes for the host.
             if self._ordered_routes or self._further_routes_of:
-                paths = PathTable.of(self._ordered_routes_for(host), host)
-                has_avoidable_limit = avoidable_limit_test(paths.routes)
-                paths.add_spellings(has_avoidable_limit, restricts_access=self.restricts_access)
-                return self._cache_host(authority, (paths,))
+                return self._cache_host(authority, (self._ordered_table_of(host),))
             matches = [
                 self._exact_hosts.get(host),
                 self._wildcard_hosts.get(host.partition(b".")[2]),
@@ -591,6 +603,17 @@ class RouteTable:
                 paths.add_wider_rules(path_tables[index + 1 :])
             self._cache_host(authority, path_tables)
         return path_tables
+
+    def _ordered_table_of(self, host: bytes) -> "PathTable":
+        """Return the table for `host`. Clients choose it, so hosts with equal routes share one."""
+        candidates = self._ordered_routes_for(host)
+        routes = [route for route in candidates if host_matches(route.host_path.host, host)]
+        key = tuple(map(id, routes))  # The table keeps its routes, so their ids stay unique.
+        if (paths := self._ordered_tables.get(key)) is None:
+            paths = self._ordered_tables.keep(key, PathTable.of(routes, host), CACHED_ROUTES_MAX)
+            has_avoidable_limit = avoidable_limit_test(paths.routes)
+            paths.add_spellings(has_avoidable_limit, restricts_access=self.restricts_access)
+        return paths
 
     def _ordered_routes_for(self, host: bytes) -> Iterator[Route]:
         """Yield the routes that may match `host`, in order, skipping those of other exact hosts."""
@@ -637,6 +660,19 @@ def _respell(
                 respelled := respell_for_rule(rule, reading, route.host_path, budget)
             ):
                 yield respelled
+
+
+def _respell_within(
+    budget: RegexBudget,
+    path_tables: "Sequence[PathTable]",
+    respell: Respell,
+    reading: bytes,
+    route: Route,
+) -> list[bytes]:
+    """Return what `respell` yields, and charge for the rules that have to read all of `reading`."""
+    starts = (rule[0].start for paths in path_tables for rule in paths.spellings)
+    rule_count = sum(map(reading.lower().startswith, starts))
+    return budget.charge_spellings(rule_count * len(reading), respell(reading, route))
 
 
 @c_struct
@@ -711,7 +747,7 @@ class PathTable:
         self._destinations: Collection[str] = ()
         """The `Route.destination_names` of all routes."""
         self.wider_rules = None
-        self._wider_tables: tuple[PathTable, ...] = ()
+        self._wider_tables: frozenset[PathTable] = _NO_TABLES
         """The tables whose routes have been added to `wider_rules`."""
         self.work_per_path_byte = self.work_per_head_byte = 0
 
@@ -758,21 +794,29 @@ class PathTable:
 
     def add_wider_rules(self, wider_tables: "Sequence[PathTable]") -> None:
         """Add to `wider_rules` from the tables of the less specific hosts that a request tries."""
-        for wider in wider_tables:
-            if not wider._closing_routes or wider in self._wider_tables:
-                continue
-            sharing = [
-                route
-                for route in self.routes
-                for paths in wider_tables
-                if any(name in paths._destinations for name in route.destination_names)
-            ]
-            self._wider_tables += (wider,)
-            for rule in wider._closing_routes:
-                if any(outranks(rule, route) for route in sharing):
-                    self.wider_rules = self.wider_rules or PathTable()
-                    self.wider_rules._append_in_order(rule)
-                    self.work_per_path_byte += regex_work_per_byte(rule)[0]
+        has_rules = any(wider._closing_routes for wider in wider_tables)
+        if not has_rules or self._wider_tables.issuperset(wider_tables):
+            return
+        # One table may have the rule and another the pool, and hosts try different sets of them.
+        tables = self._wider_tables = self._wider_tables.union(wider_tables)
+        sharing = [
+            route
+            for route in self.routes
+            if any(
+                name in paths._destinations for paths in tables for name in route.destination_names
+            )
+        ]
+        rules = PathTable()
+        for rule in (rule for wider in tables for rule in wider._closing_routes):
+            if any(outranks(rule, route) for route in sharing):
+                rules._append_in_order(rule)
+                rules.work_per_path_byte += regex_work_per_byte(rule)[0]
+        if rules._patterns:
+            self.work_per_path_byte += rules.work_per_path_byte
+            self.work_per_path_byte -= (
+                self.wider_rules.work_per_path_byte if self.wider_rules else 0
+            )
+            self.wider_rules = rules
 
     def _append_in_order(self, route: Route) -> None:
         """Append `route` to the routes that are tried in order."""

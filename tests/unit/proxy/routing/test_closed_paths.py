@@ -1,7 +1,10 @@
 """Which route gets another spelling of a path; `tests/peers/spellings` tries generated ones."""
 
+from itertools import count, permutations
+
 import pytest
 
+from meshlb.proxy.routing import regex_budget
 from tests.unit.proxy.routing.tables import OFFICE_IP, ask, routes_of
 
 OPEN = '{ pool = "app" }'
@@ -89,3 +92,39 @@ def test_another_spelling_of_a_host_or_a_method_opens_no_route(closed, request_)
     table = routes_of(f"routes = [{{ {closed}, refuse = 403 }}, {OPEN}]")
     assert table.select_route(request_, client=b"192.0.2.1", secure=False).action.refuses
     assert b"%61dmin.example" not in table.hosts
+
+
+@pytest.mark.parametrize("hosts", [*permutations(("a.example", "b.example", "c.example"))])
+def test_a_wider_rule_holds_whichever_host_is_requested_first(hosts):
+    routes = (
+        '{ host = "*.example", pool = "app" }',
+        '{ host = "b*", pool = "app" }',
+        '{ host = "c*", path = "/other", refuse = 403 }',
+        '{ path = "/admin", refuse = 403 }',
+    )
+    table = routes_of(f"routes = [{', '.join(routes)}]")
+    # Only at `b.example` does the refusal stand in front of a route to the pool.
+    refused = [
+        host
+        for host in hosts
+        if table.select_route(ask("/admin", host), secure=False).action.refuses
+    ]
+    assert refused == ["b.example"]
+
+
+def test_hosts_with_the_same_ordered_routes_share_their_spellings():
+    routes = f'{{ host = "*.test", path = "/app", pool = "app" }}, {CLOSED_IN_APP}, {OPEN}'
+    table = routes_of(f"first_route_wins = true\nroutes = [{routes}]")
+    hosts = "a.test", "b.test:81", "a.example", "b.example"
+    refused = [table.find(ask("/app/Admin", host)).action.refuses for host in hosts]
+    assert refused == [False, False, True, True]
+    assert len({table.hosts[host.encode()] for host in hosts}) == 2
+
+
+@pytest.mark.parametrize("rule", ['path = "*.e%d"', "path_regex = 'x%d$'"])
+def test_the_spellings_of_a_costly_path_end_with_the_budget(monkeypatch, rule):
+    monkeypatch.setattr(regex_budget, "thread_time", count().__next__)  # All that is timed is slow.
+    routes = [*(f"{{ {rule % n}, refuse = 403 }}" for n in range(40)), OPEN]
+    assert result_of(routes, "/a//b%2Fc%5Cd\\e;f/" + "a" * 1_800 + ".php/x/") == 414
+    for path in ("/A" * 900, "/group%2Fproject/" + "a" * 1_800, "/to/https://a.example/b%2Fc;d"):
+        assert result_of(routes, path) == path
