@@ -511,7 +511,7 @@ class Http2Connection(ReactorStream):
         if cached is not None and cached[1] is has_body and cached[2] is parser:
             return cached[3]
 
-        # An HTTP/2 WebSocket has no Sec-WebSocket-Key, but the HTTP/1.1 handshake needs a new one.
+        # Most HTTP/2 WebSockets have no Sec-WebSocket-Key; the HTTP/1.1 handshake needs a new one.
         websocket_key = b64encode(os.urandom(16)) if OPENS_WEBSOCKET in fields else b""
         head = request_head(fields, has_body=has_body, websocket_key=websocket_key)
         request = parser.parse(head)

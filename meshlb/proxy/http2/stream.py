@@ -107,6 +107,7 @@ class Http2Stream(RequestStream, ClientConnection):
     __slots__ = (
         "_connection",
         "_discard_limits",
+        "_has_client_websocket_key",
         "_head_block",
         "_held_body",
         "_held_window_bytes",
@@ -153,6 +154,8 @@ class Http2Stream(RequestStream, ClientConnection):
         """The HPACK blocks of the response's head and of its trailers, until they are written."""
         self._websocket_stream_id = -1
         """The id of the latest WebSocket stream, since this object is reused for other streams."""
+        self._has_client_websocket_key = False
+        """Whether that WebSocket's client sent a Sec-WebSocket-Key, and so may check the answer."""
         self._is_response_written = False
         """Whether the whole response has been passed to the session."""
         self._is_response_queued = False
@@ -220,6 +223,7 @@ class Http2Stream(RequestStream, ClientConnection):
 
         if request.upgrade:
             self._websocket_stream_id = self.stream_id
+            self._has_client_websocket_key = any(name == b"sec-websocket-key" for name, _ in fields)
         if not ended:
             self.uploading = request.body.kind is not NONE
             self._is_chunked = request.body.kind is CHUNKED
@@ -580,9 +584,9 @@ class Http2Stream(RequestStream, ClientConnection):
         `become_tunnel` passes those on.
         """
         fields = [(b":status", b"200"), *field_list(response.lines_to_forward + added)]
-        self._head_block = encode(
-            [field for field in fields if field[0] != b"sec-websocket-accept"]
-        )
+        if not self._has_client_websocket_key:  # The backend has answered this node's key.
+            fields = [field for field in fields if field[0] != b"sec-websocket-accept"]
+        self._head_block = encode(fields)
         self.send(early)
         return b""
 

@@ -61,8 +61,8 @@ def request_head(headers: Iterable[Field], *, has_body: bool, websocket_key: byt
     Args:
         headers: the fields as they arrived, with the pseudo-header fields first.
         has_body: whether DATA frames follow.
-        websocket_key: the Sec-WebSocket-Key to add if the request opens a WebSocket. HTTP/1.1
-            needs one, but HTTP/2 has none (RFC 8441 5).
+        websocket_key: the Sec-WebSocket-Key to add if the request opens a WebSocket without one.
+            HTTP/1.1 needs exactly one key; HTTP/2 needs none (RFC 8441 5), but Node.js sends one.
 
     Raises:
         MalformedMessageError: the request violates a rule.
@@ -105,7 +105,8 @@ def request_head(headers: Iterable[Field], *, has_body: bool, websocket_key: byt
         if has_length:  # there is no body, and a backend must not wait for one
             lines = [line for line in lines if not line.startswith(b"content-length:")]
         lines.append(b"Connection: Upgrade\r\nUpgrade: websocket\r\n")
-        lines.append(b"Sec-WebSocket-Key: %b\r\n" % websocket_key)
+        if not any(line.startswith(b"sec-websocket-key:") for line in lines):
+            lines.append(b"Sec-WebSocket-Key: %b\r\n" % websocket_key)
     elif b":protocol" in pseudo:
         raise MalformedMessageError(":protocol without CONNECT")
 

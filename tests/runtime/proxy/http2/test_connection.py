@@ -30,6 +30,7 @@ from tests.runtime.proxy.messages import chunked, head, ok, ok_chunked
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import LOGGED, Rig, eventually, log_lines, scripted
 from tests.runtime.proxy.sticky import BY_COOKIE
+from tests.runtime.proxy.tunnels.opening import ACCEPTING
 from tests.runtime.proxy.wire import SILENCE_S, Wire
 
 HTTP2 = "http2 = true"
@@ -520,6 +521,20 @@ async def test_what_a_client_sends_before_its_websocket_opens_reaches_the_backen
     _, backend = await opened_websocket(rig, client, all_at_once=b"early")
     await backend.hear(b"early")
     await backend.ended()
+
+
+async def test_only_a_client_with_a_websocket_key_gets_the_answer_to_it(rig: Rig):
+    client = await Http2Client.at(rig)
+    opening = [(":protocol", "websocket"), *asks("CONNECT"), ("sec-websocket-version", "13")]
+    own_key = ("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ==")
+    keyed = await client.send_fields([*opening, own_key], ends=False)
+    backend = await rig.accept()
+    assert (await backend.message())["sec-websocket-key"] == own_key[1].encode()
+    await backend.say(ACCEPTING)
+    keyless, _ = await opened_websocket(rig, client)
+    await client.until(lambda: all(answer.fields for answer in client.answers.values()))
+    assert client.answers[keyed]["sec-websocket-accept"] == "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
+    assert client.answers[keyless].all("sec-websocket-accept") == []
 
 
 async def test_a_websocket_is_a_tunnel(rig: Rig):

@@ -53,6 +53,11 @@ def test_a_websocket_is_an_upgrade_and_promises_no_body():
     assert request.field(b"x-own") == b"1"
 
 
+def test_a_websocket_with_a_key_of_its_own_gets_no_second_key():
+    found = head((b"sec-websocket-key", b"OWN"), method=b"CONNECT", protocol=b"websocket")
+    assert RequestParser().parse(found).field(b"sec-websocket-key") == b"OWN"
+
+
 @pytest.mark.parametrize(
     ("scheme", "authority", "host"),
     [
