@@ -20,7 +20,6 @@ from typing import Final, NamedTuple
 
 import trio
 
-from meshlb.core.protocols.http.websocket import CloseCode
 from meshlb.model import POSITIONS, SessionKey, StreamAction, position_of
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.native_clients import NativeClient
@@ -81,7 +80,7 @@ class BackendClosing:
         self._reactor = reactor
         self._tunnels = tunnels
         self._end_streams = end_streams
-        self._websocket_closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
+        self._websocket_closing = WebSocketClosing()
         self._scheduled: dict[Tunnel, _ClosingTimes] = {}
         self._has_command = trio.Event()
 

@@ -23,7 +23,6 @@ import trio
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.load.rebalancing import ConnectionKind
-from meshlb.core.protocols.http.websocket import CloseCode
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.reactor import Reactor
 from meshlb.tunnel.registry import Tunnels
@@ -67,7 +66,7 @@ class SurplusClosing:
         self._tunnels = tunnels
         self._listeners = listeners
         self._kind = ConnectionKind.WEBSOCKETS
-        self._websocket_closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
+        self._websocket_closing = WebSocketClosing()
         self._candidates: Iterator[Tunnel] = iter(())
         self._left_to_close = self._sweeps_left = 0
         self._has_command = trio.Event()

@@ -22,7 +22,7 @@ from typing import Final
 import trio
 
 from meshlb.core.monitoring.connection_line import EndedBy
-from meshlb.core.protocols.http.websocket import MASK_BYTES, CloseCode, close_frame
+from meshlb.core.protocols.http.websocket import MASK_BYTES, close_frame
 from meshlb.core.protocols.http.websocket_frames import FrameSearch
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd
@@ -51,7 +51,7 @@ async def close_websockets(
     Args:
         only: the tunnels to close; None closes all WebSockets among `tunnels`.
     """
-    closing = WebSocketClosing(CloseCode.GOING_AWAY, spread_s=within_s * SPREAD_FRACTION)
+    closing = WebSocketClosing(spread_s=within_s * SPREAD_FRACTION)
     if only is None:
         # Tunnels that exist only in the C code need Python objects before they can get a frame.
         await tunnels.native.convert_all_to_python()
@@ -63,9 +63,8 @@ async def close_websockets(
 class WebSocketClosing:
     """Sends Close frames to clients, and ends the tunnels of those that do not reply."""
 
-    def __init__(self, code: CloseCode, *, spread_s: float = 0.0) -> None:
-        """Close with `code`; `send_due_frames` spreads the frames over the next `spread_s`."""
-        self._code = code
+    def __init__(self, *, spread_s: float = 0.0) -> None:
+        """Have `send_due_frames` spread the frames over the next `spread_s`."""
         self._spread_s = spread_s
         self._began_at = trio.current_time()
         self._frames_sent = 0
@@ -136,7 +135,7 @@ class WebSocketClosing:
         tunnel.note_ended_by(EndedBy.NODE)
         self._reply_deadlines[tunnel] = trio.current_time() + CLOSE_REPLY_S_MAX
         tunnel.upstream.tap = _drop
-        return close_frame(self._code)
+        return close_frame()
 
     def shorten_reply_deadline(self, tunnel: Tunnel, due_at: float) -> None:
         """Wait no longer than `due_at` for the answer to a Close frame, if one has been sent."""
@@ -158,7 +157,7 @@ class WebSocketClosing:
         """Close the tunnel now, and send the backend a Close frame on the client's behalf."""
         # A Close frame must not land in the middle of a frame from the client.
         if _is_between_frames(tunnel.downstream, trio.current_time(), QUIET_S):
-            tunnel.upstream.send(close_frame(self._code, mask=os.urandom(MASK_BYTES)))
+            tunnel.upstream.send(close_frame(mask=os.urandom(MASK_BYTES)))
         tunnel.close()
 
 

@@ -34,7 +34,6 @@ import structlog
 import trio
 
 from meshlb.config.schema import BackendSettings
-from meshlb.core.protocols.http.websocket import CloseCode
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import HandOverError
 from meshlb.model import Address, BackendName, PoolName, SessionKey, UnixAddress
@@ -383,7 +382,7 @@ async def send_connections(
         HandOverError: no channel is left; connections that have not moved are still here.
     """
     sender = _BatchSender(plane, channels)
-    websocket_closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
+    websocket_closing = WebSocketClosing()
     deadline = trio.current_time() + (min(timeout_s, MOVE_S_MAX) if lingers else timeout_s)
     try:
         await sender.send_sockmaps()

@@ -54,7 +54,7 @@ def test_sigterm_says_goodbye_to_websockets_and_waits_for_their_answers(
         status = await asyncio.to_thread(node.terminate, timeout_s=MACHINE_SLACK_S)
         for tunnel in tunnels:
             await tunnel.wait_closed()
-            assert tunnel.close_code == 1001
+            assert tunnel.close_code == 1012
             assert tunnel.protocol.close_sent is not None, "it has answered"
         return status
 

@@ -27,7 +27,7 @@ from tests.peers.harness.live import eventually
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.upgrades import is_there, node_is_ready, pid_of, upgraded
 
-GOING_AWAY = 1001
+COME_BACK = 1012
 
 
 class ServiceManager:
@@ -106,7 +106,7 @@ def test_the_main_process_is_always_a_child_of_the_service_manager(
         wait_until(lambda pid=pid: pid in dict(manager.main[-1:]), "it is named")
     assert {parent for _, parent in manager.main} == {os.getpid()}
     assert node.wait() == 0, "nobody needs the first process any more"
-    assert says_goodbye(node, manager.main[-1][0]) == GOING_AWAY
+    assert says_goodbye(node, manager.main[-1][0]) == COME_BACK
 
 
 def test_an_earlier_process_is_never_the_main_one_however_long_it_stays(
@@ -139,7 +139,7 @@ def test_the_old_process_stays_until_a_busy_service_manager_has_heard_of_the_new
     assert node.wait() == 0
     wait_until(lambda: manager.main, "the new process is named")
     assert manager.main == [(pid, os.getpid())]
-    assert says_goodbye(node, pid) == GOING_AWAY
+    assert says_goodbye(node, pid) == COME_BACK
 
 
 def test_after_a_released_program_the_main_process_is_one_of_the_service_manager_too(
@@ -156,7 +156,7 @@ def test_after_a_released_program_the_main_process_is_one_of_the_service_manager
     pid = asyncio.run(upgraded(node))
     wait_until(lambda: manager.main[-1][0] == pid, "it is named")
     assert {parent for _, parent in manager.main[1:]} == {os.getpid()}
-    assert says_goodbye(node, pid) == GOING_AWAY
+    assert says_goodbye(node, pid) == COME_BACK
 
 
 def test_who_has_started_a_node_stops_it_after_upgrades_as_before(start_node: StartNode) -> None:
@@ -166,7 +166,7 @@ def test_who_has_started_a_node_stops_it_after_upgrades_as_before(start_node: St
         asyncio.run(upgraded(node))
     assert node.is_running
     wait_until(lambda: not is_there(before), "there is one process for all that have ended")
-    assert says_goodbye(node, node.pid) == GOING_AWAY
+    assert says_goodbye(node, node.pid) == COME_BACK
     assert node.wait() == 0
 
 

@@ -23,7 +23,7 @@ from tests.peers.harness.network import Network
 from tests.peers.harness.package import built_package, later_version, shipped_package
 
 FLOATING = "10.77.0.101"
-GOING_AWAY = 1001
+COME_BACK = 1012
 README = REPOSITORY / "README.md"
 
 
@@ -216,7 +216,7 @@ def test_what_is_installed_again_is_as_its_operator_left_it(
             return await client.reader.read()
 
     with network.host().entered():
-        assert asyncio.run(remove()) == b"\x88\x02" + GOING_AWAY.to_bytes(2)
+        assert asyncio.run(remove()) == b"\x88\x02" + COME_BACK.to_bytes(2)
     assert not machine.tries("pgrep", "meshlb")
     assert not machine.tries("test", "-e", "/usr/lib/meshlb")
     install(machine, shipped_package())

@@ -40,7 +40,7 @@ from tests.peers.protocols.clients import (
 OTHER = {"s1": "s2", "s2": "s1"}
 QUICK_CHECKS = {"interval": "1s", "fall": 1}
 SHORT_FLOWS = {"timeouts": {"idle": "15s"}}
-GOING_AWAY, COME_BACK = 1001, 1012
+COME_BACK = 1012
 DRILL_SESSIONS = 2
 
 QUESTIONS = 10
@@ -287,7 +287,7 @@ def node_drain(cell: Cell) -> Story:
     if cell.kind in (WebSocket, Redis):
         yield _leave
         client.wait_closed()
-        _expect_close_code(client, GOING_AWAY)
+        _expect_close_code(client, COME_BACK)
         return
     origin = cell.origins[backend]
     before = origin.questions

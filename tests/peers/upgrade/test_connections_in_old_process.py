@@ -27,7 +27,7 @@ from tests.peers.harness.lasting import STAYING, GrpcChat, LastingSite, clients_
 from tests.peers.harness.mesh import Node, replace_in_file
 from tests.peers.harness.upgrades import is_there, node_is_ready, order, tunnels, upgrade, upgraded
 
-GOING_AWAY = 1001
+COME_BACK = 1012
 
 with_and_without_workers = pytest.mark.parametrize("workers", [0, 2])
 
@@ -141,7 +141,7 @@ def test_pins_counts_and_a_stop_of_the_node_cover_earlier_processes(
         wait_until(lambda: at_backend() == 1, "the backend sees them leave")
         (pid,) = earlier(node)
         node.signal(signal.SIGTERM)
-        assert close_code(own) == GOING_AWAY
+        assert close_code(own) == COME_BACK
     assert node.wait() == 0
     _ends(pid)
 
@@ -262,7 +262,7 @@ def test_operators_wait_for_earlier_processes_or_limit_their_time(
         assert not waiting.done()
         replace_in_file(node, ("[node]", '[node]\nlinger_timeout = "1s"'))
         assert meshlb(node, "reload").returncode == 0
-        assert close_code(client) == GOING_AWAY
+        assert close_code(client) == COME_BACK
         assert waiting.result().returncode == 0
     assert earlier(node) == {}
     assert node.terminate() == 0
@@ -325,6 +325,6 @@ def test_ten_upgrades_leave_only_processes_with_connections_and_a_crash_ends_the
         assert all(_ends(pid) for pid in pids[:-1] if pid not in chats)
         assert all(map(echoes, chats.values()))
         os.kill(pids[-1], signal.SIGKILL)
-        assert [close_code(each) for each in chats.values()] == [GOING_AWAY] * 3
+        assert [close_code(each) for each in chats.values()] == [COME_BACK] * 3
     assert node.wait() == 128 + signal.SIGKILL, "the supervisor sees how the node has ended"
     assert all(map(_ends, pids))

@@ -5,7 +5,6 @@ from typing import Any
 
 import trio
 
-from meshlb.core.protocols.http.websocket import CloseCode
 from meshlb.tunnel.websocket_closing import QUIET_LATE_S, QUIET_S, SWEEP_S, WebSocketClosing
 
 
@@ -56,7 +55,7 @@ def told(tunnels: list[Any]) -> int:
 async def test_close_frames_are_spread_over_time(autojump_clock) -> None:
     await trio.sleep(1)
     tunnels = [a_tunnel() for _ in range(100)]
-    goodbye = WebSocketClosing(CloseCode.GOING_AWAY, spread_s=10.0)
+    goodbye = WebSocketClosing(spread_s=10.0)
     counts = []
     for _ in range(11):
         goodbye.send_due_frames(tunnels)
@@ -68,7 +67,7 @@ async def test_close_frames_are_spread_over_time(autojump_clock) -> None:
 async def test_without_a_spread_all_close_frames_are_sent_at_once(autojump_clock) -> None:
     await trio.sleep(1)
     tunnels = [a_tunnel() for _ in range(9)]
-    WebSocketClosing(CloseCode.SERVICE_RESTART).send_due_frames(tunnels)
+    WebSocketClosing().send_due_frames(tunnels)
     assert told(tunnels) == 9
 
 
@@ -82,7 +81,7 @@ async def test_a_tunnel_that_cannot_take_a_close_frame_gives_its_turn_to_another
     unread.upstream.is_receive_queue_empty = False
     backed_up.downstream.backlog = b"bytes"
     half.downstream.at_eof = True
-    goodbye = WebSocketClosing(CloseCode.GOING_AWAY, spread_s=1.0)
+    goodbye = WebSocketClosing(spread_s=1.0)
     free = a_tunnel()
     await trio.sleep(SWEEP_S)
     goodbye.send_due_frames([*tunnels, free])
@@ -96,7 +95,7 @@ async def test_a_busy_backend_is_interrupted_at_a_shorter_pause_when_time_is_sho
     autojump_clock,
 ) -> None:
     busy = a_tunnel()
-    goodbye = WebSocketClosing(CloseCode.GOING_AWAY, spread_s=5.0)
+    goodbye = WebSocketClosing(spread_s=5.0)
     assert QUIET_LATE_S < QUIET_S
     for _ in range(49):
         await trio.sleep(0.1)

@@ -9,7 +9,6 @@ clients, such as charging stations and scripts, send keys that do not follow the
 some servers accept that.
 """
 
-import enum
 import re
 from typing import Final
 
@@ -91,25 +90,20 @@ _FIN = 0x80
 
 _MASKED = 0x80
 
-
-class CloseCode(enum.IntEnum):
-    """The reason why the proxy closes a WebSocket (RFC 6455 7.4.1 and the IANA registry)."""
-
-    GOING_AWAY = 1001
-    """The node is shutting down."""
-    SERVICE_RESTART = 1012
-    """The client should reconnect at once; its cookie leads it back to its backend."""
+_SERVICE_RESTART = 1012
+"""The code of every Close frame of the proxy (IANA registry). 1001, Going Away, would fit a node
+that stops, but clients such as JupyterLab do not reconnect after it.
+"""
 
 
-def close_frame(code: CloseCode, *, mask: bytes | None = None) -> bytes:
-    """Return a Close frame.
+def close_frame(*, mask: bytes | None = None) -> bytes:
+    """Return a Close frame that asks the client to reconnect.
 
     Args:
-        code: the reason.
         mask: 4 random bytes for a frame to a backend; None for a client, whose frames are not
             masked.
     """
-    payload = code.to_bytes(2)
+    payload = _SERVICE_RESTART.to_bytes(2)
     if mask is None:
         return bytes((_FIN | _CLOSE_OPCODE, len(payload))) + payload
     assert len(mask) == MASK_BYTES

@@ -23,7 +23,7 @@ from tests.runtime.proxy.http2_client import Http2Client, opened_websocket
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually, running, scripted, tcp
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY, goes_on, tcp_tunnel, tunnel
+from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, COME_BACK, goes_on, tcp_tunnel, tunnel
 
 HERE = ["127.0.0.1"]
 PATIENCE_S = 60.0
@@ -145,7 +145,7 @@ async def test_websockets_are_told(rig: Rig):
     with trio.fail_after(PATIENCE_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(drain_addresses, rig.plane, HERE, timeout_s=PATIENCE_S))
-            await client.hear(GOING_AWAY)
+            await client.hear(COME_BACK)
             await client.pass_to(backend, CLOSE_REPLY)
             await backend.close()
             await client.gone()

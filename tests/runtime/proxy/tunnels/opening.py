@@ -24,8 +24,7 @@ ACCEPTING = head(
 )
 COME_BACK = b"\x88\x02\x03\xf4"
 """A Close frame with status 1012 (Service Restart), which asks the client to reconnect."""
-GOING_AWAY = b"\x88\x02\x03\xe9"
-CLOSE_REPLY = b"\x88\x82\x00\x00\x00\x00\x03\xe9"
+CLOSE_REPLY = b"\x88\x82\x00\x00\x00\x00\x03\xf4"
 
 
 async def tunnel(rig: Rig, *fields: bytes) -> tuple[Wire, Wire]:

@@ -8,7 +8,7 @@ import trio
 
 from meshlb.tunnel import websocket_closing
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY, chat, tunnel
+from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, COME_BACK, chat, tunnel
 
 PATIENCE_S = 120.0
 
@@ -27,9 +27,9 @@ async def test_a_client_is_told_and_its_answer_goes_to_the_backend(tmp_path, unh
         client, backend = await tunnel(rig)
         await chat(client, backend)
         async with draining(rig):
-            await client.hear(GOING_AWAY)
+            await client.hear(COME_BACK)
             await client.pass_to(backend, b"the last words" + CLOSE_REPLY)
-            await backend.say(GOING_AWAY)
+            await backend.say(COME_BACK)
             await backend.close()
             await client.ended()  # Nothing follows the Close frame.
             await client.close()
@@ -42,11 +42,11 @@ async def test_a_client_that_does_not_answer_is_disconnected_and_the_backend_tol
     async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         async with draining(rig):
-            await client.hear(GOING_AWAY)
+            await client.hear(COME_BACK)
             told = await backend.remains()
             assert told[:2] == CLOSE_REPLY[:2]
             mask, payload = told[2:6], told[6:]
-            assert bytes(a ^ b for a, b in zip(payload, mask, strict=False)) == GOING_AWAY[2:]
+            assert bytes(a ^ b for a, b in zip(payload, mask, strict=False)) == COME_BACK[2:]
             await client.gone()
 
 
@@ -59,7 +59,7 @@ async def test_a_backend_is_not_interrupted_within_a_frame(tmp_path, monkeypatch
             for byte in range(0, len(message), 4):
                 await backend.say(message[byte : byte + 4])
                 await trio.sleep(0.02)
-            await client.hear(message + GOING_AWAY)
+            await client.hear(message + COME_BACK)
             await client.close()
             await backend.gone()
             await backend.close()
@@ -73,9 +73,9 @@ async def test_the_backlog_of_a_slow_client_is_sent_first(tmp_path):
             rig.nursery.start_soon(backend.stream.send_all, message)
             await trio.sleep(2 * websocket_closing.QUIET_S)
             heard = b""
-            while len(heard) < len(message) + len(GOING_AWAY):
+            while len(heard) < len(message) + len(COME_BACK):
                 heard += await client.some(1_000_000)
-            assert heard == message + GOING_AWAY
+            assert heard == message + COME_BACK
             await client.close()
             await backend.gone()
             await backend.close()

@@ -19,7 +19,7 @@ from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
 from tests.runtime.proxy.messages import get, head
 from tests.runtime.proxy.rig import PATIENCE_S, Rig, scripted
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.tunnels.opening import ACCEPTING, GOING_AWAY, OPENING
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, COME_BACK, OPENING
 from tests.runtime.proxy.upgrade.successor import BY_HEADER_4S
 from tests.runtime.proxy.wire import Wire
 
@@ -101,7 +101,7 @@ async def test_it_follows_the_node_to_its_next_process_and_leaves_an_address(tmp
         assert await heard(following, "answer") == {"number": 7, "is_busy": False}
         leave = {"number": 8, "hosts": ["127.0.0.1"], "within_s": 4}
         await following.send(FdMessage("leave", leave))
-        await client.hear(GOING_AWAY)
+        await client.hear(COME_BACK)
         await backend.close()
         await client.gone()
         following.close()

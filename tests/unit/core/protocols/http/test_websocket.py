@@ -4,7 +4,6 @@ import pytest
 import wsproto.frame_protocol as ws
 
 from meshlb.core.protocols.http.websocket import (
-    CloseCode,
     accepts_websocket,
     agreed_protocols,
     close_frame,
@@ -97,10 +96,9 @@ def test_a_backend_may_switch_only_to_a_requested_protocol(
 
 
 @pytest.mark.parametrize("mask", [None, b"\x01\x02\x03\x04"])
-@pytest.mark.parametrize("code", list(CloseCode))
-def test_another_implementation_understands_our_close_frame(code: int, mask: bytes | None) -> None:
+def test_another_implementation_understands_our_close_frame(mask: bytes | None) -> None:
     protocol = ws.FrameProtocol(client=mask is None, extensions=[])
-    protocol.receive_bytes(close_frame(code, mask=mask))
+    protocol.receive_bytes(close_frame(mask=mask))
     (received,) = protocol.received_frames()
     assert received.opcode is ws.Opcode.CLOSE
-    assert received.payload == (code, "")
+    assert received.payload == (1012, "")
