@@ -362,9 +362,7 @@ class Http2Connection(ReactorStream):
             else ""
         )
         if flood:
-            self.context.listener_counters.floods += 1
-            session.send_goaway(ErrorCode.ENHANCE_YOUR_CALM)
-            self._close_for_violation(f"a flood of {flood}")
+            self._end_flood(f"a flood of {flood}")
         elif session.has_received_goaway and session.is_idle:
             if frames := session.data_to_send():  # They may end the last response.
                 self.send(frames)
@@ -374,6 +372,20 @@ class Http2Connection(ReactorStream):
             self.write_soon()
             if self.backlog and len(self.backlog) > UNREAD_BYTES_MAX:
                 self.watch_reading(False)
+
+    def _end_flood(self, reason: str) -> None:
+        """Ask a flooding client to leave, or close the connection if it has been asked before."""
+        if not self._flood_allowance.has_flooded:
+            self.context.listener_counters.floods += 1
+        if not self._flood_allowance.grant_last_allowance(self.session):
+            self.session.send_goaway(ErrorCode.ENHANCE_YOUR_CALM)
+            self._close_for_violation(reason)
+            return
+
+        self.log_violation(reason)
+        self.drain()
+        self._graceful_close.announce(self)
+        self.write_soon()
 
     def _set_head_deadline(self) -> None:
         """Give the client `timeouts.head` to complete a head or frame that it has begun."""

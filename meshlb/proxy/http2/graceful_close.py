@@ -75,7 +75,12 @@ class GracefulClose:
 
         The connection may never become idle, because a WebSocket or a download stays open on it.
         """
-        if self.is_urgent and not (self.has_announced_goaway or connection.session.has_sent_goaway):
+        if self.is_urgent:
+            self.announce(connection)
+
+    def announce(self, connection: ClosingConnection) -> None:
+        """Ask the client now to send no further requests; those in flight are still served."""
+        if not (self.has_announced_goaway or connection.session.has_sent_goaway):
             self.has_announced_goaway = True
             connection.session.announce_goaway()
             connection.write_soon()

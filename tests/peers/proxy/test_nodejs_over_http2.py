@@ -9,9 +9,11 @@ from websockets.sync.server import ServerConnection, serve
 
 from tests.fakes.certificates import Authority
 from tests.peers.conftest import StartNode
-from tests.peers.harness.backends import require
-from tests.peers.harness.child import PATIENCE_S
+from tests.peers.harness import backends
+from tests.peers.harness.backends import Backend, require, tool
+from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.mesh import Node
+from tests.peers.harness.ports import free_port
 
 TABLES = """
 [[listener]]
@@ -34,9 +36,37 @@ console.log(await new Promise((resolve) => {
 }));
 """
 
+IMPATIENT_CLIENT = """
+const site = `https://${host}`;
+let hasGoaway = false;
+const onGoaway = () => (hasGoaway = true);
+const { subscribe } = await import("node:diagnostics_channel");
+subscribe("http2.client.stream.created", ({ stream: { session } }) => {
+  if (!session.listeners("goaway").includes(onGoaway)) session.on("goaway", onGoaway);
+});
+const events = (await fetch(`${site}/events`)).text().catch((error) => `${error.cause}`);
+while (!hasGoaway) {
+  const hanging = () => fetch(`${site}/hanging`, { signal: AbortSignal.timeout(80) });
+  await Promise.allSettled(Array.from({ length: 80 }, hanging));
+}
+// After a GOAWAY, `fetch` may hold a request back until the event stream has ended.
+(await import("node:https")).get(`${site}/end`);
+console.log(await events);
+"""
 
-def run_client(script: str, start_node: StartNode, folder: Path, backend_port: int) -> str:
-    """Start a node before `backend_port`, and return what `script` prints as its client."""
+HANGING_SERVER = """
+let events;
+require("http").createServer((request, response) => {
+  if (request.url === "/events") (events = response).write("first ");
+  if (request.url === "/end") events.end("last"), response.end();
+}).listen({ port: +process.argv[1], host: "127.0.0.1", backlog: 4096 });
+"""
+
+
+def run_client(
+    script: str, start_node: StartNode, folder: Path, backend_port: int
+) -> tuple[Node, str]:
+    """Start a node before `backend_port`; return it, and what `script` prints as its client."""
     require("node")
     authority = Authority(folder)
     files = authority.sign("localhost", names=("localhost",))
@@ -46,7 +76,7 @@ def run_client(script: str, start_node: StartNode, folder: Path, backend_port: i
 
     node = start_node(tables=tables)
     program = f'const host = "localhost:{node.port}"; {script}; process.exit();'
-    return subprocess.check_output(
+    return node, subprocess.check_output(
         ["node", "--input-type=module", "--eval", program],
         env={**os.environ, "NODE_EXTRA_CA_CERTS": str(authority.ca)},
         text=True,
@@ -61,4 +91,20 @@ def test_a_websocket_with_a_key_of_its_own_connects(start_node: StartNode, tmp_p
     with serve(echo, "127.0.0.1", 0) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         port = server.socket.getsockname()[1]
-        assert run_client(ECHO_CLIENT, start_node, tmp_path, port) == "hello"
+        _, printed = run_client(ECHO_CLIENT, start_node, tmp_path, port)
+    assert printed == "hello"
+
+
+def test_requests_that_time_out_by_the_thousand_cut_no_event_stream(
+    start_node: StartNode, tmp_path: Path
+) -> None:
+    require("node")
+    port = free_port()
+    server = Backend("s1", [tool("node"), "--eval", HANGING_SERVER, str(port)], tmp_path, port)
+    backends.start([server])
+    try:
+        node, printed = run_client(IMPATIENT_CLIENT, start_node, tmp_path, port)
+    finally:
+        server.kill()
+    assert printed == "first last"
+    wait_until(lambda: node.metric("meshlb_http2_floods_total") > 0, "the flood is counted")

@@ -471,6 +471,44 @@ async def test_a_flood_of_requests_that_are_given_up_at_once_is_cut_off(rig: Rig
     await eventually(lambda: rig.tally.connections == 0)
 
 
+async def cancel_until_goaway(rig: Rig, client: Http2Client) -> None:
+    """Cancel requests until the proxy sees a flood, without reading the GOAWAY."""
+    session = rig.downstreams[0].session
+    while not rig.tally.floods:
+        reads = session.completed_reads
+        for _ in range(100):
+            client.h2.reset_stream(client.begin(asks()), ErrorCodes.CANCEL)
+        await client.flush()
+        await eventually(lambda before=reads: session.completed_reads > before)
+
+
+async def test_other_requests_finish_after_too_many_cancellations(rig: Rig):
+    client = await Http2Client.at(rig)
+    running, first_backend = await passed_on(rig, client)
+    await cancel_until_goaway(rig, client)
+    crossing, second_backend = await passed_on(rig, client)
+    await client.until(lambda: client.goodbye is not None)
+    assert client.goodbye == ErrorCodes.NO_ERROR
+    await eventually(lambda: rig.downstreams[0].session.has_sent_goaway)
+    assert (await client.get()).reset == ErrorCodes.REFUSED_STREAM
+    for stream, backend in ((running, first_backend), (crossing, second_backend)):
+        await backend.say(ok(b"finished"))
+        assert (await client.answer(stream)).body == b"finished"
+    await client.until(lambda: client.has_ended)
+
+
+async def test_a_client_that_goes_on_cancelling_after_the_goaway_is_cut_off(rig: Rig):
+    client = await Http2Client.at(rig)
+    _, backend = await passed_on(rig, client)
+    await cancel_until_goaway(rig, client)
+    for _ in range(2 * CANCELLED_MAX):
+        client.h2.reset_stream(client.begin(asks()), ErrorCodes.CANCEL)
+    with suppress(trio.BrokenResourceError):
+        await client.flush()
+    await backend.gone()
+    assert (rig.tally.floods, rig.tally.connections) == (1, 0)
+
+
 @pytest.mark.parametrize("has_begun", [True, False])
 async def test_cancelling_counts_towards_a_flood_only_before_the_response(rig: Rig, has_begun):
     client = await Http2Client.at(rig)
