@@ -204,7 +204,8 @@ class StickySettings(Table):
 
     If it is not set, browsers send the cookie with links. They also send it with the form posts
     that complete a SAML or OpenID Connect login, but only in the cookie's first two minutes (Safari
-    and Firefox: always). Choose `"none"` if users take longer to log in.
+    and Firefox: always). A later form may reach any backend, and the browser keeps its cookie
+    unless that backend sets one. Choose `"none"` if the form itself needs the session.
     """
 
     secure: Annotated[bool, FLAG] = False

@@ -7,6 +7,8 @@ migration, it can also maintain the sticky cookie of the proxy that meshlb has r
 import time
 
 from meshlb.core.affinity.cookies.cookie import drop_conflicting_line
+from meshlb.core.affinity.cookies.cookie_writer import may_have_withheld_cookie
+from meshlb.core.protocols.http.fields import field_value
 from meshlb.core.protocols.http.response import ResponseHead, date_line
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.proxy.exchange.request_state import RequestState
@@ -49,7 +51,12 @@ def head_for_client(
             state.decision = decision = chooser.cookies.refresh_for_login(
                 decision, state.context.table_now
             )
-        if decision.cookie is not None:
+        # The browser keeps a cookie that it has withheld, unless this backend begins a session.
+        if decision.cookie is not None and not (
+            state.request is not None
+            and may_have_withheld_cookie(decision, state.request)
+            and field_value(response.line + response.lines_to_forward, b"set-cookie") is None
+        ):
             cookies = (
                 drop_conflicting_line(sticky_cookie_lines(state), response.lines_to_forward)
                 + cookies

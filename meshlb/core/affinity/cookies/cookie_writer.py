@@ -178,6 +178,26 @@ class CookieWriter(Generic[B]):
         return self._old_cookie.line_for(decision.backend.name if pin is None else pin.backend)
 
 
+def may_have_withheld_cookie(decision: Decision[B], request: RequestHead) -> bool:
+    """Return whether a browser may have our cookie, although `request` came without it.
+
+    Browsers leave the cookie out when a page of another site posts a form, as a bank or a SAML
+    login does. They still store the cookies of the response, so a new one would replace it. They
+    store none from a script's request that they sent without cookies, so only forms matter.
+    """
+    if request.method != b"POST" or decision.client_cookie is not None:
+        return False
+    if decision.rule is None or decision.rule.cookie.same_site == "none":
+        return False
+    if (site := request.field(b"sec-fetch-site")) is not None:
+        return site == b"cross-site" and request.field(b"sec-fetch-mode") == b"navigate"
+    # Without TLS, browsers send no Sec-Fetch fields. Only a navigation has this field.
+    if request.field(b"upgrade-insecure-requests") is None:
+        return False
+    origin = request.field(b"origin")
+    return origin is not None and origin.partition(b"://")[2] != request.host
+
+
 def _is_name_taken(
     rule: KeyRule, decision: Decision[B], request: RequestHead, sealer: CookieSealer
 ) -> bool:

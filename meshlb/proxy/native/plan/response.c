@@ -122,6 +122,19 @@ rewrite_response_in_python(FastPath *self, Exchange *exchange, Span received_hea
     return body->size <= (size_t)READ_BYTES && replace_whole_head(head, span_at(rewritten, 1));
 }
 
+/* Returns whether a request may be a browser's submission of a form. Python decides whether its
+ * response gets this node's cookie; see `may_have_withheld_cookie`.
+ */
+static int
+may_be_posted_form(Span request_head)
+{
+    if (!begins_with(request_head, TEXT("POST ")))
+        return 0;
+    Span lines = after_first(request_head, '\n'), same_lines = lines;
+    return equals(next_field_value(&lines, TEXT("sec-fetch-mode")), TEXT("navigate")) ||
+           next_field_value(&same_lines, TEXT("upgrade-insecure-requests")).at != NULL;
+}
+
 /* Finishes `head` after the steps: begins any compression, and adds this node's own fields, such as
  * its cookie. If C cannot write the head, Python writes all of it.
  */
@@ -130,6 +143,8 @@ complete_head(FastPath *self, Exchange *exchange, Span received_head, EditedHead
 {
     const Response *response = &exchange->response;
     Span cookie_lines = span_at(exchange->session, COOKIE_LINES);
+    if (cookie_lines.size && may_be_posted_form(exchange->facts.head))
+        head->needs_python = 1;
     if (head->needs_python || !may_grow(head, cookie_lines.size, 0)) {
         /* A response that Python rewrites can be compressed only if its body is complete. If it is
          * not, Python takes over the exchange. */
