@@ -32,7 +32,7 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.http.fields import hyphenated
 from meshlb.core.protocols.http.forwarded import ClientFacts, as_ip
 from meshlb.core.protocols.http.framing import may_be_request_trailer
-from meshlb.core.protocols.http.overrides import with_original_target
+from meshlb.core.protocols.http.overrides import with_original_targets
 from meshlb.core.protocols.http.placeholders import NO_VARIABLES, RequestVariables
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
@@ -352,9 +352,13 @@ class RequestState:
 
     def may_keep_original_url(self, request: RequestHead) -> bool:
         """Return whether `X-Original-URL` opens nothing, even if the backend serves its path."""
+        originals = with_original_targets(request)
+        return bool(originals) and all(self._may_name(request, each) for each in originals)
+
+    def _may_name(self, request: RequestHead, original: RequestHead) -> bool:
+        """Return whether the backend of `request` may serve `original` in its place."""
         own = self.route.settings
-        original = with_original_target(request)
-        if own is None or original is None or own.strip_prefix or own.rewrite:
+        if own is None or own.strip_prefix or own.rewrite:
             return False
         other = self.find_route(original).settings
         if other == own:  # The client could request that path, unless a login service refuses it.

@@ -5,6 +5,7 @@ All names are `hyphenated`. A name that ends with a hyphen stands for all that b
 
 import re
 from copy import copy
+from itertools import product
 from typing import Final
 
 from meshlb.core.protocols.http.fields import hyphenated, split_list
@@ -55,14 +56,21 @@ def is_login_subrequest(request: RequestHead) -> bool:
     return all(map(request.field, (b"x-original-method", b"x-original-uri", b"x-original-url")))
 
 
-def with_original_target(request: RequestHead) -> RequestHead | None:
-    """Return `request` with the target in its `X-Original-URL`; None unless that is one URL."""
+def with_original_targets(request: RequestHead) -> list[RequestHead]:
+    """Return what a backend may make of `request` by its `X-Original-URL`; none if that is unclear.
+
+    It may keep the query of the request line, and take the method from another header.
+    """
     url = _match_url(request.field(b"x-original-url") or b"")
-    if url is None:
-        return None
-    original = copy(request)
-    original.target = url[1]
-    return original
+    if url is None or (overridden := as_overridden(request)) is None:
+        return []
+    _, question_mark, query = request.target.partition(b"?")
+    targets = {url[1], url[1].partition(b"?")[0] + question_mark + query}
+    originals = []
+    for method, target in product({request.method, overridden.method}, targets):
+        originals.append(original := copy(request))
+        original.method, original.target = method, target
+    return originals
 
 
 def as_overridden(request: RequestHead) -> RequestHead | None:

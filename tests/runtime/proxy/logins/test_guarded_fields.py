@@ -154,6 +154,24 @@ async def test_an_imitated_subrequest_opens_no_closed_path(tmp_path):
         await rig.origins["s1"].nobody()
 
 
+@pytest.mark.parametrize(
+    ("condition", "target", "method"),
+    [('method = ["DELETE"]', b"/", b"DELETE"), ('query = { do = "drop" }', b"/?do=drop", b"GET")],
+)
+async def test_an_imitated_subrequest_is_judged_with_its_own_method_and_query(
+    tmp_path, condition, target, method
+):
+    def naming(path: bytes) -> bytes:
+        override = b"\r\nX-HTTP-Method-Override: " + method
+        return subrequest(target, b"http://a" + path + override)
+
+    async with with_routes(tmp_path, f"{REFUSAL}{condition}") as rig:
+        request, client = await sent_on(rig, naming(b"/open"))
+        assert request["x-original-url"] == b"http://a/open"
+        assert (await client.response_to(naming(b"/admin"))).status == 403
+        await rig.origins["s1"].nobody()
+
+
 CLOSED_METHODS = [
     '[[listener.routes]]\npath = "/items"\nmethod = ["DELETE"]\nrefuse = 403',
     '[[listener.routes]]\npath = "/items"\nunless = [{ method = ["POST", "PUT"] }]\nrefuse = 403',
