@@ -53,6 +53,7 @@ from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.plans.steps import Count
 from meshlb.proxy.rewriting.headers import new_request_id
 from meshlb.proxy.route_parts.host_path import host_of
+from meshlb.proxy.routing.guarded_fields import application_of
 from meshlb.proxy.routing.route import NOT_FOUND_ROUTE, Route
 from meshlb.proxy.traces.tracers import Tracer
 from meshlb.upstream.backend import Backend
@@ -360,15 +361,16 @@ class RequestState:
         own = self.route.settings
         if own is None or own.strip_prefix or own.rewrite:
             return False
-        other = self.find_route(original).settings
+        route = self.find_route(original)
+        other = route.settings
         if other == own:  # The client could request that path, unless a login service refuses it.
             return own.auth is None or original.target == request.target
-        # The path belongs to another pool, whose login sends such requests.
+        # The path belongs to another application, whose login sends such requests.
         return (
             other is not None
             and other.auth is not None
             and request.target.startswith(other.auth.path.partition("{")[0].encode())
-            and set(other.pools).isdisjoint(own.pools)
+            and _applications_of(route).isdisjoint(_applications_of(self.route))
         )
 
     def find_route(self, request: RequestHead) -> Route:
@@ -652,3 +654,7 @@ def renew_session_in(
     pool = context.clients.tunnels.rooms.find_pool(pool.name) or pool
     # Adding `table_ahead_s` converts the reactor's time to the stick table's.
     pool.chooser.pins.renew(decision, now + context.table_ahead_s)
+
+
+def _applications_of(route: Route) -> set[str]:
+    return {application_of(pool.name, pool.settings.discover) for pool in route.pools}

@@ -42,13 +42,20 @@ def guarded_fields_of(settings: Settings) -> GuardedFields:
     }
 
 
-def _application_of(pool: PoolName, settings: Settings) -> str:
-    """Return a name that all pools of one Kubernetes Service share; other pools have their own."""
-    source = settings.pools[pool].discover if pool in settings.pools else None
+def application_of(pool: PoolName, source: object, *, is_of_site: bool = False) -> str:
+    """Return a name that all pools of one Kubernetes Service share; other pools have their own.
+
+    `source` is the pool's `discover`.
+    """
     if isinstance(source, ServicePort):
         return f"{source.namespace}/{source.service}"
-    # The name of a site's pool begins with `NAMESPACE_SERVICE_`.
-    return "/".join(pool.split("_")[:2]) if pool in settings.sites.pools else pool
+    # The name of a site's pool begins with `NAMESPACE_SERVICE_`, an external one's with `_HOST_`.
+    return "/".join(pool.split("_")[:2]) if is_of_site or pool.startswith("_") else pool
+
+
+def _application_of(pool: PoolName, settings: Settings) -> str:
+    source = settings.pools[pool].discover if pool in settings.pools else None
+    return application_of(pool, source, is_of_site=pool in settings.sites.pools)
 
 
 def _guarded_by_routes(settings: Settings) -> Iterator[PoolFields]:

@@ -19,7 +19,6 @@ from meshlb.proxy.listeners.udp import REFUSED_SOURCES_MAX
 from meshlb.proxy.listeners.udp_flow import RESENDABLE_BYTES_MAX
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from meshlb.upstream.backend import ALL_ADDRESSES
-from meshlb.upstream.discovery.pod_source import PodSource
 from tests.peers.harness.network import Network
 from tests.runtime.proxy.listeners.udp_rig import (
     BY_ADDRESS,
@@ -29,6 +28,7 @@ from tests.runtime.proxy.listeners.udp_rig import (
     send_while_stopped,
     start_again,
 )
+from tests.runtime.proxy.no_pods import NoPods
 from tests.runtime.proxy.rig import eventually
 
 
@@ -335,14 +335,6 @@ async def test_the_replies_of_an_earlier_backend_do_not_count_for_a_silent_port(
         await upgrade(rig)
         assert rig.backend("s2").connections == 1
         assert rig.backend("s2").udp_port.is_one_way
-
-
-class NoPods(PodSource):
-    def pods(self, source):
-        return ()
-
-    def age_and_fault(self, source):
-        return 0.0, ""
 
 
 async def test_a_reload_that_is_dropped_gives_a_pool_no_tcp_clients():

@@ -7,9 +7,13 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
+from meshlb.config.schema import RouteSettings
+from meshlb.config.schema.sites import Site, Sites
+from meshlb.config.values.kinds import ServicePort
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.logins.login_service import ALI, USERS, asked, asking
 from tests.runtime.proxy.messages import get, head, ok, post
+from tests.runtime.proxy.no_pods import NoPods
 from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.routing.rigs import asks, ingress_hosts, routed_to
 from tests.runtime.proxy.wire import Message
@@ -230,6 +234,28 @@ async def test_the_login_of_one_ingress_guards_the_other_hosts_of_its_pool_at_on
         await hosts.put("staff.test", pool="one")
         assert await user_at_open_host() == [b"eve"]
         assert rig.plane.stream_listeners[0].pools.lineage is lineage, "all routes were rebuilt"
+
+
+@pytest.mark.parametrize(("service", "status"), [("shop", 403), ("wiki", 503)])
+async def test_an_imitated_subrequest_names_no_path_of_another_pool_of_its_service(
+    tmp_path, service, status
+):
+    async with ingress_hosts(tmp_path) as hosts:
+        plane = hosts.rig.plane
+        plane.backend_watch.discoverer.open_pod_source.bind(NoPods)
+        sources = {"open": ("shop", "80"), "closed": (service, "http")}
+        pools = {
+            name: hosts.pools["one"].model_copy(
+                update={"backends": (), "discover": ServicePort("default", *source)}
+            )
+            for name, source in sources.items()
+        }
+        routes = RouteSettings(path="/admin", pool="closed", auth=LOGIN), RouteSettings(pool="open")
+        refusal = RouteSettings(path="/private", refuse=403)
+        sites = Sites({"shop": Site(plain=(refusal, *routes))}, frozenset((*pools, "two")))
+        await plane.apply(plane.settings.with_sites(sites, hosts.pools | pools))
+        client = await hosts.rig.exchange(subrequest(b"/verify", b"http://shop/admin"))
+        assert (await client.message()).status == status  # 503: the Service has no pods.
 
 
 async def test_the_login_of_an_ingress_refuses_two_hosts_until_login_host_is_set(tmp_path):
