@@ -78,13 +78,15 @@ class RequestHeaders(Filter):
         joined: dict[str, object] = {
             "remove_request": (*own_rules.remove_request, *rules.remove_request)
         }
-        for action in ("set_request", "add_request", "default_request"):
-            added = [rule for rule in getattr(rules, action) if rule[0].lower() != "host"]
+        added = {
+            action: [rule for rule in getattr(rules, action) if rule[0].lower() != "host"]
+            for action in ("set_request", "add_request", "default_request")
+        }
+        filled = {name.lower() for each in added.values() for name, text in each if USER in text}
+        for action, first in added.items():
             # The last rule for a name applies.
-            kept = getattr(own_rules, action)
-            first = [rule for rule in added if USER not in rule[1] and rule not in kept]
-            last = [rule for rule in added if USER in rule[1]]
-            joined[action] = (*first, *(rule for rule in kept if rule not in last), *last)
+            kept = [rule for rule in getattr(own_rules, action) if rule[0].lower() not in filled]
+            joined[action] = (*(rule for rule in first if rule not in kept), *kept)
         settings = self.settings.model_copy(update={"headers": own_rules.model_copy(update=joined)})
         is_service = own is not None and isinstance(own.edits, EditsForService)
         return self._make(settings, self.listener_headers, is_service)

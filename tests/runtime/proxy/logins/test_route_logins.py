@@ -973,3 +973,23 @@ async def test_a_request_keeps_its_own_route_under_the_service_of_another(tmp_pa
             assert request.line == b"GET /shop%b HTTP/1.1" % path
             values = [request.all(name) for name in ("x-site", "x-user", "x-debug")]
             assert values == [[b"shop"], [b"ali"], []]
+
+
+@pytest.mark.usefixtures("either_way")
+@pytest.mark.parametrize(("own", "rule"), [("add", "set"), ("set", "add"), ("set", "default")])
+async def test_the_user_of_an_added_login_replaces_each_value_of_the_own_route(tmp_path, own, rule):
+    (tmp_path / "users").write_text(USERS)
+    routes = f"""
+        [[listener.routes]]
+        pool = "app"
+        headers.{own}_request.X-User = "guest"
+        [[listener.routes]]
+        path = "/admin"
+        pool = "app"
+        users_file = "users"
+        headers.{rule}_request.X-User = "{{user}}"
+    """
+    async with scripted(tmp_path, listener=routes) as rig:
+        for _ in range(2):
+            request = await heard(rig, get(b"/Admin", ALI, b"X-User: eve"))
+            assert request.all("x-user") == [b"ali"]
