@@ -23,6 +23,7 @@ from meshlb.core.protocols.http.path_readings import (
 )
 from meshlb.core.protocols.http.paths import compared_path, normalised_pattern
 from meshlb.proxy.actions.fixed_answer import NOT_FOUND
+from meshlb.proxy.filters.client_certificate import ClientCertificate
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.filters.rewrite import Rewrite
 from meshlb.proxy.route_parts.host_path import ASTERISK_TARGET, path_matches
@@ -195,10 +196,29 @@ def rule_of_wider_host(
         elif not rule.restricts_access:
             most_specific = rule  # An exception to the rules behind it.
         elif own_route.login is None or rule.action.refuses or _has_login_of(own_route, rule):
-            return rule if answer is None else answer
+            return answer or _rule_above(rule, wider_routes[index + 1 :], accepts)
         else:
             raise RefusedError(403)
     return None
+
+
+def _rule_above(
+    rule: Route, later_routes: Sequence[Route], accepts: Callable[[Route], bool] | None
+) -> Route:
+    """Return `rule`, or the refusal of a still wider host that `rule` does not lift either.
+
+    Raises:
+        RefusedError: such a host asks for another login or for a certificate.
+    """
+    wider_routes = [route for route in later_routes if route.host_path.host != rule.host_path.host]
+    stricter = rule_of_wider_host(rule, wider_routes, accepts) if rule.destination_names else None
+    if stricter is None:
+        return rule
+    if not stricter.destination_names or (accepts is None and not stricter.is_unconditional):
+        return stricter
+    if stricter.filters.find(ClientCertificate) or not _has_login_of(rule, stricter):
+        raise RefusedError(403)
+    return rule
 
 
 def _guards_pool_of(own_route: Route, index: int, routes: Sequence[Route]) -> bool:

@@ -112,6 +112,19 @@ def test_a_wider_rule_holds_whichever_host_is_requested_first(hosts):
     assert refused == ["b.example"]
 
 
+def test_the_login_of_a_wider_host_lifts_no_refusal_of_a_still_wider_one():
+    routes = (
+        '{ host = "a.example", pool = "app" }',
+        '{ host = "*.example", path = "/hr", pool = "app", auth = { pool = "app", path = "/v" } }',
+        '{ path = "/hr/secret", refuse = 403 }',
+        '{ pool = "app" }',
+    )
+    table = routes_of(f"routes = [{', '.join(routes)}]")
+    for host in "a.example", "b.example":
+        assert table.select_route(ask("/hr/secret", host), secure=False).action.refuses
+        assert table.select_route(ask("/hr/other", host), secure=False).login is not None
+
+
 def test_hosts_with_the_same_ordered_routes_share_their_spellings():
     routes = f'{{ host = "*.test", path = "/app", pool = "app" }}, {CLOSED_IN_APP}, {OPEN}'
     table = routes_of(f"first_route_wins = true\nroutes = [{routes}]")
