@@ -320,6 +320,7 @@ class Phases:
             used_addresses=node.addresses.addresses_in_use(),
             is_drained=node.addresses.is_away,
             are_rooms_fenced=node.serving.plane.are_rooms_fenced,
+            down_before_cut=[*node.room_fence.down_before_cut()],
             pinged=[*node.sensors.pings.ever_worked],
             backends=node.serving.plane.backend_watch.pack(),
             admitted=node.serving.limits.bucket_levels(),

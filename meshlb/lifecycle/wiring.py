@@ -301,7 +301,11 @@ class Node:
         )
         self._busy_backends = BusyBackends(self.mesh, lambda: plane.pools, plane.backend_watch)
         self.room_fence = RoomFence(
-            self.mesh, self.serving, self.settings.cluster, self._casting_voter
+            self.mesh,
+            self.serving,
+            self.settings.cluster,
+            self._casting_voter,
+            self.parts.state.down_before_cut,
         )
         self.serving.fence_rooms(is_fenced=self.parts.state.are_rooms_fenced)
         policy = NodeClaimPolicy(

@@ -13,7 +13,7 @@ Spec: protocol/spec/pins.md, F16 and F17.
 
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 import structlog
@@ -27,7 +27,7 @@ from meshlb.core.addresses.network_vote import TWO_VOTERS
 from meshlb.errors import UpstreamError
 from meshlb.model import Address, BackendState, NodeName
 from meshlb.net import own_time
-from meshlb.net.sockets.connecting import connect_unseen
+from meshlb.net.sockets.connecting import connect_unseen, describe_address
 from meshlb.node.serving import Serving
 from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend
@@ -58,15 +58,20 @@ class RoomFence:
         serving: Serving,
         cluster: ClusterSettings | None,
         casting_voter: Callable[[], NodeName | None],
+        down_before_cut: Collection[str],
     ) -> None:
         """Store the dependencies; the caller has to start `run`.
 
         `casting_voter` returns the one of two voters that goes on alone, if there is one.
+        `down_before_cut` comes from before an upgrade. After a start every backend counts at first.
         """
         self._mesh = mesh
         self._serving = serving
         self._mode = "available" if cluster is None else cluster.mode
         self._casting_voter = casting_voter
+        self._down_before_cut = down_before_cut
+        self._has_had_majority = False
+        """Whether this node has been in the majority since `_down_before_cut` was set."""
         self._partner_host = ""
         """The last known IP address of the other one of two voters."""
         self._view_changed = trio.Event()
@@ -102,35 +107,38 @@ class RoomFence:
             return False  # With "strict", neither of two nodes moves a pin alone.
         return any(name not in mesh.exited_members for name in unreachable_nodes(mesh))
 
+    def down_before_cut(self) -> Collection[str]:
+        """Return the backends' addresses that say nothing of the present cut, or of one now."""
+        if not self._has_had_majority:
+            return self._down_before_cut
+        cut_at = time.monotonic() - NOTICE_S_MAX
+        return {
+            describe_address(server.address)
+            for server in self._room_servers()
+            if not server.healthy and server.state_since < cut_at
+        }
+
     async def run(self) -> None:
         """Raise and lift the fence until cancelled."""
-        # What was down before the start is not known, so every backend counts at first.
-        down_before_cut = set[Address]()
         while True:
             while self._others_may_move_rooms():
-                await self._review(down_before_cut)
+                await self._review()
                 await trio.sleep(REVIEW_EVERY_S)
             if self._serving.plane.are_rooms_fenced:
                 await self._wait_for_pins()
                 if not self._others_may_move_rooms():
                     self._lift()
 
-            had_majority = False
             while not self._others_may_move_rooms():
-                had_majority |= self._mesh.is_quorate
+                self._has_had_majority |= self._mesh.is_quorate
                 self._view_changed = trio.Event()
                 # Without the majority, more than the view matters: a process may have started.
                 with trio.move_on_after(math.inf if self._mesh.is_quorate else REVIEW_EVERY_S):
                     await self._view_changed.wait()
-            if had_majority:
-                cut_at = time.monotonic() - NOTICE_S_MAX
-                down_before_cut = {
-                    server.address
-                    for server in self._room_servers()
-                    if not server.healthy and server.state_since < cut_at
-                }
+            self._down_before_cut = self.down_before_cut()
+            self._has_had_majority = False
 
-    async def _review(self, down_before_cut: set[Address]) -> None:
+    async def _review(self) -> None:
         """Raise or lift the fence while other members are out of reach.
 
         A backend that answers again lifts no fence, because its rooms may have moved meanwhile.
@@ -139,7 +147,11 @@ class RoomFence:
             if await self._is_partner_silent():
                 self._lift()
             return
-        servers = {server.address for server in self._room_servers()} - down_before_cut
+        servers = {
+            server.address
+            for server in self._room_servers()
+            if describe_address(server.address) not in self._down_before_cut
+        }
         lost = await _first_unreachable(servers)
         if lost and not await self._is_partner_silent() and self._others_may_move_rooms():
             log.error("refusing rooms without the majority", unreachable_backend=str(lost))

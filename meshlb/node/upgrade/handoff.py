@@ -74,6 +74,8 @@ class NodeState(NamedTuple):
     """The sums of moved sessions; see `RecentMoves.pack`. Releases up to 0.9.1 have none."""
     are_rooms_fenced: bool = False
     """Whether the node refuses rooms, because the members that it cannot reach may move them."""
+    down_before_cut: Sequence[str] = ()
+    """The addresses of the backends whose loss is no reason to refuse rooms."""
 
     def members_on_clock(self, now: float) -> dict[NodeName, float]:
         """Return `members` with their times converted to another clock, which now shows `now`."""

@@ -131,6 +131,25 @@ def test_a_node_that_has_lost_only_its_peers_goes_on_also_with_a_backend_that_wa
     assert (get(third, room), get(third, uuid4())) == ("s2", "s2")
 
 
+@pytest.mark.parametrize("have_peers_ended", [False, True])
+def test_an_upgrade_does_not_take_a_backend_that_was_off_for_a_cut(start, have_peers_ended):
+    racks = start(3)
+    first, second, third = racks.nodes
+    room = racks.room_at("s2")
+    racks.network.unplug(racks.s1)
+    wait_until(lambda: third.backend_states()["s1"] == "down", "s1 is down")
+    time.sleep(NOTICE_S_MAX)
+    if have_peers_ended:
+        first.kill()
+        second.kill()
+    else:
+        racks.cut([first, second], [third])
+    wait_until(lambda: len(alive(third)) == 1, "it is alone")
+    upgrade(third)
+    time.sleep(TWO_REVIEWS_S)
+    assert get(third, room) == "s2"
+
+
 def test_a_minority_goes_on_if_availability_comes_first(start):
     racks = start(3, mode="available")
     first, second, third = racks.nodes
