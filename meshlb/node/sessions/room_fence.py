@@ -25,7 +25,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.config.schema import ClusterSettings
 from meshlb.core.addresses.network_vote import TWO_VOTERS
 from meshlb.errors import UpstreamError
-from meshlb.model import Address, BackendState, NodeName
+from meshlb.model import Address, BackendState, NodeName, UnixAddress
 from meshlb.net import own_time
 from meshlb.net.sockets.connecting import connect_unseen, describe_address
 from meshlb.node.serving import Serving
@@ -105,7 +105,7 @@ class RoomFence:
         is_pair = len(mesh.membership.voters) == TWO_VOTERS
         if is_pair and (self._mode == "strict" or self._casting_voter() == mesh.name):
             return False  # With "strict", neither of two nodes moves a pin alone.
-        return any(name not in mesh.exited_members for name in unreachable_nodes(mesh))
+        return any(name not in mesh.refusing_members for name in unreachable_nodes(mesh))
 
     def down_before_cut(self) -> Collection[str]:
         """Return the backends' addresses that say nothing of the present cut, or of one now."""
@@ -178,7 +178,9 @@ class RoomFence:
         """Yield each backend that can have rooms, or its endpoints if it has a host name."""
         for pool in self._serving.plane.pools.values():
             for backend in pool.backends.values() if pool.has_rooms else ():
-                if backend.admin_state is not BackendState.MAINTENANCE:
+                # No cut lies between this node and a Unix socket.
+                is_remote = not isinstance(backend.address, UnixAddress)
+                if is_remote and backend.admin_state is not BackendState.MAINTENANCE:
                     yield from backend.endpoints or (backend,)
 
 

@@ -72,9 +72,15 @@ def open_websocket(node: Node, room: str) -> socket.socket:
     return client
 
 
+def wait_until_moved(room: str, mover: Node, *, lost: str, to: str) -> None:
+    # An earlier request would take an idle connection to `lost`, and wait for its time-out.
+    wait_until(lambda: mover.backend_states()[lost] == "down", f"{lost} is down")
+    wait_until(lambda: get(mover, room) == to, "the room has moved")
+
+
 def wait_for_the_move(room: str, mover: Node, cut_off: Node) -> None:
     """Wait until `mover` serves `room` at s1; `cut_off` must have left s2 by then."""
-    wait_until(lambda: get(mover, room) == "s1", "the room has moved")
+    wait_until_moved(room, mover, lost="s2", to="s1")
     assert [get(cut_off, room) for _ in range(8)] == [503] * 8
 
 
@@ -150,12 +156,24 @@ def test_an_upgrade_does_not_take_a_backend_that_was_off_for_a_cut(start, have_p
     assert get(third, room) == "s2"
 
 
+def test_a_node_whose_peers_have_crashed_goes_on_when_a_backend_loses_power(start):
+    racks = start(3)
+    first, second, third = racks.nodes
+    room = racks.room_at("s2")
+    for node in first, second:
+        node.kill()
+    wait_until(lambda: len(alive(third)) == 1, "it is alone")
+    racks.network.unplug(racks.s1)
+    time.sleep(TWO_REVIEWS_S)
+    assert get(third, room) == "s2"
+
+
 def test_a_minority_goes_on_if_availability_comes_first(start):
     racks = start(3, mode="available")
     first, second, third = racks.nodes
     room = racks.room_at("s2")
     racks.cut([first, second, racks.s1], [third, racks.s2])
-    wait_until(lambda: get(first, room) == "s1", "the room has moved")
+    wait_until_moved(room, first, lost="s2", to="s1")
     assert get(third, room) == "s2"
 
 
@@ -175,7 +193,7 @@ def test_the_other_one_goes_on_once_the_machine_with_the_vote_is_proven_off(star
     room = racks.room_at("s1")
     for host in first.place, racks.s1:
         racks.network.unplug(host)
-    wait_until(lambda: get(second, room) == "s2", "the room has moved")
+    wait_until_moved(room, second, lost="s1", to="s2")
     time.sleep(TWO_REVIEWS_S)
     assert get(second, room) == "s2"
     assert "refusing rooms" not in second.output()

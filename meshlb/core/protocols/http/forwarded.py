@@ -6,7 +6,7 @@ client is 10.0.0.5. The request parser has already taken these headers out of th
 
 A proxy writes either `X-Forwarded-For` or `Forwarded` (RFC 7239), seldom both, and passes the other
 header on as its client sent it. So only the listener's `client_header` is believed, and the other
-one is written anew from it. If a proxy names its client only in the other header, or writes
+one is rewritten from it. If a proxy names its client only in the other header, or writes
 `unknown`, the client is `UNKNOWN_CLIENT`. It must not pass for its proxy, whose address is usually
 one that access rules admit.
 
