@@ -19,6 +19,7 @@ async def test_findings_include_certificate_files_that_have_expired_or_soon_will
     sources.member.voting = sources.member.mesh.keys = sources.serving.plane.tracers.failure = None
     sources.member.mesh.membership.ownership.other_side = frozenset()
     sources.member.mesh.membership.ties.tie = NO_TIE
+    sources.serving.plane.are_rooms_fenced = False
     sources.member.reloader.certificate_dates = MagicMock(
         lifetimes=lifetimes, trust_warnings_at=lambda now: [lists]
     )

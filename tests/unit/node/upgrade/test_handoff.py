@@ -20,6 +20,7 @@ def test_the_next_process_reads_what_this_one_has_packed() -> None:
     state = state._replace(rule_faults=[["app", "wrong_name", "SESSION"]], pinged=["10.0.0.1"])
     state = state._replace(revoked=[["token", bytes(32)]])
     state = state._replace(used_addresses=["10.0.0.101"])
+    state = state._replace(are_rooms_fenced=True, down_before_cut=["10.0.1.1:80"])
     state = state._replace(proxy_habits=[["10.0.0.7", "forwarded"]], moves=[0.0, []])
     assert received(state.pack()) == state
 
