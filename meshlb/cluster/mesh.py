@@ -292,6 +292,11 @@ class Mesh(TombstoneKeeper):
         """The members at whose cluster address nothing listens any more."""
         return () if self._member is None else self._member.dispatcher.exited_members.refusing
 
+    def saved_member_addresses(self) -> dict[NodeName, Address]:
+        """Return where the other members were when this node last ran."""
+        names = {} if self._member is None else self._member.known_members.names
+        return {name: address for address, name in names.items()}
+
     def take_surviving_members(self) -> Collection[NodeName]:
         """Return the members whose process has newly shown that it runs on without a link."""
         if self._member is None:
@@ -604,7 +609,7 @@ class ClusterMember:
         label = cluster_label(cluster.name)
         counters = mesh.counters
         self.keys = _new_keys(mesh, cluster, data_dir, on_keys)
-        self._known_members = KnownMembers(members_file(data_dir, label), mesh.disk)
+        self.known_members = KnownMembers(members_file(data_dir, label), mesh.disk)
         self._udp_socket, self._listener, address = open_ports(cluster.bind, ports)
         me = Identity(mesh.name, mesh.boot_id, cluster.advertise or address)
         keyring = self.keys.keyring
@@ -614,7 +619,7 @@ class ClusterMember:
         self._reactor = reactor
         self._next_upkeep_at = -math.inf
         # The members of the last run are seeds too, as all machines in `join` may be gone.
-        join = (*cluster.join, *self._known_members.addresses)
+        join = (*cluster.join, *self.known_members.addresses)
         self._discovery = SeedResolver(join, family=self._udp_socket.family)
         seeds = self._discovery.seeds()
         refusals = RefusalLog(counters)
@@ -631,7 +636,7 @@ class ClusterMember:
             on_override=on_override,
             counters=counters,
             refusals=refusals,
-            join_attempts=_new_join_attempts(me, cluster, seeds, self._known_members),
+            join_attempts=_new_join_attempts(me, cluster, seeds, self.known_members),
             now=mesh.loop.now,
             keys=self.keys,
         )
@@ -681,16 +686,16 @@ class ClusterMember:
         seeds.
         """
         others = self.membership.members()[1:]
-        if not self._known_members.is_up_to_date(others):
+        if not self.known_members.is_up_to_date(others):
             seeds = self._discovery.seeds()
-            self._known_members.save_if_changed(
+            self.known_members.save_if_changed(
                 others,
                 voters=self.membership.voters,
                 seeds=seeds.addresses,
                 has_unresolved_seeds=bool(seeds.unresolved),
             )
-        if self._known_members.addresses and self.membership.ownership.quorate:
-            self._known_members.addresses = ()
+        if self.known_members.addresses and self.membership.ownership.quorate:
+            self.known_members.addresses = ()
             self._discovery.set_join(self._join)
             self.dispatcher.set_seeds(self._discovery.seeds())
 
@@ -715,7 +720,7 @@ class ClusterMember:
     def reconfigure(self, cluster: ClusterOptions) -> None:
         """Use other seeds, secrets and certificates from now on; see `Mesh.reconfigure`."""
         self._join = cluster.join
-        self._discovery.set_join((*cluster.join, *self._known_members.addresses))
+        self._discovery.set_join((*cluster.join, *self.known_members.addresses))
         self.dispatcher.set_seeds(self._discovery.seeds(), size=cluster.size)
         self.keys.configure(cluster.secrets, cluster.secrets_file, cluster.theft)
         self.links.set_tls(cluster.tls)

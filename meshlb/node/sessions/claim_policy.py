@@ -27,7 +27,12 @@ class NodeClaimPolicy(ClaimPolicy):
         self._peer_health = peer_health
         self._balancer = SessionBalancer(mesh, serving.plane, store, peer_health)
         self._shared_keys = SharedKeys(
-            mesh, serving.plane, peer_health, self._balancer, is_losing_tie=room_fence.is_losing_tie
+            mesh,
+            serving.plane,
+            peer_health,
+            self._balancer,
+            is_losing_tie=room_fence.is_losing_tie,
+            has_last_word=room_fence.has_last_word,
         )
 
     def claim_shared(self, proposal: Proposal, on_done: OnClaimed) -> None:

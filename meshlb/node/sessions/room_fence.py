@@ -8,6 +8,10 @@ lb-3 cannot see what the majority does. But it has lost s1 in the same moment, s
 within seconds: it closes the connections of all rooms, and refuses their clients. If it still
 reaches every backend, the fault is only between nodes, and nobody has a reason to move a room.
 
+Of two nodes, the one with the casting vote goes on. So does the other if the network proves the
+first one's machine to be off. If that network is cut in two, only one half has the gateway, whose
+answer is that proof. So the node with the vote gives way if it has lost the gateway too.
+
 Spec: protocol/spec/pins.md, F16 and F17.
 """
 
@@ -19,7 +23,7 @@ from typing import Final
 import structlog
 import trio
 
-from meshlb.cluster.addresses.silent_machine import is_proven_silent
+from meshlb.cluster.addresses.silent_machine import MachineProbe, probe_machine
 from meshlb.cluster.asking import unreachable_nodes
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.schema import ClusterSettings
@@ -28,6 +32,7 @@ from meshlb.errors import UpstreamError
 from meshlb.model import Address, BackendState, NodeName, UnixAddress
 from meshlb.net import own_time
 from meshlb.net.sockets.connecting import connect_unseen, describe_address
+from meshlb.node.backends.peer_health import refuses_connections
 from meshlb.node.serving import Serving
 from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend
@@ -45,6 +50,9 @@ NOTICE_S_MAX: Final = 10.0
 
 COMPARISON_S_MAX: Final = 10.0
 """How long a node that is back in the majority waits for the pins of every other member."""
+
+GATEWAY_PROBE_EVERY_S: Final = 60.0
+"""How often one of two nodes finds out whether its gateway answers probes in normal times."""
 
 log = structlog.get_logger()
 
@@ -72,21 +80,30 @@ class RoomFence:
         self._down_before_cut = down_before_cut
         self._has_had_majority = False
         """Whether this node has been in the majority since `_down_before_cut` was set."""
-        self._partner_host = ""
-        """The last known IP address of the other one of two voters."""
+        self._member_addresses = mesh.saved_member_addresses()
+        """The last known addresses of the other voters and members."""
+        self._does_gateway_answer = False
+        """Whether the gateway has answered the last probe in which the other voter did."""
         self._view_changed = trio.Event()
         mesh.watch_view(self._on_view_changed)
 
     def _on_view_changed(self) -> None:
         self._view_changed.set()
-        for member in self._mesh.members()[1:]:
-            if member.name in self._mesh.membership.voters:
-                self._partner_host = member.address.host
+        voters = self._mesh.membership.voters
+        self._member_addresses = {
+            name: address
+            for name, address in self._member_addresses.items()
+            if name in voters or not voters
+        } | {member.name: member.address for member in self._mesh.members()[1:]}
 
     def is_losing_tie(self) -> bool:
         """Return whether members out of reach have a majority too, and have won the tie-break."""
         losers = self._mesh.membership.ties.tie.losers
         return self._mode != "available" and self._mesh.name in losers
+
+    def has_last_word(self) -> bool:
+        """Return whether a move by this node alone is final, since no majority can be elsewhere."""
+        return self._mode == "safe" and len(self._mesh.membership.voters) == TWO_VOTERS
 
     @property
     def indispensable_node(self) -> str:
@@ -102,10 +119,9 @@ class RoomFence:
             return True
         if self._mode == "available" or mesh.is_quorate:
             return False
-        is_pair = len(mesh.membership.voters) == TWO_VOTERS
-        if is_pair and (self._mode == "strict" or self._casting_voter() == mesh.name):
-            return False  # With "strict", neither of two nodes moves a pin alone.
-        return any(name not in mesh.refusing_members for name in unreachable_nodes(mesh))
+        if self._mode == "strict" and len(mesh.membership.voters) == TWO_VOTERS:
+            return False  # Neither of the two moves a pin alone.
+        return bool(unreachable_nodes(mesh))
 
     def down_before_cut(self) -> Collection[str]:
         """Return the backends' addresses that say nothing of the present cut, or of one now."""
@@ -120,6 +136,24 @@ class RoomFence:
 
     async def run(self) -> None:
         """Raise and lift the fence until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_gateway)
+            await self._watch_members()
+
+    async def _watch_gateway(self) -> None:
+        """Note whether the gateway answers, since the silence of one that never does is no sign."""
+        while self._mode == "safe":
+            if self._mesh.is_quorate and self.indispensable_node:
+                probe = await self._probe_partner()
+                if not probe.is_silent:
+                    self._does_gateway_answer = probe.hears_gateway
+                await trio.sleep(GATEWAY_PROBE_EVERY_S)
+            else:
+                with trio.move_on_after(GATEWAY_PROBE_EVERY_S):
+                    await self._view_changed.wait()
+                await trio.sleep(REVIEW_EVERY_S)  # The casting vote follows the view.
+
+    async def _watch_members(self) -> None:
         while True:
             while self._others_may_move_rooms():
                 await self._review()
@@ -144,7 +178,7 @@ class RoomFence:
         A backend that answers again lifts no fence, because its rooms may have moved meanwhile.
         """
         if self._serving.plane.are_rooms_fenced:
-            if await self._is_partner_silent():
+            if await self._are_others_gone():
                 self._lift()
             return
         servers = {
@@ -153,7 +187,9 @@ class RoomFence:
             if describe_address(server.address) not in self._down_before_cut
         }
         lost = await _first_unreachable(servers)
-        if lost and not await self._is_partner_silent() and self._others_may_move_rooms():
+        if lost is None or await self._has_deciding_vote() or await self._are_others_gone():
+            return
+        if self._others_may_move_rooms():  # They may have returned meanwhile.
             log.error("refusing rooms without the majority", unreachable_backend=str(lost))
             self._serving.fence_rooms(is_fenced=True)
 
@@ -161,10 +197,32 @@ class RoomFence:
         log.info("serving rooms again")
         self._serving.fence_rooms(is_fenced=False)
 
-    async def _is_partner_silent(self) -> bool:
-        """Return whether the machine of the other one of two voters is proven to be off."""
-        is_pair = len(self._mesh.membership.voters) == TWO_VOTERS
-        return is_pair and bool(self._partner_host) and await is_proven_silent(self._partner_host)
+    async def _has_deciding_vote(self) -> bool:
+        """Return whether this node has the casting vote, and its partner cannot have a proof."""
+        if self._casting_voter() != self._mesh.name:
+            return False
+        probe = await self._probe_partner()
+        return not (self._does_gateway_answer and probe.is_silent and not probe.hears_gateway)
+
+    async def _are_others_gone(self) -> bool:
+        """Return whether the missing members' processes have ended, or their machine is off."""
+        mesh = self._mesh
+        if mesh.is_quorate or mesh.membership.me.stands_aside:
+            return False  # The winners of the tie are alive.
+        probe = await self._probe_partner()
+        if probe.is_silent and probe.is_proven:
+            return True
+        for name in unreachable_nodes(mesh):
+            address = self._member_addresses.get(name)
+            if address is None or not await refuses_connections(address):
+                return False
+        return True
+
+    async def _probe_partner(self) -> MachineProbe:
+        """Probe for the machine of the other one of two voters; without one, nothing is shown."""
+        partners = [*self._mesh.membership.voters - {self._mesh.name}]
+        address = self._member_addresses.get(partners[0]) if len(partners) == 1 else None
+        return MachineProbe() if address is None else await probe_machine(address.host)
 
     async def _wait_for_pins(self) -> None:
         """Wait until this node knows where the others have moved rooms."""

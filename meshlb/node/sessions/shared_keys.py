@@ -39,8 +39,11 @@ class SharedKeys:
         balancer: SessionBalancer,
         *,
         is_losing_tie: Callable[[], bool],
+        has_last_word: Callable[[], bool],
     ) -> None:
+        """Store the dependencies; the two functions are those of `RoomFence`."""
         self._is_losing_tie = is_losing_tie
+        self._has_last_word = has_last_word
         self._mesh = mesh
         self._plane = plane
         self._balancer = balancer
@@ -103,6 +106,10 @@ class SharedKeys:
             # instead, which loses to that of a majority.
             if mesh.live_peers():
                 on_done(NoQuorumError("a minority of the cluster cannot move a shared key"))
+                return
+            if self._has_last_word() and not stored_pin.is_tombstone:
+                # Otherwise the room would return to its old server, which may have kept a copy.
+                on_done(mesh.table.create_unclaimed(proposal, epoch=stored_pin.epoch + 1))
                 return
             mesh.pins.expire(proposal.key, stored_pin)
         self._balancer.claim(proposal, on_done)

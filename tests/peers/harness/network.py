@@ -177,6 +177,16 @@ class Network:
         for host in self.hosts:
             host.send_to(self.hosts, lose=False)
 
+    def divide(self, hosts: Iterable[Host]) -> None:
+        """Move `hosts` to a switch of their own, so that not even broadcasts reach the others."""
+        moves = (f"link set {host.port} master apart" for host in hosts)
+        self._switch.ip("link add apart up type bridge", *moves)
+
+    def reunite(self, hosts: Iterable[Host]) -> None:
+        """Undo `divide`."""
+        moves = (f"link set {host.port} master switch" for host in hosts)
+        self._switch.ip(*moves, "link delete apart")
+
     def unplug(self, host: Host) -> None:
         """The host's link goes down, with everything on its way."""
         self._switch.ip(f"link set {host.port} down")

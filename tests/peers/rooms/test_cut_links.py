@@ -28,7 +28,15 @@ TWO_REVIEWS_S = 2 * (CONNECT_S_MAX + REVIEW_EVERY_S)
 class Racks:
     """Some nodes, and the servers s1 and s2, each on a host of its own."""
 
-    def __init__(self, folder: Path, stack: ExitStack, size: int, **options: object) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        stack: ExitStack,
+        size: int,
+        *,
+        has_gateway: bool = False,
+        **options: object,
+    ) -> None:
         self.network = stack.enter_context(Network())
         self.servers = []
         for name in ("s1", "s2"):
@@ -41,8 +49,11 @@ class Racks:
         plan = Plan(backends=self.servers, secret=new_secret(), sticky=RULES, **options)
         mesh = Mesh(folder, plan, size=size, places=[self.network.host() for _ in range(size)])
         self.nodes = mesh.nodes
+        gateway = self.network.host() if has_gateway else None
         for node in self.nodes:
             stack.callback(node.kill)
+            if gateway is not None:
+                node.place.ip(f"route add default via {gateway.address}")
         mesh.start()
         wait_until(lambda: all(len(n.status()["voters"]) == size for n in self.nodes), "all vote")
         self.s1, self.s2 = (server.place for server in self.servers)
@@ -167,6 +178,11 @@ def test_a_node_whose_peers_have_crashed_goes_on_when_a_backend_loses_power(star
     time.sleep(TWO_REVIEWS_S)
     assert get(third, room) == "s2"
 
+    third.kill()
+    third.start_and_wait()
+    time.sleep(TWO_REVIEWS_S)
+    assert get(third, room) == "s2", "also after a restart"
+
 
 def test_a_minority_goes_on_if_availability_comes_first(start):
     racks = start(3, mode="available")
@@ -197,6 +213,34 @@ def test_the_other_one_goes_on_once_the_machine_with_the_vote_is_proven_off(star
     time.sleep(TWO_REVIEWS_S)
     assert get(second, room) == "s2"
     assert "refusing rooms" not in second.output()
+
+
+@pytest.mark.parametrize("gateway_is_with", ["lb-1", "lb-2"])
+def test_if_the_network_of_a_pair_is_cut_in_two_the_half_with_the_gateway_goes_on(
+    start, gateway_is_with
+):
+    racks = start(2, has_gateway=True)
+    first, second = racks.nodes
+    mover, other = (first, second) if gateway_is_with == "lb-1" else (second, first)
+    room = racks.room_at("s2")
+    time.sleep(TWO_REVIEWS_S)  # The nodes find out that their gateway answers.
+    racks.network.divide([other.place, racks.s2])
+    wait_for_the_move(room, mover, other)
+    racks.network.reunite([other.place, racks.s2])
+    wait_until(lambda: get(other, room) != 503, "the other node serves again")
+    assert {get(node, room) for node in racks.nodes} == {"s1"}
+
+
+@pytest.mark.parametrize("lost", ["lb-1", "lb-2"])
+def test_either_of_two_nodes_goes_on_if_the_other_loses_power_with_a_backend(start, lost):
+    racks = start(2, has_gateway=True)
+    gone, survivor = racks.nodes if lost == "lb-1" else racks.nodes[::-1]
+    room = racks.room_at("s1")
+    time.sleep(TWO_REVIEWS_S)
+    for host in gone.place, racks.s1:
+        racks.network.unplug(host)
+    wait_until_moved(room, survivor, lost="s1", to="s2")
+    assert "refusing rooms" not in survivor.output()
 
 
 def test_only_the_winner_of_a_tie_opens_and_moves_rooms(start):
