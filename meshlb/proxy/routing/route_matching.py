@@ -606,8 +606,12 @@ class RouteTable:
 
     def _ordered_table_of(self, host: bytes) -> "PathTable":
         """Return the table for `host`. Clients choose it, so hosts with equal routes share one."""
-        candidates = self._ordered_routes_for(host)
-        routes = [route for route in candidates if host_matches(route.host_path.host, host)]
+        routes = []
+        for route in self._ordered_routes_for(host):
+            if host_matches(route.host_path.host, host):
+                routes.append(route)
+                if route.is_unconditional and not _has_path(route.host_path):
+                    break  # No request gets further, so the later rules have no spellings here.
         key = tuple(map(id, routes))  # The table keeps its routes, so their ids stay unique.
         if (paths := self._ordered_tables.get(key)) is None:
             paths = self._ordered_tables.keep(key, PathTable.of(routes, host), CACHED_ROUTES_MAX)

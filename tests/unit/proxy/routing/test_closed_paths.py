@@ -125,6 +125,18 @@ def test_the_login_of_a_wider_host_lifts_no_refusal_of_a_still_wider_one():
         assert table.select_route(ask("/hr/other", host), secure=False).login is not None
 
 
+def test_a_rule_that_no_request_of_a_host_reaches_closes_no_spelling_there():
+    routes = (
+        '{ host = "a.test", path_regex = "^/api/", pool = "app" }',
+        '{ host = "a.test", refuse = 404 }',
+        '{ host = "*.test", path = "/api", exact = true, refuse = 403 }',
+        '{ pool = "app" }',
+    )
+    table = routes_of(f"first_route_wins = true\nroutes = [{', '.join(routes)}]")
+    refused = [table.find(ask("/api/", host)).action.refuses for host in ("a.test", "b.test")]
+    assert refused == [False, True]
+
+
 def test_hosts_with_the_same_ordered_routes_share_their_spellings():
     routes = f'{{ host = "*.test", path = "/app", pool = "app" }}, {CLOSED_IN_APP}, {OPEN}'
     table = routes_of(f"first_route_wins = true\nroutes = [{routes}]")
