@@ -27,6 +27,7 @@ from typing import Final
 import trio
 
 from meshlb.config.schema import AuthSettings
+from meshlb.core.affinity.cookies.cookie_writer import may_have_withheld_cookie
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import (
     LOGIN_CHECK,
@@ -196,7 +197,7 @@ class ServiceLogin:
             for line in response.lines_to_forward.split(b"\r\n")
             if _is_set_cookie(line)
         ]
-        response_lines = subrequest.sticky_cookie_lines() + b"".join(set_cookie_lines)
+        response_lines = subrequest.sticky_cookie_lines(response) + b"".join(set_cookie_lines)
         # With `auth.sign_in`, a 401 is not forwarded, but becomes a redirect to the login page.
         # Other refusals get here only if the client has disconnected.
         if response.status >= 300:
@@ -432,9 +433,15 @@ class AuthRequest(ResponseReceiver):
             # `UNUSED` says nothing about the backend's health.
             release(upstream, UNUSED, reusable=False)
 
-    def sticky_cookie_lines(self) -> bytes:
+    def sticky_cookie_lines(self, response: ResponseHead) -> bytes:
         """Return the `Set-Cookie` line that keeps the client at its login backend, if needed."""
         login_request = self._login_request
+        # The browser keeps a cookie that it has withheld, unless the service begins a session.
+        if (
+            may_have_withheld_cookie(self._backend_choice, login_request.request)
+            and response.field(b"set-cookie") is None
+        ):
+            return b""
         return self.pool.chooser.cookies.lines(
             self._backend_choice,
             login_request.request,
@@ -459,7 +466,7 @@ class AuthRequest(ResponseReceiver):
         assert upstream is not None
         self.is_forwarded = True
         self.done.set()
-        if cookie := self.sticky_cookie_lines():
+        if cookie := self.sticky_cookie_lines(response):
             response = response.with_fields(cookie + response.lines_to_forward)
         # From here on, the client's exchange has the service's connection.
         self._login_request.hand_over(upstream, self.pool)

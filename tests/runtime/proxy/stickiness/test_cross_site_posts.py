@@ -3,6 +3,7 @@
 import pytest
 
 from tests.runtime.proxy.http2_client import Http2Client
+from tests.runtime.proxy.logins.login_service import asked, asking
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import scripted
 from tests.runtime.proxy.sticky import BY_COOKIE, sealed, with_cookie
@@ -60,3 +61,21 @@ async def test_a_cookie_that_browsers_never_withhold_is_set_for_a_cross_site_for
     async with scripted(tmp_path, sticky=BY_COOKIE + '\nsame_site = "none"') as rig:
         client, backend = await rig.asked(post(b"a", *FORM))
         assert (await backend.answer(client)).all("set-cookie")
+
+
+@pytest.mark.parametrize("status", [200, 302, 401, 403])
+@pytest.mark.parametrize("sign_in", ["", ', sign_in = "https://login.example/"'])
+@pytest.mark.parametrize(
+    ("fields", "service_fields", "gets_cookie"),
+    [(FORM, (), False), (FORM, (b"Set-Cookie: login=1",), True), ((), (), True)],
+)
+async def test_the_same_holds_for_the_cookie_of_a_login_service(
+    tmp_path, status, sign_in, fields, service_fields, gets_cookie
+):
+    async with asking(tmp_path, sign_in, sticky='sticky = [{ by = "cookie" }]') as rig:
+        client, service, _ = await asked(rig, post(b"a", *fields, path=b"/app"))
+        await service.say(head(b"HTTP/1.1 %d X" % status, b"Content-Length: 0", *service_fields))
+        if status == 200:
+            await (await rig.accept_request()).say(ok())
+        cookies = (await client.message()).all("set-cookie")
+        assert any(cookie.startswith(b"MESHLB") for cookie in cookies) is gets_cookie
