@@ -61,6 +61,9 @@ class _Decompressor:
 
     def __init__(self) -> None:
         self._stream: zlib._Decompress | None = None
+        self._is_gzip = False
+        self._pending = b""
+        """The input that has not been decompressed yet."""
         self._left_bytes = SCANNED_BYTES_MAX
         """The remainder of the total limit on decompressed bytes."""
         self._allowed_bytes = SMALL_BODY_BYTES
@@ -72,18 +75,28 @@ class _Decompressor:
             return b"", not self._left_bytes
         if self._stream is None:
             # 0x1F is gzip's first byte; zlib's has the compression method in its low four bits.
-            has_header = piece[0] == 0x1F or piece[0] & 0x0F == zlib.DEFLATED
+            self._is_gzip = piece[0] == 0x1F
+            has_header = self._is_gzip or piece[0] & 0x0F == zlib.DEFLATED
             # A negative `wbits` selects raw deflate.
             self._stream = zlib.decompressobj(_GZIP_OR_ZLIB if has_header else -zlib.MAX_WBITS)
         self._allowed_bytes += EXPANSION_MAX * len(piece)
         size_bytes = min(self._allowed_bytes, self._left_bytes)
-        try:
-            content = self._stream.decompress(self._stream.unconsumed_tail + piece, size_bytes)
-        except zlib.error:
-            return b"", True
+        self._pending += piece
+        content = b""
+        while self._pending and len(content) < size_bytes:
+            try:
+                content += self._stream.decompress(self._pending, size_bytes - len(content))
+            except zlib.error:
+                return content, True
+            self._pending = self._stream.unconsumed_tail or self._stream.unused_data
+            if self._stream.eof:
+                if not self._is_gzip:
+                    return content, True
+                # A gzip body may consist of several members (RFC 1952, 2.2).
+                self._stream = zlib.decompressobj(_GZIP_OR_ZLIB)
         self._allowed_bytes -= len(content)
         self._left_bytes -= len(content)
-        return content, self._stream.eof or not self._left_bytes
+        return content, not self._left_bytes
 
 
 class BodyScanner:

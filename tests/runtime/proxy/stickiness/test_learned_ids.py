@@ -47,6 +47,9 @@ RESPONSES = {
     "whole": response(202, BODY),
     "chunks": ok_chunked(BODY[:9], BODY[9:]),
     "gzip": ok(gzip.compress(BODY), b"Content-Encoding: gzip"),
+    "gzip in two members": ok(
+        gzip.compress(BODY[:3]) + gzip.compress(BODY[3:]), b"Content-Encoding: gzip"
+    ),
     "event": EVENTS + chunk(b"data: %b\n\n" % BODY) + chunk(b""),
     "location": response(201, b"{}", b"Location: /jobs/a:1"),
 }

@@ -1,6 +1,7 @@
 """Names of sessions that servers hand out in their first answer, and what comes back."""
 
 import gzip
+from itertools import pairwise
 
 import pytest
 from hypothesis import given
@@ -67,6 +68,16 @@ def test_an_id_is_found_in_a_compressed_response() -> None:
     body = gzip.compress(PACKET)
     fields = (b"Content-Length: %d" % len(body), b"Content-Encoding: gzip")
     assert found(body, *fields) == b"lv_VI97HAXpY6yYWAAAC"
+
+
+@given(st.lists(st.integers(0, len(PACKET)), max_size=5), st.integers(1, 300), st.binary())
+def test_an_id_is_found_across_the_members_of_a_gzip_body(
+    cuts: list[int], step: int, trailing: bytes
+) -> None:
+    bounds = pairwise([0, *sorted(cuts), len(PACKET)])
+    body = b"".join(gzip.compress(PACKET[start:end]) for start, end in bounds) + trailing
+    fields = (b"Content-Length: %d" % len(body), b"Content-Encoding: gzip")
+    assert found(body, *fields, step=step) == SID
 
 
 def test_other_responses_yield_no_session_id() -> None:
