@@ -19,6 +19,7 @@ from meshlb.core.affinity.learning.issued_session_ids import (
     EVENT_STREAM,
     event_stream_scanner,
     has_id_field,
+    may_open_mcp_stream,
     protocol_opened_by,
     session_id_scanner,
 )
@@ -236,7 +237,7 @@ class SessionLearner:
         """Return whether a new id is expected in the body of the response to `request`."""
         if request.websocket:  # Its id comes in a message, and is not needed for routing.
             return False
-        if self.reads_handshakes and protocol_opened_by(request) is not None:
+        if self.reads_handshakes and (protocol_opened_by(request) or may_open_mcp_stream(request)):
             return True
         return (
             self.reads_json

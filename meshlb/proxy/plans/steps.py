@@ -235,7 +235,8 @@ class IdRequests(NamedTuple):
 
     handshakes: tuple[tuple[bytes, bytes], ...]
     """The `target_hint` and `continuation_parameter` of each `SessionProtocol`. The target of a
-    handshake contains the former, and has no value for the latter."""
+    handshake contains the former, and has no value for the latter. If there are any, a request for
+    an event stream counts too; see `may_open_mcp_stream`."""
     includes_posts: bool
     """Whether any POST may be such a request, because a sticky rule has `learn`."""
 

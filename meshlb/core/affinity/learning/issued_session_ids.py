@@ -8,7 +8,7 @@ precedence over the cookie.
 
 A node that does not know an id yet asks the cluster before it forwards the request. An id has the
 `ttl` of the load-balancer cookie, and does not expire while its stream is open. It is not found in
-the path of an `endpoint` URL, or in an event stream that is compressed with Brotli or zstd.
+the path of an `endpoint` URL.
 
 Spec: "The Engine.IO protocol", versions 3 and 4 (socket.io/docs/v4/engine-io-protocol);
 `TransportProtocols.md` of SignalR (github.com/dotnet/aspnetcore), and its older form in ASP.NET;
@@ -135,7 +135,9 @@ def rule_out_id(request: RequestHead) -> bool:
     The result is stored in `request.has_no_session_id`, so that a repeated head is searched only
     once.
     """
-    request.has_no_session_id = not (_mentions_id(request.target) or request.field(_MCP_FIELD))
+    request.has_no_session_id = not (
+        _mentions_id(request.target) or request.field(_MCP_FIELD) or may_open_mcp_stream(request)
+    )
     return request.has_no_session_id
 
 
@@ -229,8 +231,20 @@ def _first_event(stream: bytes) -> dict[bytes, bytes] | None:
 
 
 def may_ask_for_id(request: RequestHead) -> bool:
-    """Return False if the target alone shows that `request` does not ask for a new session id."""
-    return _has_hint(request.target) is not None
+    """Return False if a quick test shows that `request` does not ask for a new session id."""
+    return _has_hint(request.target) is not None or may_open_mcp_stream(request)
+
+
+def may_open_mcp_stream(request: RequestHead) -> bool:
+    """Return whether `request` asks for an event stream, and its client may depend on an id in it.
+
+    A client that sends a load-balancer cookie reaches the stream's backend without that id.
+    """
+    return (
+        not request.lb_cookies
+        and request.method == b"GET"
+        and EVENT_STREAM in request.lines_to_forward
+    )
 
 
 def protocol_opened_by(request: RequestHead) -> SessionProtocol | None:

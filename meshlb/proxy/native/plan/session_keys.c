@@ -189,6 +189,14 @@ accepts_other_coding(Span lines, PyObject *codings)
     return 0;
 }
 
+/* As `may_open_mcp_stream` in Python. */
+static int
+may_open_mcp_stream(const Facts *facts)
+{
+    return !facts->lb_cookies.size && begins_with(facts->head, TEXT("GET ")) &&
+           contains(facts->head, TEXT("text/event-stream"));
+}
+
 void
 expect_id(Facts *facts, EditedHead *head, PyObject *id_requests, PyObject *searchable_codings)
 {
@@ -199,8 +207,9 @@ expect_id(Facts *facts, EditedHead *head, PyObject *id_requests, PyObject *searc
         if (may_request_new_id(target, span_at(handshake, 0), span_at(handshake, 1)))
             facts->may_be_handshake = 1;
     }
-    if (facts->may_be_handshake || (PyTuple_GET_ITEM(id_requests, ID_INCLUDES_POSTS) == Py_True &&
-                                    begins_with(facts->head, TEXT("POST "))))
+    if (facts->may_be_handshake || (PyTuple_GET_SIZE(handshakes) && may_open_mcp_stream(facts)) ||
+        (PyTuple_GET_ITEM(id_requests, ID_INCLUDES_POSTS) == Py_True &&
+         begins_with(facts->head, TEXT("POST "))))
         head->needs_python |= accepts_other_coding(lines_of(head), searchable_codings);
 }
 

@@ -10,6 +10,7 @@ from tests.runtime.proxy.fast_path.traffic import BY_PYTHON, WEBSOCKET, asked, b
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import scripted
+from tests.runtime.proxy.sticky import sealed, with_cookie
 
 COOKIE = 'sticky = [{ by = "cookie" }]'
 LEARNS = 'sticky = [{ by = "url-path", regex = "^/jobs/([^/]+)", learn = "id" }]'
@@ -44,6 +45,29 @@ async def test_a_request_keeps_its_codings_unless_it_asks_for_an_id(
         client, backend = await rig.answered()
         for _ in range(2):  # The second one finds its head in the caches.
             forwarded, _ = await exchange(client, backend, request)
+            assert forwarded["accept-encoding"] == expected
+
+
+@in_c_and_python
+@pytest.mark.parametrize(
+    ("rules", "method", "has_cookie", "expected"),
+    [
+        (COOKIE, b"GET", False, SEARCHABLE),
+        (COOKIE, b"GET", True, ALL),
+        (COOKIE, b"POST", False, ALL),
+        (LEARNS, b"GET", False, ALL),
+    ],
+)
+async def test_an_event_stream_that_may_issue_an_id_loses_them_too(
+    tmp_path, rules, method, has_cookie, expected, field
+):
+    fields = [b"Host: shop", b"Content-Length: 0", b"Accept: text/event-stream", ACCEPTS_ALL, field]
+    if has_cookie:
+        fields.append(with_cookie(sealed()))
+    async with scripted(tmp_path, pool=rules) as rig:
+        client, backend = await rig.answered()
+        for _ in range(2):
+            forwarded, _ = await exchange(client, backend, head(method + b" /sse HTTP/1.1", *fields))
             assert forwarded["accept-encoding"] == expected
 
 
