@@ -42,6 +42,10 @@ class NodeClaimPolicy(ClaimPolicy):
     def choose_by_hash(self, proposal: Proposal) -> BackendName:
         return self._serving.plane.choose_by_hash(proposal)
 
+    def is_down(self, pool: PoolName, backend: BackendName) -> bool:
+        running_backend = self._serving.backend(pool, backend)
+        return running_backend is not None and not running_backend.accepts_pinned
+
     def why_unusable(self, pool: PoolName, backend: BackendName) -> str:
         running_backend = self._serving.backend(pool, backend)
         if running_backend is None:
