@@ -36,6 +36,9 @@ class AsProposed(ClaimPolicy):
     def choose_by_hash(self, proposal: Proposal) -> BackendName:
         return proposal.backend
 
+    def is_down(self, pool: PoolName, backend: BackendName) -> bool:
+        return False
+
     def why_unusable(self, pool: PoolName, backend: BackendName) -> str:
         return ""
 

@@ -36,7 +36,8 @@ two members that were each in sync before they met may hold pins that the other 
 for example after a restart of both sides of a partition, or pins of a third member that is gone by
 now. Such peers compare their tables before either sends the other its marker. A comparison does not
 show how long pins live, so a node that has restarted while they were apart then pulls a table too.
-So does a node that has meanwhile read the log of a third member, and then lost that member.
+So does a node that has meanwhile read the log of a third member, and then lost that member. After a
+long partition both do, because their logs no longer have the uses of that time.
 
 Spec: protocol/spec/replication.md, "Joining"; protocol/spec/pins.md, B10.
 """
@@ -396,6 +397,11 @@ SYNCED_PEERS_MAX: Final = 1_024
 forgotten, and its table is compared again.
 """
 
+APART_S_MAX: Final = 30.0
+"""How long two members may be apart, and still learn all uses of pins from each other's logs. A log
+drops old entries, and an entry whose pin has expired is ignored; few rules have a shorter ttl.
+"""
+
 
 class SyncedPeers:
     """Tracks which peers may lack pins of this node's table, so that tables are compared first.
@@ -419,6 +425,8 @@ class SyncedPeers:
         it has missed log entries that their member may never send it."""
         self._deltas_at_close: dict[NodeName, int] = {}
         """The peers whose stream has closed, each with the number of deltas received by then."""
+        self._closed_at: dict[NodeName, float] = {}
+        """When those streams closed, in table time."""
         pins.repair.on_peer_up_to_date.subscribe(self._on_peer_up_to_date)
 
     def on_stream_opened(self, peer: NodeName, boot_id: BootId, *, am_synced: bool) -> None:
@@ -429,6 +437,9 @@ class SyncedPeers:
         self._awaiting_report.discard(peer)
         self._uncompared.discard(peer)
         self._deltas_at_close.pop(peer, None)
+        now = self._pins.now()
+        if now > self._closed_at.pop(peer, now) + APART_S_MAX:
+            self._met.pop(peer, None)
         has_diverged = am_synced and self._synced_boot_ids.get(peer) != boot_id
         if has_diverged:
             self._awaiting_report.add(peer)
@@ -481,6 +492,7 @@ class SyncedPeers:
         self._forget_peers_that_missed_log_of(peer)
         deltas = self._pins.counters.deltas_received
         keep_newest(self._deltas_at_close, peer, deltas, SYNCED_PEERS_MAX)
+        keep_newest(self._closed_at, peer, self._pins.now(), SYNCED_PEERS_MAX)
         self._pins.on_stream_closed(peer)
 
     def _forget_peers_that_missed_log_of(self, origin: NodeName) -> None:

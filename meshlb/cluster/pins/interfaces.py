@@ -39,6 +39,9 @@ class ClaimPolicy(Protocol):
     def choose_by_hash(self, proposal: Proposal) -> BackendName:
         """Return the backend that hashing the proposal's key gives, so that nodes choose alike."""
 
+    def is_down(self, pool: PoolName, backend: BackendName) -> bool:
+        """Return whether the pool has this backend, but cannot send its sessions there."""
+
     def why_unusable(self, pool: PoolName, backend: BackendName) -> str:
         """Return why a backend cannot be used now, for the history of the keys that leave it."""
 

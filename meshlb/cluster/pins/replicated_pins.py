@@ -164,6 +164,7 @@ class ReplicatedPins(Machine[Effect]):
             self.claims.stamps,
             on_stale=self.expire,
             merge_old_record=self._merge_replaced,
+            is_backend_down=lambda pin: policy.get().is_down(pin.pool, pin.backend),
         )
         self.is_member_synced: LateBound[Callable[[NodeName], bool]] = LateBound()
         self.pull_server = PullServer(table, log, self.claims.stamps)

@@ -151,6 +151,7 @@ class Replication:
         *,
         on_stale: Callable[[SessionKey, Pin], None],
         merge_old_record: Callable[[SessionKey, Pin], bool],
+        is_backend_down: Callable[[Pin], bool],
     ) -> None:
         self._log = log
         self.append = log.append
@@ -180,9 +181,9 @@ class Replication:
         self.gaps: set[NodeName] = set()
         """The peers with log entries that are missing here."""
         self.lifetimes_wanted_from: dict[NodeName, None] = {}
-        """The peers that this process has first met when both were in sync, as an ordered set.
+        """The peers that this process has met after a restart or a long partition, as an ordered set.
 
-        They may have missed uses of pins that are on this node's disk, but in no log. A pull from
+        They may have missed uses of pins that are in this node's table, but in no log. A pull from
         one of them finds those uses, and tells them to all.
         """
         self.repeat_pull_at = -math.inf
@@ -203,6 +204,7 @@ class Replication:
         """Called to drop each pin that the cluster deleted while this node was away."""
         self._merge_old_record = merge_old_record
         """Merges a record of the old table into the peer's copy; returns True if it wins."""
+        self._is_backend_down = is_backend_down
         self.stalls_by_peer: Counter[NodeName] = Counter()
         """How many pulls in a row have stalled with each peer, also on earlier streams."""
         self._chunks_only_peers: set[NodeName] = set()
@@ -427,9 +429,10 @@ class Replication:
                 record = peer_records.get(key)
                 if record is None and self._is_stale(pin, now):
                     self._on_stale(key, pin)
-                elif self._may_still_route(pin, now) and (
-                    record is None or self._adds_to(record, pin, now)
-                ):
+                elif self._may_still_route(pin, now):
+                    if record is None or self._adds_to(record, pin, now):
+                        self._tell(key, pin, now)
+                elif self._may_have_missed_grace(record, pin, now):
                     self._tell(key, pin, now)
             after = page[-1][0]
 
@@ -448,6 +451,21 @@ class Replication:
         assert self._pull is not None
         is_only_on_this_disk = self.absence.is_open and not self._pull.covers_absence
         return is_only_on_this_disk and is_in_grace(pin, LIFETIME_S_MAX, now)
+
+    def _may_have_missed_grace(self, record: PinRecord | None, pin: Pin, now: float) -> bool:
+        """Return whether `pin` is in its grace period, which the peer may have ended too early.
+
+        A peer that was apart has missed the last uses, and its `record` does not show when it has
+        expired. A pin whose backend is down is left out: it could only lock its client out again.
+        """
+        assert self._pull is not None
+        return (
+            self._pull.is_for_lifetimes
+            and self._pull.peer in self.lifetimes_wanted_from
+            and (record is None or not record.expires_in_ms)
+            and is_in_grace(pin, LIFETIME_S_MAX, now)
+            and not self._is_backend_down(pin)
+        )
 
     def _adds_to(self, record: PinRecord, pin: Pin, now: float) -> bool:
         """Return whether `pin` is another version than a peer's `record`, or was used since."""

@@ -37,7 +37,9 @@ from meshlb.core.pins.pin import (
     Pin,
     Proposal,
     claim_from_proposal,
+    is_in_grace,
     pin_from_record,
+    renewed,
 )
 from meshlb.core.pins.replica import Fallback, Replica
 from meshlb.core.pins.slots import BUSY_TIMEOUT_S, RETRY_S, LocalNode
@@ -127,6 +129,13 @@ class Claimer:
             else:
                 # The client cannot use the known pin. If only this node follows that pin, end it.
                 self._replica.drop_local_pin(proposal.key)
+        elif (
+            known is not None
+            and is_in_grace(known, proposal.ttl_s, now)
+            and not proposal.rejects(known)
+        ):
+            # After a partition the primary may lack this pin, so it goes ahead of the claim.
+            self._replica.merge_and_announce(proposal.key, renewed(known, proposal.ttl_s, now), now)
 
         attempt = self._attempts.get(proposal.key)
         if attempt is None and len(self._attempts) < ATTEMPTS_MAX:

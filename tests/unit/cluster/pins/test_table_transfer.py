@@ -74,6 +74,7 @@ class Taken:
             StampClock(),
             on_stale=lambda key, pin: None,
             merge_old_record=self._merge,
+            is_backend_down=lambda pin: False,
         )
         if not self.replication.is_replaying:
             self.replication.pull(GIVER, is_synced=True, now=NOW, may_copy=True)

@@ -404,3 +404,12 @@ def test_a_claim_is_repeated_without_a_hedge_once_there_is_no_backup(stage: Stag
     stage.start(PROPOSAL)
     assert claims(stage.enter((C,), view_id=2)) == [(C, False)]
     assert claims(stage.wait(RESEND_AFTER_S)) == [(C, False)]
+
+
+def test_a_pin_in_its_grace_period_is_told_ahead_of_the_claim() -> None:
+    """After a partition, the primary may have dropped its own copy long ago."""
+    stage = Stage()
+    stage.store.put(KEY, a_pin(backend="s2", expires_at=stage.now - 1.0))
+    effects = stage.start(PROPOSAL)
+    assert announced(effects) == [(KEY, "s2", Rank.QUORATE)]
+    assert claims(effects) == [(B, False)]
