@@ -1,5 +1,7 @@
 """Over days, a key that is used within its ttl keeps its backend, and a broken core is noticed."""
 
+from dataclasses import replace
+
 import pytest
 
 from meshlb.model import NodeName, StickyBy
@@ -33,7 +35,31 @@ def outage(at: float, until: float, disk: Disk) -> tuple[Change, ...]:
     return *stops, Change(until, "start", FIRST, disk), Change(until + 20.0, "start", SECOND)
 
 
+def partition(*pauses_s: float, nodes: tuple[int, ...], mended_at: float, kind: str = "header") -> Plan:
+    """Return a `scene` at a busy site, whose clients visit `nodes`, and are cut off after an hour."""
+    changes = Change(HOUR_S, "cut", FIRST), Change(mended_at, "mend", FIRST)
+    plan = scene(*pauses_s, changes=changes, kind=kind)
+    visits = tuple(
+        replace(visit, node=node) for visit, node in zip(plan.clients[0].visits, nodes, strict=True)
+    )
+    clients = tuple(replace(plan.clients[0], number=number, visits=visits) for number in range(12))
+    return replace(plan, hosts=(*HOSTS, NodeName("n2")), clients=clients, is_busy=True)
+
+
+UNRECORDED_USE = 2 * HOUR_S, 200.0, DAY_S - 10.0
+"""The pauses after which a client returns in the grace period of its pin."""
+RETURNS_AT = 10.0 + sum(UNRECORDED_USE)
+
 SCENES = {
+    "the-minority-has-seen-the-last-use": partition(
+        2 * HOUR_S, DAY_S - 10.0, nodes=(0, 0, 1), mended_at=3 * HOUR_S
+    ),
+    "the-majority-has-seen-the-last-use": partition(
+        2 * HOUR_S, DAY_S - 10.0, nodes=(0, 1, 0), mended_at=3 * HOUR_S, kind="app-cookie"
+    ),
+    "a-partition-ends-in-the-grace-period": partition(
+        *UNRECORDED_USE, nodes=(0, 0, 0, 1), mended_at=RETURNS_AT - 60.0
+    ),
     "an-empty-disk-starts-first": scene(5 * HOUR_S, changes=outage(HOUR_S, 3 * HOUR_S, "empty")),
     "a-device-is-connected-for-hours": scene(19.5 * HOUR_S, kind="mqtt", tunnel_s=5.5 * HOUR_S),
     "an-mcp-client-pauses": scene(200.0, DAY_S - 10.0, kind="mcp"),
@@ -60,6 +86,8 @@ SCENES = {
 CAUGHT_BY = {
     "asks-about-ids-with-a-short-ttl": "an-mcp-client-pauses",
     "keeps-later-uses-to-itself": "an-old-disk-lacks-the-last-use",
+    "keeps-grace-periods-to-itself": "a-partition-ends-in-the-grace-period",
+    "trusts-logs-after-a-partition": "the-minority-has-seen-the-last-use",
     "renews-tunnels-each-quarter-of-the-ttl": "a-device-is-connected-for-hours",
     "trusts-any-table": "an-empty-disk-starts-first",
 }
@@ -71,6 +99,15 @@ def test_a_key_that_is_used_within_its_ttl_keeps_its_backend(first: int) -> None
         result = run_plan(draw_plan(seed))
         assert not result.violation, f"replay with {result.plan.replay}: {result.violation}"
         assert result.answers
+
+
+def test_a_session_that_each_side_has_begun_ends_at_one_backend() -> None:
+    """The minority begins it first, so only its rank lets the majority's pin win."""
+    plan = partition(60.0, 60.0, HOUR_S, 60.0, nodes=(0, 1, 0, 0, 2), mended_at=2 * HOUR_S)
+    clients = tuple(replace(client, first_at=1.5 * HOUR_S) for client in plan.clients)
+    result = run_plan(replace(plan, clients=clients))
+    assert not result.violation, f"{result.violation}\n{result.evidence()}"
+    assert (result.rivals, result.answers) == (len(clients), 3 * len(clients))
 
 
 def test_these_seeds_try_each_kind_of_rule() -> None:

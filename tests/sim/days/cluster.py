@@ -1,15 +1,21 @@
 """Whole nodes that live through days, by skipping the time in which nothing happens.
 
-The world runs only while members start or stop, and while messages are under way. In between, the
+The world runs only while members notice a change, and while messages are under way. In between, the
 clocks by which pins expire jump ahead, and each process does the periodic work that concerns pins.
 """
 
 import math
+from collections.abc import Iterator
 from copy import deepcopy
+from itertools import permutations
 from typing import Any
 
+from meshlb.cluster.pins.anti_entropy import DIGEST_EVERY_S
 from meshlb.cluster.pins.last_contact import CONTACT_EVERY_S, DOWNTIME_GRACE_S
+from meshlb.core.pins.log import RETENTION_PERIOD_S, SHORT_LOG_ENTRIES
+from meshlb.core.pins.pin import TOMBSTONE_EXTEND_BELOW_S
 from meshlb.model import NodeName
+from tests.fakes.pins import a_key, a_pin
 from tests.sim.days.plan import Change, Plan
 from tests.sim.days.proxy import Proxy
 from tests.sim.mesh import plan as mesh_plan
@@ -23,7 +29,13 @@ DELIVERY_S = 0.01
 
 CHECK_EVERY_S = 0.1
 SETTLE_S_MAX = 60.0
+UPKEEP_EVERY_S = min(RETENTION_PERIOD_S, TOMBSTONE_EXTEND_BELOW_S / 2)
+"""How often the members trim their logs and prolong their tombstones during a partition."""
+
 STEPS_MAX = 200_000
+
+OTHER_TRAFFIC = a_key(), a_pin(expires_at=0.0)
+"""A log entry that concerns none of the clients."""
 
 
 class Unwatched:
@@ -39,6 +51,7 @@ class Cluster:
 
     Attributes:
         proxies: the proxy of each member that runs.
+        cut_off: the members on the far side of a partition.
     """
 
     def __init__(self, plan: Plan) -> None:
@@ -51,7 +64,9 @@ class Cluster:
         self._rng = self.world.chance("proxies")
         self._skipped_s = 0.0
         self._snapshots: dict[NodeName, Disk] = {}
+        self._is_busy = plan.is_busy
         self.proxies: dict[NodeName, Proxy] = {}
+        self.cut_off: set[NodeName] = set()
 
     @property
     def now(self) -> float:
@@ -60,9 +75,20 @@ class Cluster:
 
     def _on_started(self, process: Process) -> None:
         self.proxies[process.name] = Proxy(process, self._rng)
+        self._log_other_traffic(process, SHORT_LOG_ENTRIES)
+
+    def _log_other_traffic(self, process: Process, entries: int) -> None:
+        if self._is_busy:
+            for _ in range(entries):
+                process.log.append(*OTHER_TRAFFIC)
 
     def _processes(self) -> list[Process]:
         return [proxy.process for proxy in self.proxies.values()]
+
+    def side_of(self, host: NodeName) -> frozenset[NodeName]:
+        """Return the running members that `host` can reach, with itself."""
+        is_cut_off = host in self.cut_off
+        return frozenset(name for name in self.proxies if (name in self.cut_off) == is_cut_off)
 
     # Members -----------------------------------------------------------------------------
 
@@ -77,6 +103,14 @@ class Cluster:
         host = self._mesh.hosts[change.host]
         if change.kind == "snapshot":
             self._snapshots[host.name] = deepcopy(host.disk)
+        elif change.kind == "cut":
+            self._divide(self.cut_off | {host.name})
+        elif change.kind == "mend":
+            # A log is trimmed only as far as it is acknowledged, which comes with the digests.
+            self._run(DIGEST_EVERY_S + DELIVERY_S)
+            for process in self._processes():
+                process.log.trim(process.table_now())
+            self._divide(self.cut_off - {host.name})
         elif change.kind == "start":
             if change.disk == "empty":
                 host.disk = Disk()
@@ -91,22 +125,40 @@ class Cluster:
                 self.world.pass_time(SETTLE_S_MAX, lambda: bool(has_left))
             self._mesh._end(host, is_power_lost=False)
 
+    def _divide(self, cut_off: set[NodeName]) -> None:
+        self.cut_off = cut_off
+        self._mesh.network.clear_up()
+        self._mesh.network.cut(
+            (sender, receiver)
+            for sender, receiver in permutations(self._mesh.hosts, 2)
+            if (sender in cut_off) != (receiver in cut_off)
+        )
+        self._mesh.pipes.mended()
+
     def settle(self) -> None:
         """Run until the members have found each other, and have exchanged their tables."""
+        for _ in self.settling():
+            pass
+
+    def settling(self) -> Iterator[None]:
+        """Do as `settle` does, in steps between which clients may come."""
         deadline = self.world.now + SETTLE_S_MAX
         while not all(map(self._is_settled, self._processes())):
             assert self.world.now < deadline, "the members do not get in sync with each other"
             self._run(CHECK_EVERY_S)
+            yield
         self._run(DELIVERY_S)
 
     def _is_settled(self, process: Process) -> bool:
         membership = process.membership
-        is_whole = len(self.proxies) == len(self._mesh.hosts)
+        side = self.side_of(process.name)
+        is_whole = len(side) == len(self._mesh.hosts)
         return (
-            set(membership.ownership.owners) == self.proxies.keys()
+            set(membership.ownership.owners) == side
             and process.pins.replication.pulling_from is None
+            and not side & process.pins.replication.lifetimes_wanted_from.keys()
             and not process.pins.repair.is_comparing
-            and len(process.pins.repair.last_comparisons()) == len(self.proxies) - 1
+            and len(process.pins.repair.last_comparisons()) == len(side) - 1
             and (not is_whole or (membership.ownership.quorate and bool(membership.voters)))
         )
 
@@ -126,8 +178,12 @@ class Cluster:
 
     def skip_to(self, at: float) -> None:
         """Let the time pass until `at`."""
-        if at <= self.now:
-            return
+        while self.cut_off and at > self.now + UPKEEP_EVERY_S:
+            self._skip_at_once(self.now + UPKEEP_EVERY_S)
+        if at > self.now:
+            self._skip_at_once(at)
+
+    def _skip_at_once(self, at: float) -> None:
         # The first two stops are those at which a member that was away ends its grace period.
         for step_s in (CONTACT_EVERY_S, DOWNTIME_GRACE_S, math.inf):
             end = min(at, self.now + step_s)
@@ -138,6 +194,8 @@ class Cluster:
         self.deliver()
         for process in self._processes():
             process.act(process.sweep)
+            self._log_other_traffic(process, 1)
+            process.log.trim(process.table_now())
 
     def _skip(self, seconds: float) -> None:
         self._skipped_s += seconds

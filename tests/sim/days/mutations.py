@@ -7,7 +7,7 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from meshlb.cluster.pins import replication
+from meshlb.cluster.pins import initial_sync, replication
 from meshlb.cluster.pins.absence import Absence
 from meshlb.core.affinity.backend_chooser import UNKNOWN_ID_TTL_S, BackendChooser
 from meshlb.tunnel import registry, tunnel
@@ -46,3 +46,15 @@ def asks_about_ids_with_a_short_ttl(patch: Patch) -> None:
 def keeps_later_uses_to_itself(patch: Patch) -> None:
     """A member with an old disk never hears that its pins have been used since."""
     patch(replication, "LIFETIME_GAIN_S_MIN", math.inf)
+
+
+@MUTATIONS
+def trusts_logs_after_a_partition(patch: Patch) -> None:
+    """Members that were apart for long never hear of the uses that their logs have dropped."""
+    patch(initial_sync, "APART_S_MAX", math.inf)
+
+
+@MUTATIONS
+def keeps_grace_periods_to_itself(patch: Patch) -> None:
+    """After a partition, the other side never hears of a pin that is in its grace period."""
+    patch(replication.Replication, "_may_have_missed_grace", lambda *_: False)

@@ -1,10 +1,12 @@
-"""What happens in some days: clients come and go, and members stop and start; drawn from a seed.
+"""What happens in some days: clients come and go, members stop and start, and the network splits.
 
-A plan is data: it can be printed, cut down and run again. Times are seconds since its beginning.
+A plan is data, drawn from a seed: it can be printed, cut down and run again. Times are seconds since
+its beginning.
 """
 
 import math
 from dataclasses import dataclass
+from operator import attrgetter
 from random import Random
 from typing import Literal
 
@@ -13,7 +15,8 @@ from tests.sim.days.applications import APPLICATIONS
 
 MINUTE_S, HOUR_S, DAY_S = 60.0, 3_600.0, 86_400.0
 TTLS_S = (MINUTE_S, 5 * MINUTE_S, 20 * MINUTE_S, HOUR_S, 8 * HOUR_S, DAY_S, DAY_S, 7 * DAY_S)
-SIZES = (1, 2, 2, 3, 3, 3, 3, 4)
+SIZES = (1, 2, 2, 3, 3, 3, 3, 4, 5)
+PARTITIONED_SHARE = 0.7
 CLIENTS = 10
 VISITS_MAX = 5
 TUNNEL_S_MAX = 6 * HOUR_S
@@ -23,10 +26,14 @@ Disk = Literal["own", "old", "empty"]
 
 @dataclass(frozen=True)
 class Change:
-    """Something that happens to a member. A `snapshot` is the disk that an `old` start gets."""
+    """Something that happens to a member.
+
+    A `snapshot` is the disk that an `old` start gets. The members that are `cut` reach only each
+    other, until a `mend` brings them back.
+    """
 
     at: float
-    kind: Literal["stop", "crash", "start", "snapshot"]
+    kind: Literal["stop", "crash", "start", "snapshot", "cut", "mend"]
     host: NodeName
     disk: Disk = "own"
 
@@ -77,6 +84,8 @@ class Plan:
     hosts: tuple[NodeName, ...]
     changes: tuple[Change, ...]
     clients: tuple[Client, ...]
+    is_busy: bool = False
+    """Whether the members' logs are so long that they get trimmed, as at any site with traffic."""
 
     @property
     def replay(self) -> str:
@@ -89,8 +98,10 @@ def draw_plan(seed: int) -> Plan:
     rng = Random(f"{seed}/days")
     hosts = tuple(NodeName(f"n{number}") for number in range(rng.choice(SIZES)))
     changes = _draw_changes(rng, hosts)
+    if len(hosts) > 1 and rng.random() < PARTITIONED_SHARE:
+        changes = _with_partitions(rng, hosts, changes)
     clients = tuple(_draw_client(rng, number, changes) for number in range(CLIENTS))
-    return Plan(seed, hosts, changes, clients)
+    return Plan(seed, hosts, changes, clients, is_busy=rng.random() < 0.7)
 
 
 def _between(rng: Random, least_s: float, most_s: float) -> float:
@@ -126,6 +137,22 @@ def _draw_changes(rng: Random, hosts: tuple[NodeName, ...]) -> tuple[Change, ...
     return tuple(changes)
 
 
+def _with_partitions(
+    rng: Random, hosts: tuple[NodeName, ...], outages: tuple[Change, ...]
+) -> tuple[Change, ...]:
+    """Return one or two partitions, either alone or around some change of the `outages`."""
+    changes = list(outages) if rng.random() < 0.6 else []
+    mended_at = 0.0
+    for _ in range(rng.choice((1, 1, 2))):
+        lasts_s = _between(rng, *rng.choice(((1.0, HOUR_S), (10 * MINUTE_S, 2 * DAY_S))))
+        at = rng.choice(outages).at - rng.uniform(0.0, lasts_s)
+        at = max(at, mended_at + _between(rng, 1.0, HOUR_S))
+        mended_at = at + lasts_s
+        for host in rng.sample(hosts, rng.randint(1, len(hosts) // 2)):
+            changes += [Change(at, "cut", host), Change(mended_at, "mend", host)]
+    return tuple(sorted(changes, key=attrgetter("at")))
+
+
 def _draw_client(rng: Random, number: int, changes: tuple[Change, ...]) -> Client:
     """Return a client whose session is likely to be under way at one of the `changes`."""
     ttl_s = rng.choice(TTLS_S)
@@ -139,11 +166,14 @@ def _draw_client(rng: Random, number: int, changes: tuple[Change, ...]) -> Clien
         return Visit(rng.randrange(12), tunnel_s if rng.random() < 0.25 else 0.0, pause_s)
 
     visits = tuple(draw_visit() for _ in range(rng.randint(2, VISITS_MAX)))
-    # One of its later visits comes soon after the change.
-    earlier = visits[: rng.randrange(1, len(visits))]
+    anchors = [change for change in changes if change.kind in ("cut", "mend")]
+    if not anchors or rng.random() < 0.4:
+        anchors = [change for change in changes if change.kind != "snapshot"]
+    change = rng.choice(anchors)
+    # One of its later visits comes soon after the change; after a cut, perhaps the first one.
+    earlier = visits[: rng.randrange(0 if change.kind == "cut" else 1, len(visits))]
     earlier_s = sum(visit.tunnel_s + visit.pause_s for visit in earlier)
     after_s = _between(rng, 1.0, rng.choice((MINUTE_S, ttl_s)))
-    change = rng.choice([change for change in changes if change.kind != "snapshot"])
     first_at = max(0.0, change.at + after_s - earlier_s)
     application = rng.choice(list(APPLICATIONS))
     return Client(number, application, ttl_s, first_at, visits, rng.random() < 0.2)
