@@ -28,7 +28,9 @@ DELIVERY_S = 0.01
 """The time in which the news of one member reach the others."""
 
 CHECK_EVERY_S = 0.1
-SETTLE_S_MAX = 60.0
+SETTLE_S_MAX = 180.0
+"""A member that meets the others late in a heal may count as sick, and resign for over a minute."""
+
 UPKEEP_EVERY_S = min(RETENTION_PERIOD_S, TOMBSTONE_EXTEND_BELOW_S / 2)
 """How often the members trim their logs and prolong their tombstones during a partition."""
 
