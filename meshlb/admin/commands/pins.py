@@ -24,6 +24,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.core.affinity.cookies.cookie import LbCookie
 from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.affinity.pins.address_pins import FORWARD_POOL, code_of, pinned_address
+from meshlb.core.affinity.pins.lockout import pin_until_grace_ends
 from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
 from meshlb.errors import AdminError, StoreError
 from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey
@@ -189,7 +190,8 @@ class PinCommands:
         # from before that option was set.
         was_pinned = False
         for sharing_pool in (session_pool, *session_pool.partners):
-            if (key_and_pin := self._find(sharing_pool, key)) is None:
+            key_and_pin = self._find(sharing_pool, key) or self._find_lockout(sharing_pool, key)
+            if key_and_pin is None:
                 continue
             found_key = key_and_pin[0]
             # The found key goes last, since the other nodes confirm only its removal.
@@ -236,6 +238,17 @@ class PinCommands:
         for candidate in (*(session.key for session in sessions), *self._keys_beginning_with(key)):
             if (pin := self._mesh.table.look_up(candidate, now)) is not None:
                 return candidate, pin
+        return None
+
+    def _find_lockout(self, pool: Pool, key: str) -> tuple[SessionKey, Pin] | None:
+        """Like `_find`, for a pin without failover that has expired, but still holds its client."""
+        now = self._mesh.clock.now()
+        for session in pool.chooser.sessions.find_by_text(
+            key.encode(errors="surrogateescape"), now
+        ):
+            pin = pin_until_grace_ends(self._mesh.table, session.rule, session.key, now)
+            if pin is not None and not session.rule.fails_over:
+                return session.key, pin
         return None
 
     def _find_forward(self, pool: PoolName, key: str) -> tuple[SessionKey, Pin] | None:

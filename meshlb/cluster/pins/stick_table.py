@@ -194,7 +194,7 @@ class MemberTable:
         """Do nothing: unlike a worker process, the main process can read all of its pins."""
 
     def unpin(self, key: SessionKey) -> bool:
-        """Replace a live pin with a tombstone, cluster-wide; return False if there is none.
+        """Replace a pin with a tombstone, cluster-wide; return False if there is none.
 
         A tombstone keeps older pins of the key from coming back. It is committed when this returns,
         unless the store is degraded.

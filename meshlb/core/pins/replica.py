@@ -170,10 +170,10 @@ class Replica:
         return self.merge(key, extended, now)
 
     def unpin(self, key: SessionKey, now: float) -> Pin | None:
-        """Replace the key's live pin by a tombstone, and return that; None if there is none."""
+        """Replace the key's pin, even an expired one, by a tombstone; return that, if any."""
         self._local_pins.pop(key, None)
         known = self._store.get(key)
-        if known is None or not known.is_live(now):
+        if known is None or known.is_tombstone:
             return None
         stamp_ms = self._node.stamps.next_stamp(now)
         unpinned = tombstone(known, stamp_ms=stamp_ms, by=self._node.name, now=now)

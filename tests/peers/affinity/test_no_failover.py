@@ -214,6 +214,22 @@ def test_unpin_frees_one_client_and_the_removal_of_its_backend_all_others(site: 
     assert site.wait_until_served(other) == "s2"
 
 
+def test_unpin_frees_a_client_whose_pin_is_in_its_grace_period(
+    start_mesh: StartMesh, start_backends: StartBackends
+) -> None:
+    site = Site(start_mesh, start_backends, ttl="40s")
+    session = site.session_at("s1")
+    site.stop("s1")
+    wait_until(
+        lambda: not site.nodes[0].ask("/v1/pins?pool=blue&backend=s1")[1]["pins"],
+        "the ttl is over",
+        timeout_s=90.0,
+    )
+    assert site.answers(session) == {REFUSED}
+    site.run("unpin", session["X-Key"], "--pool", "blue")
+    assert site.wait_until_served(session) != "s1"
+
+
 @pytest.mark.parametrize("workers", [0, 2])
 def test_the_ttl_ends_a_pin_although_its_client_keeps_trying(
     start_mesh: StartMesh, start_backends: StartBackends, workers: int

@@ -144,7 +144,7 @@ def test_a_touch_of_a_pin_that_has_moved_meanwhile_changes_nothing(table: Table)
     assert table.store[KEY] is moved
 
 
-def test_only_a_live_pin_can_be_unpinned(table: Table) -> None:
+def test_a_pin_can_be_unpinned_only_once(table: Table) -> None:
     assert table.replica.unpin(KEY, NOW) is None
     table.store[KEY] = a_pin()
     assert table.replica.unpin(KEY, NOW) is not None
