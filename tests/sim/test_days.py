@@ -35,8 +35,10 @@ def outage(at: float, until: float, disk: Disk) -> tuple[Change, ...]:
     return *stops, Change(until, "start", FIRST, disk), Change(until + 20.0, "start", SECOND)
 
 
-def partition(*pauses_s: float, nodes: tuple[int, ...], mended_at: float, kind: str = "header") -> Plan:
-    """Return a `scene` at a busy site, whose clients visit `nodes`, and are cut off after an hour."""
+def partition(
+    *pauses_s: float, nodes: tuple[int, ...], mended_at: float, kind: str = "header"
+) -> Plan:
+    """Return a `scene` at a busy site that splits after an hour; the clients visit `nodes`."""
     changes = Change(HOUR_S, "cut", FIRST), Change(mended_at, "mend", FIRST)
     plan = scene(*pauses_s, changes=changes, kind=kind)
     visits = tuple(

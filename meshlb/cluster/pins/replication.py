@@ -181,7 +181,7 @@ class Replication:
         self.gaps: set[NodeName] = set()
         """The peers with log entries that are missing here."""
         self.lifetimes_wanted_from: dict[NodeName, None] = {}
-        """The peers that this process has met after a restart or a long partition, as an ordered set.
+        """The peers that were met after a restart or a long partition, as an ordered set.
 
         They may have missed uses of pins that are in this node's table, but in no log. A pull from
         one of them finds those uses, and tells them to all.

@@ -1,7 +1,7 @@
 """What happens in some days: clients come and go, members stop and start, and the network splits.
 
-A plan is data, drawn from a seed: it can be printed, cut down and run again. Times are seconds since
-its beginning.
+A plan is data, drawn from a seed: it can be printed, cut down and run again. Times are seconds
+since its beginning.
 """
 
 import math

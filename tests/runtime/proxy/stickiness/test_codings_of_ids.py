@@ -67,7 +67,9 @@ async def test_an_event_stream_that_may_issue_an_id_loses_them_too(
     async with scripted(tmp_path, pool=rules) as rig:
         client, backend = await rig.answered()
         for _ in range(2):
-            forwarded, _ = await exchange(client, backend, head(method + b" /sse HTTP/1.1", *fields))
+            forwarded, _ = await exchange(
+                client, backend, head(method + b" /sse HTTP/1.1", *fields)
+            )
             assert forwarded["accept-encoding"] == expected
 
 
