@@ -397,7 +397,7 @@ SYNCED_PEERS_MAX: Final = 1_024
 forgotten, and its table is compared again.
 """
 
-APART_S_MAX: Final = 30.0
+APART_S_MAX: Final = 45.0
 """How long two members may be apart, and still learn all uses of pins from each other's logs. A log
 drops old entries, and an entry whose pin has expired is ignored; few rules have a shorter ttl.
 """
