@@ -66,6 +66,7 @@ class Session:
     binding: Binding = UNKNOWN
     """What the last answer has shown."""
     began_at: float = 0.0
+    requested_at: float = -math.inf
     has_rival: bool = False
     """Whether it has got another backend on each side of a partition."""
 
@@ -220,9 +221,11 @@ class Trial:
 
     def _known_at(self, host: NodeName, client: Client, session: Session) -> Binding:
         """Return what `host` knows of a session once it has the client's request."""
-        if APPLICATIONS[client.application].keeps_cookies:
-            return session.binding
-        return self._model.binding(session.number, host)
+        known = self._model.binding(session.number, host)
+        if APPLICATIONS[client.application].keeps_cookies and session.requested_at > known.used_at:
+            # A cookie shows the last request, but not for how long a tunnel has lasted.
+            return replace(session.binding, used_at=session.requested_at)
+        return known
 
     def _may_get_rival(self, client: Client, session: Session) -> bool:
         """Return whether the session is so new that only a partition has kept it from a member."""
@@ -275,6 +278,7 @@ class Trial:
                 f" {client.ttl_s:.0f} s, {idle_s:.0f} s after its last use, at {host}"
             )
         session.key = decision.key
+        session.requested_at = session.binding.used_at
         if application.keeps_cookies and decision.cookie:
             session.cookie = decision.cookie
         self._cluster.deliver()
