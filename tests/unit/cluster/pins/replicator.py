@@ -38,7 +38,7 @@ class Replicator:
             StampClock(),
             on_stale=lambda key, pin: self.stale.append(key),
             merge_old_record=self._merge,
-            is_backend_down=lambda pin: False,
+            is_backend_down=lambda pin: pin.backend == "down",
         )
 
     def _merge(self, key: SessionKey, pin: Pin) -> bool:

@@ -341,3 +341,19 @@ def test_where_nobody_is_in_sync_nothing_is_dropped(rig: Replicator) -> None:
     assert isinstance(delta, Delta)
     assert [record.key for record in delta.pins] == [a_key(1)]
     assert rig.replication.absence.has_outlasted_tombstones
+
+
+@pytest.mark.parametrize(
+    ("backend", "was_apart", "is_told"),
+    [("s1", True, True), ("down", True, False), ("s1", False, False)],
+)
+def test_a_pin_in_its_grace_period_is_told_after_a_partition_unless_its_backend_is_down(
+    rig: Replicator, backend: str, was_apart: bool, is_told: bool
+) -> None:
+    rig.table[a_key()] = pin(backend)
+    now = pin().expires_at + 1.0
+    if was_apart:
+        rig.replication.lifetimes_wanted_from[A] = None
+    rig.replication.pull_lifetimes(A, now)
+    rig.replication.on_chunk_merged(A, PullChunk(1, (), last=True), now)
+    assert rig.replication.has_unsent is is_told
