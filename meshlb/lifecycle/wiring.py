@@ -527,7 +527,7 @@ class Node:
             text_records=self.certificates.text_records,
             refuses_redis=lambda: self.values is not None and self.values.shared.turns_clients_away,
             why_closed=lambda: why_closed(self.mesh, self.serving),
-            why_degraded=lambda: self.readiness.why_not_voting() or self.readiness.why_unfit(),
+            why_degraded=lambda: self.readiness.why_lacking_values() or self.readiness.why_unfit(),
         )
 
     def _new_upgrades(self) -> RequestedUpgrades:

@@ -1,7 +1,7 @@
 """Decides whether this node should get clients, for `/readyz` and for DNS answers.
 
 There are three kinds of reason against it. A closed node accepts no clients at all. A node that is
-not ready may accept them, but is drained or not yet a working voter. An unfit node is ready, but
+not ready may accept them, but is drained or has yet to get the values. An unfit node is ready, but
 has a fault because of which clients should prefer other nodes.
 """
 
@@ -65,20 +65,29 @@ class Readiness(ServingFacts):
         """Return why this node cannot do its part as a voter yet."""
         return "" if self.voting is None else self.voting.why_not_voting
 
+    def why_lacking_values(self) -> str:
+        """Return `why_not_voting`, unless the cause is that other nodes have come or gone.
+
+        That cause hits all nodes at once, so clients would have no node to go to.
+        """
+        if self.voting is None or self.voting.is_only_comparing:
+            return ""
+        return self.voting.why_not_voting
+
     def why_not_ready(self) -> str:
-        """Return why the other nodes should not rely on this node when one of them stops."""
+        """Return why this node should get no clients."""
         if reason := why_closed(self.mesh, self.serving):
             return reason
         if self.addresses.is_away:
             remedy = f"`meshlb ready --node` on {self.mesh.name} undoes that"
             return f"an operator has drained the node; {remedy}"
-        return self.why_not_voting()
+        return self.why_lacking_values()
 
     @property
     def is_only_drained(self) -> bool:
         """Whether the node would be ready if an operator had not drained it."""
         return self.addresses.is_away and not (
-            why_closed(self.mesh, self.serving) or self.why_not_voting()
+            why_closed(self.mesh, self.serving) or self.why_lacking_values()
         )
 
     def count_usable_pools(self) -> int:

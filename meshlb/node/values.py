@@ -287,6 +287,11 @@ class NodeValues:
         return agreement.why_not_ready
 
     @property
+    def is_only_comparing(self) -> bool:
+        """Whether `why_not_voting` can only mean that other nodes have come or gone."""
+        return self._agreement.is_only_comparing
+
+    @property
     def file_bytes(self) -> int:
         """The size of the file with the values; read this property in a thread."""
         return self._store.environment.used_bytes

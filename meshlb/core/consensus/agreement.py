@@ -146,6 +146,8 @@ class Agreement:
     """Whether this member may have made changes without a majority, which the others still lack."""
     _may_lack_keys = True
     """Whether others may have agreed on keys that this member missed while it was away."""
+    _has_been_in_sync = False
+    """Whether this member has caught up, or needed no vote, since it started or its disk failed."""
     _has_new_voter_stream = True
     """Whether a stream to a voter has opened since this member last caught up with a majority; it
     may have missed messages before that.
@@ -290,6 +292,14 @@ class Agreement:
         return "fetching missing values" if self.is_voter else "waiting to become a voter"
 
     @property
+    def is_only_comparing(self) -> bool:
+        """Whether `why_not_ready` can only mean that other members have come or gone.
+
+        All voters compare their records after that. They serve their clients meanwhile.
+        """
+        return self._has_been_in_sync and not self._clock_guesses.is_correcting
+
+    @property
     def is_in_minority(self) -> bool:
         """Whether this member or its delegate is in a minority, so others may have newer values."""
         delegated = self._proposer.last_delegate_answer
@@ -413,6 +423,7 @@ class Agreement:
         self._listing.clear()
         self._upkeep.wake(now)
         self._may_lack_keys = True
+        self._has_been_in_sync = False
 
         self._electorate.broadcast_state()
         member.effects.append(self._electorate.proven)
@@ -1027,6 +1038,8 @@ class Agreement:
         self.epoch += 1
         # If this member has joined another cluster, its clock is unsettled from now on.
         self._clock_guesses.set_time(self._clock_guesses.frame)
+        if self._member.state.has_restored_records or self._member.state.has_forgotten_records:
+            self._has_been_in_sync = False
         self._leases.clear()
         self._acceptor.granted_leases.on_voters_changed(now)
         self._copying.restart()
@@ -1055,6 +1068,7 @@ class Agreement:
         self._pair.update(now, acts_as_minority=is_in_minority)
         if self._pair.is_going_alone:
             self._may_lack_keys = lacks_votes = is_in_minority = False
+            self._has_been_in_sync = True
         is_in_minority |= lacks_votes and member.mode == "available"
         # A member that abstains gets only the changes of a minority, and only while connected.
         gets_all_changes = (
@@ -1146,7 +1160,10 @@ class Agreement:
         # A member that abstains can keep up only while the others have too few votes: they then
         # act as a minority, and send it their changes.
         may_catch_up = member.is_behind and lacks_votes and self.abstentions.announced.takes_records
-        if not self._acceptor.is_voter or (member.abstains and not may_catch_up):
+        if not self._acceptor.is_voter:
+            self._has_been_in_sync |= self._planner.is_spare and not member.state.stray
+            return
+        if member.abstains and not may_catch_up:
             return
         self._copying.pull_next(
             sorted(self._electorate.connected_voters(), key=self._member.health_rank), now
@@ -1158,6 +1175,7 @@ class Agreement:
         if member.abstains:
             return
         self._may_lack_keys = False
+        self._has_been_in_sync = True
         if not self._member.state.is_whole:
             self._member.state.is_whole = True
             self._electorate.broadcast_state()

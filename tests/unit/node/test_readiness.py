@@ -11,7 +11,7 @@ def test_a_node_is_ready_once_it_serves_and_lacks_nothing() -> None:
     serving = SimpleNamespace(plane=SimpleNamespace(draining=True), accepting=False)
     mesh = SimpleNamespace(name="lb-1", readiness=lambda: (False, "pulls the table"))
     addresses = SimpleNamespace(is_away=True)
-    voting = SimpleNamespace(why_not_voting="waiting to become a voter")
+    voting = SimpleNamespace(why_not_voting="waiting to become a voter", is_only_comparing=False)
     why = Readiness(mesh, serving, addresses, voting, None, None).why_not_ready
     assert why() == why_closed(mesh, serving) == "the node is leaving"
     serving.plane.draining = False
@@ -23,6 +23,8 @@ def test_a_node_is_ready_once_it_serves_and_lacks_nothing() -> None:
     assert why().startswith("an operator has drained the node; `meshlb ready --node` on lb-1")
     addresses.is_away = False
     assert why() == "waiting to become a voter"
+    voting.is_only_comparing = True
+    assert why() == ""
 
 
 def test_the_loser_of_a_tie_is_unfit_only_while_a_winner_lives() -> None:

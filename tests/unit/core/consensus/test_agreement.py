@@ -397,6 +397,7 @@ def test_a_member_says_what_it_lacks_before_others_may_rely_on_it() -> None:
     member.abstain("no room", cluster.now)
     member.abstain("", cluster.now)
     assert (member.why_not_ready, newcomer.why_not_ready) == ("fetching missing values", "")
+    assert (member.is_only_comparing, newcomer.is_only_comparing) == (False, True)
 
 
 def test_a_member_knows_all_keys_of_a_range_before_it_lists_them() -> None:
