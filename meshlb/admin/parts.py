@@ -22,6 +22,7 @@ from meshlb.cluster.membership.wall_clocks import WallClocks
 from meshlb.cluster.rebalancing import Rebalancer
 from meshlb.monitoring.monitor import Monitor
 from meshlb.monitoring.prometheus.exposition import make_registry
+from meshlb.node.sessions.move_reports import MoveReports
 from meshlb.node.upgrade.on_request import RequestedUpgrades
 from meshlb.node.upgrade.upgrading import Successor
 
@@ -56,6 +57,7 @@ class AdminParts:
         *,
         wall_clocks: WallClocks,
         programs: Tag,
+        move_reports: MoveReports,
         rebalancer: Rebalancer,
         upgrades_on_request: RequestedUpgrades,
         upgrade: Callable[[], Awaitable[Successor]],
@@ -98,6 +100,7 @@ class AdminParts:
             mesh.overrides, monitor.cluster_findings, partial(override_setting, mesh)
         )
         self.audit_log = AuditLog(mesh)
+        self.move_reports = move_reports
         self.pins = PinCommands(mesh, store, serving)
         self.pool_rebalance = PoolRebalance(mesh, store, monitor.pools.usage)
         self.rebalance = RebalanceCommands(rebalancer)

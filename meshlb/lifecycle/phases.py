@@ -30,7 +30,12 @@ from meshlb.monitoring.facts.client_outcomes import (
     missing_port_outcomes,
     pack_port_outcomes,
 )
-from meshlb.monitoring.history_files import restore_address_ages, restore_events, restore_moves
+from meshlb.monitoring.history_files import (
+    restore_address_ages,
+    restore_events,
+    restore_move_log,
+    restore_moves,
+)
 from meshlb.native import is_compiled
 from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.start_progress import has_start_ended
@@ -103,6 +108,8 @@ class Phases:
             with Contained("discovery"):
                 resolver = node.serving.plane.backend_watch.resolver
                 restore_address_ages(parts.directory.path, resolver.ages)
+        with Contained("history of pins"):
+            restore_move_log(parts.directory.path, node.mesh.pins.history.moves)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_running, "signals", self._handle_signals, nursery)

@@ -188,6 +188,7 @@ def _admin_parts(node: Node, monitor: "Monitor") -> "AdminParts":
         BackupParts(node.mesh, node.store, node.ports, node.voting, node.hash_key),
         wall_clocks=node.wall_clocks,
         programs=node.releases,
+        move_reports=node.move_reports,
         rebalancer=node.rebalancer,
         upgrades_on_request=node.upgrades_on_request,
         upgrade=node.upgrade_start.upgrade,

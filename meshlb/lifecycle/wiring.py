@@ -71,6 +71,7 @@ from meshlb.node.redis.redis_service import RedisService
 from meshlb.node.sensors.serving_sensors import ServingSensors
 from meshlb.node.serving import Serving, workers_wanted
 from meshlb.node.sessions.claim_policy import NodeClaimPolicy
+from meshlb.node.sessions.move_reports import MoveReports
 from meshlb.node.sessions.room_fence import RoomFence
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
@@ -183,6 +184,7 @@ class Node:
         self.rate_limits = ClusterLimits(self.mesh, self.serving.limits)
         self.releases, self.zones = self._new_tags()
         self.cluster_findings = ClusterFindings(self.mesh)
+        self.move_reports = MoveReports(self.mesh)
 
         self.voting = values = self._open_values()
         self.values = values if settings.redis is not None and settings.redis.sessions else None
@@ -661,7 +663,14 @@ class Node:
         keep("overrides", age_overrides, self.mesh)
         address_ages = self.serving.plane.backend_watch.resolver.ages
         guard = self.serving.plane.forwarded_guard
-        keep("recent events", keep_saving_history, parts.directory.path, address_ages, guard)
+        keep(
+            "recent events",
+            keep_saving_history,
+            parts.directory.path,
+            address_ages,
+            guard,
+            self.mesh.pins.history.moves,
+        )
         keep("upkeep of the stores", touch_temporary_directory, parts.directory)
         keep("certificates", watch_dates, lambda: self.reloader.certificate_dates)
         keep("certificates", self.certificate_watch.run)
@@ -678,6 +687,7 @@ class Node:
             keep("fitness checks", self.sensors.run)
         if cluster is None or not cluster.witness:
             keep("checks before a session moves", self._peer_health.run)
+            keep("history of pins", self.move_reports.run)
             keep("rooms", self.room_fence.run)
             keep("reports of busy backends", self._busy_backends.run)
         if self.config_pusher is not None and self.rotator is not None:

@@ -18,6 +18,7 @@ from typing import Any, Final
 import structlog
 import trio
 
+from meshlb.cluster.pins.move_log import MoveLog
 from meshlb.core.protocols.http.forwarded_guard import FORWARDED, ForwardedGuard
 from meshlb.errors import StoreError
 from meshlb.logs.recent_events import RecentEvents, recent
@@ -29,6 +30,8 @@ from meshlb.upstream.discovery.host_names import AddressAges
 EVENTS_FILE: Final = "events"
 MOVES_FILE: Final = "moves"
 """The name of the file with the sums of moved sessions."""
+MOVE_LOG_FILE: Final = "move-reasons"
+"""The name of the file that says why each session has moved."""
 ADDRESS_AGES_FILE: Final = "address-ages"
 """The name of the file that says since when the host names of backends have their addresses."""
 FORWARDED_PROXIES_FILE: Final = "forwarded-proxies"
@@ -124,6 +127,12 @@ def restore_address_ages(data_dir: Path, ages: AddressAges) -> None:
         ages.inherit(HistoryFile(data_dir / ADDRESS_AGES_FILE).load())
 
 
+def restore_move_log(data_dir: Path, move_log: MoveLog) -> None:
+    """Give `move_log` the moves from before a restart or an upgrade."""
+    with contextlib.suppress(TypeError, ValueError):  # The rows have another form.
+        move_log.inherit(HistoryFile(data_dir / MOVE_LOG_FILE).load())
+
+
 def restore_forwarded_guard(data_dir: Path, guard: ForwardedGuard) -> None:
     """Give `guard` the proxies that it listed before a restart."""
     rows = HistoryFile(data_dir / FORWARDED_PROXIES_FILE).load()
@@ -161,7 +170,7 @@ class _SavedList:
     def __init__(
         self,
         path: Path,
-        source: RecentEvents | RecentMoves | AddressAges | ForwardedGuard,
+        source: RecentEvents | RecentMoves | AddressAges | ForwardedGuard | MoveLog,
         rows: Callable[[], Sequence[object]],
     ) -> None:
         self._file = HistoryFile(path)
@@ -201,6 +210,7 @@ async def keep_saving_history(
     data_dir: Path,
     ages: AddressAges,
     guard: ForwardedGuard,
+    move_log: MoveLog,
     events: RecentEvents = recent,
     moves: RecentMoves = recent_moves,
 ) -> None:
@@ -209,6 +219,7 @@ async def keep_saving_history(
     lists = (
         _SavedList(data_dir / MOVES_FILE, moves, moves.pack),
         _SavedList(data_dir / EVENTS_FILE, events, events.all),
+        _SavedList(data_dir / MOVE_LOG_FILE, move_log, move_log.pack),
         _SavedList(data_dir / ADDRESS_AGES_FILE, ages, ages.pack),
         # The list is a single row, so that an emptied list replaces that of an earlier process.
         _SavedList(

@@ -23,6 +23,7 @@ OF_RUNNING_NODES = ("values/clock",)
 
 WRITTEN_AGAIN = (
     "address-ages",
+    "move-reasons",
     "forwarded-proxies",
     "address-leases",
     "address-sites",

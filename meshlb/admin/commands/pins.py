@@ -143,7 +143,8 @@ class PinCommands:
     def _explanation(self, session_key: SessionKey, **fields: Any) -> Explanation:
         """Add to `fields` the two nodes that agree on the key's pin, and the pin's history."""
         primary, backup = self._mesh.holders(session_key)
-        notes = self._mesh.pins.history.events_of(session_key)
+        pin = self._mesh.table.look_up(session_key, self._mesh.clock.now())
+        notes = self._mesh.pins.history.events_of(session_key, pin)
         return Explanation(
             **fields,
             home=primary or "",

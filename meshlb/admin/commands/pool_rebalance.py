@@ -188,11 +188,10 @@ class PoolRebalance:
                 uses = (await self._usage.survey.ask((pool.name, source))).answers.values()
                 writing = {position for use in uses for position in use.writing}
             ready = [(key, pins.pop(key)) for key in list(pins) if position_of(key) not in writing]
-            moved += await move_pins(self._mesh, ready, redirect, count_move)
-            for key, pin in ready:
-                self._mesh.pins.history.note_move_reason(
-                    key, pin.epoch, "an operator rebalanced the pool"
-                )
+            with self._mesh.pins.history.moves.by_operator(
+                [key for key, _ in ready], "an operator rebalanced the pool"
+            ):
+                moved += await move_pins(self._mesh, ready, redirect, count_move)
             if pins:
                 await trio.sleep(ROOM_WRITES_POLL_S)
         return moved

@@ -110,17 +110,21 @@ async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
 async def _explain(call: Call) -> Explanation:
     """Explain the pin of a session, from this node's replica.
 
-    For a shared key, all nodes are asked where its connections are.
+    The other nodes are asked for the reasons of moves that this node has missed, and for a shared
+    key, where its connections are.
     """
     pool, key = _pool_and_key(call)
     explanation = call.parts.pins.explain(pool, key)
     if explanation is None:
         raise _no_pin_error(pool)
+    session_key = SessionKey(bytes.fromhex(explanation.key))
+    if await call.parts.move_reports.fetch_missing(session_key, explanation.epoch):
+        explanation = call.parts.pins.explain(pool, key) or explanation
 
     # A room is a session whose key many clients share.
     session_pool = call.serving.plane.pools.get(PoolName(explanation.pool))
     if session_pool is not None and session_pool.has_rooms:
-        room = await call.parts.monitor.rooms.view(SessionKey(bytes.fromhex(explanation.key)))
+        room = await call.parts.monitor.rooms.view(session_key)
         # If the pool also has ordinary sticky rules, the key may not be that of a room. Only the
         # connections of rooms are counted, so it is one if it has any.
         if all(rule.is_shared for rule in session_pool.rules) or any(room.connections.values()):

@@ -1,6 +1,6 @@
 """Records how pins (stick-table entries) have changed, so that operators can look that up.
 
-No routing decision uses this history, and it is lost when the process ends.
+No routing decision uses this history. Except for its `MoveLog`, it is lost when the process ends.
 
 * `History` keeps the latest changes of each session key, as this node saw them, for `meshlb
   explain`.
@@ -14,14 +14,15 @@ Spec: protocol/spec/pins.md, Q5.
 
 import math
 import pickle
-from collections import ChainMap, OrderedDict, deque
-from collections.abc import Callable, Iterable
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final
 
 import structlog
 
-from meshlb.core.pins.pin import DRIFT_MS_MAX, MS_PER_S, NO_BACKEND, Pin
+from meshlb.cluster.pins.move_log import Move, MoveLog
+from meshlb.core.pins.pin import DRIFT_MS_MAX, MS_PER_S, Pin
 from meshlb.model import BackendName, NodeName, PoolName, SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.messages import PinRecord, Rank
@@ -42,6 +43,11 @@ ARCHIVE_RETENTION_S: Final = 7 * 86_400.0
 CHANGES_PER_KEY_MAX: Final = 8
 """The number of changes remembered for each key: the latest ones."""
 
+AGREEMENT_MS_MAX: Final = 120_000
+"""How much later than a `Move` its pin may be stamped. A node that gets no answer moves a session
+alone, and the cluster's pin for that move is made later.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class PinEvent:
@@ -53,7 +59,7 @@ class PinEvent:
     """
     what: str
     """One line for operators, such as `moved from s1 to s2 by lb-3, epoch 1: s1 is in maintenance`.
-    Only the node that caused the move knows the reason."""
+    """
 
 
 _PinVersion = tuple[BackendName, int, int, int, NodeName, NodeName, float, float]
@@ -76,26 +82,19 @@ class History:
         """The current version of each key's pin."""
         self._earlier: dict[SessionKey, list[_PinVersion]] = {}
         """The previous versions of each key's pin, oldest first."""
-        self._move_reasons: OrderedDict[tuple[SessionKey, int], str] = OrderedDict()
-        """The reason why this node moves a key away from its pin, by key and epoch of that pin."""
+        self.moves = MoveLog()
+        """The reasons of moves, including those of moves that this process has not seen."""
         self._archive: deque[tuple[float, bytes]] = deque()
         """Batches of the changes of expired pins, as (time at which to drop the batch, pickle)."""
         self._archive_bytes = 0
         self._archive_at = math.inf
         """When the first pin in `_latest` may expire, so that there is something to archive."""
 
-    def note_move_reason(self, key: SessionKey, from_epoch: int, reason: str) -> None:
-        """Record why this node moves `key` away from the pin with the epoch `from_epoch`."""
-        self._move_reasons[key, from_epoch] = reason
-        # The change that this old reason explains has dropped out of the key's history.
-        self._move_reasons.pop((key, from_epoch - CHANGES_PER_KEY_MAX - 1), None)
-        if len(self._move_reasons) > KEYS_MAX:
-            self._move_reasons.popitem(last=False)
-
     def note(self, key: SessionKey, pin: Pin | PinRecord, *, sender: NodeName, now: float) -> None:
         """Record `pin`, which the node `sender` has sent or stored.
 
-        If that version of the pin is already the latest, only its lifetime is extended.
+        If that version of the pin is already the latest, only its lifetime is extended. An
+        outdated version, which peers send from their logs or after a partition, is ignored.
         """
         backend = pin.backend
         epoch = pin.epoch
@@ -113,6 +112,8 @@ class History:
         elif latest[:4] == (backend, epoch, rank, stamp_ms):
             # It is the same version, so update only the last part, the expiry.
             self._latest[key] = (*latest[:7], max(latest[7], expires_at))
+            return
+        elif latest[7] > now and _merge_order(latest) > (epoch, rank, -stamp_ms):
             return
         else:
             earlier = self._earlier.setdefault(key, [])
@@ -132,19 +133,13 @@ class History:
             changes = {
                 key: (*self._earlier.pop(key, ()), self._latest.pop(key)) for key in expired_keys
             }
-            reasons = {
-                key_and_epoch: self._move_reasons.pop(key_and_epoch)
-                for key_and_epoch in list(self._move_reasons)
-                if key_and_epoch[0] not in self._latest
-            }
-            if changes or reasons:
-                self._archive.append((now + ARCHIVE_RETENTION_S, pickle.dumps((changes, reasons))))
+            if changes:
+                self._archive.append((now + ARCHIVE_RETENTION_S, pickle.dumps(changes)))
                 self._archive_bytes += len(self._archive[-1][1])
 
             # Most keys are gone, but a dict frees their memory only when it is copied.
             if len(changes) > len(self._latest):
                 self._latest = self._latest.copy()
-                self._move_reasons = self._move_reasons.copy()
                 self._earlier = dict(self._earlier)
             self._archive_at = min(
                 (version[7] for version in self._latest.values()), default=math.inf
@@ -156,68 +151,127 @@ class History:
         ):
             self._archive_bytes -= len(self._archive.popleft()[1])
 
-    def _versions_and_reasons(self, key: SessionKey) -> list[tuple[_PinVersion, str]]:
-        """Return the latest versions of the key's pin, oldest first, each with its move reason."""
+    def _versions_of(self, key: SessionKey) -> list[_PinVersion]:
+        """Return the versions of the key's pin that this node has seen, oldest first."""
         # A search for the key's bytes avoids unpickling the batches that cannot contain it.
         batches = [pickled for _, pickled in self._archive if bytes(key) in pickled]
-        periods = [pickle.loads(batch) for batch in batches[-CHANGES_PER_KEY_MAX:]]
+        versions: list[_PinVersion] = []
+        for batch in batches[-CHANGES_PER_KEY_MAX:]:
+            versions += pickle.loads(batch).get(key, ())
         if key in self._latest:
-            current_versions = (*self._earlier.get(key, ()), self._latest[key])
-            periods.append(({key: current_versions}, self._move_reasons))
+            versions += (*self._earlier.get(key, ()), self._latest[key])
 
-        distinct: list[tuple[_PinVersion, str]] = []
-        reasons = ChainMap[tuple[SessionKey, int], str]()
-        for versions, period_reasons in periods:
-            reasons = reasons.new_child(period_reasons)
-            for version in versions.get(key, ()):
-                # The same version appears twice if the pin was renewed in its grace period, just
-                # after it had expired. Keep one of them, with the later expiry.
-                if distinct and distinct[-1][0][:4] == version[:4]:
-                    first, reason = distinct[-1]
-                    distinct[-1] = (*first[:7], version[7]), reason
-                else:
-                    # A reason is filed under the epoch of the pin that was replaced.
-                    backend, epoch = version[:2]
-                    distinct.append((version, reasons.get((key, epoch - 1), "") if backend else ""))
-            if key in versions:  # The key's next pin may count its epochs from 0 again.
-                reasons = ChainMap()
-        return distinct[-CHANGES_PER_KEY_MAX:]
+        distinct: list[_PinVersion] = []
+        for version in versions:
+            # The same version appears twice if the pin was renewed in its grace period, just after
+            # it had expired. Keep one of them, with the later expiry.
+            if distinct and distinct[-1][:4] == version[:4]:
+                distinct[-1] = (*distinct[-1][:7], version[7])
+            else:
+                distinct.append(version)
+        return distinct
 
-    def events_of(self, key: SessionKey) -> tuple[PinEvent, ...]:
-        """Return the latest changes of a key, oldest first."""
-        events: list[PinEvent] = []
-        previous_backend = NO_BACKEND
-        previous_expires_at = 0.0
-        for version, move_reason in self._versions_and_reasons(key):
-            backend, epoch, rank, stamp_ms, claimer, sender, received_at, expires_at = version
-            if not events and 0 < stamp_ms < received_at * MS_PER_S - DRIFT_MS_MAX:
-                # The pin is older than this key's history, which has begun with a mere renewal.
-                received_at = stamp_ms / MS_PER_S
-            reason = move_reason
-            if previous_backend and backend and received_at >= previous_expires_at:
-                # The previous pin had expired, so this is a new pin rather than a move.
-                reason = f"the pin to {previous_backend} had expired"
-                previous_backend = NO_BACKEND
-            action = _describe_change(backend, epoch, previous_backend, is_first=not events)
-            rank_suffix = "" if rank == Rank.QUORATE else f", {Rank(rank).name.lower()}"
-            sender_suffix = "" if sender == claimer else f" (reported by {sender})"
-            line = f"{action} by {claimer}, epoch {epoch}{rank_suffix}{sender_suffix}"
-            events.append(PinEvent(received_at, f"{line}: {reason}" if reason else line))
-            previous_backend = backend
-            previous_expires_at = expires_at
-        return tuple(events)
+    def events_of(self, key: SessionKey, current: Pin | None = None) -> tuple[PinEvent, ...]:
+        """Return the latest changes of a key, oldest first.
+
+        They end with `current`, the pin in the table. That may have come from the disk or with a
+        peer's whole table, so that `note` has not seen it.
+        """
+        moves = self.moves.moves_of(key)
+        versions = self._versions_of(key)
+        if current is not None:
+            versions = _ending_with(current, versions)
+        versions = _with_missed_moves(versions, moves)[-CHANGES_PER_KEY_MAX:]
+        return tuple(
+            _event(version, previous, _move_to(version, moves))
+            for previous, version in zip([None, *versions], versions, strict=False)
+        )
 
 
-def _describe_change(
-    backend: BackendName, epoch: int, previous_backend: BackendName, *, is_first: bool
-) -> str:
-    """Describe a change in a few words; `is_first` if it is the oldest one still remembered."""
+def _merge_order(version: _PinVersion) -> tuple[int, int, int]:
+    """Return the first parts of `core.pins.pin.merge_order`; the greater version wins."""
+    _, epoch, rank, stamp_ms = version[:4]
+    return epoch, rank, -stamp_ms
+
+
+def _ending_with(pin: Pin, versions: list[_PinVersion]) -> list[_PinVersion]:
+    """Return the `versions` that have led to `pin`, and then its own."""
+    identity = (pin.backend, pin.epoch, int(pin.rank), pin.stamp_ms)
+    for index, version in enumerate(versions):
+        if version[:4] == identity:
+            return versions[: index + 1]
+    made_at = pin.stamp_ms / MS_PER_S
+    return [*versions, (*identity, pin.claimer, pin.claimer, made_at, pin.expires_at)]
+
+
+def _move_to(version: _PinVersion, moves: Sequence[Move]) -> Move | None:
+    """Return the move that has made `version`; None if there was none, or it is unknown."""
+    backend, epoch, _, stamp_ms, claimer = version[:5]
+    # A key that is pinned again after a long pause counts its epochs from 0 again.
+    candidates = (
+        move
+        for move in moves
+        if (move.moved_to, move.epoch, move.claimer) == (backend, epoch, claimer)
+        and abs(move.stamp_ms - stamp_ms) <= AGREEMENT_MS_MAX
+    )
+    return min(candidates, key=lambda move: abs(move.stamp_ms - stamp_ms), default=None)
+
+
+def _move_before(move: Move, moves: Sequence[Move]) -> Move | None:
+    """Return the move to the pin that `move` has replaced; None if it is unknown."""
+    candidates = (
+        earlier
+        for earlier in moves
+        if (earlier.moved_to, earlier.epoch + 1) == (move.moved_from, move.epoch)
+        and earlier.stamp_ms <= move.stamp_ms
+    )
+    return max(candidates, key=lambda earlier: earlier.stamp_ms, default=None)
+
+
+def _with_missed_moves(versions: Sequence[_PinVersion], moves: Sequence[Move]) -> list[_PinVersion]:
+    """Return `versions`, with those between them that this process knows only from `moves`."""
+    complete: list[_PinVersion] = []
+    for version in versions:
+        previous_epoch = complete[-1][1] if complete else 0
+        missed: list[_PinVersion] = []
+        move = _move_to(version, moves)
+        while move and (move := _move_before(move, moves)) and move.epoch > previous_epoch:
+            identity = (move.moved_to, move.epoch, int(Rank.QUORATE), move.stamp_ms)
+            missed.append(
+                (*identity, move.claimer, move.claimer, move.stamp_ms / MS_PER_S, math.inf)
+            )
+        complete += (*reversed(missed), version)
+    return complete
+
+
+def _event(version: _PinVersion, previous: _PinVersion | None, move: Move | None) -> PinEvent:
+    """Describe how `version` came to follow the `previous` one; `move` has made it, if known."""
+    backend, epoch, rank, stamp_ms, claimer, sender, seen_at, _ = version
+    is_new_epoch = previous is None or previous[1] != epoch
+    if is_new_epoch and 0 < stamp_ms < seen_at * MS_PER_S - DRIFT_MS_MAX:
+        seen_at = stamp_ms / MS_PER_S  # This node has only seen a later renewal, or an old log.
+
+    action = f"pinned to {backend}"
+    reason = ""
     if not backend:
-        return "unpinned"
-    if previous_backend not in (NO_BACKEND, backend):
-        return f"moved from {previous_backend} to {backend}"
-    # An epoch above 0 shows that the key had an earlier pin, even if that pin is not remembered.
-    return f"moved to {backend}" if epoch and is_first else f"pinned to {backend}"
+        action = "unpinned"
+    elif move is not None and (previous is None or previous[:2] != version[:2]):
+        action = f"moved from {move.moved_from} to {backend}"
+        reason = move.reason
+    elif previous is not None and previous[0]:
+        previous_backend, previous_epoch = previous[:2]
+        if seen_at >= previous[7]:
+            reason = f"the pin to {previous_backend} had expired"
+        # After a gap in the epochs, the backend that the session has left is unknown.
+        elif previous_backend != backend and epoch <= previous_epoch + 1:
+            action = f"moved from {previous_backend} to {backend}"
+            if epoch == previous_epoch:
+                reason = "nodes that could not reach each other had both pinned the key"
+
+    rank_suffix = "" if rank == Rank.QUORATE else f", {Rank(rank).name.lower()}"
+    sender_suffix = "" if sender == claimer else f" (reported by {sender})"
+    line = f"{action} by {claimer}, epoch {epoch}{rank_suffix}{sender_suffix}"
+    return PinEvent(seen_at, f"{line}: {reason}" if reason else line)
 
 
 HEALING_S: Final = 10.0

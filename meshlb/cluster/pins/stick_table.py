@@ -37,6 +37,7 @@ from meshlb.errors import NoQuorumError
 from meshlb.hooks import LateBound
 from meshlb.model import KeySource, SessionKey
 from meshlb.net.callbacks import answer_of
+from meshlb.net.containment import Contained
 from meshlb.wire.messages import Rank
 
 
@@ -120,11 +121,7 @@ class MemberTable:
     def claim_as_proposed(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Send a claim to the cluster as it is, unless strict mode refuses it."""
         if proposal.moved_from:
-            reason = self._policy.get().why_unusable(proposal.pool, proposal.moved_from)
-            if not proposal.is_failover:
-                # This follows a move by the proxy that meshlb is replacing.
-                reason = "the old proxy has moved the session"
-            self._pins.history.note_move_reason(proposal.key, proposal.moved_from_epoch, reason)
+            on_done = partial(self._on_move_claimed, proposal, self._why_moving(proposal), on_done)
 
         if not self.is_strict:
             self._pins.claim_soon(proposal, on_done)
@@ -134,6 +131,24 @@ class MemberTable:
             # Without the majority, strict mode starts no session, but lets an existing one go on.
             pin = self._renew_if_in_grace(proposal)
             on_done(pin or self._count_refusal("this node is in a minority of the cluster"))
+
+    def _why_moving(self, proposal: Proposal) -> str:
+        if proposal.is_failover:
+            return self._policy.get().why_unusable(proposal.pool, proposal.moved_from)
+        # Without a command, this follows a move by the proxy that meshlb is replacing.
+        operator_reasons = self._pins.history.moves.operator_reasons
+        return operator_reasons.get(proposal.key, "the old proxy has moved the session")
+
+    def _on_move_claimed(
+        self, proposal: Proposal, reason: str, on_done: OnClaimed, outcome: Pin | NoQuorumError
+    ) -> None:
+        """Record the reason if this claim has moved the session, and pass its outcome on."""
+        if isinstance(outcome, Pin):
+            with Contained("history of pins"):
+                self._pins.history.moves.note_claim(
+                    proposal, outcome, claimer=self._membership.me.name, reason=reason
+                )
+        on_done(outcome)
 
     def _renew_if_in_grace(self, proposal: Proposal) -> Pin | None:
         """Renew and return an agreed pin that has only just expired; None if there is no such pin.

@@ -11,6 +11,7 @@ from importlib import import_module
 LIMITS = (
     ("store.pins.pin_journal", "BATCH_PINS_MIN", 512),  # Each worker has a copy of the batch.
     ("cluster.pins.history", "ARCHIVE_BYTES_MAX", 64 << 10),
+    ("cluster.pins.move_log", "MOVES_MAX", 128),
     ("core.monitoring.served_before", "TABLE_SIZE_MAX", 64),
     ("core.monitoring.served_before", "EVICTED_AT_ONCE", 4),
     ("logs.recent_events", "EVENTS_MAX", 128),

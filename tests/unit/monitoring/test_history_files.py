@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from meshlb.cluster.pins.move_log import MoveLog
 from meshlb.core.protocols.http.forwarded_guard import FORWARDED, ForwardedGuard
 from meshlb.logs.recent_events import RecentEvents
 from meshlb.logs.recent_moves import RecentMoves
@@ -56,7 +57,9 @@ async def test_moves_are_saved_once_the_disk_works_again(tmp_path: Path, autojum
     folder = tmp_path / "missing"
     async with trio.open_nursery() as nursery:
         guard = ForwardedGuard(float, print)
-        nursery.start_soon(keep_saving_history, folder, AddressAges(), guard, RecentEvents(), moves)
+        nursery.start_soon(
+            keep_saving_history, folder, AddressAges(), guard, MoveLog(), RecentEvents(), moves
+        )
         await trio.sleep(5)
         folder.mkdir()
         with trio.fail_after(100_000):
@@ -97,7 +100,9 @@ async def test_a_proxy_stays_listed_over_restarts_until_it_is_dropped(tmp_path: 
 
     async def stop(guard: ForwardedGuard) -> None:
         with trio.move_on_after(0):
-            await keep_saving_history(tmp_path, AddressAges(), guard, RecentEvents(), RecentMoves())
+            await keep_saving_history(
+                tmp_path, AddressAges(), guard, MoveLog(), RecentEvents(), RecentMoves()
+            )
 
     guard = restarted()
     guard.observe("web", b"fd00::9", FORWARDED)

@@ -1,5 +1,7 @@
 from dataclasses import replace
 
+import pytest
+
 from meshlb.cluster.pins.history import (
     ARCHIVE_BYTES_MAX,
     ARCHIVE_RETENTION_S,
@@ -10,6 +12,7 @@ from meshlb.cluster.pins.history import (
     History,
     PinMove,
 )
+from meshlb.cluster.pins.move_log import Move
 from meshlb.core.pins.pin import Pin
 from meshlb.model import BackendName, KeySource, NodeName, PoolName
 from meshlb.wire.messages import Rank
@@ -17,6 +20,17 @@ from tests.fakes.pins import a_key
 
 A, B = NodeName("a"), NodeName("b")
 PIN = Pin(PoolName("app"), BackendName("s1"), KeySource.HEADER, 0, Rank.QUORATE, 7, A, 100.0)
+
+
+def moved(history: History, old: Pin, backend: str, reason: str) -> Pin:
+    """Tell `history` of a move of the key 1, and return the new pin, which it has not seen yet."""
+    pin = replace(old, backend=backend, epoch=old.epoch + 1, stamp_ms=old.stamp_ms + 1)
+    history.moves.add(Move(a_key(1), pin.epoch, pin.stamp_ms, A, old.backend, backend, reason))
+    return pin
+
+
+def lines_of(history: History, current: Pin | None = None) -> list[str]:
+    return [event.what for event in history.events_of(a_key(1), current)]
 
 
 def test_a_history_records_each_change_with_its_author_and_reporter() -> None:
@@ -39,21 +53,53 @@ def test_a_key_that_is_pinned_again_after_it_was_unpinned_has_not_moved() -> Non
     history.note(a_key(1), replace(PIN, epoch=2), sender=A, now=2.0)
     history.note(a_key(2), replace(PIN, epoch=2), sender=A, now=2.0)
     assert history.events_of(a_key(1))[1].what == "pinned to s1 by a, epoch 2"
-    assert history.events_of(a_key(2))[0].what == "moved to s1 by a, epoch 2", (
-        "what it was is not known"
-    )
+    assert history.events_of(a_key(2))[0].what == "pinned to s1 by a, epoch 2"
 
 
-def test_the_node_that_moves_a_key_records_the_reason() -> None:
+def test_a_move_has_its_reason_if_that_is_known() -> None:
     history = History()
     history.note(a_key(1), PIN, sender=A, now=1.0)
-    history.note_move_reason(a_key(1), 0, "s1 is in maintenance")
-    history.note(a_key(1), replace(PIN, backend=BackendName("s2"), epoch=1), sender=A, now=2.0)
+    history.note(a_key(1), moved(history, PIN, "s2", "s1 is in maintenance"), sender=A, now=2.0)
     history.note(a_key(1), replace(PIN, backend=BackendName("s1"), epoch=2), sender=A, now=3.0)
-    assert [note.what for note in history.events_of(a_key(1))] == [
+    assert lines_of(history) == [
         "pinned to s1 by a, epoch 0",
         "moved from s1 to s2 by a, epoch 1: s1 is in maintenance",
         "moved from s2 to s1 by a, epoch 2",
+    ]
+
+
+@pytest.mark.parametrize(
+    "outdated",
+    [{"epoch": 0}, {"rank": Rank.MINORITY}, {"rank": Rank.PROVISIONAL}, {"stamp_ms": 8}],
+)
+def test_a_pin_that_loses_the_merge_is_not_a_move(outdated: dict[str, int]) -> None:
+    history = History()
+    pin = replace(PIN, epoch=1)
+    history.note(a_key(1), pin, sender=A, now=1.0)
+    history.note(a_key(1), replace(pin, backend="s2", **outdated), sender=B, now=2.0)
+    history.note(a_key(1), pin, sender=A, now=3.0)
+    assert lines_of(history) == ["pinned to s1 by a, epoch 1"]
+
+
+def test_a_history_ends_with_the_pin_in_the_table() -> None:
+    history = History()
+    assert lines_of(history, PIN) == ["pinned to s1 by a, epoch 0"], "it was on the disk"
+    history.note(a_key(1), replace(PIN, backend="s2", rank=Rank.MINORITY), sender=A, now=1.0)
+    assert lines_of(history, PIN)[1] == (
+        "moved from s2 to s1 by a, epoch 0: "
+        "nodes that could not reach each other had both pinned the key"
+    )
+    assert lines_of(history, replace(PIN, epoch=2))[1] == "pinned to s1 by a, epoch 2", (
+        "the backend of epoch 1 is unknown"
+    )
+
+
+def test_moves_that_this_process_has_not_seen_are_listed_from_the_log() -> None:
+    history = History()
+    pin = moved(history, moved(history, PIN, "s2", "s1 is down"), "s3", "s2 is down")
+    assert lines_of(history, pin) == [
+        "moved from s1 to s2 by a, epoch 1: s1 is down",
+        "moved from s2 to s3 by a, epoch 2: s2 is down",
     ]
 
 
@@ -83,31 +129,13 @@ def test_the_moves_of_two_pins_of_one_key_keep_their_own_reasons() -> None:
         history.archive_expired(now)
         pin = replace(PIN, stamp_ms=now * 1_000, expires_at=now + 100.0)
         history.note(a_key(1), pin, sender=A, now=now)
-        if reason:
-            history.note_move_reason(a_key(1), 0, reason)
-        history.note(a_key(1), replace(pin, backend=BackendName("s2"), epoch=1), sender=A, now=now)
+        next_pin = replace(pin, backend="s2", epoch=1)
+        history.note(
+            a_key(1), moved(history, pin, "s2", reason) if reason else next_pin, sender=A, now=now
+        )
     moves = history.events_of(a_key(1))[1::2]
     reasons = [move.what.partition(": ")[2] for move in moves]
     assert reasons == ["s1 is down", "", "s1 is in maintenance"]
-
-
-def test_a_reason_that_is_archived_before_its_move_is_shown() -> None:
-    history = History()
-    history.note(a_key(2), PIN, sender=A, now=1.0)
-    history.note_move_reason(a_key(1), 0, "s2 is down")
-    history.archive_expired(100.0)
-    history.note(a_key(1), replace(PIN, epoch=1), sender=A, now=100.0)
-    assert history.events_of(a_key(1))[0].what.endswith(": s2 is down")
-
-
-def test_reasons_are_bounded() -> None:
-    history = History()
-    for number in range(KEYS_MAX + 1):
-        history.note_move_reason(a_key(number), 0, "s1 is down")
-    for number in (0, KEYS_MAX):
-        history.note(a_key(number), replace(PIN, epoch=1), sender=A, now=1.0)
-    assert ": " not in history.events_of(a_key(0))[0].what
-    assert history.events_of(a_key(KEYS_MAX))[0].what.endswith(": s1 is down")
 
 
 def test_a_touch_or_a_repetition_is_no_event() -> None:
@@ -158,12 +186,10 @@ def test_moves_beyond_the_limit_are_counted_but_not_followed() -> None:
 
 def test_packed_changes_read_the_same_until_they_end() -> None:
     packed, plain = History(), History()
-    moved = replace(PIN, backend=BackendName("s2"), epoch=1, expires_at=200.0)
-    for now, pin in ((1, PIN), (100, replace(PIN, expires_at=150.0)), (120, moved), (300, PIN)):
+    second = replace(PIN, backend=BackendName("s2"), epoch=1, expires_at=200.0)
+    for now, pin in ((1, PIN), (100, replace(PIN, expires_at=150.0)), (120, second), (300, PIN)):
         packed.archive_expired(now)
         for history in (packed, plain):
-            if pin is moved:
-                history.note_move_reason(a_key(1), 0, "s1 is down")
             history.note(a_key(1), pin, sender=A, now=now)
         assert packed.events_of(a_key(1)) == plain.events_of(a_key(1))
     packed.archive_expired(400)

@@ -1,0 +1,92 @@
+"""`meshlb explain` tells the same true story at every node, also after kills and restarts."""
+
+import asyncio
+from collections import Counter
+from itertools import pairwise
+
+from tests.peers.conftest import StartMesh
+from tests.peers.harness.child import wait_until
+from tests.peers.harness.mesh import HEADER, Mesh, Node, alive
+from tests.peers.harness.sessions import ask_anybody, keys
+from tests.peers.harness.upgrades import upgrade
+
+USERS = keys("user", 24)
+
+
+class Journeys:
+    """Moves sessions, and compares where they really were with what the nodes say."""
+
+    def __init__(self, mesh: Mesh) -> None:
+        self._mesh = mesh
+        served = asyncio.run(ask_anybody(mesh.ports, USERS))
+        self._backends = {user: [backend] for user, backend in served.items()}
+
+    def empty(self, backend: str, mover: Node) -> None:
+        """Let `mover` move all sessions of `backend`, by a short maintenance."""
+        path = f"/v1/pools/app/backends/{backend}/state"
+        assert mover.ask(path, method="PUT", body={"state": "maintenance"})[0] == 200
+        for user, served_by in asyncio.run(ask_anybody([mover.port], USERS)).items():
+            if served_by != self._backends[user][-1]:
+                self._backends[user].append(served_by)
+        assert mover.ask(path, method="PUT", body={"state": "up"})[0] == 200
+
+    def faults(self) -> Counter[str]:
+        """Count the explanations of each running node that are wrong, by what is wrong."""
+        running = [node for node in self._mesh.nodes if node.is_running]
+        wait_until(lambda: all(node.pins() == running[0].pins() for node in running), "pins agree")
+        faults = Counter[str]()
+        for node in running:
+            for user, backends in self._backends.items():
+                history = node.ask(f"/v1/explain?pool=app&key={user}")[1]["history"]
+                lines = [change["what"] for change in history]
+                moves = [line for line in lines if line.startswith("moved")]
+                told = [(move.partition(" by ")[0], move.partition(": ")[2]) for move in moves]
+                true = [
+                    (f"moved from {old} to {new}", f"{old} is in maintenance")
+                    for old, new in pairwise(backends)
+                ]
+                faults["no history"] += not lines
+                faults["wrong backend"] += bool(lines) and f"to {backends[-1]} " not in lines[-1]
+                faults["wrong moves or reasons"] += told != true
+        return +faults
+
+
+def test_every_node_explains_every_move_after_kills_and_restarts(start_mesh: StartMesh) -> None:
+    mesh = start_mesh(plain=3, sticky=[HEADER])
+    first, second, third = mesh.nodes
+    journeys = Journeys(mesh)
+    faults = {}
+
+    def kill(node: Node, observer: Node) -> None:
+        node.kill()
+        wait_until(lambda: node.name not in alive(observer), f"{node.name} is missed")
+
+    journeys.empty("s1", first)
+    faults["no fault"] = journeys.faults()
+
+    kill(third, first)
+    mesh.start_again([third])
+    faults["a node was killed"] = journeys.faults()
+
+    kill(first, second)
+    faults["the node that made the moves is dead"] = journeys.faults()
+
+    journeys.empty("s2", second)
+    mesh.start_again([first])
+    faults["a node has missed moves"] = journeys.faults()
+
+    for node in mesh.nodes:
+        node.terminate()
+    mesh.start()
+    faults["all nodes were restarted"] = journeys.faults()
+
+    assert {step: dict(counts) for step, counts in faults.items() if counts} == {}
+
+
+def test_a_single_node_explains_its_moves_after_an_upgrade(start_mesh: StartMesh) -> None:
+    mesh = start_mesh(size=1, plain=3, sticky=[HEADER])
+    (node,) = mesh.nodes
+    journeys = Journeys(mesh)
+    journeys.empty("s1", node)
+    upgrade(node)
+    assert not journeys.faults()
