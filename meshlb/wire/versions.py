@@ -96,6 +96,8 @@ class Feature(enum.IntFlag):
     """This member drops pins after an absence only if a peer's streak shows that it saw them go."""
     EVENTS = 70368744177664
     """This member reports its recent events and moves of sessions on request."""
+    MOVES = 8796093022208
+    """This member reports on request why a session has moved."""
 
 
 TERM_SHIFT: Final = 48
@@ -141,6 +143,7 @@ ALL_FEATURES: Final = (
     | Feature.LOST_CHANNELS
     | Feature.STREAKS
     | Feature.EVENTS
+    | Feature.MOVES
 )
 NO_FEATURES: Final = Feature(0)
 """The empty set of features."""

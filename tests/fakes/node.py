@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 from urllib.parse import urlsplit
 
 from prometheus_client.core import Metric
@@ -239,6 +240,7 @@ class FakeNode:
             keys=self.keys,
             metrics=make_registry(self.metrics),
             audit_log=SimpleNamespace(log_request=lambda request, body, by: None),
+            move_reports=SimpleNamespace(fetch_missing=AsyncMock(return_value=False)),
             pins=SimpleNamespace(search=self.pins, explain=self.explain, unpin=self.unpin),
             rollouts=SimpleNamespace(record=self._refuse_rollouts),
             splits=SimpleNamespace(
@@ -268,6 +270,9 @@ class FakeNode:
             leave=self.leave,
             addresses=SimpleNamespace(
                 is_away=True,
+                holders=dict,
+                next_giver=lambda: None,
+                request_rebalance=lambda: None,
                 is_upgrading=False,
                 stay_away=self._drain,
                 wait_for_drain=self._wait_for_drain,
@@ -286,7 +291,10 @@ class FakeNode:
                 pusher=self,
                 certificates=SimpleNamespace(issuances=tuple),
                 reloader=SimpleNamespace(
-                    reload=self.reload, warnings=(), certificate_dates=SimpleNamespace(lifetimes=())
+                    reload=self.reload,
+                    settings=SimpleNamespace(node=SimpleNamespace(shutdown_timeout_s=10.0)),
+                    warnings=(),
+                    certificate_dates=SimpleNamespace(lifetimes=()),
                 ),
             ),
             serving=SimpleNamespace(

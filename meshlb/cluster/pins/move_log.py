@@ -94,7 +94,8 @@ class MoveLog:
     def moves_of(self, key: SessionKey) -> list[Move]:
         """Return the moves of `key`, in the order in which this node has learned of them."""
         # A search for the key's bytes avoids unpacking the moves of other keys.
-        found = (_CODEC.unpack(packed) for packed in self._packed if key in packed)
+        key_bytes = bytes(key)
+        found = (_CODEC.unpack(packed) for packed in self._packed if key_bytes in packed)
         return [move for move in found if move.key == key]
 
     def pack(self) -> list[str]:

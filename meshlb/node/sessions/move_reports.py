@@ -10,13 +10,14 @@ from typing import Final
 
 import trio
 
-from meshlb.cluster.asking import ANSWER_S_MAX, Waiter
+from meshlb.cluster.asking import ANSWER_S_MAX, Inquiry, Waiter
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.pins.history import CHANGES_PER_KEY_MAX
 from meshlb.cluster.pins.move_log import Move
 from meshlb.model import NodeName, SessionKey
 from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic
+from meshlb.wire.versions import Feature
 
 POST_EVERY_S: Final = 0.1
 """The pause between two posts. The moves that a killed node has not posted lose their reasons."""
@@ -26,23 +27,35 @@ MOVES_PER_POST_MAX: Final = 200
 
 # With `in_lockdown`, a topic stays in use while the cluster replaces stolen secrets.
 MOVED: Final = Topic("sessions-moved", tuple[Move, ...], in_lockdown=True)
-SURVEY: Final = Topic("moves-survey", SessionKey, in_lockdown=True)
 
 
 class MoveReports:
     """Sends this node's moves to the other nodes, and adds theirs to its `MoveLog`."""
 
     def __init__(self, mesh: Mesh) -> None:
-        """Answer the other members from now on; the caller has to start `run`."""
+        """Receive the moves of other members from now on; the caller has to start `run`."""
         self._mesh = mesh
         self._moves = mesh.pins.history.moves
         self._waiter = Waiter()
         self._moves.on_own_move.subscribe(self._waiter.wake)
         mesh.broadcasts.handle(MOVED, self._on_moves)
-        mesh.broadcasts.handle(SURVEY, self._on_survey)
+        self._inquiry = Inquiry(
+            mesh,
+            "moves",
+            SessionKey,
+            tuple[Move, ...],
+            self._on_query,
+            feature=Feature.MOVES,
+            in_lockdown=True,
+        )
 
     async def run(self) -> None:
-        """Post this node's moves until cancelled."""
+        """Post this node's moves, and answer the other nodes, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._inquiry.run)
+            await self._post_own_moves()
+
+    async def _post_own_moves(self) -> None:
         unsent = self._moves.unsent
         while True:
             await self._waiter.until(lambda: bool(unsent))
@@ -58,13 +71,13 @@ class MoveReports:
         listed_epochs = {*range(max(1, epoch - CHANGES_PER_KEY_MAX + 1), epoch + 1)}
         if not epoch or listed_epochs <= {move.epoch for move in self._moves.moves_of(key)}:
             return False
-        # The other nodes post their answers before they acknowledge the broadcast.
-        await self._mesh.broadcasts.broadcast(SURVEY, key, timeout_s=ANSWER_S_MAX)
+        result = await self._inquiry.ask(key, timeout_s=ANSWER_S_MAX)
+        for name, moves in result.answers.items():
+            self._on_moves(name, moves)
         return True
 
-    def _on_survey(self, sender: NodeName, key: SessionKey) -> None:
-        if moves := self._moves.moves_of(key)[-CHANGES_PER_KEY_MAX:]:
-            self._mesh.best_effort.post(MOVED, tuple(moves), to=sender)
+    async def _on_query(self, key: SessionKey) -> tuple[Move, ...]:
+        return tuple(self._moves.moves_of(key)[-CHANGES_PER_KEY_MAX:])
 
     def _on_moves(self, sender: NodeName, moves: tuple[Move, ...]) -> None:
         for move in moves:

@@ -6,7 +6,8 @@ from itertools import pairwise
 
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import wait_until
-from tests.peers.harness.mesh import HEADER, Mesh, Node, alive
+from tests.peers.harness.commands import command
+from tests.peers.harness.mesh import HEADER, Mesh, Node, alive, replace_in_file
 from tests.peers.harness.sessions import ask_anybody, keys
 from tests.peers.harness.upgrades import upgrade
 
@@ -20,6 +21,12 @@ class Journeys:
         self._mesh = mesh
         served = asyncio.run(ask_anybody(mesh.ports, USERS))
         self._backends = {user: [backend] for user, backend in served.items()}
+        # Renewals put copies of a pin into the logs of other nodes, where they outlast its move.
+        # A longer ttl makes the next visit renew the pin at once.
+        for node in mesh.nodes:
+            replace_in_file(node, ('"X-Session" }', '"X-Session", ttl = "1d" }'))
+            assert node.ask("/v1/reload", method="POST")[0] == 200
+        assert asyncio.run(ask_anybody(mesh.ports[::-1], USERS)) == served
 
     def empty(self, backend: str, mover: Node) -> None:
         """Let `mover` move all sessions of `backend`, by a short maintenance."""
@@ -90,3 +97,18 @@ def test_a_single_node_explains_its_moves_after_an_upgrade(start_mesh: StartMesh
     journeys.empty("s1", node)
     upgrade(node)
     assert not journeys.faults()
+
+
+def test_every_node_says_that_an_operator_has_moved_a_session(start_mesh: StartMesh) -> None:
+    mesh = start_mesh(plain=2, sticky=[HEADER])
+    first = mesh.nodes[0]
+    admin = ("--admin", f"127.0.0.1:{first.admin_port}")
+    assert command("drain", "s2", *admin).returncode == 0
+    asyncio.run(ask_anybody(mesh.ports, USERS))
+    assert command("ready", "s2", *admin).returncode == 0
+    assert command("rebalance", "--pool", "app", *admin).returncode == 0
+    wait_until(lambda: all(node.pins() == first.pins() for node in mesh.nodes), "pins agree")
+    for node in mesh.nodes:
+        stories = [node.ask(f"/v1/explain?pool=app&key={user}")[1] for user in USERS]
+        reasons = Counter(story["history"][-1]["what"].partition(": ")[2] for story in stories)
+        assert reasons == {"an operator rebalanced the pool": 12, "": 12}

@@ -373,3 +373,7 @@ def test_only_the_first_byte_of_a_stream_can_announce_tls() -> None:
     welcome(initiator(), dialled)
     with pytest.raises(WireError):
         dialled.receive(b"\x16")
+
+
+def test_no_feature_has_the_bit_of_a_member_that_stands_aside() -> None:
+    assert max(Feature) < 1 << (TERM_SHIFT - 1)
