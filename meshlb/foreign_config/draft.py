@@ -288,6 +288,7 @@ class Draft:
             folder of the new file.
         files: the names and texts of these files.
         addresses: the floating (virtual) IP addresses for `[cluster]`, as an ordered set.
+        preempt: whether these addresses may move back to a machine that has returned.
         members: the addresses of the machines that share them, for `join`, if they are known.
         defaults: the advice for each default of the old proxy that meshlb does not share.
         mapped_ipv4_binds: the IPv4 listener addresses whose clients the old proxy accepts on an
@@ -300,6 +301,7 @@ class Draft:
     can_write_files: bool = False
     files: dict[str, str] = field(default_factory=dict)
     addresses: dict[str, None] = field(default_factory=dict)
+    preempt: bool = True
     members: dict[str, None] = field(default_factory=dict)
     notes: Notes = field(default_factory=Notes)
     listeners: list[ListenerDraft] = field(default_factory=list)

@@ -135,6 +135,7 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
             draft.notes.add_route_lost(directive, "is not read: write it out, and import again")
     for instance in root.find_all("vrrp_instance"):
         _read_instance(instance, draft)
+    _read_preemption([*root.find_all("vrrp_instance")], draft)
     for group in root.find_all("vrrp_sync_group"):
         draft.notes.add_for_line(group, "meshlb moves each address independently of the others")
         _note_unconverted(group, _SYNC_GROUP_ADVICE, draft)
@@ -170,6 +171,30 @@ def _read_instance(instance: Directive, draft: Draft) -> None:
         sorted(str(address) for address in addresses if address is not None)
     )
     _note_unconverted(instance, _INSTANCE_ADVICE, draft)
+
+
+def _read_preemption(instances: Sequence[Directive], draft: Draft) -> None:
+    """Convert `nopreempt`. A node has one such option, which then applies to all its addresses."""
+    preempting = []
+    for instance in instances:
+        nopreempt = instance.find_last("nopreempt")
+        scope = Scope((instance,))
+        if nopreempt is None:
+            preempting.append(instance)
+        elif scope.use_value("state") == "MASTER" or scope.use_value("priority") == "255":
+            preempting.append(instance)
+            advice = (
+                "keepalived ignores this with `state MASTER` or `priority 255`; to keep addresses "
+                "where they are, set `preempt = false` in [cluster]"
+            )
+            draft.notes.add_for_line(nopreempt, advice)
+        else:
+            draft.preempt = False
+
+    for instance in preempting:
+        if not draft.preempt:
+            advice = "`preempt = false` keeps its addresses in place too, until `meshlb rebalance`"
+            draft.notes.add_for_line(instance, advice)
 
 
 def _read_virtual_server(server: Directive, groups: dict[str, Directive], draft: Draft) -> None:

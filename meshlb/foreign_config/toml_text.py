@@ -43,6 +43,8 @@ def cluster_options(draft: Draft) -> Iterator[str]:
     """Yield the options of `[cluster]` for floating addresses and the machines that share them."""
     if draft.addresses:
         yield f"addresses = {_toml_value(None, [*draft.addresses])}"
+    if not draft.preempt:
+        yield "preempt = false"
     if draft.members:
         yield f"join = {_toml_value(None, [*draft.members])}"
 

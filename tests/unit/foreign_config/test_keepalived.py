@@ -252,3 +252,23 @@ def test_a_setting_that_is_not_understood_is_noted(text: str, quoted: str) -> No
 def test_a_weight_is_understood_only_by_some_schedulers(scheduler: str, weight: int | None) -> None:
     written = tomllib.loads(read(VIRTUAL_SERVER % (f"lb_algo {scheduler}", "")).text)
     assert written["pool"]["tcp-3306"]["backend"][0].get("weight") == weight
+
+
+@pytest.mark.parametrize(
+    ("instances", "is_converted", "note"),
+    [
+        ([""], False, ""),
+        (["state BACKUP\nnopreempt"], True, ""),
+        (["state MASTER\nnopreempt"], False, "keepalived ignores this"),
+        (["state BACKUP\npriority 255\nnopreempt"], False, "keepalived ignores this"),
+        (["state BACKUP\nnopreempt", ""], True, "keeps its addresses in place too"),
+    ],
+)
+def test_nopreempt_is_converted_where_keepalived_obeys_it(
+    instances: list[str], is_converted: bool, note: str
+) -> None:
+    text = "".join(VRRP_INSTANCE % lines for lines in instances)
+    found = read(text + VIRTUAL_SERVER % ("", ""))
+    assert ("# There: preempt = false\n" in found.text) == is_converted
+    notes = [line for line in found.notes.lines() if "preempt" in line]
+    assert [note in line for line in notes] == ([True] if note else [])
