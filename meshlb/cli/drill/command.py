@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 REPORT_PATH: Final = click.Path(dir_okay=False, readable=False, path_type=Path)
 
 USED_BY_MACHINE: Final = (
-    *("sessions", "rate", "hold_s", "timeout_s"),
+    *("sessions", "rate", "hold_s", "timeout_s", "await_return"),
     *("max_gap_s", "max_gap_for", "max_errors"),
 )
 """The options that the scenario `machine` (the loss of a simulated machine) uses."""
@@ -140,6 +140,11 @@ REFUSED_BY_MACHINE: Final = (
     type=SecondsRange(0.1, 86_400.0),
     help="Seconds after which either command is stopped, and the drill fails.",
 )
+@click.option(
+    "--await-return",
+    is_flag=True,
+    help="After the repair, go on until floating addresses have moved back, for up to two minutes.",
+)
 @click.option("--report", "html", type=REPORT_PATH, help="Write a report as one HTML page to FILE.")
 @click.option("--junit", type=REPORT_PATH, help="Write the checks as JUnit XML to FILE.")
 @click.option("--title", default="", help="The heading of the reports.")
@@ -163,8 +168,8 @@ def drill(clients: Sequence[AdminClient], as_json: bool, **options: Any) -> None
     `file` reads several kinds of traffic and several faults from FILE, and gives one verdict.
 
     A [[fault]] of that file has `command`, `drain` or `maintenance`, and may have `repair`, `hold`,
-    `seconds`, `command_timeout`, `max_gap` and `max_errors`; of two limits the higher applies.
-    Relative paths begin at the file's folder, except in commands.
+    `seconds`, `command_timeout`, `await_return`, `max_gap` and `max_errors`; of two limits the
+    higher applies. Relative paths begin at the file's folder, except in commands.
 
     The token needs the role `read`, or `steer` for `drain` and `maintenance`. At a Redis port, the
     drill writes keys that begin with meshlb:drill- and expire after two hours. --json has the

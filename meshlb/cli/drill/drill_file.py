@@ -26,7 +26,7 @@ ADMIN_KEYS: Final = ("admin", "token_file", "admin_ca", "admin_cert", "admin_key
 """The keys that say how to reach the nodes' admin APIs."""
 TOP_LEVEL_KEYS: Final = frozenset({"title", *ADMIN_KEYS, "report", "junit"})
 """The keys that apply to the whole run, so that no table may have them."""
-TIMING_KEYS: Final = frozenset({"hold", "seconds", "command_timeout"})
+TIMING_KEYS: Final = frozenset({"hold", "seconds", "command_timeout", "await_return"})
 LIMIT_KEYS: Final = frozenset({"max_gap", "max_errors"})
 FAULT_KEYS: Final = TIMING_KEYS | LIMIT_KEYS | {"command", "repair", *STATE_BY_SCENARIO}
 """The keys that a `[[fault]]` table may have, apart from `name`."""

@@ -144,6 +144,7 @@ class DrillOptions:
     fault: str = ""
     repair: str = ""
     command_timeout_s: float = 60.0
+    await_return: bool = False
     recovery_s: float = 15.0
     """How long nodes and backends may take after a repair to be as healthy as before."""
     name: str = ""

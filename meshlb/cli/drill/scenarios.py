@@ -30,6 +30,9 @@ from meshlb.text.terminal import legible
 
 FRAMES_PER_SECOND: Final = 4
 
+RETURN_S_MAX: Final = 120.0
+"""How long `--await-return` waits; the first address returns after about half a minute."""
+
 
 @dataclass(frozen=True, slots=True)
 class DrillOutcome:
@@ -194,6 +197,16 @@ class Drill:
         warnings = [*self._warnings, *report.warnings]
         if self._options.fault and (unrecovered := self._unrecovered()):
             warnings.append(unrecovered)
+        if nodes := group.recorder.awaiting_addresses():
+            advice = (
+                "with `preempt = false`, end --repair with `meshlb rebalance --addresses`"
+                if self._options.await_return
+                else "add --await-return"
+            )
+            warnings.append(
+                f"the drill has not tried the return of floating addresses to {', '.join(nodes)},"
+                f" which ends their connections again; {advice}"
+            )
         report = replace(report, warnings=warnings, started_at=self._started_at, commands=commands)
         # Check for an effect only if the operator's fault command has run, and succeeded.
         if not commands or commands[0].exit_code != 0:
@@ -243,6 +256,7 @@ class Drill:
         with trio.move_on_after(self._options.seconds):
             if self._override is None:
                 await self._disruption()
+                await self._await_return()
                 return
             self.recorder.begin_fault(trio.current_time())
             try:
@@ -291,3 +305,15 @@ class Drill:
             with trio.move_on_after(options.recovery_s):
                 await poll_until(lambda: not self._unrecovered())
             await trio.sleep(options.request_interval_s)  # Let each session send one more request.
+            await self._await_return()
+
+    async def _await_return(self) -> None:
+        """With `--await-return`, go on until the floating addresses have moved back."""
+
+        def have_returned() -> bool:
+            return not any(group.recorder.awaiting_addresses() for group in self._groups)
+
+        if self._options.await_return and not have_returned():
+            with trio.move_on_after(RETURN_S_MAX):
+                await poll_until(have_returned)
+            await trio.sleep(self._options.request_interval_s)

@@ -44,6 +44,9 @@ STATES: Final = (
 """The states of nodes and backends, from best to worst. Where nodes disagree, the worst counts."""
 HEALTHY: Final = ("alive", "up")
 
+NO_HOLDER: Final = "no node"
+"""The state of a floating address that is free."""
+
 EVENT_SENTENCES: Final = {
     "member": "{name} is {state}",
     "node": "{name} is {state}",
@@ -199,7 +202,7 @@ def states_reported(
     states["worker", node] = str(sum(worker.restarts for worker in status.workers))
     states["configuration", node] = status.config.loaded_at
     for address, floating in status.addresses.items():
-        states["address", address] = floating.holder or "no node"
+        states["address", address] = floating.holder or NO_HOLDER
     for name, backend in backends.items():
         # A backend that is still up may have a `reason`, such as a failed health check.
         is_failing = backend.state == "up" and backend.is_checked and backend.reason
@@ -228,6 +231,10 @@ class TimelineRecorder:
         self._worst_states: dict[Subject, str] = {}
         """The current state of each node and backend: the worst that any node reports."""
         self._worst_before_fault: dict[Subject, str] = {}
+        self._first_holders: dict[str, str] = {}
+        """The node that held each floating address when the drill began."""
+        self._holders: dict[str, str] = {}
+        """The node that last held each floating address, by the latest change that was reported."""
         self._changes: dict[Subject, list[StateChange]] = defaultdict(list)
         """The history of `_worst_states`."""
         self._children: list[TimelineRecorder] = []
@@ -310,6 +317,10 @@ class TimelineRecorder:
             is_new_member = kind == "process" and (kind, name) not in previous
             if state != previous.get((kind, name)) and not is_new_member:
                 self._add_event(node, kind, name, state, now)
+            is_news = state != previous.get((kind, name)) or name not in self._holders
+            if kind == "address" and state != NO_HOLDER and is_news:
+                self._holders[name] = state
+                self._first_holders.setdefault(name, state)
         self._update_worst(now)
 
     def record_silence(self, node: str, polled_at: float, now: float) -> None:
@@ -385,6 +396,18 @@ class TimelineRecorder:
             f"{kind} {name} is {self._worst_states[kind, name]}"
             for (kind, name), state in self._worst_before_fault.items()
             if state in HEALTHY and self._worst_states[kind, name] not in HEALTHY
+        ]
+
+    def awaiting_addresses(self) -> list[str]:
+        """Return the nodes that have lost floating addresses, and have yet to get one back.
+
+        An address returns only from a node that has at least two more.
+        """
+        held = Counter(self._holders.values())
+        return [
+            node
+            for node, count_before in Counter(self._first_holders.values()).items()
+            if held[node] < count_before and held[node] + 2 <= max(held.values())
         ]
 
     def timeline(self, now: float) -> Timeline:

@@ -36,13 +36,16 @@ def drill(*arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
 
 
-def test_a_drill_takes_a_machine_away_and_every_session_keeps_its_backend(tmp_path: Path) -> None:
+@pytest.mark.parametrize("more", [[], ["--await-return"]])
+def test_a_drill_takes_a_machine_away_and_every_session_keeps_its_backend(
+    tmp_path: Path, more: list[str]
+) -> None:
     file = tmp_path / "node.toml"
     # The name of a pool may have a dot.
     text = CONFIG.replace('pool = "shop"', 'pool = "shop.eu"')
     file.write_text(text.replace("[pool.shop]", '[pool."shop.eu"]'))
     options = ["--json", "--sessions=10", "--rate=10", "--hold=2", "--timeout=10", "--max-gap=600"]
-    done = drill(str(file), *options)
+    done = drill(str(file), *options, *more)
     if "create a network namespace" in done.stderr or "set up the simulated" in done.stderr:
         pytest.skip(done.stderr)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -50,6 +53,8 @@ def test_a_drill_takes_a_machine_away_and_every_session_keeps_its_backend(tmp_pa
     assert report["violations"] == []
     assert report["sessions"] == 10
     assert "10.0.0.101" in report["addresses_silent_s"]
+    has_warning = any("has not tried the return" in warning for warning in report["warnings"])
+    assert has_warning != bool(more)
 
 
 def test_a_drill_without_a_file_or_a_pool_says_what_to_name(tmp_path: Path) -> None:

@@ -122,3 +122,27 @@ def test_events_beyond_the_limit_are_counted() -> None:
     timeline = recorder.timeline(107.0)
     assert (len(timeline.events), timeline.events_left_out) == (EVENTS_MAX, 5)
     assert len(timeline.nodes["lb-3"]) == EVENTS_MAX
+
+
+@pytest.mark.parametrize(
+    ("before", "later", "awaiting"),
+    [
+        ("abc", ["ab-", "aba"], ["c"]),
+        ("abc", ["aba", "cba"], []),
+        ("abc", ["ab-", "abc"], []),
+        ("ab", ["aa", "a-"], ["b"]),
+        ("a", ["b"], []),
+    ],
+)
+def test_a_node_awaits_an_address_while_another_has_two_more(
+    before: str, later: list[str], awaiting: list[str]
+) -> None:
+    """Each letter is the holder of one address, and a dash stands for none."""
+    recorder = TimelineRecorder(100.0)
+    for holders in (before, *later):
+        addresses = {
+            f"10.0.0.{number}": {"holder": None if holder == "-" else holder}
+            for number, holder in enumerate(holders)
+        }
+        recorder.record_states("lb-1", states(addresses=addresses), 101.0)
+    assert recorder.awaiting_addresses() == awaiting
