@@ -93,6 +93,18 @@ class RebalanceView(KeepsJson):
     """Why nodes do not take part, by name."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AddressSpreadView(KeepsJson):
+    """How the floating addresses are spread over the nodes."""
+
+    holders: dict[str, str | None]
+    """The node that has each address."""
+    giver: str | None
+    """The node that a rebalance takes an address from next; null if the addresses are even."""
+    move_s_max: float
+    """How long one move may take."""
+
+
 # A pin is a stick-table entry. When a network partition ends, the sides merge their pins, and a
 # session that had a different backend on each side moves.
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -21,6 +21,7 @@ events-skipped publications-last
 publications-received publications-start publications-wanted reach-answer reach-question
 rebalance-kind-progress rebalance-kinds-report rebalance-progress rebalance-report rebalance-stop
 rebalance-survey results-report results-survey retiring room sessions subscriptions time traffic
+addresses-rebalance moves sessions-moved
 sessions-leaving sessions-watching backend-busy backend-close-streams majority-streak
 tunnels unreached waiting wall-clock webhook zone
 """
@@ -37,6 +38,7 @@ GET:/v1/traffic PUT:/v1/state POST:/v1/upgrade POST:/v1/leave POST:/v1/retire GE
 DELETE:/v1/pins GET:/v1/explain GET:/v1/pools GET:/v1/pools/{pool}/results
 GET:/v1/pools/{pool}/rollout PUT:/v1/pools/{pool}/rollout GET:/v1/rebalance POST:/v1/rebalance
 GET:/v1/pools/{pool}/rebalance POST:/v1/pools/{pool}/rebalance
+GET:/v1/addresses/rebalance POST:/v1/addresses/rebalance
 DELETE:/v1/rebalance GET:/v1/splits PUT:/v1/splits/{split} DELETE:/v1/splits/{split}
 """
 

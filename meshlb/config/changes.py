@@ -43,6 +43,7 @@ RELOADABLE_OPTIONS: Final[tuple[OptionPath, ...]] = (
     ("cluster", "join"),
     ("cluster", "size"),
     ("cluster", "on_sickness"),
+    ("cluster", "preempt"),
     ("cluster", "rebalance"),
     ("cluster", "secrets"),
     ("cluster", "secrets_file"),

@@ -466,10 +466,15 @@ class Node:
         return service
 
     def _new_addresses(self) -> FloatingAddresses:
+        def preempts() -> bool:
+            cluster = self.reloader.settings.cluster
+            return cluster is None or cluster.preempt
+
         addresses = floating_addresses(
             self.settings.cluster,
             self.mesh,
             voters=lambda: NO_VOTERS if self.voting is None else self.voting.voters_list,
+            preempts=preempts,
             leaves_redis_to_partner=lambda: self.values is not None and self.values.is_standing_by,
             serving=self.serving,
             redis=self.redis,

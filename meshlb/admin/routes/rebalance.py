@@ -1,8 +1,8 @@
 """The routes of `meshlb rebalance`.
 
-`/v1/rebalance` spreads long-lived connections over the nodes, and `/v1/pools/{pool}/rebalance`
-spreads a pool's sessions over its backends. A lockdown is the time while stolen cluster secrets are
-being replaced.
+`/v1/rebalance` spreads long-lived connections over the nodes, `/v1/addresses/rebalance` the
+floating addresses, and `/v1/pools/{pool}/rebalance` a pool's sessions over its backends. A lockdown
+is the time while stolen cluster secrets are being replaced.
 """
 
 import re
@@ -17,6 +17,7 @@ from meshlb.core.load.rebalancing import RATE_MAX, ConnectionKind
 from meshlb.model import SessionKey
 from meshlb.node.sessions.moved_sessions import KEYS_MAX
 from meshlb.views import (
+    AddressSpreadView,
     PoolBalanceView,
     PoolStepView,
     RebalanceView,
@@ -26,6 +27,44 @@ STEP_BYTES_MAX: Final = 1 << 20
 """The size limit of a step of a pool's rebalance, which names every backend of the pool. It has
 room for 10,000 backends with the longest names.
 """
+
+ADDRESS_MOVE_MARGIN_S: Final = 45.0
+"""How much longer than `shutdown_timeout` a move may take. Releases up to 0.10.0 ignore the
+request, and move an address after up to 40 s anyway.
+"""
+
+
+@route("GET", "/v1/addresses/rebalance", role=READ, allowed_in_lockdown=True)
+async def _show_address_spread(call: Call) -> AddressSpreadView:
+    """Show whether the floating addresses are spread evenly."""
+    return _address_spread(call)
+
+
+def _address_spread(call: Call) -> AddressSpreadView:
+    addresses = call.parts.addresses
+    shutdown_timeout_s = call.parts.config.reloader.settings.node.shutdown_timeout_s
+    return AddressSpreadView(
+        holders={**addresses.holders()},
+        giver=addresses.next_giver(),
+        move_s_max=shutdown_timeout_s + ADDRESS_MOVE_MARGIN_S,
+    )
+
+
+@route(
+    "POST",
+    "/v1/addresses/rebalance",
+    role=STEER,
+    confirm=ConfirmPolicy(skip_because="it only begins; the next response shows the result"),
+    allowed_in_lockdown=True,
+)
+async def _rebalance_addresses(call: Call) -> AddressSpreadView:
+    """Let the nodes even out the floating addresses for three seconds.
+
+    Repeat this each second until `giver` is null. A move that no client has noticed yet is called
+    off without that.
+    """
+    call.parts.addresses.request_rebalance()
+    return _address_spread(call)
 
 
 @route("GET", "/v1/rebalance", role=READ, allowed_in_lockdown=True)

@@ -15,6 +15,7 @@ from meshlb.cli import console, plain_text
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.options import admin_options
+from meshlb.cli.steer.address_rebalancing import rebalance_addresses, rebalance_only_addresses
 from meshlb.cli.steer.pool_rebalancing import rebalance_pool
 from meshlb.core.load.rebalancing import (
     NOUNS,
@@ -49,6 +50,7 @@ WITHIN_TOLERANCE_TEXT: Final = f"within {100 * TOLERANCE:.0f} % of even"
     " TCP and TLS passthrough, CONNECT tunnels of forward proxies, or clients of the Redis port.",
 )
 @click.option("--pool", metavar="NAME", help="Spread the sessions of this pool over its backends.")
+@click.option("--addresses", is_flag=True, help="Spread only the floating addresses.")
 @click.option("--dry-run", is_flag=True, help="Show the plan, and close or move nothing.")
 @click.option(
     "--rate",
@@ -69,6 +71,7 @@ def rebalance(
     as_json: bool,
     kind: str | None,
     pool: str | None,
+    addresses: bool,
     dry_run: bool,
     rate: int | None,
     force: bool,
@@ -77,7 +80,9 @@ def rebalance(
 ) -> None:
     """Spread connections over the nodes, or sessions over backends.
 
-    The fuller nodes close their surplus: WebSockets with code 1012, which asks clients to
+    First the floating addresses are evened out, which ends the connections of those that move.
+
+    Then the fuller nodes close their surplus: WebSockets with code 1012, which asks clients to
     reconnect. Each session keeps its backend. This repeats until all nodes are within 10 % of even,
     or until it is clear that clients do not come back or do not spread. Ctrl-C stops it.
 
@@ -90,9 +95,14 @@ def rebalance(
     NetFlow's templates. Ids that a server has issued stay. Ctrl-C stops it.
     """
     if pool is not None:
-        if kind or force or status or stop:
+        if addresses or kind or force or status or stop:
             raise CommandUsageError("--pool can only be combined with --dry-run and --rate")
         rebalance_pool(client, pool, rate=rate, is_dry_run=dry_run, as_json=as_json)
+        return
+    if addresses:
+        if kind or rate or force or status or stop:
+            raise CommandUsageError("--addresses can only be combined with --dry-run")
+        rebalance_only_addresses(client, is_dry_run=dry_run, as_json=as_json)
         return
     has_start_options = bool(kind or dry_run or rate or force)
     if status + stop + has_start_options > 1:  # The three modes exclude each other.
@@ -100,6 +110,8 @@ def rebalance(
     if status or stop:
         view = _send(client, "DELETE" if stop else "GET")
     else:
+        # Clients cannot reconnect to a node without an address, so the addresses go first.
+        rebalance_addresses(client, is_dry_run=dry_run, is_quiet=as_json)
         body: dict[str, object] = {"rate": rate, "force": force, "dry_run": dry_run}
         # Leave out the default kind, because releases up to 0.3.2 refuse the key "kind".
         if kind not in (None, ConnectionKind.WEBSOCKETS):

@@ -79,6 +79,8 @@ class LeaseReply(NamedTuple):
 
 # `in_lockdown`: this message passes even while stolen secrets are being replaced.
 LEASE_REPLY_TOPIC: Final = Topic("addresses-leased", LeaseReply, in_lockdown=True)
+REBALANCE_TOPIC: Final = Topic("addresses-rebalance", bool, in_lockdown=True)
+
 READY_POLL_S: Final = 0.02
 """How often a starting node checks whether it has begun to serve clients."""
 
@@ -155,6 +157,7 @@ class FloatingAddresses:
         blocker: str,
         voters: Callable[[], VotersList],
         may_serve: Callable[[], bool],
+        preempts: Callable[[], bool],
         prefers_partner: Callable[[str], bool],
         clients: AddressClients,
         cleanup: AddressCleanup,
@@ -170,6 +173,7 @@ class FloatingAddresses:
             blocker: why this process may not hold addresses; empty if it may.
             voters: returns the voters, as far as this member knows.
             may_serve: returns whether this node serves clients that connect to it.
+            preempts: returns the option `cluster.preempt`.
             prefers_partner: returns whether this node refuses some clients of an address, which the
                 other one of two voters would serve.
             cleanup: removes the addresses if this process is killed.
@@ -187,6 +191,7 @@ class FloatingAddresses:
         self.blocker = blocker
         self._voters = voters
         self._may_serve = may_serve
+        self._preempts = preempts
         self._prefers_partner = prefers_partner
         self._clients = clients
         self._permanent = permanent
@@ -253,6 +258,9 @@ class FloatingAddresses:
         mesh.broadcasts.handle(LEASE_REQUEST_TOPIC, self.receive_request)
         mesh.broadcasts.handle(LEASE_REPLY_TOPIC, self.receive_answer)
         mesh.broadcasts.handle(ACQUIRED_TOPIC, self._history.receive)
+        mesh.broadcasts.handle(
+            REBALANCE_TOPIC, lambda sender, _: self._holder.request_rebalance(self._now())
+        )
         mesh.best_effort.watch(opened=self._on_peer_connected)
         mesh.fitness.offer(
             Duty.ADDRESS, lambda: bool(self._holdable_addresses(may_serve=self._may_serve()))
@@ -287,6 +295,10 @@ class FloatingAddresses:
     def peers_able_to_hold(self, address: str) -> list[NodeName]:
         """Return the other members that could hold an address."""
         return self._holder.peers_able_to_hold(address, self._now())
+
+    def next_giver(self) -> NodeName | None:
+        """Return the member that a rebalance takes an address from next; None if they are even."""
+        return self._holder.next_giver(self._now())
 
     def held_for_s(self) -> dict[str, float]:
         """Return for how long each address has had its present holder; 0 if it has none."""
@@ -693,6 +705,11 @@ class FloatingAddresses:
         """Whether the next process is about to take over, so that no move can begin."""
         return self._is_upgrading
 
+    def request_rebalance(self) -> None:
+        """Make all members even out the addresses; repeat this until `next_giver` returns None."""
+        self._holder.request_rebalance(self._now())
+        self._mesh.best_effort.post(REBALANCE_TOPIC, True)
+
     def come_back(self) -> None:
         """Hold addresses again after `stay_away`."""
         self._is_away = False
@@ -799,7 +816,14 @@ class FloatingAddresses:
         slow = self._mesh.fitness.strained_members()
         site = self._sites.site
         step = self._holder.step(
-            now, able=holdable, alive=alive, voters=voters, unfit=unfit, slow=slow, site=site
+            now,
+            able=holdable,
+            alive=alive,
+            voters=voters,
+            unfit=unfit,
+            slow=slow,
+            site=site,
+            preempt=self._preempts(),
         )
         self._due_to_move = (*step.surplus, *step.for_healthier_member)
 

@@ -122,6 +122,12 @@ class ClusterSettings(Table):
     their connection is lost, unless a firewall drops that packet.
     """
 
+    preempt: Annotated[bool, FLAG] = True
+    """Whether this node hands floating addresses to a node that has returned or joined, half a
+    minute later, to even them out. That ends their connections. With `false`, it
+    [keeps them](failover.md#keep-an-address-where-it-is) until `meshlb rebalance`, unless it stops,
+    is drained or is sick."""
+
     secrets: tuple[Annotated[bytes, SECRET], ...] = Field(default=(), repr=False)
     """The cluster's secrets, at most 8. The first one encrypts, and all of them decrypt. Set either
     this or `secrets_file`.

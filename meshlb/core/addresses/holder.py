@@ -18,9 +18,10 @@ discovery (NDP), and no answer counts as a lease.
   its members can hold (see `sites`). A member then also needs the leases of its rivals: the other
   members of the site that might get the address from a majority.
 
-Spec: protocol/spec/addresses.md, A1, A5, A6, A11 to A13, A16 and A21 to A23.
+Spec: protocol/spec/addresses.md, A1, A5, A6, A11 to A13, A16, A21 to A23 and A37.
 """
 
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import field
@@ -31,6 +32,8 @@ from meshlb.core.addresses.leases import LEASE_S, REORDER_WINDOW_S, LeaseRequest
 from meshlb.core.addresses.network_vote import NETWORK_VOTER, TWO_VOTERS, NetworkVote
 from meshlb.core.addresses.sites import NO_SITE, Site
 from meshlb.core.addresses.spread import (
+    AbleByMember,
+    HeldByMember,
     assign_free_addresses,
     prefer_fit_members,
     surplus_addresses,
@@ -78,6 +81,9 @@ STABLE_AFTER_S: Final = 30.0
 
 MOVE_EVERY_S: Final = 10.0
 """The pause between two moves of addresses, because each one breaks the connections to it."""
+
+REBALANCE_VALID_S: Final = 3.0
+"""How long an operator's request to even out the addresses applies; the command repeats it."""
 
 ORPHANED_AFTER_S: Final = 5.0
 """How long a free address is left to the member that should take it; longer than a lease.
@@ -239,6 +245,8 @@ class Holder:
         self._inherited: frozenset[str] = frozenset()
         """The previous process's addresses, while the voters' leases may still reserve them."""
         self._started_at = now
+        self._rebalance_until = -math.inf
+        """Until when an operator wants the addresses evened out."""
 
     def receive(self, sender: NodeName, request: LeaseRequest, now: float) -> bool:
         """Store another member's request; return whether that member has released an address."""
@@ -314,6 +322,7 @@ class Holder:
         unfit: Collection[NodeName] = (),
         slow: Collection[NodeName] = (),
         site: Site = NO_SITE,
+        preempt: bool = True,
     ) -> Step:
         """Decide which addresses this member holds from now on, and request their leases.
 
@@ -325,6 +334,7 @@ class Holder:
             unfit: the sick members that leave addresses to healthy ones, perhaps this member.
             slow: the members that keep their addresses, but may be too slow to get a lease.
             site: the conditions under which this member may hold local addresses.
+            preempt: whether to even out the addresses without an operator's request.
         """
         self._site = site
         # This member grants leases as a voter, and at a site even if it is not a voter.
@@ -377,15 +387,9 @@ class Holder:
             # A sick member does not offer to hold what it leaves to healthier ones.
             able=tuple([a for a in self._able if a in requested or a not in for_healthier]),
         )
-        return Step(
-            given_up,
-            request,
-            self._surplus(members, now),
-            probed,
-            tuple(
-                [a for a in for_healthier if a in self.history and not self._keeps_orphan(a, now)]
-            ),
-        )
+        surplus = self._surplus(members, now, preempt=preempt)
+        leaving = [a for a in for_healthier if a in self.history and not self._keeps_orphan(a, now)]
+        return Step(given_up, request, surplus, probed, tuple(leaving))
 
     def _leave_to_healthier(
         self, members: dict[NodeName, _PeerState], voters: VotersList, now: float
@@ -475,28 +479,51 @@ class Holder:
         for address in addresses:
             self._drop_address(address, now)
 
-    def _surplus(self, members: dict[NodeName, _PeerState], now: float) -> tuple[str, ...]:
+    def request_rebalance(self, now: float) -> None:
+        """Even out the addresses for `REBALANCE_VALID_S`, with new members and without preempt."""
+        self._rebalance_until = now + REBALANCE_VALID_S
+
+    def next_giver(self, now: float) -> NodeName | None:
+        """Return the member that a rebalance takes an address from next; None if they are even."""
+        able, held = self._spread_among(self._recent_peers(now))
+        return next((name for name in able if surplus_addresses(name, able, held)), None)
+
+    def _surplus(
+        self, members: dict[NodeName, _PeerState], now: float, *, preempt: bool
+    ) -> tuple[str, ...]:
         """Return the addresses of which one should move to a member that holds fewer."""
+        if now < self._rebalance_until:
+            # The pause only lets the previous address arrive, so that no more move than necessary.
+            stable_after_s = 0.0
+            pause_s = LEASE_S
+        elif preempt:
+            stable_after_s = STABLE_AFTER_S
+            pause_s = MOVE_EVERY_S
+        else:
+            return ()
+
         # Do not rebalance while this member keeps an orphan, is new, or has just seen a move.
         if self._keep_orphan_s or now < max(
-            self._able_since + STABLE_AFTER_S, self._moved_at + MOVE_EVERY_S
+            self._able_since + stable_after_s, self._moved_at + pause_s
         ):
             return ()
-        without_leases = {*self._slow, *self._site.cut_off_peers}
         stable_peers = {
-            name: peer
-            for name, peer in members.items()
-            if now >= peer.able_since + STABLE_AFTER_S and name not in without_leases
+            name: peer for name, peer in members.items() if now >= peer.able_since + stable_after_s
         }
-        able = {
-            self._me: self._able,
-            **{name: peer.request.able for name, peer in stable_peers.items()},
+        return surplus_addresses(self._me, *self._spread_among(stable_peers))
+
+    def _spread_among(self, peers: dict[NodeName, _PeerState]) -> tuple[AbleByMember, HeldByMember]:
+        """Return what this member, and those of `peers` that get leases, can hold and do hold."""
+        without_leases = {*self._slow, *self._site.cut_off_peers}
+        requests = {
+            name: peer.request for name, peer in peers.items() if name not in without_leases
         }
+        able = {self._me: self._able, **{name: request.able for name, request in requests.items()}}
         held = {
-            self._me: [*self._leased_at],
-            **{name: peer.request.held for name, peer in stable_peers.items()},
+            self._me: (*self._leased_at,),
+            **{name: request.held for name, request in requests.items()},
         }
-        return surplus_addresses(self._me, prefer_fit_members(able, self._unfit), held)
+        return prefer_fit_members(able, self._unfit), held
 
     def _choose_free_addresses(
         self, members: dict[NodeName, _PeerState], expected: Collection[NodeName], now: float

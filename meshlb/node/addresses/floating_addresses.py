@@ -70,6 +70,7 @@ def floating_addresses(
     mesh: Mesh,
     *,
     voters: Callable[[], VotersList],
+    preempts: Callable[[], bool],
     leaves_redis_to_partner: Callable[[], bool],
     serving: Serving,
     redis: RedisService,
@@ -80,6 +81,7 @@ def floating_addresses(
     """Return this node's `FloatingAddresses`. A voter needs one even if there are no addresses.
 
     Args:
+        preempts: returns the option `cluster.preempt`, which a reload may change.
         leaves_redis_to_partner: returns whether only the other node of a pair may serve Redis data.
         folder: holds the address leases that an earlier process of this node granted as a voter.
         leave_timeout_s: returns how long an address that moves on purpose may wait for long
@@ -112,6 +114,7 @@ def floating_addresses(
         blocker=_missing_capabilities(),
         voters=voters,
         may_serve=may_serve,
+        preempts=preempts,
         prefers_partner=lambda host: leaves_redis_to_partner() and redis.is_served_at(host),
         clients=_NodeClients(serving, redis, leave_timeout_s, is_taking_over),
         # This removes the addresses if the process is killed.

@@ -28,6 +28,7 @@ bind = "{address}:7946"
 join = {join}
 secrets = ["{secret}"]
 addresses = {addresses}
+{in_cluster}
 [[listener]]
 name = "web"
 bind = "0.0.0.0:80"
@@ -59,9 +60,13 @@ class NodeHost:
             self._interfaces = Interfaces()
             self._interfaces.addresses()  # Its socket stays in this namespace.
 
-    def start(self, **facts: object) -> None:
+    def start(self, *, in_cluster: str = "", **facts: object) -> None:
         text = CONFIG.format(
-            name=self.folder.name, folder=self.folder, address=self.host.address, **facts
+            in_cluster=in_cluster,
+            name=self.folder.name,
+            folder=self.folder,
+            address=self.host.address,
+            **facts,
         )
         (self.folder / "node.toml").write_text(text)
         argv = [self._python, "-m", "meshlb", "run", str(self.folder / "node.toml")]

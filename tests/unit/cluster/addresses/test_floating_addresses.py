@@ -186,6 +186,7 @@ class LeasingMember:
             blocker=lacks,
             voters=lambda: self.voters,
             may_serve=lambda: self.serves,
+            preempts=lambda: True,
             prefers_partner=lambda address: False,
             clients=self.clients,
             cleanup=self.cleanup,

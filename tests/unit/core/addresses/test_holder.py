@@ -7,12 +7,14 @@ from meshlb.core.addresses.holder import (
     LEFT_TO_PARTNER_S,
     MOVE_EVERY_S,
     ORPHANED_AFTER_S,
+    REBALANCE_VALID_S,
     REPORT_VALID_S,
     REQUESTS_MAX,
     STABLE_AFTER_S,
     STARTUP_GRACE_S,
     Acquired,
     Holder,
+    Step,
 )
 from meshlb.core.addresses.leases import REORDER_WINDOW_S, LeaseRequest
 from meshlb.core.addresses.sites import Site, SiteReport, Sites
@@ -238,3 +240,35 @@ def test_only_answers_to_the_latest_questions_give_a_lease(later, held) -> None:
     for voter in "ab":
         member.on_lease_reply(voter, first.number, [X], 10.1)
     assert ask(member, 10.1, X).held == held
+
+
+def step_beside_b(member: Holder, now: float, **facts: object) -> Step:
+    """Take a step in which `member` renews X and Y, and "b" holds nothing."""
+    member.receive("b", LeaseRequest(round(now), (1, 7), 2, (), (), (X, Y)), now)
+    step = member.step(now, able=[X, Y], alive=EVERYBODY, voters=VOTERS, preempt=False, **facts)
+    for voter in "ab":
+        member.on_lease_reply(voter, step.request.number, step.request.held, now)
+    return step
+
+
+def test_without_preempt_an_address_moves_only_while_an_operator_asks_for_that():
+    member = holder(present=[X, Y])
+    assert {step_beside_b(member, second).surplus for second in range(1_000)} == {()}
+    assert member.next_giver(999) == "a"
+    member.request_rebalance(1_000)
+    surpluses = [step_beside_b(member, second).surplus for second in range(1_000, 1_010)]
+    assert surpluses.index(()) == REBALANCE_VALID_S
+    assert (surpluses[0], surpluses[-1]) == ((X, Y), ())
+
+
+def test_without_preempt_a_sick_member_still_hands_its_addresses_over():
+    assert step_beside_b(holder(present=[X, Y]), 0.1, unfit=["a"]).for_healthier_member == (X, Y)
+
+
+@pytest.mark.parametrize("condition", ["unfit", "slow"])
+def test_a_rebalance_gives_no_address_to_a_sick_or_slow_member(condition):
+    member = holder(present=[X, Y])
+    for second in range(10):
+        member.request_rebalance(second)
+        assert step_beside_b(member, second, **{condition: ["b"]}).surplus == ()
+    assert member.next_giver(9) is None
