@@ -17,6 +17,7 @@ MARKED_OPTIONS: Final = (
     "client_header",
     "ephemeral",
     "login_host",
+    "preempt",
     "proxy_protocol_from",
     "trusted_headers",
 )

@@ -16,6 +16,7 @@ from meshlb.config.loader import read_token
 from meshlb.config.marked_lines import MARK, MARKED_OPTIONS
 
 _ADDED_AFTER_0_10_0: Final = (
+    "cluster.preempt",
     "listener.*.client_header",
     "listener.*.login_host",
     "listener.*.proxy_protocol_from",
