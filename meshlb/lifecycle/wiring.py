@@ -71,6 +71,7 @@ from meshlb.node.redis.redis_service import RedisService
 from meshlb.node.sensors.serving_sensors import ServingSensors
 from meshlb.node.serving import Serving, workers_wanted
 from meshlb.node.sessions.claim_policy import NodeClaimPolicy
+from meshlb.node.sessions.move_reports import MoveReports
 from meshlb.node.sessions.room_fence import RoomFence
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
@@ -183,6 +184,7 @@ class Node:
         self.rate_limits = ClusterLimits(self.mesh, self.serving.limits)
         self.releases, self.zones = self._new_tags()
         self.cluster_findings = ClusterFindings(self.mesh)
+        self.move_reports = MoveReports(self.mesh)
 
         self.voting = values = self._open_values()
         self.values = values if settings.redis is not None and settings.redis.sessions else None
@@ -464,10 +466,15 @@ class Node:
         return service
 
     def _new_addresses(self) -> FloatingAddresses:
+        def preempts() -> bool:
+            cluster = self.reloader.settings.cluster
+            return cluster is None or cluster.preempt
+
         addresses = floating_addresses(
             self.settings.cluster,
             self.mesh,
             voters=lambda: NO_VOTERS if self.voting is None else self.voting.voters_list,
+            preempts=preempts,
             leaves_redis_to_partner=lambda: self.values is not None and self.values.is_standing_by,
             serving=self.serving,
             redis=self.redis,
@@ -527,7 +534,7 @@ class Node:
             text_records=self.certificates.text_records,
             refuses_redis=lambda: self.values is not None and self.values.shared.turns_clients_away,
             why_closed=lambda: why_closed(self.mesh, self.serving),
-            why_degraded=lambda: self.readiness.why_not_voting() or self.readiness.why_unfit(),
+            why_degraded=lambda: self.readiness.why_lacking_values() or self.readiness.why_unfit(),
         )
 
     def _new_upgrades(self) -> RequestedUpgrades:
@@ -661,7 +668,14 @@ class Node:
         keep("overrides", age_overrides, self.mesh)
         address_ages = self.serving.plane.backend_watch.resolver.ages
         guard = self.serving.plane.forwarded_guard
-        keep("recent events", keep_saving_history, parts.directory.path, address_ages, guard)
+        keep(
+            "recent events",
+            keep_saving_history,
+            parts.directory.path,
+            address_ages,
+            guard,
+            self.mesh.pins.history.moves,
+        )
         keep("upkeep of the stores", touch_temporary_directory, parts.directory)
         keep("certificates", watch_dates, lambda: self.reloader.certificate_dates)
         keep("certificates", self.certificate_watch.run)
@@ -678,6 +692,7 @@ class Node:
             keep("fitness checks", self.sensors.run)
         if cluster is None or not cluster.witness:
             keep("checks before a session moves", self._peer_health.run)
+            keep("history of pins", self.move_reports.run)
             keep("rooms", self.room_fence.run)
             keep("reports of busy backends", self._busy_backends.run)
         if self.config_pusher is not None and self.rotator is not None:
