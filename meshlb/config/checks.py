@@ -659,6 +659,9 @@ def _check_sticky_key(
 def _check_sticky_max_age(option_path: OptionPath, rule: Mapping[str, Any]) -> Iterator[str]:
     if "max_age" not in rule:
         return
+    kind = KINDS.get(str(rule.get("by")))
+    if "ttl" not in rule and ("learn" in rule or (kind is not None and kind.is_issued)):
+        return  # The default `ttl` of such a rule is at most its `max_age`.
     max_age_s = _parsed_value((*option_path, "max_age"), rule["max_age"])
     ttl_s = _parsed_value((*option_path, "ttl"), rule.get("ttl", "20m"))
     if max_age_s is not None and ttl_s is not None and max_age_s < ttl_s:

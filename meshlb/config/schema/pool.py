@@ -4,9 +4,9 @@ In the options' texts, a room is a session whose key many clients share, such as
 finding is a problem that `meshlb status` reports.
 """
 
-from typing import Annotated, ClassVar, Final, Literal
+from typing import Annotated, ClassVar, Final, Literal, Self
 
-from pydantic import Field, field_validator
+from pydantic import Field, field_validator, model_validator
 
 from meshlb.config.schema.declarations import (
     HTTP,
@@ -70,6 +70,11 @@ _COOKIE_DOMAIN = host_text(
 _COOKIE_PATH = public_text(
     r"/[A-Za-z0-9._~%/-]{0,255}", "a path of letters, digits and `._~%/-`, such as /shop"
 )
+
+ISSUED_ID_TTL_S: Final = 7_200.0
+"""The default `ttl` of an id that only its pin leads to the backend which has issued it. Servlet
+containers keep an idle session for 30 minutes, PHP for 24, and Laravel for two hours.
+"""
 
 DEFAULT_FINISH_TIME_S: Final = 30.0
 """The default of a sticky rule's `finish_time`."""
@@ -157,9 +162,14 @@ class StickySettings(Table):
     ipv6_prefix: Annotated[int, whole_number(1, 128)] = 128
     """The prefix length for IPv6. With 64, a new temporary address keeps its backend."""
 
-    ttl_s: Annotated[float, duration("1s", "7d")] = Field(default=1_200.0, alias="ttl")
+    ttl_s: Annotated[float, duration("1s", "7d")] = Field(
+        default=1_200.0,
+        alias="ttl",
+        json_schema_extra={"shown": '`"2h"` for ids that backends issue, else `"20m"`'},
+    )
     """How long a pin is kept after its last use. Choose at least the application's own timeout for
-    idle sessions."""
+    idle sessions. For `app-cookie`, `path`, `soap` and rules with `learn`, the default is two
+    hours, or `max_age` if that is shorter. `meshlb drain --wait` waits for as long."""
 
     max_age_s: Annotated[float, duration("1s", "365d")] | None = Field(
         default=None, alias="max_age"
@@ -232,6 +242,18 @@ class StickySettings(Table):
     def kind(self) -> KeyKind:
         """The properties of the key source that `by` names, such as its default name."""
         return KINDS[self.by]
+
+    @property
+    def is_issued(self) -> bool:
+        """Whether the key is usually a session id that only the backend which issued it knows."""
+        return self.kind.is_issued or self.learn is not None
+
+    @model_validator(mode="after")
+    def _default_ttl_of_issued_ids(self) -> Self:
+        if self.is_issued and "ttl_s" not in self.model_fields_set:
+            # The table is frozen, so an assignment would be refused.
+            vars(self)["ttl_s"] = min(ISSUED_ID_TTL_S, self.max_age_s or ISSUED_ID_TTL_S)
+        return self
 
     @property
     def prefix_lengths(self) -> tuple[int, int] | None:

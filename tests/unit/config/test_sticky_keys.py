@@ -173,3 +173,25 @@ def test_no_failover_with_backends_from_dns_gets_a_warning(backends, failover, i
     pool = f'[pool.a]\n{backends}\nsticky = [{{ by = "mqtt", failover = {failover} }}]'
     found = warnings(parse(listener + pool, directory=Path("/")))
     assert ["leaves DNS" in warning for warning in found] == [True] * is_warned
+
+
+@pytest.mark.parametrize(
+    ("rule", "ttl_s"),
+    [
+        ('by = "app-cookie", name = "sid"', 7_200),
+        ('by = "path", name = "sid"', 7_200),
+        ('by = "soap", name = "{urn:a}Id"', 7_200),
+        ('by = "url-path", learn = "id"', 7_200),
+        ('by = "header", name = "Job", learn = "id", max_age = "5m"', 300),
+        ('by = "app-cookie", name = "sid", max_age = "10m"', 600),
+        ('by = "app-cookie", name = "sid", max_age = "1h"', 3_600),
+        ('by = "app-cookie", name = "sid", max_age = "1d"', 7_200),
+        ('by = "app-cookie", name = "sid", ttl = "20m"', 1_200),
+        ('by = "cookie"', 1_200),
+        ('by = "header", name = "User"', 1_200),
+        ('by = "source-ip", max_age = "1h"', 1_200),
+    ],
+)
+def test_the_default_ttl_of_an_issued_id_outlasts_the_session_of_its_application(rule, ttl_s):
+    settings = parse(MINIMAL + pool(f"{{ {rule} }}"), directory=Path())
+    assert settings.pools["a"].sticky[0].ttl_s == ttl_s
