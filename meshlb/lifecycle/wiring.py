@@ -72,6 +72,7 @@ from meshlb.node.sensors.serving_sensors import ServingSensors
 from meshlb.node.serving import Serving, workers_wanted
 from meshlb.node.sessions.claim_policy import NodeClaimPolicy
 from meshlb.node.sessions.room_fence import RoomFence
+from meshlb.node.sessions.session_balancing import publish_pin_counts
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
 from meshlb.node.upgrade.on_request import UPGRADING, RequestedUpgrades
@@ -679,6 +680,7 @@ class Node:
         if cluster is None or not cluster.witness:
             keep("checks before a session moves", self._peer_health.run)
             keep("rooms", self.room_fence.run)
+            keep("connection counts", publish_pin_counts, self.serving.plane, self.store)
             keep("reports of busy backends", self._busy_backends.run)
         if self.config_pusher is not None and self.rotator is not None:
             keep("pushed configuration", self.config_pusher.participant.run)

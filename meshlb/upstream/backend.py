@@ -172,6 +172,7 @@ class Backend:
             count as its load. It has none if there is an `occupancy`, which includes them.
         peer_connections: how many exchanges and tunnels of other nodes use it, as far as is known.
         peer_queued_requests: how many requests wait for it at other nodes, as far as is known.
+        pin_count: how many pins it has in the cluster; only counted for `least-sessions`.
         occupancy: the count shared by several processes of a node; None if there is one process.
         shared_counts: the cells of `occupancy` and `activity`, for the C code.
         capacity: its connection limit and request queue; None if connections are not limited.
@@ -250,6 +251,7 @@ class Backend:
         "peer_connections",
         "peer_queued_requests",
         "pick_count",
+        "pin_count",
         "pool",
         "precedence",
         "predecessors",
@@ -310,7 +312,7 @@ class Backend:
         self.has_many_endpoints = False
         self.pick_count: int | None = None
         # Load
-        self.connections = self.peer_connections = self.peer_queued_requests = 0
+        self.connections = self.peer_connections = self.peer_queued_requests = self.pin_count = 0
         self.predecessors: tuple[Backend, ...] = ()
         self.occupancy = occupancy
         self._find_activity: ActivityFinder | None = None
@@ -444,6 +446,12 @@ class Backend:
         if warmth != self.warmth:
             self.warmth = warmth
             self.on_share_changed.notify()
+            self._on_change()
+
+    def set_pin_count(self, pin_count: int) -> None:
+        """Set `pin_count`, also in the workers."""
+        if pin_count != self.pin_count:
+            self.pin_count = pin_count
             self._on_change()
 
     def retire(self) -> None:

@@ -32,6 +32,7 @@ from meshlb.core.affinity.migration.old_proxy import OldCookie, OldHash, OldServ
 from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.load.rate_limits import LimitSharing
 from meshlb.core.upstream.balancing import RENDEZVOUS_BACKENDS_MAX, FindOffset, Policy, policy_named
+from meshlb.core.upstream.least_sessions import LeastSessions
 from meshlb.counters import QueueCounters
 from meshlb.hooks import Notification
 from meshlb.model import BackendName, BackendState, PoolName, StickyBy
@@ -193,7 +194,7 @@ class Pool:
         )
         self._sealer = _make_cookie_sealer(cookie_pool_name or name, cookie_rule, context)
 
-        self._policy: Policy = _choose_policy(settings, before, context.find_offset)
+        self._policy = self._make_policy(context, before)
         self.chooser = self._make_chooser(
             context, has_tls_clients=meets_tls, has_l4_listener=takes_connections
         )
@@ -203,6 +204,22 @@ class Pool:
         self.chooser.room_gate = RoomGate(max([0.0, *save_times_s]))
         self.connector: Connector = self._make_connector(context, before)
         self.summary = self._make_summary(settings)
+
+    @property
+    def counts_pins(self) -> bool:
+        """Whether the pool balances by the `pin_count` of its backends."""
+        return self.settings.balance == "least-sessions" and bool(self.rules)
+
+    def _make_policy(self, context: PoolContext, old_pool: "Pool | None") -> Policy:
+        if not self.counts_pins:
+            return _choose_policy(self.settings, old_pool, context.find_offset)
+        backends = self.backends
+        return LeastSessions(
+            context.find_offset,
+            pins_at=lambda name: backends[name].pin_count if name in backends else 0,
+            count_processes=lambda: self.limit_sharing().processes,
+            now=context.table_now,
+        )
 
     def _make_summary(self, settings: PoolSettings) -> PoolSummary:
         return PoolSummary(

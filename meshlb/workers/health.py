@@ -141,6 +141,7 @@ class HealthFeed:
                     backend.asks_for_drain,
                     backend.is_pool_maintenance,
                     backend.is_terminating,
+                    backend.pin_count,
                 )
 
     def _take_sent(self, pool_names: ChangedPools) -> set[BackendSnapshot]:

@@ -93,6 +93,7 @@ class BackendSnapshot(NamedTuple):
     """Whether its maintenance was ordered for the whole pool."""
     is_terminating: bool = False
     """Whether it is a pod that Kubernetes is shutting down."""
+    pin_count: int = 0
 
 
 class BackendStates(NamedTuple):

@@ -385,6 +385,7 @@ class Worker:
                 asks_for_drain,
                 is_pool_maintenance,
                 is_terminating,
+                pin_count,
             ) = state
             known_pool = self._plane.pools.get(pool)
             backend = known_pool.backends.get(name) if known_pool is not None else None
@@ -392,6 +393,7 @@ class Worker:
                 apply_endpoint_states(backend, endpoints)
                 backend.asks_for_drain = asks_for_drain
                 backend.is_terminating = is_terminating
+                backend.pin_count = pin_count
                 backend.set_healthy(healthy)
                 backend.set_admin_state(
                     admin_state, drained_at, is_pool_maintenance=is_pool_maintenance

@@ -12,7 +12,7 @@ policy only weighs these candidates.
   breaks ties.
 * `least_loaded`: the same for any other measure of load. The main process uses it for
   `least-sessions`, when it asks the cluster for a new stick-table entry. Other requests to such a
-  pool use `LeastConnections`.
+  pool use the module `least_sessions`, or `LeastConnections` if the pool has no sticky rules.
 * `Rendezvous`: every backend gets a score from the hash of the key and its name, and the highest
   wins. So all nodes make the same choice. When a backend goes away, only its keys move, each of
   them to the same backend on all nodes. Weights are applied as in Schindelhauer and Schomaker's

@@ -9,6 +9,12 @@ same backend. Therefore claims are sent in waves: each wave takes a part of the 
 the next one begins when the cluster has decided those. By then the pins of the other nodes' waves
 have arrived. A single claim never waits.
 
+While a member is unreachable, it may serve clients behind a partition, where it places keys by
+their hash. Then this node does so too, whatever the pool's `balance` is.
+
+A request without a key makes no claim. `publish_pin_counts` gives all processes the counts by which
+they choose its backend.
+
 A shared key (`Proposal.is_shared`) is a session key that many clients use, such as a document's.
 """
 
@@ -24,6 +30,7 @@ from meshlb.core.pins.pin import ANY_BACKEND, NO_BACKEND, Pin, Proposal
 from meshlb.core.upstream.balancing import least_loaded
 from meshlb.errors import NoQuorumError
 from meshlb.model import BackendName, PoolName, SessionKey
+from meshlb.net import alarms
 from meshlb.node.backends.peer_health import PeerHealthChecks
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.records import dataclass
@@ -40,6 +47,12 @@ claim waits four waves on average.
 WAITING_MAX: Final = 4_096
 """The most claims of a pool that wait for a wave; further ones keep their proposed backend."""
 
+COUNT_PINS_EVERY_S: Final = 0.25
+"""How often the backends of a pool with `least-sessions` are told how many pins they have."""
+
+FIND_POOLS_EVERY_S: Final = 1.0
+"""How often a node without such a pool checks whether a reload has added one."""
+
 
 @dataclass(slots=True)
 class _Burst:
@@ -48,6 +61,28 @@ class _Burst:
     waiting: deque[tuple[Proposal, OnClaimed]] = field(default_factory=deque)
     in_flight: int = 0
     """The number of claims of the current wave that have no answer yet."""
+
+
+def _count_sessions(pool: Pool, store: LmdbPins) -> Counter[BackendName]:
+    """Return the number of pins of each backend of `pool`."""
+    sessions = Counter[BackendName]()
+    # The pools of a `group` share their sessions.
+    for pool_name in pool.group or (pool.name,):
+        sessions.update({name: store.count_at((pool_name, name)) for name in pool.backends})
+    return sessions
+
+
+async def publish_pin_counts(plane: DataPlane, store: LmdbPins) -> None:
+    """Keep `Backend.pin_count` up to date in the pools that balance by it, until cancelled."""
+
+    def count_pins() -> float:
+        pools = [pool for pool in plane.pools.values() if pool.counts_pins]
+        for pool in pools:
+            for name, count in _count_sessions(pool, store).items():
+                pool.backends[name].set_pin_count(count)
+        return COUNT_PINS_EVERY_S if pools else FIND_POOLS_EVERY_S
+
+    await alarms.repeat(count_pins)
 
 
 class SessionBalancer:
@@ -148,12 +183,7 @@ class SessionBalancer:
 
     def _loads(self, pool: Pool) -> dict[BackendName, float]:
         """Return the load of each backend, in sessions."""
-        sessions = Counter[BackendName]()
-        # The pools of a `group` share their sessions.
-        for pool_name in pool.group or (pool.name,):
-            sessions.update(
-                {name: self._store.count_at((pool_name, name)) for name in pool.backends}
-            )
+        sessions = _count_sessions(pool, self._store)
         if pool.settings.balance == "least-sessions":
             return dict(sessions)
 

@@ -37,6 +37,7 @@ class Backend:
     asks_for_drain: bool = False
     is_pool_maintenance: bool = False
     is_terminating: bool = False
+    pin_count: int = 0
 
 
 @dataclass
