@@ -69,9 +69,6 @@ That outlasts a stall of some seconds and the probes after it. The rooms of a ma
 power have to wait just as long.
 """
 
-PARTITION_S_MAX: Final = 600.0
-"""How long a dead member is assumed to serve rooms behind a partition; then balancing resumes."""
-
 COMPLETE_ROLL_S_PER_MEMBER: Final = 0.02
 """How long a roll call that all members answered is valid, for each member that was asked.
 
@@ -140,7 +137,6 @@ class PeerHealthChecks:
         """What the peers last found, by (pool, backend, whether it is for rooms)."""
         self._is_in_use = is_in_use
         """Returns whether any node has a request or a tunnel at a backend, as far as is known."""
-        self._started_at = trio.current_time()
         self._roll_callbacks: list[Callable[[bool], None]] = []
         """The callbacks that wait for the roll call that is under way."""
         self._is_roll_complete = False
@@ -351,12 +347,9 @@ class PeerHealthChecks:
     def may_be_partitioned(self) -> bool:
         """Return whether a member is out of contact, and may be serving behind a partition."""
         mesh = self._mesh
-        cutoff = trio.current_time() - PARTITION_S_MAX
-        state_since = {member.name: member.since for member in mesh.members()}
         # `other_side` are the members beyond a partial partition.
         return bool(mesh.membership.ownership.other_side) or any(
-            name not in mesh.exited_members and state_since.get(name, self._started_at) > cutoff
-            for name in unreachable_nodes(mesh)
+            name not in mesh.exited_members for name in unreachable_nodes(mesh)
         )
 
     def check_roll_call(self, on_result: Callable[[bool], None]) -> None:

@@ -24,9 +24,10 @@ from dataclasses import field, replace
 from functools import partial
 from typing import Final
 
+from meshlb.cluster.asking import unreachable_nodes
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.pins.interfaces import OnClaimed
-from meshlb.core.pins.pin import ANY_BACKEND, NO_BACKEND, Pin, Proposal
+from meshlb.core.pins.pin import ANY_BACKEND, ANY_IF_UNPINNED, NO_BACKEND, Pin, Proposal
 from meshlb.core.upstream.balancing import least_loaded
 from meshlb.errors import NoQuorumError
 from meshlb.model import BackendName, PoolName, SessionKey
@@ -96,9 +97,19 @@ class SessionBalancer:
         self._store = store
         self._peer_health = peer_health
         self._bursts: dict[PoolName, _Burst] = {}
+        self._misses_members = False
+        """Whether a member is out of contact; this spares most claims `may_be_partitioned`."""
+        mesh.watch_view(self._on_view_changed)
+
+    def _on_view_changed(self) -> None:
+        mesh = self._mesh
+        self._misses_members = bool(mesh.membership.ownership.other_side or unreachable_nodes(mesh))
 
     def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Claim a pin; choose the least loaded backend if the pool balances that way."""
+        if self._misses_members and self._must_hash(proposal):
+            # With `NO_BACKEND`, nothing replaces the backend that is chosen here.
+            proposal = replace(self._mesh.pins.with_hashed_backend(proposal), by_hash=NO_BACKEND)
         # `ANY_BACKEND` marks a claim for which any backend of the pool would do.
         pool = self._plane.pools.get(proposal.pool) if proposal.by_hash == ANY_BACKEND else None
         if pool is not None and (
@@ -115,6 +126,14 @@ class SessionBalancer:
             self._send(proposal, on_done)
         else:
             self._mesh.table.claim_as_proposed(proposal, on_done)
+
+    def _must_hash(self, proposal: Proposal) -> bool:
+        """Return whether the choice is free, and another side of a partition may make it too."""
+        return (
+            proposal.by_hash not in (NO_BACKEND, ANY_IF_UNPINNED)
+            and not self._mesh.table.is_strict  # In strict mode, only one side makes pins.
+            and self._peer_health.may_be_partitioned()
+        )
 
     def _send(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Send a claim to the cluster."""
