@@ -287,8 +287,7 @@ def _listener_and_pool_toml(
     listener_lines = []
     pool_lines = ['health = { interval = "1s", rise = 1 }']
     if sticky_rule == ROOM_RULE:
-        # A consistent hash finds the same server for a path again after its stick-table entry
-        # has expired.
+        # Unlike the default, this also finds a path's server again if a redirect has led there.
         pool_lines.append('balance = "rendezvous"')
     if origins[0].scheme == "https":
         # Local servers have self-signed certificates, and loopback cannot be intercepted.

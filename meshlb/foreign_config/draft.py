@@ -334,6 +334,7 @@ class Draft:
         """
         for pool in self.pools.values():
             self._drop_invalid_sticky_rules(pool)
+            self._name_round_robin(pool)
             self._set_mapped_ipv4(pool)
             self._scale_weights(pool)
         self.pools = {name: pool for name, pool in self.pools.items() if pool.is_served}
@@ -440,6 +441,11 @@ class Draft:
             pool.options["sticky"] = valid_rules
         elif rules:
             del pool.options["sticky"]
+
+    def _name_round_robin(self, pool: PoolDraft) -> None:
+        """Keep the old proxy's round robin in a sticky pool, where the default is to hash keys."""
+        if "sticky" in pool.options:
+            pool.options.setdefault("balance", "round-robin")
 
     def _scale_weights(self, pool: PoolDraft) -> None:
         """Scale the weights of a pool down if one of them is too high."""

@@ -143,7 +143,7 @@ class PoolViews:
             fault = unserved_pool_finding(pool.name, pool.settings, backends, discovery, protocols)
             return PoolView(
                 name=pool.name,
-                balance=pool.settings.balance,
+                balance=pool.settings.balance or _default_balance(pool),
                 clients=pool_clients.get((pool.name,)),
                 sessions=sessions.get(pool.name),
                 slow_start_s=pool.settings.slow_start_s or None,
@@ -257,3 +257,11 @@ def _response_fields(stats: ResponseStatistics | None) -> dict[str, Any]:
         "median_s": quantile(0.5, stats.first_byte_histogram),
         "p95_s": quantile(0.95, stats.first_byte_histogram),
     }
+
+
+def _default_balance(pool: Pool) -> str:
+    """Return the method by which most sessions begin in a pool without `balance`."""
+    has_keys_of_clients = any(
+        not (rule.by is StickyBy.COOKIE or rule.is_issued) for rule in pool.settings.sticky
+    )
+    return "rendezvous" if has_keys_of_clients else "round-robin"

@@ -390,6 +390,7 @@ class Pool:
             clients_may_use_tls=has_tls_clients,
             has_non_http_clients=has_l4_listener,
             hash_by=self.settings.hash_by,
+            hashes_keys=self.settings.balance is None,
             old_cookie=_old_cookie(self.settings),
             old_hash=_old_hash(self.settings),
             owner=self._session_owner or _header_key_owner(self.settings),
@@ -779,7 +780,8 @@ def _choose_policy(
     # different backends for a while, but have to hash alike. So such a pool always counts as large.
     uses_discovery = settings.discover is not None
     backend_count = RENDEZVOUS_BACKENDS_MAX + 1 if uses_discovery else len(settings.backends)
-    policy = policy_named(settings.balance, backends=backend_count, find_offset=find_offset)
+    name = settings.balance or "round-robin"  # By default, the balancer itself hashes the keys.
+    policy = policy_named(name, backends=backend_count, find_offset=find_offset)
     if old_pool is not None and type(old_pool._policy) is type(policy):
         return old_pool._policy
     return policy

@@ -77,6 +77,7 @@ node = {{ name = "lb", data_dir = "data" }}
 admin.bind = "unix:{folder}/admin"
 [pool.logs]
 transparent = {str(is_transparent).lower()}
+balance = "round-robin"
 sticky = [{{ by = "source-ip" }}]
 health = {{ protocol = "udp", port = {PROBE_PORT} }}
 """

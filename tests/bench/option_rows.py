@@ -407,7 +407,7 @@ POOL_ROWS = {
     "split-cookie": splitting('{ by = "cookie", name = "LB" }', BROWSERS),
     "split-header": splitting('{ by = "header", name = "X-Session" }', MANY),
     "split-without-sessions": splitting("", BROWSERS),
-    "balance-round-robin": Row(sticky=""),
+    "balance-round-robin": Row(sticky="", pool='balance = "round-robin"'),
     "balance-least-connections": Row(sticky="", pool='balance = "least-connections"'),
     "balance-least-sessions": Row(sticky="", pool='balance = "least-sessions"'),
     "balance-rendezvous": Row(sticky="", pool='balance = "rendezvous"'),

@@ -109,8 +109,8 @@ class StickySettings(Table):
 
     Keys are also learned from responses, and pinned to the backend that sent them: from
     `Set-Cookie: NAME=` for `app-cookie`, `query` and `path` rules with that name, from the
-    response's header for `header`, and from its SOAP Header for `soap`. Unless the pool
-    balances by hash, `url-path`, `query` and `path` also read the `Location` of a 201 or 202.
+    response's header for `header`, and from its SOAP Header for `soap`. Unless `balance` is
+    `"rendezvous"`, `url-path`, `query` and `path` also read the `Location` of a 201 or 202.
 
     Of several cookies with one name, the first that has a pin decides. A `cookie` rule also follows
     [ids that servers issue](stickiness.md#session-ids-that-servers-issue).
@@ -588,14 +588,20 @@ class PoolSettings(DeclaredTable):
 
     # `option_for` takes the listener protocols that an option applies to. Its argument `shown` is
     # the default as the manual describes it.
-    balance: Literal["round-robin", "least-connections", "least-sessions", "rendezvous"] = (
-        option_for(PROTOCOLS_WITH_POOLS, default="round-robin")
+    balance: Literal["round-robin", "least-connections", "least-sessions", "rendezvous"] | None = (
+        option_for(PROTOCOLS_WITH_POOLS, shown="by the hash of the session key, or else in turn")
     )
     """How to choose the backend for a new session; all methods respect `weight`. `"round-robin"`
     takes each backend in turn, and each node starts at a different one. `"least-connections"` takes
     the one with the fewest connections, and `"least-sessions"` the one with the [fewest
     pins](backends.md#fewest-sessions). `"rendezvous"` hashes the session key, so even nodes that
-    cannot reach each other choose the same backend."""
+    cannot reach each other choose the same backend. With any method, all nodes hash keys while a
+    member is unreachable.
+
+    If it is not set, keys that clients bring are hashed too, and requests without a key go to each
+    backend in turn. Unlike `"rendezvous"`, the default still pins the keys in `Location` headers,
+    and lets `meshlb rebalance --pool` even out the backends. Hashing is uneven for a few dozen
+    keys, so name a method for those."""
 
     hash_by: Literal["target", "path"] | None = option_for(HTTP, shown="the session key")
     """The part of a request that `balance = "rendezvous"` hashes in a pool without `sticky` rules.

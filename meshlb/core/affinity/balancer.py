@@ -44,6 +44,9 @@ class Balancer(Generic[B]):
     Attributes:
         hash_by: the part of a request's target that the policy hashes if no sticky rule finds a
             key; None if the pool has no such option.
+        hashes_keys: whether a key is placed by its hash. The policy may still pick in turn for
+            requests without a key.
+        has_rooms: whether the pool has keys that many clients share.
         partners: the balancers of the pools that share sessions with this one (`sessions_of`).
         undo_picks: set while the fast path (the C code for ordinary traffic) holds picks that were
             made in advance. It is a callback that returns the unused ones with `put_back`.
@@ -56,10 +59,17 @@ class Balancer(Generic[B]):
     partners: "Sequence[Balancer[B]]" = ()
 
     def __init__(
-        self, backends: Mapping[BackendName, B], policy: Policy, hash_by: str | None
+        self,
+        backends: Mapping[BackendName, B],
+        policy: Policy,
+        hash_by: str | None,
+        *,
+        hashes_keys: bool = False,
     ) -> None:
         """Balance among `backends`, which may change in place."""
         self.hash_by = hash_by
+        self.hashes_keys = hashes_keys or policy.hashes_key
+        self.has_rooms = False
         self.undo_picks: Callable[[], None] | None = None
         self.is_notified_of_changes = False
         self.has_connection_limit = False
@@ -146,7 +156,11 @@ class Balancer(Generic[B]):
             candidates = self._find_candidates(failed)
         if self.has_connection_limit:
             candidates = self._prefer_not_full(candidates)
-        return (policy or self._policy).choose(candidates, key) if candidates else None
+        if policy is None:
+            policy = self._policy
+            if key and self.hashes_keys:
+                policy = self._rendezvous_policy or self.hash_policy()
+        return policy.choose(candidates, key) if candidates else None
 
     def choose_sticky(
         self, key: bytes, failed: Collection[BackendName] = (), placement: Placement[B] = BY_POLICY
@@ -156,7 +170,7 @@ class Balancer(Generic[B]):
 
     def put_back(self, backend: B, key: bytes = b"") -> None:
         """Undo the policy's pick of `backend` for `key`, because the caller has not used it."""
-        was_hashed = self.hash_by is not None or (key and self._policy.hashes_key)
+        was_hashed = self.hash_by is not None or (key and self.hashes_keys)
         if not was_hashed:  # Hashing does not advance the round robin.
             self._policy.put_back(backend)
 
@@ -215,7 +229,10 @@ class Balancer(Generic[B]):
         if self._policy.hashes_key:
             return self._policy
         if self._rendezvous_policy is None:
-            self._rendezvous_policy = policy_named("rendezvous", backends=len(self._backends))
+            # A room has to keep its hash when the pool grows, and in `_hash_shared_key`. So it gets
+            # the kind of hashing that small pools have.
+            size = 1 if self.hashes_keys and self.has_rooms else len(self._backends)
+            self._rendezvous_policy = policy_named("rendezvous", backends=size)
         return self._rendezvous_policy
 
     def copy_of_hash_policy(self) -> Policy:
@@ -254,7 +271,9 @@ class Balancer(Generic[B]):
 
     def _prefer_not_full(self, candidates: list[B]) -> list[B]:
         """Prefer the candidates that are not full, and among those the ones in this zone."""
-        candidates = [b for b in candidates if not b.is_full] or candidates
+        not_full = [b for b in candidates if not b.is_full]
+        if 0 < len(not_full) < len(candidates):  # Policies are faster with the same list again.
+            candidates = not_full
         if self._has_other_zones:
             candidates = [b for b in candidates if not b.precedence[1]] or candidates
         return candidates

@@ -443,6 +443,11 @@ class Split(Generic[V]):
         if pin is not None and (pool := self._usable_pool_named(pin.backend, failed)) is not None:
             return pool, None
 
+        # A node that may have to decide alone uses `by_hash`, so that isolated nodes choose alike.
+        by_hash = NO_BACKEND if favoured else self._choose_by_hash(key, failed)
+        if session.rule.is_shared and all(p.chooser.balancer.hashes_keys for p in self.pools):
+            # A document that is opened again has to find its pool, as well as its backend there.
+            favoured = favoured or self._usable_pool_named(by_hash, failed)
         pool = favoured or self.draw(1, failed)[0]
         if not pool.chooser.balancer.accepts_sessions:
             return pool, None  # No session will begin there, so there is nothing to pin.
@@ -451,8 +456,6 @@ class Split(Generic[V]):
             for pool_session, its_pool in sessions
             if self._can_begin(its_pool, failed)
         )
-        # A node that may have to decide alone uses `by_hash`, so that isolated nodes choose alike.
-        by_hash = NO_BACKEND if favoured else self._choose_by_hash(key, failed)
         return pool, first_version_pin(
             key, pool.name, session.rule, in_place_of=pin, session_keys=keys, by_hash=by_hash
         )

@@ -570,17 +570,37 @@ class Rendezvous:
     def __init__(self, find_offset: FindOffset = no_offset) -> None:
         """Use round robin for requests without a key; for `find_offset`, see `RoundRobin`."""
         self._without_key = RoundRobin(find_offset)
+        self._candidates: Sequence[Any] | None = None
+        """The latest list of candidates, to which `_weighted` and `_has_equal_shares` belong."""
+        self._weighted: list[tuple[Any, bytes, int]] = []
+        """The candidates that have a share, each with its encoded name and that share."""
+        self._has_equal_shares = False
 
     def choose(self, candidates: Sequence[C], key: bytes) -> C | None:
         """Return the backend with the best score for `key`, or the next in turn without a key."""
         if not key:
             return self._without_key.choose(candidates)
-        scores = [
-            (score(key, candidate.name, share), candidate.name, candidate)
-            for candidate, share in zip(candidates, shares_of(candidates), strict=True)
-            if share > 0
-        ]
-        return max(scores)[2] if scores else None
+        if candidates is not self._candidates:
+            self._candidates = candidates
+            self._weighted = [
+                (candidate, candidate.name.encode(), share)
+                for candidate, share in zip(candidates, shares_of(candidates), strict=True)
+                if share > 0
+            ]
+            self._has_equal_shares = len({share for _, _, share in self._weighted}) < 2
+
+        best: C | None = None
+        if self._has_equal_shares:
+            # The score then grows with the digest, so comparing digests saves half of the time.
+            best_digest = b""
+            for candidate, name, _ in self._weighted:
+                digest = hashlib.blake2b(name, digest_size=HASH_BYTES, key=key[:64]).digest()
+                if digest > best_digest:
+                    best = candidate
+                    best_digest = digest
+        else:
+            best = max((score(key, c.name, share), c.name, c) for c, _, share in self._weighted)[2]
+        return best
 
     def put_back(self, chosen: Candidate) -> None:
         self._without_key.put_back(chosen)

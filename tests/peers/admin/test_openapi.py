@@ -24,6 +24,7 @@ pool = "app"
 routes = [{ path = "/new", split = { app = 9, canary = 1 } }, { path = "/hook", answer = {} }]
 
 [pool.app]
+balance = "round-robin"
 sticky = [{ by = "header", name = "X-Session" }]
 backend = [{ name = "s1", address = "ADMIN" }, { name = "s2", address = "ADMIN" }]
 

@@ -66,6 +66,7 @@ protocol = "{pool if pool in ("tcp", "udp") else "http"}"
 pool = "{pool}"
 [pool.{pool}]
 {shares * (pool != "app")}
+balance = "round-robin"
 sticky = [{rule if pool in ("app", "ws") else BY_ADDRESS}]
 health = {{ protocol = "{"udp" if pool == "udp" else "tcp"}", interval = "300ms", timeout = "9s" }}
 backend = [{", ".join(rows)}]

@@ -37,6 +37,7 @@ bind = "127.0.0.1:{node.port}"
 routes = [{{ path = "/split", split = {{ app = 1, next = 1 }} }}]
 pool = "app"
 [pool.app]
+balance = "round-robin"
 sticky = [{{ by = "header", name = "X-Session" }}]
 backend = [{{ name = "s1", address = "{s1}" }}, {{ name = "s2", address = "{s2}" }}]
 [pool.next]

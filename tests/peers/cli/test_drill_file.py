@@ -114,7 +114,7 @@ class Installation:
                 f'pool = "{name}"' if name in pools else 'allow = ["localhost:*", "127.0.0.1:*"]'
             )
         for name, (rule, addresses) in pools.items():
-            lines.append(f"[pool.{name}]\nsticky = [{rule}]")
+            lines.append(f'[pool.{name}]\nbalance = "round-robin"\nsticky = [{rule}]')
             if name == "udp":
                 lines.append('health = { protocol = "udp", step = [{ send = "a", expect = "a" }] }')
             for number, address in enumerate(addresses, start=1):

@@ -54,7 +54,8 @@ class Shop:
             self.servers.append(await asyncio.start_server(partial(self._serve, name), "127.0.0.1"))
             address = f"127.0.0.1:{self.servers[-1].sockets[0].getsockname()[1]}"
             listed.append(f'{{ name = "{name}", address = "{address}" }}')
-        pools, target, rules = {self.name: listed}, f'pool = "{self.name}"', f"sticky = [{STICKY}]"
+        pools, target = {self.name: listed}, f'pool = "{self.name}"'
+        rules = f'balance = "round-robin"\nsticky = [{STICKY}]'
         if self.name == "canary":
             pools = {"green": listed[:1], "blue": listed[1:]}
             target = "routes = [{ split = { blue = 100, green = 0 } }]"

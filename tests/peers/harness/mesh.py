@@ -52,6 +52,7 @@ class Plan:
     """The listeners and pools of a node, in place of those that most fields here are for."""
     sticky: Sequence[str] = (HEADER, COOKIE)
     balance: str = "round-robin"
+    """Empty for the default."""
     profile: str = "lan"
     mode: str = ""
     """Empty for the default."""
@@ -182,7 +183,7 @@ timeouts = {plan.timeouts}
 max_head = "{plan.max_head}"
 
 [pool.app]
-balance = "{plan.balance}"
+{f'balance = "{plan.balance}"' if plan.balance else ""}
 connect_timeout = "5s"
 response_timeout = "{plan.response_timeout}"
 {plan.pool}

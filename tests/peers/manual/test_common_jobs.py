@@ -564,7 +564,7 @@ def test_three_types_of_session_keep_their_service_and_their_state_after_a_node_
 ) -> None:
     recipe, mesh = soap_cluster(start_backends("soap", 2), tmp_path)
     ports = recipe.ports(mesh, 8280)
-    callers = {element(CLIENT_ID, f"client-{number}"): SoapClient(ports) for number in range(6)}
+    callers = {element(CLIENT_ID, f"client-{number}"): SoapClient(ports) for number in range(32)}
     anonymous = SoapClient(ports)
     services = [caller.count(name)[0] for name, caller in callers.items()]
     assert set(services) == {"s1", "s2"}

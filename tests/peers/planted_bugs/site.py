@@ -48,6 +48,7 @@ name = "plain"
 bind = "0.0.0.0:81"
 pool = "app"
 [pool.app]
+balance = "round-robin"
 sticky = [{{ by = "header", name = "X-Session" }}, {{ by = "cookie" }}]
 health = {{ path = "/health", interval = "5s", rise = 1 }}
 backend = [{{ name = "s1", address = "{origin}" }}, {{ name = "s2", address = "{other}" }}]

@@ -201,7 +201,7 @@ def test_sessions_by_metadata_are_as_with_nginx(start_mesh: StartMesh, tmp_path:
     mesh = start_mesh(tables=recipe.tables, size=2)
     for ports in ([old.port], recipe.ports(mesh, 50051)):
         homes = set()
-        for number in range(16):
+        for number in range(32):
             found = set()
             for each in ports * 2:
                 with closing(Client([each], str(number), key_name="session-id")) as client:

@@ -86,6 +86,7 @@ class DocumentSite(ExitStack):
     def tables(self, node: Node, listener: str = 'pool = "blue"') -> str:
         listed = [f'{{ name = "s{port}", address = "127.0.0.1:{port}" }}' for port in self.ports]
         common = f'sticky = [{RULE}]\nmax_connections = 50\nqueue_timeout = "0s"'
+        common += '\nbalance = "round-robin"'
         common += '\nresponse_timeout = "10m"'  # An export waits through a slow machine's upgrade.
         return (
             f'[[listener]]\nname = "web"\nbind = "127.0.0.1:{node.port}"\n{listener}\n'

@@ -204,6 +204,7 @@ class RunbookSite:
             )
         first = self.new_server()
         first.run(INIT)
+        first.edit("[pool.app]\n", '[pool.app]\nbalance = "round-robin"\n')
         first.edit("sticky = [", 'sticky = [{ by = "header", name = "X-Session" }, ')
         if self._authority:
             first.write(f"{ETC}/members-ca.pem", self._authority.ca.read_bytes())

@@ -43,6 +43,7 @@ routes = [{{ path = "/streams/", pool = "chat" }}, {routes}]
 backend = [{{ name = "chat", address = "{chat}" }}]
 
 [pool.app]
+balance = "round-robin"
 sticky = [{sticky}]
 health = {{ path = "/" {health}}}
 {backends}

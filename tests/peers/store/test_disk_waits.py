@@ -105,6 +105,7 @@ protocol = "forward"
 allow = ["localhost:{port}"]
 users_file = "../users"
 [pool.app]
+balance = "round-robin"
 sticky = [{{ by = "header", name = "X-Session" }}]
 buffer_requests = true
 buffer_responses = true

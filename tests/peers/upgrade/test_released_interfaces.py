@@ -27,6 +27,8 @@ OTHER_DEFAULTS = {
     ("`[node]`", "`kernel_relay`"),  # `auto` could deliver bytes twice.
     ("`[[listener]]`", "`pool`"),  # Is no longer required: routes may have all of them.
     ("`[[listener.sni]]`", "`pool`"),  # Is no longer required: there may be a `split`.
+    ("`[pool.NAME]`", "`balance`"),  # `round-robin` gave a key two backends in a partition.
+    ("`[[pool.NAME.sticky]]`", "`ttl`"),  # 20 minutes ended before an application's session did.
     ("`[[pool.NAME.sticky]]`", "`same_site`"),  # `lax` lost logins that end with a form.
 }
 

@@ -68,6 +68,7 @@ pool = "app"
 timeouts = {{ head = "10m", idle = "3600s", tunnel_idle = "10m" }}
 
 [pool.app]
+balance = "round-robin"
 sticky = [{HEADER}]
 discover = "srv:{SERVICE}"
 resolvers = ["127.0.0.1:{server.port}"]

@@ -17,6 +17,7 @@ bind = "127.0.0.1:{port}"
 pool = "app"
 
 [pool.app]
+balance = "round-robin"
 sticky = [{{ by = "header", name = "X-Session" }}]
 health = {{ path = "/", interval = "200ms", rise = 1, fall = 1 }}
 

@@ -350,6 +350,7 @@ async def running(
     *,
     listener: str = "",
     pool: str = "",
+    takes_turns: bool = True,
     sticky: str = "",
     health: str = 'interval = "10m"\ntimeout = "1m"',
     protocol: str = "http",
@@ -358,7 +359,13 @@ async def running(
     sockets: Mapping[str, socket.socket] = MappingProxyType({}),
     own: Mapping[str, str] = MappingProxyType({}),
 ) -> AsyncIterator[Rig]:
-    """A data plane on a free port in front of `backends` (name → port on loopback or address)."""
+    """A data plane on a free port in front of `backends` (name → port on loopback or address).
+
+    With `takes_turns`, a pool that names no `balance` gets round robin, so that a test knows which
+    backend has to answer a new key.
+    """
+    if takes_turns and "balance = " not in pool + sticky:
+        pool = f'balance = "round-robin"\n{pool}'
     lines = [
         "[node]",
         f'[[listener]]\nname = "web"\nbind = "127.0.0.1:0"\nprotocol = "{protocol}"',

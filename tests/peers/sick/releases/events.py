@@ -42,6 +42,7 @@ backend = [{{ name = "tool", address = "{BACKENDS_MOVED_TO}:{BACKEND_PORTS["s1"]
 EDITOR_PORTS = (9011, 9012)
 EDITORS = f"""{SIDE_LISTENER}
 [pool.side]
+balance = "round-robin"
 sticky = [{{ by = "header", name = "X-Session", shared = true }}]
 health = {{ interval = "1s" }}
 backend = [

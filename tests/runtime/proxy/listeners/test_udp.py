@@ -63,7 +63,7 @@ async def test_each_source_is_a_flow_of_its_own():
 
 
 async def test_flows_of_one_address_are_pinned_to_one_backend_by_one_claim():
-    async with running("s1", "s2", pool=BY_ADDRESS) as rig:
+    async with running("s1", "s2", pool=f'balance = "round-robin"\n{BY_ADDRESS}') as rig:
         for _ in range(3):
             await rig.exchange(rig.client("127.0.0.9"), "s1")
         await rig.exchange(rig.client("127.0.0.10"), "s2")

@@ -184,12 +184,15 @@ async def test_a_second_issuer_is_counted_and_moves_no_pin(tmp_path, field):
     [
         (201, "round-robin", ["s1"]),
         (202, "least-connections", ["s1"]),
+        (201, None, ["s1"]),
         (303, "round-robin", []),
         (201, "rendezvous", []),
     ],
 )
 async def test_a_rule_without_options_learns_a_created_key(tmp_path, status, balance, pins, field):
-    async with scripted(tmp_path, pool=f'balance = "{balance}"\nsticky = [{{ {PATH} }}]') as rig:
+    line = f'balance = "{balance}"' if balance else ""
+    pool = f"{line}\nsticky = [{{ {PATH} }}]"
+    async with scripted(tmp_path, pool=pool, takes_turns=False) as rig:
         client, backend = await rig.asked(get())
         await backend.answer(client)
         created = response(status, b"", b"Location: http://shop/jobs/7")

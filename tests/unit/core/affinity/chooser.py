@@ -86,7 +86,7 @@ class FakePool:
     def __init__(
         self,
         *rules: KeyRule,
-        balance: str = "round-robin",
+        balance: str | None = "round-robin",
         takes_connections: bool = False,
         old_hash: OldHash | None = None,
         hash_by: str | None = None,
@@ -98,7 +98,8 @@ class FakePool:
             POOL,
             rules=rules,
             backends=self.backends,
-            policy=policy_named(balance),
+            policy=policy_named(balance or "round-robin"),
+            hashes_keys=balance is None,
             table=self.table,
             sealer=self.sealer,
             key_secret=SECRET,

@@ -519,3 +519,14 @@ def test_weight_0_takes_no_key_that_looks_like_an_issued_id_from_a_pool_that_is_
     node = Node(Cluster(), (COOKIE, replace(QUERY, name="sid"))).weigh(stable=1, canary=0)
     node.set_up("stable", False)
     assert set(map(node.visit, _clients_with_unknown_ids(5))) == {"nobody"}
+
+
+def test_a_room_whose_pins_have_expired_finds_its_pool_again() -> None:
+    node = Node(Cluster(), (replace(HEADER, is_shared=True),)).weigh(stable=3, canary=1)
+    for pool in node.pools.values():
+        pool.chooser.balancer.hashes_keys = True
+    rooms = [Client(f"room-{number}") for number in range(400)]
+    first = {room: node.visit(room) for room in rooms}
+    node.cluster.pins.clear()
+    assert {room: node.visit(room) for room in reversed(rooms)} == first
+    assert Counter(first.values())["canary"] == pytest.approx(100, abs=25)

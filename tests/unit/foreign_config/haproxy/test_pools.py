@@ -204,3 +204,18 @@ def test_no_option_cancels_an_inherited_option() -> None:
         " server s1 10.0.0.1:80\n server s2 10.0.0.2:80 backup\n server s3 10.0.0.3:80 backup\n"
     )
     assert [backend.get("backup") for backend in pool["backend"]] == [None, True, 2]
+
+
+@pytest.mark.parametrize(
+    ("lines", "balance"),
+    [
+        ("balance roundrobin\nstick-table type ip size 1k\nstick on src", "round-robin"),
+        ("stick-table type ip size 1k\nstick on src", "round-robin"),
+        ("balance leastconn\nstick-table type ip size 1k\nstick on src", "least-connections"),
+        ("balance source", "rendezvous"),
+        ("balance roundrobin\ncookie SRV insert", "round-robin"),
+        ("balance roundrobin", None),
+    ],
+)
+def test_round_robin_is_named_in_a_pool_with_sticky_rules(lines: str, balance: str | None) -> None:
+    assert pool("web", lines).get("balance") == balance

@@ -174,3 +174,8 @@ def test_a_second_file_with_the_cas_of_clients_is_noted(
     text = f"ssl_verify_client {mode}; ssl_client_certificate a; ssl_trusted_certificate {trusted};"
     tls_version_options(server_scope(text), notes := Notes())
     assert any("add them to a" in note for note in notes.lines()) is is_noted
+
+
+def test_the_round_robin_of_an_upstream_with_learned_sessions_is_named() -> None:
+    found = read(more="sticky learn create=$upstream_cookie_id lookup=$cookie_id zone=z:1m;")
+    assert tomllib.loads(found.text)["pool"]["app"]["balance"] == "round-robin"
