@@ -344,6 +344,8 @@ def _complete(document: Document) -> None:
             backend |= {"name": f"b{number}", "address": "unix:/nowhere"}
         if "hash_by" in pool and "sticky" not in pool:
             pool["balance"] = "rendezvous"
+        if "sticky" in pool and pool.get("balance") == "least-sessions":
+            pool["balance"] = "least-connections"  # Timers decide which sessions it has counted.
         for rule in pool.get("sticky", ()):
             if listener.get("protocol") == "tcp" and KINDS[rule["by"]].read_first_bytes:
                 rule["by"] = "source-ip"  # Idle connections would get their backend by a time-out.
