@@ -73,6 +73,7 @@ from meshlb.node.serving import Serving, workers_wanted
 from meshlb.node.sessions.claim_policy import NodeClaimPolicy
 from meshlb.node.sessions.move_reports import MoveReports
 from meshlb.node.sessions.room_fence import RoomFence
+from meshlb.node.sessions.session_balancing import publish_pin_counts
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
 from meshlb.node.upgrade.on_request import UPGRADING, RequestedUpgrades
@@ -694,6 +695,7 @@ class Node:
             keep("checks before a session moves", self._peer_health.run)
             keep("history of pins", self.move_reports.run)
             keep("rooms", self.room_fence.run)
+            keep("connection counts", publish_pin_counts, self.serving.plane, self.store)
             keep("reports of busy backends", self._busy_backends.run)
         if self.config_pusher is not None and self.rotator is not None:
             keep("pushed configuration", self.config_pusher.participant.run)

@@ -69,8 +69,8 @@ That outlasts a stall of some seconds and the probes after it. The rooms of a ma
 power have to wait just as long.
 """
 
-PARTITION_S_MAX: Final = 600.0
-"""How long a dead member is assumed to serve rooms behind a partition; then balancing resumes."""
+MINORITY_STALL_S_MAX: Final = 600.0
+"""The same limit in a minority, as the majority may well reach that backend."""
 
 COMPLETE_ROLL_S_PER_MEMBER: Final = 0.02
 """How long a roll call that all members answered is valid, for each member that was asked.
@@ -140,7 +140,6 @@ class PeerHealthChecks:
         """What the peers last found, by (pool, backend, whether it is for rooms)."""
         self._is_in_use = is_in_use
         """Returns whether any node has a request or a tunnel at a backend, as far as is known."""
-        self._started_at = trio.current_time()
         self._roll_callbacks: list[Callable[[bool], None]] = []
         """The callbacks that wait for the roll call that is under way."""
         self._is_roll_complete = False
@@ -343,20 +342,16 @@ class PeerHealthChecks:
         if has_no_clients or await refuses_connections(backend.address):
             health.hold_until = None  # No client would be left behind, so the rooms may move.
         elif is_member_silent and not mesh.is_quorate and mesh.member_count > 2:
-            # This node is in a minority, and the majority may well reach the backend.
-            health.hold_until = math.inf
+            health.hold_until = max(health.stalled_since, state_changed_at) + MINORITY_STALL_S_MAX
         else:
             health.hold_until = max(health.stalled_since, state_changed_at) + STALL_S_MAX
 
     def may_be_partitioned(self) -> bool:
         """Return whether a member is out of contact, and may be serving behind a partition."""
         mesh = self._mesh
-        cutoff = trio.current_time() - PARTITION_S_MAX
-        state_since = {member.name: member.since for member in mesh.members()}
         # `other_side` are the members beyond a partial partition.
         return bool(mesh.membership.ownership.other_side) or any(
-            name not in mesh.exited_members and state_since.get(name, self._started_at) > cutoff
-            for name in unreachable_nodes(mesh)
+            name not in mesh.exited_members for name in unreachable_nodes(mesh)
         )
 
     def check_roll_call(self, on_result: Callable[[bool], None]) -> None:
