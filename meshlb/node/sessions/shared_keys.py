@@ -21,7 +21,14 @@ from functools import partial
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.pins.interfaces import OnClaimed
 from meshlb.core.affinity.pins.version_pins import pool_named_by, version_name
-from meshlb.core.pins.pin import ANY_BACKEND, ANY_IF_UNPINNED, NO_BACKEND, Pin, Proposal
+from meshlb.core.pins.pin import (
+    ANY_BACKEND,
+    ANY_IF_UNPINNED,
+    NO_BACKEND,
+    ClaimOutcome,
+    Pin,
+    Proposal,
+)
 from meshlb.errors import NoQuorumError
 from meshlb.node.backends.peer_health import PeerHealthChecks
 from meshlb.node.sessions.session_balancing import SessionBalancer
@@ -109,6 +116,7 @@ class SharedKeys:
                 return
             if self._has_last_word() and not stored_pin.is_tombstone:
                 # Otherwise the room would return to its old server, which may have kept a copy.
+                mesh.pins.counters.claims[str(ClaimOutcome.MOVED)] += 1
                 on_done(mesh.table.create_unclaimed(proposal, epoch=stored_pin.epoch + 1))
                 return
             mesh.pins.expire(proposal.key, stored_pin)

@@ -243,6 +243,17 @@ def test_either_of_two_nodes_goes_on_if_the_other_loses_power_with_a_backend(sta
     assert "refusing rooms" not in survivor.output()
 
 
+def test_a_room_that_one_of_two_nodes_moves_alone_is_counted_as_moved(start):
+    racks = start(2)
+    first, second = racks.nodes
+    room = racks.room_at("s1")
+    second.kill()
+    wait_until(lambda: len(alive(first)) == 1, "it is alone")
+    racks.servers[0].kill()
+    wait_until_moved(room, first, lost="s1", to="s2")
+    assert 'meshlb_pins_total{outcome="moved"} 1.0' in first.ask("/metrics")[1]
+
+
 def test_only_the_winner_of_a_tie_opens_and_moves_rooms(start):
     racks = start(3, witness="lb-3")
     winner, loser, _ = racks.nodes
