@@ -704,10 +704,9 @@ class Endpoint(Backend):
         since_ms: the wall-clock time at which the name got this address; 0 if the name already had
             it at the node's very first look-up.
         code: the short form of `ip` by which pins (stick-table entries) name this endpoint.
-        is_leaving: whether the name has lost this address, which serves only its own sessions.
     """
 
-    __slots__ = ("code", "ip", "is_leaving", "since_ms")
+    __slots__ = ("code", "ip", "since_ms")
 
     def __init__(self, configured_backend: Backend, ip: str, since_ms: int) -> None:
         """Create an endpoint that has not been probed yet."""
@@ -726,7 +725,6 @@ class Endpoint(Backend):
         self.ip = ip
         self.since_ms = since_ms
         self.code = code_of(ip)
-        self.is_leaving = False
         self.reason = NOT_PROBED
         # Bypass the override below, which would also recompute the health of the whole backend.
         super().set_healthy(False)
@@ -794,16 +792,13 @@ class EndpointState(NamedTuple):
     is_new: bool
     """Whether the endpoint has not been probed yet."""
     asks_for_drain: bool = False
-    is_leaving: bool = False
 
 
 def endpoint_states(backend: Backend) -> tuple[EndpointState, ...]:
     """Return the endpoints of `backend`, for `apply_endpoint_states` in another process."""
     return tuple(
         [
-            EndpointState(
-                e.ip, e.since_ms, e.healthy, e.reason == NOT_PROBED, e.asks_for_drain, e.is_leaving
-            )
+            EndpointState(e.ip, e.since_ms, e.healthy, e.reason == NOT_PROBED, e.asks_for_drain)
             for e in backend.endpoints
         ]
     )
@@ -812,10 +807,9 @@ def endpoint_states(backend: Backend) -> tuple[EndpointState, ...]:
 def apply_endpoint_states(backend: Backend, states: Sequence[EndpointState]) -> None:
     """Give `backend` the endpoints that it has in the process that probes them."""
     set_addresses(backend, [(ip, since_ms) for ip, since_ms, *_ in states])
-    for endpoint, (_, _, healthy, is_new, asks_for_drain, is_leaving) in zip(
+    for endpoint, (_, _, healthy, is_new, asks_for_drain) in zip(
         backend.endpoints, states, strict=True
     ):
         endpoint.reason = NOT_PROBED if is_new else ""
         endpoint.asks_for_drain = asks_for_drain
-        endpoint.is_leaving = is_leaving
         endpoint.set_healthy(healthy)

@@ -9,7 +9,6 @@ all nodes must send a session to the same endpoint:
   the order of the DNS answer. It then claims the pin, that is, has the cluster agree on it.
 - If the endpoint fails, or the name no longer has its address, the session moves to the next
   endpoint by the same hashing. With `failover = false`, it moves only in the second case.
-  `host_names` says for how long an address that has left DNS still counts.
 
 A pin refers to an endpoint by a short code and not by its address, because the stick table's store
 keeps every name that it has ever seen, and each new container may bring a new address. No
@@ -315,10 +314,8 @@ def _pinned_endpoint(
 
 
 def _not_draining(candidates: Sequence[Endpoint]) -> list[Endpoint]:
-    """Return the endpoints that neither ask for a drain nor leave; all if there are none such."""
-    return [
-        endpoint for endpoint in candidates if not (endpoint.asks_for_drain or endpoint.is_leaving)
-    ] or list(candidates)
+    """Return the endpoints whose health check asks for no drain; all if there are no such ones."""
+    return [endpoint for endpoint in candidates if not endpoint.asks_for_drain] or list(candidates)
 
 
 def _has_pinned_address(backend: Backend, pin: Pin) -> bool:

@@ -4,10 +4,6 @@ An endpoint is one IP address of such a name. Look-ups run on a timer, not per r
 sessions on open connections follow a name to its new address. One process of a node resolves the
 names, and sends the results to the others. While name servers do not answer, a backend keeps the
 addresses that it has.
-
-If a name loses only some of its addresses, they are "leaving", like the backends of
-`service_discovery`: each keeps its sessions while it is up, for at most `LEAVING_S`. So a replica
-that was not ready for a moment loses none. A name that gets only new addresses is followed at once.
 """
 
 import math
@@ -29,7 +25,6 @@ from meshlb.net.dns.host_names import NO_SUCH_NAME, ONLY_LOOPBACK, is_loopback, 
 from meshlb.net.sockets.tcp import describe
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend, set_addresses
-from meshlb.upstream.discovery.service_discovery import LEAVING_S
 from meshlb.upstream.pool import ChangedPools, Pool
 
 LOOK_UP_EVERY_S: Final = 2.0
@@ -110,13 +105,9 @@ class _NameWatch:
 
     pool: PoolName
     allows_loopback: bool
-    keeps_leaving: bool = False
-    """Whether addresses may be leaving; see `_may_keep_leaving`."""
     cancel_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     addresses: dict[str, tuple[int, float]] = field(default_factory=dict)
     """The current addresses, each with (first seen in wall-clock ms, last seen in trio time)."""
-    leaving: set[str] = field(default_factory=set)
-    """Those of `addresses` that are kept only for their sessions."""
     former_ips: dict[str, float] = field(default_factory=dict)
     """The addresses that the name has no longer, each with when it was last seen."""
     reappearances: int = 0
@@ -161,15 +152,6 @@ class _NameWatch:
         gap_s = max(0.0, now - self.answered_at - 2 * LOOK_UP_EVERY_S)
         self.answered_at += gap_s
         self.addresses = {ip: (ms, at + gap_s) for ip, (ms, at) in self.addresses.items()}
-
-
-def _may_keep_leaving(pool: Pool) -> bool:
-    """Return whether `pool` has sessions, and all of them can leave an address that fails.
-
-    Rooms and sessions without failover would be refused until the health checks notice.
-    """
-    rules = pool.settings.sticky
-    return bool(rules) and all(rule.failover and not rule.shared for rule in rules)
 
 
 class BackendResolver:
@@ -257,7 +239,6 @@ class BackendResolver:
                 self._nursery.start_soon(
                     keep_running, "discovery", self._keep_polling, backend, watch
                 )
-            self._watches[backend].keeps_leaving = _may_keep_leaving(pool)
 
     def _watches_by_name(self) -> dict[tuple[PoolName, Address], _NameWatch]:
         return {(watch.pool, backend.address): watch for backend, watch in self._watches.items()}
@@ -297,7 +278,6 @@ class BackendResolver:
                 watch.nxdomain_count += 1
                 if watch.nxdomain_count >= GONE_AFTER_NXDOMAINS and backend.endpoints:
                     watch.addresses.clear()
-                    watch.leaving.clear()
                     self._set_endpoints(backend, watch)
             self._record_failure(backend, watch, describe(error))
             return
@@ -339,31 +319,20 @@ class BackendResolver:
         watch.answered_at = now
 
         hold_s = MISSING_HOLD_S if watch.reappearances >= REAPPEARANCES_MAX else 0.0
-        serving = {endpoint.ip for endpoint in backend.endpoints if endpoint.healthy}
-        may_keep = (
-            watch.keeps_leaving and backend.has_many_endpoints and not serving.isdisjoint(listed)
-        )
-        watch.leaving.clear()
         # If there are too many addresses, those that have been missing for longest go first.
         for last_seen_at, ip in sorted((at, ip) for ip, (_, at) in watch.addresses.items()):
-            is_missing = ip not in listed and last_seen_at <= now - hold_s
-            is_kept = may_keep and ip in serving and now < last_seen_at + LEAVING_S
-            if (is_missing and not is_kept) or len(watch.addresses) > ENDPOINTS_MAX:
+            is_gone = ip not in listed and last_seen_at <= now - hold_s
+            if is_gone or len(watch.addresses) > ENDPOINTS_MAX:
                 del watch.addresses[ip]
                 keep_newest(watch.former_ips, ip, last_seen_at, ENDPOINTS_MAX)
-            elif is_missing:
-                watch.leaving.add(ip)
 
     def _set_endpoints(self, backend: Backend, watch: _NameWatch) -> None:
         old_ips = [endpoint.ip for endpoint in backend.endpoints]
-        were_leaving = {endpoint.ip for endpoint in backend.endpoints if endpoint.is_leaving}
         set_addresses(
             backend, sorted((ip, since_ms) for ip, (since_ms, _) in watch.addresses.items())
         )
         new_ips = [endpoint.ip for endpoint in backend.endpoints]
-        for endpoint in backend.endpoints:
-            endpoint.is_leaving = endpoint.ip in watch.leaving
-        if new_ips == old_ips and watch.leaving == were_leaving:
+        if new_ips == old_ips:
             return
         if old_ips:
             log.info(
@@ -373,7 +342,6 @@ class BackendResolver:
                 name=backend.address.host,
                 before=old_ips,
                 now=new_ips,
-                leaving=sorted(watch.leaving),
             )
         self._on_change()
 

@@ -121,33 +121,6 @@ def test_sessions_follow_a_name_also_on_open_connections_and_stay_when_machines_
     assert places() == pinned_before, "those that were there stay"
 
 
-def test_a_machine_that_its_name_loses_for_a_moment_keeps_its_sessions_and_gets_no_others(
-    network: NamedNetwork,
-) -> None:
-    for ip in MACHINES:
-        AddressServer(network, ip)
-    lost, *others = MACHINES
-    network.start(2, workers=(0, 2))
-    clients = [network.client(node) for node in network.nodes]
-    fresh = itertools.count(1_000)
-
-    def places() -> list[str]:
-        return [asked(client, X_S=str(key)) for client in clients for key in range(40)]
-
-    def new_sessions_begin_at(machines: list[str]) -> bool:
-        return all(
-            {asked(client, X_S=str(next(fresh))) for _ in range(40)} == set(machines)
-            for client in clients
-        )
-
-    before = places()
-    assert lost in before
-    for listed in (others, MACHINES):
-        network.places = list(listed)
-        wait_until(partial(new_sessions_begin_at, listed), "new sessions follow the name")
-        assert places() == before
-
-
 def test_a_backend_whose_name_nobody_resolves_says_so_and_one_that_is_known_stays(
     network: NamedNetwork,
 ) -> None:

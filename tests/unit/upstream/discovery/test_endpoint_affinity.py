@@ -72,18 +72,6 @@ async def test_nodes_that_cannot_hear_each_other_or_pin_nothing_choose_alike(ref
     assert set(found) == {A, B, C}
 
 
-async def test_a_leaving_address_keeps_its_sessions_and_gets_no_others_even_at_a_worker() -> None:
-    member = Node(DictTable(), A, B)
-    before = await member.places()
-    member.backend.endpoints[0].is_leaving = True
-    worker = Node(member.table)
-    apply_endpoint_states(worker.backend, endpoint_states(member.backend))
-    assert await worker.places() == before
-    assert A in before
-    assert {await worker.place(number) for number in range(100, 160)} == {B}
-    assert {await worker.place(number, A) for number in range(60)} == {B}
-
-
 async def test_a_room_claims_its_moved_address_once_before_it_follows() -> None:
     one = Node(DictTable(), A, B)
     other = Node(one.table, A, B)

@@ -25,13 +25,12 @@ A, B, C = "192.0.2.1", "192.0.2.2", "192.0.2.3"
 class NamedBackend:
     """One backend whose name is looked up."""
 
-    def __init__(self, kind: type[PoolSettings] = PoolSettings, **rule: Any) -> None:
+    def __init__(self, kind: type[PoolSettings] = PoolSettings) -> None:
         place = {"name": "s1", "address": "app.example:80"}
         self.backend = Backend(BackendSettings.model_validate(place))
         self.changes = 0
         self.resolver = BackendResolver(self.changed)
-        settings = kind.model_validate({"sticky": [rule] if rule else []})
-        pool = SimpleNamespace(name="app", backends={"s1": self.backend}, settings=settings)
+        pool = SimpleNamespace(name="app", backends={"s1": self.backend}, settings=kind())
         self.pools: Any = [pool]
 
     def changed(self) -> None:
@@ -77,45 +76,6 @@ async def test_a_backend_follows_dns_changes_and_ignores_the_order_of_records(
     assert scene.backend.endpoints == [before[1]], "what stays is the same, with its connections"
     assert not before[0].accepts_pinned, "nothing begins where the name leads no longer"
     assert scene.backend.healthy
-
-
-async def with_two_serving(nursery: trio.Nursery, **rule: Any) -> tuple[NamedBackend, FakeResolver]:
-    scene = NamedBackend(by="header", name="X-User", **rule)
-    names = FakeResolver(A, B)
-    await scene.begin(nursery)
-    await some_looks()
-    scene.probe()
-    return scene, names
-
-
-@pytest.mark.parametrize("end", ["returns", "fails", "stays away"])
-async def test_an_address_that_the_name_loses_is_kept_for_its_sessions(
-    nursery: trio.Nursery, autojump_clock: MockClock, end: str
-) -> None:
-    scene, names = await with_two_serving(nursery)
-    lost, other = scene.backend.endpoints
-    names.places = [B]
-    await trio.sleep(resolving.LEAVING_S - 10)
-    assert (lost.accepts_pinned, lost.is_leaving, other.is_leaving) == (True, True, False)
-    if end == "returns":
-        names.places = [A, B]
-    elif end == "fails":
-        lost.set_healthy(False)
-    await some_looks(6 if end == "stays away" else 1)
-    assert scene.backend.endpoints == ([lost, other] if end == "returns" else [other])
-    assert not any(endpoint.is_leaving for endpoint in scene.backend.endpoints)
-
-
-@pytest.mark.parametrize(
-    ("rule", "answer"), [({}, C), ({"shared": True}, B), ({"failover": False}, B)]
-)
-async def test_no_address_is_kept_after_a_switch_or_for_sessions_that_it_could_lock_out(
-    nursery: trio.Nursery, autojump_clock: MockClock, rule: dict[str, bool], answer: str
-) -> None:
-    scene, names = await with_two_serving(nursery, **rule)
-    names.places = [answer]
-    await some_looks()
-    assert scene.places == [answer]
 
 
 @pytest.mark.parametrize("error", [AWAY, RuntimeError("can't start new thread"), None])
