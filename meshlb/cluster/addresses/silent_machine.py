@@ -25,8 +25,10 @@ class MachineProbe(NamedTuple):
     """Whether the machine has answered none, or this machine has no link to its network."""
     is_proven: bool = False
     """Whether a neighbour that can prove a silence has answered all of them."""
+    has_gateway: bool = False
+    """Whether this machine has a gateway on that network."""
     hears_gateway: bool = False
-    """Whether that network has a gateway, and it has answered any of them."""
+    """Whether that gateway has answered any of them."""
 
 
 async def probe_machine(host: str) -> MachineProbe:
@@ -49,10 +51,12 @@ async def probe_machine(host: str) -> MachineProbe:
                 (await probes.probe([host], index, (), now))[host] for _ in range(SILENCES_MIN)
             ]
             proofs = [not (reply.error or reply.why_unproven) for reply in replies]
+            has_gateway = bool(interfaces.gateways(index))
             return MachineProbe(
                 is_silent=not any(reply.other or reply.error for reply in replies),
                 is_proven=all(proofs),
-                hears_gateway=any(proofs) and bool(interfaces.gateways(index)),
+                has_gateway=has_gateway,
+                hears_gateway=has_gateway and any(proofs),
             )
     except OSError:
         return MachineProbe()

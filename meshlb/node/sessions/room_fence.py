@@ -82,8 +82,10 @@ class RoomFence:
         """Whether this node has been in the majority since `_down_before_cut` was set."""
         self._member_addresses = mesh.saved_member_addresses()
         """The last known addresses of the other voters and members."""
-        self._does_gateway_answer = False
-        """Whether the gateway has answered the last probe in which the other voter did."""
+        self._does_gateway_answer: bool | None = None
+        """Whether the gateway has answered the last probe in which the other voter did, if any."""
+        self._is_known_alone = False
+        """Whether the last review has found that the missing members serve no rooms."""
         self._view_changed = trio.Event()
         mesh.watch_view(self._on_view_changed)
 
@@ -102,8 +104,9 @@ class RoomFence:
         return self._mode != "available" and self._mesh.name in losers
 
     def has_last_word(self) -> bool:
-        """Return whether a move by this node alone is final, since no majority can be elsewhere."""
-        return self._mode == "safe" and len(self._mesh.membership.voters) == TWO_VOTERS
+        """Return whether this node is the only one of two that may move rooms."""
+        is_pair = self._mode == "safe" and len(self._mesh.membership.voters) == TWO_VOTERS
+        return is_pair and (self._is_known_alone or self._casting_voter() == self._mesh.name)
 
     @property
     def indispensable_node(self) -> str:
@@ -158,6 +161,7 @@ class RoomFence:
             while self._others_may_move_rooms():
                 await self._review()
                 await trio.sleep(REVIEW_EVERY_S)
+            self._is_known_alone = False
             if self._serving.plane.are_rooms_fenced:
                 await self._wait_for_pins()
                 if not self._others_may_move_rooms():
@@ -187,9 +191,11 @@ class RoomFence:
             if describe_address(server.address) not in self._down_before_cut
         }
         lost = await _first_unreachable(servers)
-        if lost is None or await self._has_deciding_vote() or await self._are_others_gone():
+        if lost is None or await self._has_deciding_vote():
             return
-        if self._others_may_move_rooms():  # They may have returned meanwhile.
+        self._is_known_alone = await self._are_others_gone()
+        # The others may have returned meanwhile.
+        if not self._is_known_alone and self._others_may_move_rooms():
             log.error("refusing rooms without the majority", unreachable_backend=str(lost))
             self._serving.fence_rooms(is_fenced=True)
 
@@ -202,7 +208,10 @@ class RoomFence:
         if self._casting_voter() != self._mesh.name:
             return False
         probe = await self._probe_partner()
-        return not (self._does_gateway_answer and probe.is_silent and not probe.hears_gateway)
+        should_hear_gateway = self._does_gateway_answer
+        if should_hear_gateway is None:  # This process has started during the cut.
+            should_hear_gateway = probe.has_gateway
+        return not (should_hear_gateway and probe.is_silent and not probe.hears_gateway)
 
     async def _are_others_gone(self) -> bool:
         """Return whether the missing members' processes have ended, or their machine is off."""

@@ -226,6 +226,9 @@ def test_if_the_network_of_a_pair_is_cut_in_two_the_half_with_the_gateway_goes_o
     time.sleep(TWO_REVIEWS_S)  # The nodes find out that their gateway answers.
     racks.network.divide([other.place, racks.s2])
     wait_for_the_move(room, mover, other)
+    other.kill()
+    other.start_and_wait()
+    wait_until(lambda: other.output().count("refusing rooms") == 2, "also after a restart")
     racks.network.reunite([other.place, racks.s2])
     wait_until(lambda: get(other, room) != 503, "the other node serves again")
     assert {get(node, room) for node in racks.nodes} == {"s1"}
@@ -252,6 +255,20 @@ def test_a_room_that_one_of_two_nodes_moves_alone_is_counted_as_moved(start):
     racks.servers[0].kill()
     wait_until_moved(room, first, lost="s1", to="s2")
     assert 'meshlb_pins_total{outcome="moved"} 1.0' in first.ask("/metrics")[1]
+
+
+def test_the_node_without_the_vote_takes_no_room_from_the_other_in_the_end(start):
+    racks = start(2)
+    first, second = racks.nodes
+    room = racks.room_at("s1")
+    racks.cut([second], [racks.s1])
+    wait_until(lambda: second.backend_states()["s1"] == "down", "s1 is down")
+    time.sleep(NOTICE_S_MAX)
+    racks.cut([first], [second])
+    wait_until(lambda: get(second, room) == "s2", "it takes s1 for dead")
+    racks.network.heal()
+    wait_until(lambda: first.pins() == second.pins(), "the pins have converged")
+    assert get(first, room) == "s1"
 
 
 def test_only_the_winner_of_a_tie_opens_and_moves_rooms(start):
