@@ -110,12 +110,16 @@ def rebalance(
     if status or stop:
         view = _send(client, "DELETE" if stop else "GET")
     else:
-        # Clients cannot reconnect to a node without an address, so the addresses go first.
-        rebalance_addresses(client, is_dry_run=dry_run, is_quiet=as_json)
         body: dict[str, object] = {"rate": rate, "force": force, "dry_run": dry_run}
         # Leave out the default kind, because releases up to 0.3.2 refuse the key "kind".
         if kind not in (None, ConnectionKind.WEBSOCKETS):
             body["kind"] = kind
+        # Clients cannot reconnect to a node without an address, so the addresses go first.
+        spread = rebalance_addresses(client, is_dry_run=True, is_quiet=as_json or not dry_run)
+        if not dry_run and spread is not None and spread.giver is not None:
+            # A dry run has the same refusals, which must come before any connection is ended.
+            _send(client, "POST", {**body, "dry_run": True})
+            rebalance_addresses(client, is_dry_run=False, is_quiet=as_json)
         try:
             view = _send(client, "POST", body)
             view = _poll_until_ended(client, view, is_quiet=as_json)

@@ -87,6 +87,19 @@ def test_a_drained_node_hands_over_and_gets_an_address_only_once_it_is_ready(
     assert not tier.doubles
 
 
+def test_a_rebalance_that_is_refused_moves_no_address(tier: FloatingTier) -> None:
+    returning, holder, drained = tier.machines
+    for machine in (drained, returning):
+        assert machine.command("drain", "--node")
+    wait_until(lambda: len(holder.has()) == 3, "one node has all addresses")
+    assert returning.command("ready", "--node")
+    wait_until(lambda: "would hand over" in rebalance(holder, "--addresses", "--dry-run"), "ready")
+
+    refused = command("rebalance", "--admin", f"unix:{holder.folder}/admin")
+    assert "which is not ready" in refused.stderr
+    assert len(holder.has()) == 3
+
+
 @pytest.mark.parametrize("tier", [2], indirect=True)
 def test_a_reload_switches_preempt_on_and_the_file_of_the_holder_decides(
     tier: FloatingTier,
