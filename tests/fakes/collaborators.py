@@ -39,7 +39,7 @@ class AsProposed(ClaimPolicy):
     def is_down(self, pool: PoolName, backend: BackendName) -> bool:
         return False
 
-    def why_unusable(self, pool: PoolName, backend: BackendName) -> str:
+    def why_leaving(self, proposal: Proposal) -> str:
         return ""
 
 

@@ -42,8 +42,8 @@ class ClaimPolicy(Protocol):
     def is_down(self, pool: PoolName, backend: BackendName) -> bool:
         """Return whether the pool has this backend, but cannot send its sessions there."""
 
-    def why_unusable(self, pool: PoolName, backend: BackendName) -> str:
-        """Return why a backend cannot be used now, for the history of the keys that leave it."""
+    def why_leaving(self, proposal: Proposal) -> str:
+        """Return why the session cannot stay at `moved_from`, for the history of its key."""
 
 
 class Streams(Protocol):

@@ -134,7 +134,7 @@ class MemberTable:
 
     def _why_moving(self, proposal: Proposal) -> str:
         if proposal.is_failover:
-            return self._policy.get().why_unusable(proposal.pool, proposal.moved_from)
+            return self._policy.get().why_leaving(proposal)
         # Without a command, this follows a move by the proxy that meshlb is replacing.
         operator_reasons = self._pins.history.moves.operator_reasons
         return operator_reasons.get(proposal.key, "the old proxy has moved the session")

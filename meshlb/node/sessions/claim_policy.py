@@ -2,6 +2,7 @@
 
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.pins.interfaces import ClaimPolicy, OnClaimed, OnMoveChecked
+from meshlb.core.affinity.pins.version_pins import pool_named_by
 from meshlb.core.pins.pin import Proposal
 from meshlb.model import BackendName, BackendState, PoolName
 from meshlb.node.backends.peer_health import PeerHealthChecks
@@ -51,7 +52,13 @@ class NodeClaimPolicy(ClaimPolicy):
         running_backend = self._serving.backend(pool, backend)
         return running_backend is not None and not running_backend.accepts_pinned
 
-    def why_unusable(self, pool: PoolName, backend: BackendName) -> str:
+    def why_leaving(self, proposal: Proposal) -> str:
+        pool, backend = proposal.pool, proposal.moved_from
+        if self._serving.plane.is_move_of_split(proposal):
+            return "an operator moved the sessions to another pool of the split"
+        if other_pool := pool_named_by(backend):
+            return f"the session has come back from pool {other_pool}"
+
         running_backend = self._serving.backend(pool, backend)
         if running_backend is None:
             discovery = self._serving.plane.backend_watch.discoverer.state_of(pool)

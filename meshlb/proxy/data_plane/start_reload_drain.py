@@ -792,12 +792,19 @@ class DataPlane:
         if pool is None or is_endpoint(proposal.moved_from):
             return
         reason = pool.connector.meter.count_move(pool.backends.get(proposal.moved_from)).value
-        if pool_named_by(proposal.backend) and any(
-            pool in split.pools and split.loses_sessions(pool)
-            for split in self.route_splits.values()
-        ):
+        if self.is_move_of_split(proposal):
             reason = SPLIT
         recent_moves.add(pool.name, proposal.moved_from, reason, time.time())
+
+    def is_move_of_split(self, proposal: Proposal) -> bool:
+        """Return whether the session leaves its pool because of `meshlb split --move`."""
+        pool = self.pools.get(proposal.pool)
+        if pool is None or not pool_named_by(proposal.backend):
+            return False
+        return any(
+            pool in split.pools and split.loses_sessions(pool)
+            for split in self.route_splits.values()
+        )
 
     @property
     def stream_listeners(self) -> list[StreamListener]:

@@ -3,11 +3,14 @@
 import asyncio
 from collections import Counter
 from itertools import pairwise
+from pathlib import Path
 
 from tests.peers.conftest import StartMesh
+from tests.peers.harness import versions
 from tests.peers.harness.child import wait_until
-from tests.peers.harness.commands import command
-from tests.peers.harness.mesh import HEADER, Mesh, Node, alive, replace_in_file
+from tests.peers.harness.commands import command, meshlb
+from tests.peers.harness.http import fetch
+from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, alive, new_secret, replace_in_file
 from tests.peers.harness.sessions import ask_anybody, keys
 from tests.peers.harness.upgrades import upgrade
 
@@ -112,3 +115,25 @@ def test_every_node_says_that_an_operator_has_moved_a_session(start_mesh: StartM
         stories = [node.ask(f"/v1/explain?pool=app&key={user}")[1] for user in USERS]
         reasons = Counter(story["history"][-1]["what"].partition(": ")[2] for story in stories)
         assert reasons == {"an operator rebalanced the pool": 12, "": 12}
+
+
+def test_a_move_between_the_pools_of_a_split_blames_no_backend(tmp_path: Path) -> None:
+    servers = versions.start_versions(tmp_path)
+
+    def tables(node: Node) -> str:
+        text = versions.tables(node, servers)
+        return text.replace('pool = "header-old"', versions.split_of("header", 0))
+
+    mesh = Mesh(tmp_path, Plan(tables=tables, secret=new_secret()), size=1)
+    mesh.start()
+    (node,) = mesh.nodes
+    for old, new in ((100, 0), (0, 100), (100, 0)):
+        said = meshlb(node, "split", f"header-old={old}", f"header-new={new}", "--move")
+        assert said.returncode == 0, said.stderr
+        asyncio.run(fetch(node.door, "/header", {"X-Session": "user"}))
+    history = node.ask("/v1/explain?pool=header-old&key=user")[1]["history"]
+    assert [change["what"].partition(": ")[2] for change in history] == [
+        "",
+        "an operator moved the sessions to another pool of the split",
+        "the session has come back from pool header-new",
+    ]
