@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, TypeVar
 import trio
 
 from meshlb.bounded import keep_newest
+from meshlb.core.affinity.balancer import Balancer
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.pins.lockout import is_just_made
 from meshlb.core.pins.pin import ANY_BACKEND, MS_PER_S, Pin
@@ -74,8 +75,9 @@ class NewSessions:
     A `Decision` cannot say that, because the decision cache passes it on to the later clients.
     """
 
-    def __init__(self, *, is_chosen_by_main_process: bool) -> None:
+    def __init__(self, balancer: Balancer[Backend], *, is_chosen_by_main_process: bool) -> None:
         """Say whether the main process replaces the backends that this pool's claims propose."""
+        self._balancer = balancer
         self._is_chosen_by_main_process = is_chosen_by_main_process
         self._pinned_at: dict[SessionKey, float] = {}
 
@@ -88,9 +90,14 @@ class NewSessions:
         if (
             proposal is not None
             and proposal.by_hash == ANY_BACKEND
-            and (proposal.backend == pin.backend or self._is_chosen_by_main_process)
             and not proposal.is_shared
             and is_just_made(pin, table_now)
+            and (
+                proposal.backend == pin.backend
+                or self._is_chosen_by_main_process
+                # While a member is unreachable, the hash replaces the proposed backend.
+                or self._balancer.choose_by_hash(proposal) == pin.backend
+            )
         ):
             keep_newest(self._pinned_at, proposal.key, now, NEW_SESSIONS_MAX)
 

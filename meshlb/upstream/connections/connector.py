@@ -236,7 +236,7 @@ class Connector:
         # `max_connections`, counting a slow claim would keep out a request that has a pin.
         self._counts_claims_as_load = balances_by_connections and settings.max_connections is None
         self._new_sessions = NewSessions(
-            is_chosen_by_main_process=settings.balance == "least-sessions"
+            chooser.balancer, is_chosen_by_main_process=settings.balance == "least-sessions"
         )
         self._throttle = LogThrottle(LOG_EVERY_S)
         self._tls = tls

@@ -116,6 +116,32 @@ async def test_a_new_client_does_not_wait_for_the_backend_with_the_least_session
         assert any(proposal.moved_from for proposal in rig.table.claims)
 
 
+async def test_a_new_client_does_not_wait_for_the_backend_of_its_hash(
+    tmp_path, unhurried, monkeypatch
+):
+    balance = 'balance = "round-robin"'
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER, pool=balance) as rig:
+        claim = rig.table.claim
+        replaced = []
+
+        async def hash_the_key(proposal):  # So does a node while a member is unreachable.
+            if not proposal.moved_from:
+                hashed = rig.plane.choose_by_hash(proposal)
+                replaced.append((proposal.backend, hashed))
+                proposal = replace(proposal, backend=hashed)
+            return await claim(proposal)
+
+        monkeypatch.setattr(rig.table, "claim", hash_the_key)
+        with stalled(rig):
+            for number in range(40):
+                with trio.fail_after(6):
+                    client = await rig.exchange(get(b"/", b"X-Key: %d" % number))
+                    await answered_by(rig, "s2", client)
+                if ("s2", "s1") in replaced:
+                    break
+        assert ("s2", "s1") in replaced
+
+
 @pytest.mark.parametrize(
     ("claim_moves", "cookie_moves"), [("true", "true"), ("false", "true"), ("false", "false")]
 )
