@@ -14,6 +14,7 @@ from meshlb.config import paths
 from meshlb.config.checks import Document, pools_reached_only_by_udp
 from meshlb.config.loader import read_token
 from meshlb.config.marked_lines import MARK, MARKED_OPTIONS
+from meshlb.config.values.kinds import parse_duration
 
 _ADDED_AFTER_0_10_0: Final = (
     "cluster.preempt",
@@ -128,6 +129,8 @@ def unknown_options(release: str, document: Document, directory: Path) -> Iterat
                 yield f"{setting}: meshlb {release} does not have this value; choose another one"
 
     version = tuple(map(int, release.split(".")))
+    if version <= (0, 10, 0):
+        yield from _short_max_ages(release, document)
     if version <= (0, 9, 1):
         yield from _address_rules_of_http_listeners(release, document)
     if version <= (0, 7, 1):
@@ -138,6 +141,18 @@ def unknown_options(release: str, document: Document, directory: Path) -> Iterat
                 url = str(value) if key == "url" else read_token(directory / value)
                 if url.startswith("smtp"):
                     yield f"webhook.{key}: meshlb {release} cannot send mail; use an HTTP receiver"
+
+
+def _short_max_ages(release: str, document: Document) -> Iterator[str]:
+    """Find rules whose `max_age` is below 20 minutes, the default `ttl` up to 0.10.0."""
+    for option_path, rule in paths.find(document, "pool.*.sticky.*"):
+        if isinstance(rule, Mapping) and "max_age" in rule and "ttl" not in rule:
+            with suppress(ValueError):  # Other checks report this.
+                if parse_duration(str(rule["max_age"])) < parse_duration("20m"):
+                    yield (
+                        f"{paths.show(option_path, 'max_age')}: meshlb {release} refuses less than"
+                        f' 20m without a `ttl`; add ttl = "{rule["max_age"]}"'
+                    )
 
 
 def _address_rules_of_http_listeners(release: str, document: Document) -> Iterator[str]:

@@ -116,6 +116,14 @@ def test_values_that_an_earlier_release_lacks_are_named() -> None:
     assert [each.split()[0] for each in faults] == ["pool.app.balance", "pool.app.sticky[1].by"]
 
 
+def test_a_max_age_that_an_earlier_release_accepts_only_with_a_ttl_is_named() -> None:
+    lifetimes = [{"max_age": "10m"}, {"max_age": "20m"}, {"max_age": "10m", "ttl": "5m"}, {}]
+    rules = [{"by": "app-cookie", "name": "sid", **each} for each in lifetimes]
+    [fault] = unknown_options("0.10.0", {"pool": {"app": {"sticky": rules}}}, Path())
+    assert fault.startswith("pool.app.sticky[0].max_age: ")
+    assert fault.endswith('add ttl = "10m"')
+
+
 TCP = 'protocol = "tcp"\npool = "a"'
 DEVICE = '{ by = "mqtt", ignore_case = true }'
 
