@@ -15,7 +15,7 @@ from copy import copy
 from typing import Any, Final, Generic, TypeVar
 
 from meshlb.core.pins.pin import Proposal
-from meshlb.core.upstream.balancing import Policy, Routable, policy_named, score
+from meshlb.core.upstream.balancing import MultiProbe, Policy, Routable, policy_named, score
 from meshlb.model import BackendName
 from meshlb.records import dataclass
 
@@ -216,13 +216,19 @@ class Balancer(Generic[B]):
         Zones, queues and slow starts (the reduced share of a backend that has just come up) are
         ignored, because they may differ from node to node.
         """
-        # The lowest backup level wins, and within it the highest score.
-        scores = [
-            (-b.precedence[0], score(proposal.key, b.name, b.weight), b.name)
+        usable = [
+            b
             for b in self._backends.values()
             if b.accepts_new and b.is_sticky and b.name != proposal.moved_from
         ]
-        return max(scores)[2] if scores else proposal.backend
+        if not usable:
+            return proposal.backend
+        backup_level, _ = _lowest_precedence(usable)
+        usable = [b for b in usable if b.precedence[0] == backup_level]
+        # A large pool hashes in another way, and a room must reopen where that has put it.
+        if isinstance(self._policy, MultiProbe):
+            return (MultiProbe().choose(usable, proposal.key) or usable[0]).name
+        return max((score(proposal.key, b.name, b.weight), b.name) for b in usable)[1]
 
     def hash_policy(self) -> Policy:
         """Return the pool's policy if it hashes keys, and otherwise rendezvous hashing."""

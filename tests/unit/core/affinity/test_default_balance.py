@@ -53,6 +53,14 @@ def test_a_key_gets_the_backend_that_a_cut_off_node_with_round_robin_gives_it(ru
     assert place(majority, range(100)) == there
 
 
+@pytest.mark.parametrize("count", [3, 65])
+def test_a_room_reopens_at_its_backend_while_a_member_is_away(count):
+    pool = pool_of(count, balance="rendezvous", rule=ROOM)
+    proposals = [pool.ask(b"X-Key: %d" % number).proposal for number in range(100)]
+    hashed = [pool.chooser.balancer.choose_by_hash(proposal) for proposal in proposals]
+    assert hashed == [proposal.backend for proposal in proposals]
+
+
 def test_a_tcp_client_gets_the_same_backend_each_time():
     chooser = FakePool(ADDRESS, balance=None).chooser
     picks = [[chosen(chooser.route(None, b"192.0.2.%d" % n, 0)) for _ in "ab"] for n in range(30)]
