@@ -45,6 +45,7 @@ routes = [{{ split = {{ blue = 50, green = 50 }} }}]
         for pool, names in POOLS.items():
             text += f"""
 [pool.{pool}]
+balance = "round-robin"
 sticky = [
     {{ by = "header", name = "X-Key", {self._options} }},
     {{ by = "cookie", {self._options} }},

@@ -57,6 +57,7 @@ def tables(node: Node, servers: Sequence[Backend]) -> str:
                 if each.name.startswith(version)
             )
             text += f"[pool.{app}-{version}]\nsticky = [{rule}]\nbackend = [{listed}]\n"
+            text += 'balance = "round-robin"\n'
             text += 'health = { interval = "200ms", timeout = "30s", rise = 1, fall = 1 }\n'
     return text
 

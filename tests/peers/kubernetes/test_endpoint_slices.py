@@ -114,6 +114,7 @@ pool = "closing-tcp"
     f"""
 [pool.closing-{name}]
 discover = "k8s:default/APP:http"
+balance = "round-robin"
 sticky = [{{{{ {rule} }}}}]
 health.interval = "10m"
 """

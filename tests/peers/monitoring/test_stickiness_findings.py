@@ -20,6 +20,7 @@ bind = "127.0.0.1:{port}"
 pool = "app"
 
 [pool.app]
+balance = "round-robin"
 sticky = [{{ by = "app-cookie", name = "JSESSIONID" }}]
 health = {{ interval = "10m", timeout = "1m" }}
 backend = [

@@ -38,6 +38,7 @@ POOL = """
 [pool.{name}]
 connect_timeout = "1m"
 health = {{ interval = "10m", timeout = "1m" }}
+balance = "round-robin"
 sticky = [{{ by = "source-ip" }}]
 {tls}
 backend = [{{ name = "s1", address = "127.0.0.1:{port}" }}]

@@ -29,6 +29,7 @@ def listener(name: str, port: int, more: str) -> str:
 def pool(name: str, *ports: int) -> str:
     backends = (f'{{ name = "s{n}", address = "127.0.0.1:{p}" }}' for n, p in enumerate(ports, 1))
     return f"""[pool.{name}]
+balance = "round-robin"
 sticky = [{{ by = "source-ip" }}]
 health = {{ protocol = "udp", timeout = "200ms" }}
 backend = [{", ".join(backends)}]

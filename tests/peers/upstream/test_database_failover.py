@@ -93,6 +93,7 @@ tls.certificates = [{{ cert = "{files.cert}", key = "{files.key}" }}]
 pool = "app"
 [pool.app]
 close_backups = true
+balance = "round-robin"
 sticky = [{{ by = "source-ip" }}]
 health.interval = "10m"
 backend = [

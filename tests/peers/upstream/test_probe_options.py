@@ -94,6 +94,7 @@ def test_sessions_leave_a_dead_backend_that_is_not_checked(
         return (
             f'[[listener]]\nname = "web"\nbind = "127.0.0.1:{node.port}"\npool = "app"\n'
             f"[pool.app]\nhealth = false\nbackend = [{', '.join(rows)}]\n"
+            'balance = "round-robin"\n'
             f'sticky = [{{ by = "header", name = "X-Session", shared = {shared} }}]'
         )
 
