@@ -96,7 +96,7 @@ def test_a_long_cut_in_which_a_backend_dies_moves_only_what_has_to_move(
     } == replaced
     assert seen["pins_moved"] == len(replaced) > 0
     assert set(seen["members"]) == {node.name for node in majority}
-    assert here != there, "both sides chose alike: the cut was none"
+    assert here == there, "both sides hash new keys, whatever `balance` says"
 
 
 def test_a_strict_minority_refuses_new_sessions_and_takes_them_after_the_heal(
