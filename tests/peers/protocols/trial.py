@@ -93,6 +93,8 @@ def _start(cells: list[Cell], size: int, variant: Variant, folder: Path, stack: 
         secret=new_secret(),
         workers=variant.workers,
         shutdown_timeout="20s",
+        # On a busy machine, a node that counts as sick would close its Redis clients.
+        in_cluster='on_sickness = "report"',
     )
     mesh = Mesh(folder / f"cluster-of-{size}", plan, size=size)
     for cell in cells:
