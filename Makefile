@@ -262,7 +262,7 @@ outages: $(STAMP)
 	$(BIN)/python -m tests.peers.outages $(ONLY) $(if $(HEALTHY),--healthy $(HEALTHY))
 
 # Make one machine fail in part, and compare with switching it off and with moving no duty; as root:
-# ONLY=pair/disk. RELEASE='0.6.0 0.7.0': compare the checkout, or the release NEW, with these on
+# ONLY=pair/disk. RELEASE=0.10.0: compare the checkout, or the release NEW, with that one on
 # ordinary events.
 sick: $(STAMP)
 ifneq ($(RELEASE)$(NEW),)
@@ -299,7 +299,7 @@ bugs: $(STAMP)
 	$(BIN)/python -m tests.peers.planted_bugs $(if $(FUNCTIONS),--functions $(FUNCTIONS)) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only '$(ONLY)') $(if $(WORKERS),--workers $(WORKERS)) $(if $(SITES),--sites $(SITES))
 
 # Use, reload, upgrade and kill three nodes, and check every byte; as root on bad links: MINUTES=60,
-# SEED=0, RELEASE=0.5.0.
+# SEED=0, RELEASE=0.10.0.
 soak: $(STAMP)
 	$(BIN)/python -m tests.peers.soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) $(if $(RELEASE),--release $(RELEASE))
 

@@ -365,12 +365,6 @@ class StoreFullError(ValuesError):
         )
 
 
-def too_old(names: Iterable[str], what: str) -> AdminError:
-    """Return the error for a change that needs the feature `what`, which nodes `names` lack."""
-    message = f"all nodes must support {what}, but these run an older release: {', '.join(names)}"
-    return AdminError(409, "node_too_old", f"{message}. Upgrade them first; nothing was changed")
-
-
 def first_of(error: BaseException) -> BaseException:
     """Return the first error in an exception group, however nested; else `error` itself."""
     while isinstance(error, BaseExceptionGroup):

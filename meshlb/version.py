@@ -12,12 +12,18 @@ from meshlb._revision import REVISION
 NEXT_RELEASE = "0.11.0.dev0"
 """The version without the commit. The commit is appended only if this contains `dev`."""
 
+OLDEST_RELEASE = "0.10.0"
+"""The oldest release whose nodes and processes this program works with."""
+
+UPGRADE_PATH = f"upgrade all nodes to meshlb {OLDEST_RELEASE} first, and then to this release"
+"""What to do about a release before that; each refusal of one ends with this."""
+
 REVISION_CHARACTERS = 9
 """The length of the revision that is shown: `g` and eight digits, as in `git describe`."""
 
 
 def current_version() -> str:
-    """Return the version in the form that `pip` compares, such as `0.4.0.dev0+g1a2b3c4d`."""
+    """Return the version in the form that `pip` compares, such as `1.2.0.dev0+g1a2b3c4d`."""
     return version_at(revision())
 
 
@@ -26,6 +32,15 @@ def version_at(commit: str) -> str:
     is_release = "dev" not in NEXT_RELEASE
     label = "" if is_release or not commit else f"+{commit[:REVISION_CHARACTERS]}"
     return NEXT_RELEASE + label
+
+
+def is_too_old(version: str) -> bool:
+    """Return whether `version` is before `OLDEST_RELEASE`; False if it is not a version."""
+    numbers = version.split(".")[:3]
+    if len(numbers) < 3 or not all(number.isdecimal() for number in numbers):
+        return False
+    # A build such as 1.2.0.dev0 comes before the release 1.2.0.
+    return (*map(int, numbers), "dev" not in version) < (*map(int, OLDEST_RELEASE.split(".")), True)
 
 
 def revision() -> str:

@@ -34,11 +34,6 @@ class KeepsJson:
     if TYPE_CHECKING:  # It is not a field of the response.
         json: Mapping[str, Any]
 
-    def lacks(self, name: str) -> bool:
-        """Return whether the node has left out this field, because its release is older."""
-        assert hasattr(self, name), name
-        return hasattr(self, "json") and name not in self.json
-
 
 # The table is the stick table; members compare theirs to repair missed updates.
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -198,7 +193,7 @@ class NodeChangesView:
     """What a push would change at one node."""
 
     needs: str
-    """`nothing`, `reload`, `upgrade` or `restart`; `unknown` for a release up to 0.4.1."""
+    """`nothing`, `reload`, `upgrade` or `restart`."""
     changes: tuple[str, ...]
     """A line for each option and file, without secrets."""
 
@@ -226,7 +221,7 @@ class MemberUpgradeView:
     is_self: bool = False
     """Whether this is the node that was asked."""
     is_older: bool = False
-    """Whether it runs a release up to 0.4.1, which only its own admin API can upgrade."""
+    """This is always false."""
     version: str | None = None
     """The version that it runs."""
     pid: int = 0
@@ -265,7 +260,7 @@ class RotationView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KernelRelayView:
-    """Whether the kernel relays the bytes of tunnels, which only releases up to 0.5.0 can do."""
+    """Whether the kernel relays the bytes of tunnels, which it never does."""
 
     active: bool = False
     reason: str = ""
@@ -792,9 +787,9 @@ class RemainderView(KeepsJson):
     missing: Mapping[str, str]
     """Why nodes have given no answer, by name."""
     older: tuple[str, ...]
-    """The missing nodes that are too old to give one."""
-    unable_to_cut: tuple[str, ...] | None = None
-    """The nodes that are too old for `streams` in a move. Releases up to 0.8.1 omit this field."""
+    """This is always empty."""
+    unable_to_cut: tuple[str, ...] = ()
+    """This is always empty."""
     is_locking_out: bool = False
     """Whether it keeps its sessions in maintenance, by `failover = false`, until they are moved."""
 
@@ -932,8 +927,8 @@ class PoolView:
     clients: ClientsView | None = None
     has_rooms: bool = False
     """Whether one of its sticky rules is `shared`."""
-    fails_over: bool | None = None
-    """False if a sticky rule has `failover = false`. Releases up to 0.9.0 omit this field."""
+    fails_over: bool = True
+    """False if a sticky rule has `failover = false`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -1033,7 +1028,7 @@ class TrafficView:
     shed_per_s: float = 0.0
     """The rate of clients that were shed because of overload."""
     connections: int | None = None
-    """The open client connections at its end; None if a node up to 0.6.1 is counted."""
+    """The open client connections at its end; None if a node has not reported them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

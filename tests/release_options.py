@@ -17,7 +17,7 @@ FILE: Final = Path(__file__).with_suffix(".txt")
 
 COMMAND: Final = ".venv/bin/python -m tests.release_options"
 
-RECORDED: Final = [*RELEASES][[*RELEASES].index("0.4.1") :]
+RECORDED: Final = [*RELEASES]
 """The releases for which `meshlb upgrade --check-for` checks files."""
 
 _HEADING: Final = f"""\

@@ -346,7 +346,7 @@ def test_the_index_leads_to_every_page_of_the_manual() -> None:
     assert sorted(page.name for page in missing) == [], "give them a row in docs/README.md"
 
 
-RELEASE_NUMBERS = "|".join(map(re.escape, RELEASES))
+RELEASE_NUMBERS = "|".join([r"0\.[2-9]\.\d", *map(re.escape, RELEASES)])
 OLDER_RELEASE = re.compile(
     rf"(?<![\w.])(?:{RELEASE_NUMBERS})(?!\.?\d)"  # not a part of an IP address
     r"|\b(?:[Rr]eleases?|meshlb) (?:up to |before )?\d+\.\d+"

@@ -14,7 +14,7 @@ TOPICS_AND_INQUIRIES = """
 address-clients address-networks address-site addresses addresses-leased addresses-permanent
 addresses-taken admin-token
 admitted admitted-totals answers backend-close backend-found backend-report backend-sought
-backend-state backend-survey backends-serving certificates change client-addresses clock
+backend-state backend-survey backends-serving certificates change client-addresses
 configuration configuration-tables configuration-tried connections findings fitness orders outcomes
 events override-refused overrides-in-use probe program publications publications-late
 events-skipped publications-last

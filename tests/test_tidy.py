@@ -30,8 +30,6 @@ UNNAMED_RELEASE = re.compile(
 )
 # These tell users of a member whose release is not known.
 UNNAMED_IN_MESSAGES = [
-    ("meshlb/cli/inspect/health.py", "older release"),
-    ("meshlb/errors.py", "older release"),
     ("meshlb/node/config/pushing.py", "earlier release"),
 ]
 
@@ -226,13 +224,6 @@ def test_code_for_earlier_releases_names_the_last_one_that_needs_it() -> None:
         for vague in UNNAMED_RELEASE.findall(text)
     ]
     assert found == UNNAMED_IN_MESSAGES
-
-
-@pytest.mark.parametrize("folder", sorted(ROOT.glob("meshlb/**/compat")), ids=module_name)
-def test_a_compat_folder_says_which_releases_each_of_its_modules_serves(folder: Path) -> None:
-    assert folder.parent.parent.name == "meshlb", "a layer has one such folder"
-    listed = re.findall(r"(?m)^(\w+) +up to \d", (folder / "__init__.py").read_text())
-    assert sorted(listed) == sorted(path.stem for path in folder.glob("[!_]*.py"))
 
 
 def test_no_file_knows_the_machine_it_was_written_on() -> None:

@@ -122,7 +122,7 @@ class ProbeResults(TypedDict):
     """The fault that each node has found, or an empty text."""
     # The nodes that have not answered, each with the reason.
     missing: Mapping[NodeName, str]
-    # The nodes whose release is too old to be asked.
+    # This is always empty, but 0.10.0 reads it.
     older: Sequence[NodeName]
 
 
@@ -173,7 +173,7 @@ class Confirmations:
             "passed": not (is_live_node_missing or any(replies.answers.values())),
             "nodes": replies.answers,
             "missing": missing,
-            "older": replies.older,
+            "older": (),
         }
 
     async def _probe_locally(self, query: ProbeQuery) -> str:
@@ -214,14 +214,12 @@ class Confirmations:
 
         if policy.is_local:
             reports = {self._mesh.name: await self._check_locally(query)}
-            too_old_nodes: Collection[NodeName] = ()
         else:
             late_nodes = result.get("waiting_for", ())  # The command has waited for them already.
             timeout_s = ROUND_TRIP_S + (0 if policy.drains_node else ACK_WAIT_S_MAX)
             replies = await self._change_inquiry.ask(query, timeout_s=timeout_s, ignored=late_nodes)
             reports = replies.answers
             unconfirmed = replies.missing
-            too_old_nodes = replies.older
             # The late nodes were not asked, so "it does not answer" would be the wrong reason.
             for name in (unconfirmed.keys() & late_nodes) - unreachable_nodes(self._mesh).keys():
                 unconfirmed[name] = "it is late; its disk or network may be slow"
@@ -235,11 +233,7 @@ class Confirmations:
         ]
 
         if policy.drains_node:
-            if (
-                result["state"] != "up"
-                and not too_old_nodes  # These cannot be asked, and may still take clients.
-                and all(report.is_drained for report in reports.values())
-            ):
+            if result["state"] != "up" and all(report.is_drained for report in reports.values()):
                 warnings.append(
                     "every node that answers is drained now, so none is ready for new clients;"
                     " run `meshlb ready --node` at one of them"
@@ -252,8 +246,7 @@ class Confirmations:
         return {
             "confirmed": [name for name in reports if name not in unconfirmed],
             "behind": [name for name, report in reports.items() if report.doubt],
-            "unconfirmed": dict.fromkeys(too_old_nodes, "its release cannot confirm changes")
-            | unconfirmed,
+            "unconfirmed": unconfirmed,
             "warnings": warnings,
         }
 

@@ -22,7 +22,6 @@ from hypercorn.typing import ASGIFramework, ConnectionState
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshlb.admin.callers import CONNECTION
-from meshlb.admin.compat.earlier_witness import replace_api_if_needed
 from meshlb.admin.guard import OPEN_PATHS, OPEN_TO_LOCAL_USERS, Guard, error_response
 from meshlb.config import AdminSettings
 from meshlb.config.admin_tokens import AdminToken
@@ -53,9 +52,6 @@ LOG_EVERY_S: Final = 60.0
 """The time between two log lines about failed connections, which anybody can cause."""
 
 log = structlog.get_logger()
-
-# A running witness of release 0.3.0 or 0.3.1 imports this module just before its API.
-replace_api_if_needed()
 
 
 class _AdminConnection:
@@ -193,10 +189,6 @@ async def serve(
 
     `tls` returns the current TLS settings, or None for plain HTTP. `token` returns the main admin
     token, or None if none is configured, and `named_tokens` returns further ones.
-
-    A running witness (a member that only votes) of release 0.3.0 or 0.3.1 imports this function
-    from the installed release (see `earlier_witness`), so `door` and `token` have to keep their
-    names.
     """
     config = Config()
     context = WorkerContext(None)

@@ -29,12 +29,12 @@ from meshlb.cli.exit_codes import (
 from meshlb.net.admin_port import own_socket
 from meshlb.text.host_port import in_ascii, in_brackets
 from meshlb.text.terminal import legible, legible_json
+from meshlb.version import UPGRADE_PATH, is_too_old
 
 PREVIEW_PATH: Final = "/v1/configuration/preview"
-"""The path for a dry run of a configuration change.
+"""The path for a dry run of a configuration change."""
 
-It is a separate path, because releases up to 0.4.1 would ignore a parameter and apply the file.
-"""
+STATUS_PATH: Final = "/v1/status"
 
 TIMEOUT_S: Final = 10.0
 CHANGE_TIMEOUT_S: Final = 20.0
@@ -160,6 +160,7 @@ class AdminClient:
         """Whether the answer to any change has named members that had not applied it yet."""
         self.may_have_changed = False
         """Whether this client has requested a change that the node may have applied."""
+        self._is_release_checked = False
         self._printed_warnings: set[str] = set()
         self.tls = tls or ClientTls()
         self._ssl_context: ssl.SSLContext | None = None
@@ -243,9 +244,12 @@ class AdminClient:
         if params:  # An argument may hold bytes that are not UTF-8, for example in a session key.
             path += "?" + urlencode(params, errors="surrogateescape")
 
+        self._refuse_old_node(path)
         may_be_applied = method != "GET" and not path.startswith(PREVIEW_PATH)
         try:
             status, content = self._exchange(method, path, body, timeout_s)
+            if path.startswith(STATUS_PATH):
+                self._check_release(status, content)
             return self._parse_response(status, content, warns=method != "GET" and not is_interim)
         except ConnectionLostError:
             raise  # The request may have arrived, so `may_be_applied` stays as it is.
@@ -264,10 +268,30 @@ class AdminClient:
         self, method: str, path: str, *, body: bytes, timeout_s: float, **params: str
     ) -> bytes:
         """Send a request like `send`, but return the body of the response without parsing it."""
+        self._refuse_old_node(path)
         status, content = self._exchange(method, f"{path}?{urlencode(params)}", body, timeout_s)
         if status != 200:
             self._parse_response(status, content)  # This raises the error in the response.
         return content
+
+    def _refuse_old_node(self, path: str) -> None:
+        """Check the node's release before the first request, which an old node may misread."""
+        needs_check = path.startswith("/v1/") and not path.startswith(STATUS_PATH)
+        if needs_check and not self._is_release_checked:
+            self._check_release(*self._exchange("GET", STATUS_PATH, None, TIMEOUT_S))
+
+    def _check_release(self, status: int, body: bytes) -> None:
+        """Raise `NodeRefusedError` if this response to `STATUS_PATH` names too old a release."""
+        version = ""
+        with suppress(ValueError, KeyError, TypeError):  # The command's own request reports these.
+            version = str(json.loads(body)["version"]) if status == 200 else ""
+        if is_too_old(version):
+            raise NodeRefusedError(
+                f"{self.address}: the node runs meshlb {legible(version)}, which is too old;"
+                f" {UPGRADE_PATH}",
+                code="too_old",
+            )
+        self._is_release_checked = True
 
     def _parse_response(self, status: int, body: bytes, *, warns: bool = False) -> ApiResponse:
         """Return the JSON of a successful response, or raise `NodeRefusedError` for any other."""

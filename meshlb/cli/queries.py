@@ -11,10 +11,7 @@ def fetch_status(client: AdminClient) -> StatusView:
 
 
 def fetch_grouped_status(client: AdminClient) -> StatusView:
-    """Return the state of the node, with one finding for all that have the same cause.
-
-    Releases up to 0.8.1 ignore the parameter, and list the single findings.
-    """
+    """Return the state of the node, with one finding for all that have the same cause."""
     return decode(StatusView, client.get("/v1/status", grouped="true"))
 
 

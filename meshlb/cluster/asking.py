@@ -21,7 +21,6 @@ from meshlb.net import own_time
 from meshlb.net.containment import Contained
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import PayloadCodec, Topic
-from meshlb.wire.versions import Feature
 
 ANSWER_S_MAX: Final = 1.0
 """How long a node may take to answer a broadcast; then it is missing from the result."""
@@ -156,8 +155,6 @@ class InquiryResult(NamedTuple, Generic[A]):
     answers: dict[NodeName, A]
     missing: dict[NodeName, str]
     """The nodes that have not answered or are out of contact, with the reasons."""
-    older: tuple[NodeName, ...]
-    """The nodes that were not asked because their release lacks the inquiry's feature."""
 
 
 class Inquiry(Generic[Q, A]):
@@ -171,7 +168,6 @@ class Inquiry(Generic[Q, A]):
         answer: type[A],
         check: Callable[[Q], Awaitable[A]],
         *,
-        feature: Feature = Feature.CONFIRM,
         with_witnesses: bool = False,
         in_lockdown: bool = False,
         refusal: Callable[[], A] | None = None,
@@ -182,7 +178,6 @@ class Inquiry(Generic[Q, A]):
             name: the prefix of the names of the two topics on the wire.
             query, answer: the types of the two messages.
             check: computes this node's answer to a query.
-            feature: only members whose release has this feature are asked.
             with_witnesses: whether to also ask members that only vote, and serve no clients.
             in_lockdown: whether the inquiry is allowed while stolen secrets are being replaced.
             refusal: builds this node's answer during such a lockdown, in which it also asks
@@ -190,7 +185,6 @@ class Inquiry(Generic[Q, A]):
         """
         assert in_lockdown == (refusal is None), f"{name}: give either `in_lockdown` or `refusal`"
         self._refusal = refusal
-        self._feature = feature
         self._with_witnesses = with_witnesses
         self._mesh = mesh
         self._check = check
@@ -229,7 +223,7 @@ class Inquiry(Generic[Q, A]):
     ) -> InquiryResult[A]:
         """Ask all nodes, including this one, and wait up to `timeout_s` for their answers.
 
-        A node is not asked if it is suspect or dead, lacks the feature, or is in `ignored`.
+        A node is not asked if it is suspect or dead, or is in `ignored`.
 
         Raises:
             UnsendableError: the query is too large, and no node was asked.
@@ -238,16 +232,11 @@ class Inquiry(Generic[Q, A]):
         message = query_id, self._query_codec.pack(query)
         self._query_topic.pack_checked(message)
         mesh = self._mesh
-        too_old = tuple(self._mesh.members_lacking(self._feature))
 
         def unanswered() -> set[NodeName]:
-            candidates = mesh.proxies()
-            if self._with_witnesses:
-                candidates = tuple(
-                    m for m in mesh.members() if self._feature in m.versions.features
-                )
+            candidates = mesh.members() if self._with_witnesses else mesh.proxies()
             alive = {m.name for m in candidates if m.state is MemberState.ALIVE}
-            return alive.difference(answers, too_old)
+            return alive.difference(answers)
 
         async def send_repeatedly() -> None:
             while self._lockdown_answer() is None:
@@ -266,7 +255,6 @@ class Inquiry(Generic[Q, A]):
         return InquiryResult(
             {name: answers[name] for name in sorted(answers)},
             {name: missing[name] for name in sorted(missing) if name not in answers},
-            too_old,
         )
 
     def _lockdown_answer(self) -> A | None:

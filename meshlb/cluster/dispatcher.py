@@ -25,7 +25,6 @@ import structlog
 
 from meshlb.cluster.backends.override_gossip import OverrideGossip
 from meshlb.cluster.backends.overrides import Overrides
-from meshlb.cluster.compat.table_rescue import TableRescue
 from meshlb.cluster.fitness import Fitness, Transport
 from meshlb.cluster.member_loop import Machine, MemberLoop
 from meshlb.cluster.membership.ended_members import ExitedMembers
@@ -72,7 +71,6 @@ from meshlb.wire.messages import (
 )
 from meshlb.wire.refusal import Refusal
 from meshlb.wire.values import ValuesMessage
-from meshlb.wire.versions import Feature
 
 if TYPE_CHECKING:
     from meshlb.core.consensus.agreement import Agreement
@@ -192,7 +190,6 @@ class Dispatcher(LinkEvents, TieWatch):
             membership, pins, self.broadcasts, self.best_effort, on_report=self._check_sync
         )
         """Tells starting peers since when this node's stick table has been the majority's."""
-        self._table_rescue = TableRescue(membership, pins, self._send)
         self._links: Links | None = None
         self._timers: MembershipTimers | None = None
         self._member_changes = MemberChanges(
@@ -481,8 +478,18 @@ class Dispatcher(LinkEvents, TieWatch):
             return Refusal.SEPARATE
         return self._membership.refusal(name=peer.name, boot_id=peer.boot_id, address=peer.address)
 
+    def on_old_peer(self, peer: Identity) -> None:
+        """Note that an authenticated peer was refused because its release is too old."""
+        self._table_sync.old_peers.add(peer.name, self._now())
+
+    @property
+    def old_peers(self) -> list[NodeName]:
+        """The peers that were recently refused because their release is too old."""
+        return self._table_sync.old_peers.recent(self._now())
+
     def on_link_opened(self, link: Link) -> None:
         """Notify all components of a new link, and send its peer all state that it may lack."""
+        self._table_sync.old_peers.discard(link.name)
         self.exited_members.on_link_opened(link.name)
         self._member_changes.reset_dial_count(link.name)
         self._join_attempts.mark_tried(link.dialled_address, link.peer.address)
@@ -498,10 +505,7 @@ class Dispatcher(LinkEvents, TieWatch):
             self._synced_peers.on_stream_opened(
                 link.name, link.peer.boot_id, am_synced=self.is_synced()
             )
-            reports_streaks = link.dialect.has(Feature.STREAKS)
-            self._table_rescue.on_stream_opened(link.name, is_older_release=not reports_streaks)
-            if reports_streaks:
-                self._streak_gossip.expect(link.name)
+            self._streak_gossip.expect(link.name)
         self._feed_membership(swim.StreamOpened(link.name))
         link.send(self._keys.state)
         with Contained("overrides"):
@@ -526,7 +530,6 @@ class Dispatcher(LinkEvents, TieWatch):
         self._synced_peers.on_stream_closed(link.name, link.peer.boot_id, are_synced=are_synced)
         self.exited_members.on_link_closed(link.name, link.close_reason, self._membership.members())
         self.exited_members.watch_process(link.name, link.peer.boot_id, self._now())
-        self._table_rescue.on_stream_closed(link.name)
         self._liveness_throttle.forget(link.name)
         self._reachability.forget(link.name)
         self.best_effort.on_link_closed(link.name)
@@ -605,8 +608,6 @@ class Dispatcher(LinkEvents, TieWatch):
         if value_messages:
             self.value_peers.on_messages(link, value_messages)
         if pin_messages and self._exchanges_pins_with(peer):
-            if peer in self._table_rescue.peers:
-                pin_messages = self._table_rescue.intercept(peer, pin_messages)
             self._pins.on_frame(peer, pin_messages)
             self._check_sync()
 

@@ -503,13 +503,12 @@ class Fitness:
                 (name, round_trip_s, now - seen_at, now - large_at)
                 for name, (round_trip_s, seen_at, large_at) in baselines.items()
             ],
-            "load": (0.0, 0.0, 0.0),  # Releases up to 0.5.0 need it.
         }
 
     def restore(self, packed: Mapping[str, Any] | None) -> None:
         """Continue from the state that the previous process has returned from `pack`.
 
-        `packed` is None after a fresh start, and after an upgrade from a release up to 0.4.1.
+        `packed` is None after a fresh start.
         """
         if packed is None:
             return

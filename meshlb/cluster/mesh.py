@@ -292,6 +292,11 @@ class Mesh(TombstoneKeeper):
         """The members at whose cluster address nothing listens any more."""
         return () if self._member is None else self._member.dispatcher.exited_members.refusing
 
+    @property
+    def old_peers(self) -> list[NodeName]:
+        """The nodes that this one has recently refused because their release is too old."""
+        return [] if self._member is None else self._member.dispatcher.old_peers
+
     def saved_member_addresses(self) -> dict[NodeName, Address]:
         """Return where the other members were when this node last ran."""
         names = {} if self._member is None else self._member.known_members.names
@@ -438,11 +443,7 @@ class Mesh(TombstoneKeeper):
             stamp_ms = self.overrides.next_pool_stamp(pool, wall_ms=stamp_ms)
             # Members need the setting first, or they would move pins until it arrives.
             receipts.append(await self.override_setting(POOL_MAINTENANCE, pool, "", stamp_ms))
-        # A pool is closed by a setting, which the first releases cannot read (R30).
-        is_whole_pool = not self.members_lacking(Feature.SETTINGS)
-        overrides = self.overrides.make(
-            pool, backends, state, wall_ms=stamp_ms, is_whole_pool=is_whole_pool
-        )
+        overrides = self.overrides.make(pool, backends, state, wall_ms=stamp_ms, is_whole_pool=True)
         return merge_receipts([*receipts, await self._apply_and_replicate(overrides)])
 
     async def override_setting(
@@ -500,8 +501,7 @@ class Mesh(TombstoneKeeper):
         if names := sorted(member.name for member in self.proxies() if member.name in full_members):
             raise OverrideLimitError(
                 f"the table of overrides is full at {', '.join(names)}, so this override may be in"
-                " force only at the other nodes. Upgrade releases up to 0.4.1, or else"
-                " undo other overrides; then repeat this one"
+                " force only at the other nodes. Undo other overrides; then repeat this one"
             )
         return merge_receipts(receipts)
 
@@ -512,10 +512,8 @@ class Mesh(TombstoneKeeper):
         """
         absent_voters = self.membership.voters - {self.name, *self.live_peers()}
         # A member refreshes the overrides whose targets it has. So none may expire while a voter is
-        # away, or while a member's release does not send refreshes (`VOUCHING`).
-        gets_all_refreshes = (
-            self.is_quorate and not absent_voters and not self.members_lacking(Feature.VOUCHING)
-        )
+        # away.
+        gets_all_refreshes = self.is_quorate and not absent_voters
         to_refresh = self.overrides.review(elapsed_s, reaches_all_members=gets_all_refreshes)
         if self._member is not None:
             self._member.dispatcher.override_gossip.refresh(to_refresh)

@@ -38,7 +38,6 @@ from meshlb.model import BootId, NodeName
 from meshlb.net import alarms
 from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import Feature
 
 ANSWER_S_MAX: Final = 5.0
 """How long a node may take to answer a survey; then the rebalance ends."""
@@ -51,7 +50,6 @@ LEADER_SILENCE_S_MAX: Final = 2 * AUTO_CHECK_S_MAX + ANSWER_S_MAX
 
 STATES: Final = ("running", "even", "stopped", "failed")
 
-RELEASE_TOO_OLD: Final = "its release cannot rebalance; upgrade it"
 NOT_SERVED: Final = "it serves no such clients"
 NOT_READY: Final = "it is not ready"
 """Why a node is left out. These are short, so that the progress of 128 nodes fits a payload."""
@@ -134,7 +132,7 @@ class RebalanceProgress(NamedTuple):
 
 
 class KindProgress(NamedTuple):
-    """The progress for other kinds than WebSockets, which releases up to 0.3.2 ignore."""
+    """The progress for other kinds than WebSockets."""
 
     kind: str
     progress: RebalanceProgress
@@ -152,15 +150,13 @@ STOP: Final = Topic("rebalance-stop", bool, in_lockdown=True)
 class ClusterLoad(NamedTuple):
     """The result of a survey.
 
-    Each live node that serves clients is in `ready`, `not_ready`, `too_old` or `not_serving`.
+    Each live node that serves clients is in `ready`, `not_ready` or `not_serving`.
     """
 
     kind: ConnectionKind
     ready: dict[NodeName, NodeLoad]
     not_ready: dict[NodeName, str]
     """The nodes that cannot take more clients now, with the reasons."""
-    too_old: tuple[NodeName, ...]
-    """The nodes whose release cannot rebalance this kind."""
     not_serving: tuple[NodeName, ...]
     """The nodes that serve no clients of this kind."""
     silent: tuple[NodeName, ...]
@@ -183,9 +179,8 @@ class ClusterLoad(NamedTuple):
                 " is ready or has left, or use --force if no client can reach it",
             )
         if len(self.ready) < 2:
-            older = f"; {', '.join(self.too_old)} must be upgraded first" if self.too_old else ""
             expected = f"at least two nodes that can rebalance {NOUNS[self.kind]}"
-            raise RebalanceError("alone", f"expected {expected}, found {len(self.ready)}{older}")
+            raise RebalanceError("alone", f"expected {expected}, found {len(self.ready)}")
 
 
 class Rebalancer:
@@ -358,22 +353,14 @@ class Rebalancer:
     async def _survey(self, kind: ConnectionKind) -> ClusterLoad:
         """Ask all nodes for their connections, and group them by whether they can take part.
 
-        Each node that can rebalance reports its WebSockets. One with the feature `REBALANCE_KINDS`
-        sends a second report with the other kinds of connections.
+        Each node sends one report with its WebSockets, and one with the other kinds of connections.
         """
         async with self._survey_lock:
-            live = [member for member in self._mesh.proxies() if member.is_live]
-            can_rebalance = {
-                m.name: m.boot_id for m in live if Feature.REBALANCE in m.versions.features
-            }
-            reports_kinds = {m.name for m in live if Feature.REBALANCE_KINDS in m.versions.features}
-            reports_kinds &= can_rebalance.keys()
+            live = {m.name: m.boot_id for m in self._mesh.proxies() if m.is_live}
             self._last_survey_id = survey_id = self._last_survey_id + 1
 
             def unanswered() -> set[NodeName]:
-                return (can_rebalance.keys() - reports.keys()) | (
-                    reports_kinds - kind_reports.keys()
-                )
+                return live.keys() - (reports.keys() & kind_reports.keys())
 
             with (
                 self._load_answers.collecting(survey_id) as reports,
@@ -386,16 +373,14 @@ class Rebalancer:
 
         # Merge each node's two reports into one (open, closed) pair for each kind.
         silent = tuple(unanswered())
-        loads = {name: reports[name] for name in can_rebalance if name not in silent}
+        loads = {name: reports[name] for name in live if name not in silent}
         self._latest_counts = counts_by_node = {
             name: kind_reports.get(name, {}) | {ConnectionKind.WEBSOCKETS.value: load[:2]}
             for name, load in loads.items()
         }
 
-        # Sort the nodes into the four groups of `ClusterLoad`.
-        not_serving = tuple(
-            name for name in loads if name in reports_kinds and kind not in counts_by_node[name]
-        )
+        # Sort the nodes into the three groups of `ClusterLoad`.
+        not_serving = tuple(name for name in loads if kind not in counts_by_node[name])
         reasons = {
             name: load.why_not_ready for name, load in loads.items() if name not in not_serving
         }
@@ -403,16 +388,11 @@ class Rebalancer:
         ready = {
             name: NodeLoad(*counts_by_node[name][kind], "")
             for name, reason in reasons.items()
-            if not reason and kind in counts_by_node[name]
+            if not reason
         }
         not_ready |= dict.fromkeys(silent, "it does not answer")
-        # A member that is not `synced` has yet to receive the whole stick table.
-        not_ready |= {
-            m.name: "it is joining" for m in live if not (m.name in can_rebalance or m.synced)
-        }
-        too_old = tuple(sorted({m.name for m in live}.difference(ready, not_ready, not_serving)))
-        boot_ids = {name: can_rebalance[name] for name in ready}
-        return ClusterLoad(kind, ready, not_ready, too_old, not_serving, silent, boot_ids)
+        boot_ids = {name: live[name] for name in ready}
+        return ClusterLoad(kind, ready, not_ready, not_serving, silent, boot_ids)
 
     def _answer_survey(self, sender: NodeName, query: LoadQuery) -> None:
         # Of the nodes that rebalance automatically, only the one with the lowest name starts one.
@@ -503,13 +483,9 @@ class Rebalancer:
 
         `initial` is the survey on which `plan` is based.
         """
-        # Clients may reconnect to these nodes too, although the nodes take no part.
-        outsider_count = len(initial.too_old)
         now = trio.current_time()
         with scope, Contained("rebalancing") as containment:
-            rebalance = Rebalance(
-                initial.counts, rate=plan.rate, outsiders=outsider_count, now=now, kind=initial.kind
-            )
+            rebalance = Rebalance(initial.counts, rate=plan.rate, now=now, kind=initial.kind)
             while rebalance.ending is None:
                 load = await self._survey(initial.kind)
                 if scope.cancel_called:  # A command or another leader has ended this rebalance.
@@ -600,7 +576,6 @@ def _plan(load: ClusterLoad, *, rate: int) -> RebalanceProgress:
         expected=expected_closes(load.counts),
         nodes=_node_progress(load.counts, load.counts, {}),
         left_out=dict.fromkeys(load.not_ready, NOT_READY)
-        | dict.fromkeys(load.too_old, RELEASE_TOO_OLD)
         | dict.fromkeys(load.not_serving, NOT_SERVED),
     )
 

@@ -11,8 +11,8 @@ change goes through `_adopt` (use the new `KeyBook`), `save` (write it) and `_pu
 it to peers).
 
 The configured `secrets_file` can add secrets to the keyring. The node writes changes back to that
-file, but only from the first `meshlb keys rotate` on: in releases up to 0.4.1 only operators write
-it, and clusters may share it.
+file, but only from the first `meshlb keys rotate` on: until then only operators write it, and
+clusters may share it.
 
 `meshlb keys rotate --stolen` declares a theft: it writes a new secret into the `secrets_file`, with
 a note that all others are stolen. The node then `is_locked_down` for three stages:

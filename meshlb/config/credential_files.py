@@ -1,6 +1,6 @@
 """The files of admin tokens, the Redis password and the CA, and the history of their rotations.
 
-A file holds only the current credential, so releases up to 0.4.1 and other programs can read it.
+A file holds only the current credential, so that other programs can read it.
 Its history is in `FILE.replaced`, with a line for each rotation: the old and the new SHA-256, then
 `overlap` while the old credential still works, or `finished` once it is revoked for good.
 """

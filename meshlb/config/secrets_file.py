@@ -2,7 +2,7 @@
 
 The keyring is the list of secrets with which the members of a cluster authenticate each other. The
 file has one base64 secret on each line. While `meshlb keys rotate --stolen` is unfinished, a
-comment in the file records that; releases up to 0.4.1 skip it like any other comment.
+comment in the file records that.
 """
 
 import base64

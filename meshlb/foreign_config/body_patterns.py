@@ -1,10 +1,6 @@
 """Adapts the PCRE patterns with which health checks test a response body to RE2.
 
 In PCRE, `OK$` also matches `OK` followed by a line feed, but in RE2 it does not.
-
-This is not part of `routing.expressions`, because a running node of a release up to 0.3.1 already
-has its own version of that module loaded when it imports the readers late, from the files of this
-release.
 """
 
 import re

@@ -218,7 +218,6 @@ class Snapshot:
         synced_at: when the objects were last known to be current, by the wall clock.
         only_names: the names of the objects to save; None for all.
         as_single_file: whether to put all objects in one file, without a separate file of changes.
-            Releases up to 0.2.0 read only that one file.
     """
 
     saved: SavedCopy
@@ -679,7 +678,7 @@ class Mirror:
         collection.is_watch_failing = False
         collection.list_attempted.set()
         if fault:
-            # Merge the saved copy into one file, as releases up to 0.2.0 read no file of changes.
+            # Merge the saved copy into one file, as no changes will follow for now.
             self._schedule_compaction(collection)
         if self.fault and not previous_fault:
             log.warning("cannot watch Kubernetes; keeping the known objects", reason=self.fault)
@@ -721,8 +720,7 @@ class Mirror:
     def _take_unsaved(self) -> list[Snapshot]:
         """Return a snapshot of each collection whose copy is outdated, and clear `_unsaved`.
 
-        If the node stops or loses the API server, each copy is compacted into one file, so that a
-        downgrade to a release up to 0.2.0 finds all objects.
+        If the node stops or loses the API server, each copy is compacted into one file.
         """
         unsaved = self._unsaved
         self._unsaved = set()

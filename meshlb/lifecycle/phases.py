@@ -287,10 +287,7 @@ class Phases:
         node.mesh.fitness.freeze_for_upgrade()
         node.dns.stop_answering()
         parts = node.parts
-        redis_abilities = successor.redis_abilities
-        parts.redis_clients = await node.redis.pause_for_upgrade(
-            redis_abilities, timeout_s=REDIS_S_MAX
-        )
+        parts.redis_clients = await node.redis.pause_for_upgrade(timeout_s=REDIS_S_MAX)
         with Contained("upgrades") as socket_creation:
             control_sockets = successor.open_control_sockets(node.serving.processes)
         if socket_creation.has_failed:  # The handover then fails, and this process resumes.

@@ -51,7 +51,6 @@ from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.redis.redis_service import disconnect_subscribers
 from meshlb.node.serving import workers_wanted
-from meshlb.node.supervision.sd_notify import turn_watchdog_off
 from meshlb.node.supervision.signals import SuccessorProcess, Supervision
 from meshlb.node.supervision.watchdog import feed_watchdog
 from meshlb.node.upgrade.handoff import NodeState
@@ -303,11 +302,7 @@ async def _run_nodes(
                 set_damaged_files_aside(parts.directory.path, cluster.name if cluster else None)
             node = Node(settings, store, parts)
             try:
-                # Releases up to 0.4.1 could not resume with a store that has a journal, if this
-                # upgrade failed. They are recognised by handing over no `fitness` (the state of
-                # the node's self-checks).
-                if parts.handoff is None or parts.state.fitness is not None:
-                    store.allow_journal()
+                store.allow_journal()
                 successor = await Phases(node).run()
             finally:
                 node.close()
@@ -325,9 +320,6 @@ async def _run_nodes(
         signal_message, signal_channel = parts.supervision.begin_handover()
         if await _hand_over(successor, signal_message, settings, parts):
             signal_message.close()
-            # Releases up to 0.6.0 may fail to feed systemd's watchdog under load.
-            if not successor.feeds_watchdog:
-                await turn_watchdog_off()
             next_process = await parts.supervision.finish_handover(
                 successor.program, signal_channel
             )

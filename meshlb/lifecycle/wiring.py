@@ -55,7 +55,6 @@ from meshlb.node.backends.busy_backends import BusyBackends
 from meshlb.node.backends.overrides import AppliedOverrides
 from meshlb.node.backends.peer_configurations import PeerConfigurations
 from meshlb.node.backends.peer_health import PeerHealthChecks
-from meshlb.node.compat.downgrade_warnings import downgrade_warnings
 from meshlb.node.config.acquired_dates import DynamicCertificateDates
 from meshlb.node.config.certificate_watch import CertificateWatch
 from meshlb.node.config.reloading import Reloader, ReloadFailure
@@ -87,7 +86,6 @@ from meshlb.store import LmdbPins
 from meshlb.store.directory import StoreDirectory
 from meshlb.store.files import standalone_secret
 from meshlb.wire.seal import Keyring, cluster_label
-from meshlb.wire.versions import Feature
 from meshlb.workers.supervisor import Supervisor
 from meshlb.workers.worker_process import WorkerSpawner
 
@@ -283,13 +281,6 @@ class Node:
         # witness loads only when it needs it.
         self.event_survey = EventSurvey(self.mesh)
         self.serving.rooms.watch_store(self.store)
-        # Equal names under different sticky rules become one room (shared session) only once the
-        # releases of all members do that.
-        self.mesh.watch_view(
-            lambda: self.serving.merge_room_names(
-                merges=not self.mesh.members_lacking(Feature.ROOM_NAMES, or_dead=True)
-            )
-        )
 
         # Before a session moves away from a backend, peers are asked whether they can reach it.
         plane = self.serving.plane
@@ -335,12 +326,6 @@ class Node:
             peers = PeerConfigurations(self.mesh, self.reloader, self.wall_clocks)
             discoverer = self.serving.plane.backend_watch.discoverer
             discoverer.peers.bind(peers)
-            # The releases up to 0.9.1 are those that lack this feature.
-            self.mesh.watch_view(
-                lambda: discoverer.withhold_further_ports(
-                    has_older_member=bool(self.mesh.members_lacking(Feature.EVENTS, or_dead=True))
-                )
-            )
 
     def _share_slow_start(self) -> None:
         """Exchange with the other nodes since when each backend has been up, for slow start."""
@@ -550,12 +535,6 @@ class Node:
             self.parts.config.path.absolute(),
             upgrade=self.upgrade_start.upgrade,
             why_not_ready=why_not_ready,
-            downgrade_warnings=lambda release: downgrade_warnings(
-                release,
-                self.mesh.keys,
-                self.serving.cookie_rules,
-                self.rotator.unfinished() if self.rotator else (),
-            ),
         )
 
     def _new_rebalancer(self) -> Rebalancer:

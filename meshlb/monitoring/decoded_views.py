@@ -2,8 +2,7 @@
 
 A view is a dataclass of `meshlb.views` that describes a response. The response may come from
 another release, so unknown fields are ignored. A missing field gets its default, or else the empty
-value of its type: a node of 0.2.0 sends no `splits`, for example. If a command has to tell a
-missing field from an empty one, the view derives from `KeepsJson`, which keeps the original JSON.
+value of its type. A view that derives from `KeepsJson` also keeps the original JSON.
 
 The exception is the top level of a response, which the API client wraps in an `ApiResponse`. That
 dict raises an error for a missing key, taking it to mean that the server is not meshlb. So a new

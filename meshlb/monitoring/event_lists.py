@@ -13,7 +13,7 @@ from meshlb.cluster.membership.wall_clocks import CLOCK_JUMP_S
 from meshlb.logs.recent_events import LoggedEvent
 from meshlb.logs.recent_moves import by_incident
 from meshlb.model import NodeName
-from meshlb.monitoring.event_survey import PAGE_S_MAX, SURVEY_S_MAX, TOO_OLD_REASON
+from meshlb.monitoring.event_survey import PAGE_S_MAX, SURVEY_S_MAX
 from meshlb.monitoring.events import EventFilter, EventReport, move_event
 from meshlb.views import EventGapView, EventsView, EventView, utc_time
 
@@ -128,7 +128,7 @@ def absence_gaps(
         has_left = change is not None and change.fields.get("state") == "left"
         if change is None or (name in missing and not has_left):
             text = f"the events of {name} are missing: {missing[name]}"
-            if missing[name] not in (TOO_OLD_REASON, NO_ANSWER_REASON) and name in voters:
+            if missing[name] != NO_ANSWER_REASON and name in voters:
                 text += f"; if it will not return, run `meshlb forget {name}`"
             yield EventGapView(node=name, text=text, is_loss=True)
             continue

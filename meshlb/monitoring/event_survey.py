@@ -20,7 +20,6 @@ from meshlb.model import MemberState, NodeName
 from meshlb.monitoring.events import EventFilter, EventReport, own_report
 from meshlb.wire.paging import PAGE_BYTES_MAX
 from meshlb.wire.topics import PayloadCodec
-from meshlb.wire.versions import Feature
 
 PAGE_S_MAX: Final = 2.0
 """How long a member may take to send a page; then its events are missing from the result."""
@@ -44,7 +43,6 @@ remaining pages the asking node then misses.
 SURVEYS_MAX: Final = 4
 """How many surveys a node runs at a time; further requests wait."""
 
-TOO_OLD_REASON: Final = "its release is too old to send them; run `meshlb events` there"
 
 _REPORT_CODEC: Final = PayloadCodec(EventReport)
 
@@ -91,7 +89,6 @@ class EventSurvey:
             PageQuery,
             Page,
             self._on_query,
-            feature=Feature.EVENTS,
             with_witnesses=True,
             in_lockdown=True,  # Events have no secrets, and are needed most after a theft.
         )
@@ -125,7 +122,7 @@ class EventSurvey:
         unfinished = {member.name: b"" for member in self._mesh.members()}
         finished: dict[NodeName, bytes] = {}
         for number in range(PAGES_MAX):
-            answers, _, _ = await self._inquiry.ask(
+            answers, _ = await self._inquiry.ask(
                 PageQuery(survey_id, number, wanted),
                 timeout_s=PAGE_S_MAX,
                 ignored={member.name for member in self._mesh.members()} - unfinished.keys(),
@@ -150,8 +147,6 @@ class EventSurvey:
                 reasons[member.name] = "it has left"
             elif member.state is MemberState.DEAD:
                 reasons[member.name] = "it is dead"
-            elif Feature.EVENTS not in member.versions.features:
-                reasons[member.name] = TOO_OLD_REASON
             else:
                 reasons[member.name] = NO_ANSWER_REASON
         return reasons

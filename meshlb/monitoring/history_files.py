@@ -205,7 +205,7 @@ async def keep_saving_history(
     moves: RecentMoves = recent_moves,
 ) -> None:
     """Save these lists when they have changed, and when cancelled."""
-    # The moves come first: events without that file look like those of releases up to 0.9.1.
+    # The moves come first, because events without that file mean that moves are missing.
     lists = (
         _SavedList(data_dir / MOVES_FILE, moves, moves.pack),
         _SavedList(data_dir / EVENTS_FILE, events, events.all),

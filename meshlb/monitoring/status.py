@@ -152,7 +152,6 @@ def status_view(
         splits=tuple(split_views(sources.mesh, sources.store, sources.serving.plane).values()),
         kubernetes=_kubernetes_view(sources.config.kubernetes),
         config=_config_view(sources.config),
-        # Only releases up to 0.5.0 can have the kernel relay tunnels, but the field remains.
         kernel_relay=KernelRelayView(reason="this release has no kernel relay"),
         pubsub=sources.ports.redis.view(),
         values=None if sources.ports.values is None else sources.ports.values.view(),

@@ -4,8 +4,7 @@ Each call performs one step of the protocol, and blocks, so it belongs in a thre
 library signs the requests and keeps the nonces. `acme_schedule` decides when to order;
 `node.acme.orders` makes the calls and serves the authority's challenges.
 
-This module loads some forty others, so import it only where it is first needed. Running nodes of
-0.3.0 and 0.3.1 may import it from a newer installation, so the names that they use have to stay.
+This module loads some forty others, so import it only where it is first needed.
 """
 
 import contextlib

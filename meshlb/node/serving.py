@@ -44,7 +44,6 @@ from meshlb.workers.messages import (
     CookieClock,
     EarlierConnections,
     FenceRooms,
-    MergeRoomNames,
     OverrideSplits,
     SampleMore,
     Secrets,
@@ -92,8 +91,6 @@ class Serving:
         self.processes = workers.worker_count + 1
         self._workers = workers
         self._planes = planes = DataPlanes(plane, workers)
-        self._merges_room_names = True
-        """Whether a name is the same room under all `shared` rules; see `merge_room_names`."""
 
         self.earlier = EarlierProcesses(plane)
         self.rooms = Rooms(plane)
@@ -158,8 +155,6 @@ class Serving:
 
             await may_listen.wait()
             await self._workers.ready.wait()
-            # This undoes `postpone_merging_room_names`.
-            self._planes.notify(MergeRoomNames(self._merges_room_names))
             plane_may_listen.set()
             await self.plane.accepting.wait()
             self._workers.start_accepting()
@@ -343,29 +338,10 @@ class Serving:
         self._planes.notify(Secrets(cookie_secrets, key_secret))
         self.rooms.note_key_secret(key_secret)
 
-    def merge_room_names(self, *, merges: bool) -> None:
-        """Choose whether equal names under different `shared` rules of a pool are the same room.
-
-        For example, `/ws?pad=a` and `/p/a/txt` may share one pin. Names are merged while the
-        releases of all members support it. Connections whose session key changes are closed.
-        """
-        if merges != self._merges_room_names:
-            self._planes.notify(MergeRoomNames(merges))
-            self.rooms.review_all()
-            self._merges_room_names = merges
-
     def fence_rooms(self, *, is_fenced: bool) -> None:
         """Close and refuse the connections of all rooms, or serve them again; see `room_fence`."""
         self._planes.notify(FenceRooms(is_fenced))
         self.rooms.review_all()
-
-    def postpone_merging_room_names(self) -> None:
-        """Do not merge room names until `run` accepts clients.
-
-        This is for an upgrade from a process that did not merge them. Merging changes the session
-        keys of rooms, which makes their clients wait for a while.
-        """
-        self._planes.notify(MergeRoomNames(merges=False))
 
     def set_cookie_clock(self, ahead_s: float) -> None:
         """Date cookies by a clock that is `ahead_s` seconds ahead of the stick table's clock."""

@@ -15,7 +15,6 @@ from typing import Final
 import structlog
 import trio
 
-from meshlb.cluster.compat.clock_file import CLOCK_FILE, migrated_time
 from meshlb.cluster.mesh import Mesh, wall_ms
 from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
 from meshlb.cluster.values.shared_clock import SharedClock
@@ -35,10 +34,10 @@ from meshlb.net.reactor import Reactor
 from meshlb.store.directory import OnUnusable
 from meshlb.store.integrity import Owner
 from meshlb.store.values.behind_mark import AHEAD_FILE, is_marked_behind, mark_ahead, mark_behind
+from meshlb.store.values.clock_file import CLOCK_FILE, migrated_time
 from meshlb.store.values.lmdb_values import VALUES_FOLDER, open_values
 from meshlb.views import ValuesView
 from meshlb.wire.seal import Keyring
-from meshlb.wire.versions import Feature, common_dialect
 
 SYNC_EVERY_S: Final = 1.0
 """How often values are flushed with `flush = "second"`.
@@ -107,7 +106,7 @@ class NodeValues:
             is_durable=flush is not None,
         )
         self._agreement = self._new_agreement(settings, directory)
-        self._clock = self._new_clock(directory, last_write_ms, is_durable=flush is not None)
+        self._clock = self._new_clock(directory, last_write_ms)
         if mesh.keys is not None:
             mesh.keys.store.bind(self._store)
             mesh.keys.clock_ms = self._clock.now_ms
@@ -130,7 +129,6 @@ class NodeValues:
             wall_ms=self._clock.now_ms,
             on_behind=self._mark_behind,
             on_ahead=self._mark_ahead,
-            may_divide=self._may_divide_keys,
         )
 
         self._on_clock = on_clock
@@ -190,7 +188,7 @@ class NodeValues:
         folder = self._store.environment.directory
         self._mesh.disk.submit("behind", lambda: mark_behind(folder, is_behind=is_behind))
 
-    def _new_clock(self, directory: Path, last_write_ms: int, *, is_durable: bool) -> SharedClock:
+    def _new_clock(self, directory: Path, last_write_ms: int) -> SharedClock:
         file = directory / VALUES_FOLDER / CLOCK_FILE
         stored_time = self._agreement.stored_time
         # A store that has been used, but has no time, is from a release up to 0.4.0.
@@ -201,8 +199,6 @@ class NodeValues:
             lambda: time.time() * 1000,
             peers=self._clock_peers,
             stored=stored_time or StoredTime(),
-            file=file,
-            is_durable=is_durable,
             has_values=lambda: self._store.key_count > 0,
             changes=lambda: self._store.committed_records,
         )
@@ -221,13 +217,6 @@ class NodeValues:
         ahead_ms = self._clock.now_ms() + frame.offset_ms - self._mesh.clock.now() * 1000
         # Clocks that differ by no more than `DRIFT_MS` count as equal.
         self._on_clock(round(ahead_ms / 1000, 0) if abs(ahead_ms) > DRIFT_MS else 0.0)
-
-    def _may_divide_keys(self) -> bool:
-        """Return whether all live members can read a Redis key stored as several values."""
-        common_versions = common_dialect(
-            member.versions for member in self._mesh.members() if member.is_live
-        )
-        return common_versions is not None and common_versions.has(Feature.DIVIDED)
 
     async def run(self) -> None:
         """Take part in the agreement, and maintain the store, until cancelled."""

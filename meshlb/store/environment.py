@@ -111,6 +111,8 @@ class Environment:
                 _create_if_missing(data_dir)
             self.lmdb = self._open(map_bytes)
             self.reader_table_id = lock_file.reader_table_id(data_dir)
+            if owner is not None:
+                integrity.record_release(data_dir)
         except BaseException:
             self.close()
             raise

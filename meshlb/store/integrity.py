@@ -1,11 +1,13 @@
 """Checks whether the LMDB store in a directory can be trusted, and renames its files if not.
 
-Two files next to the store help with that:
+Three files next to the store help with that:
 
 * `clean` is written when a node closes the store, and has the size and mtime of the LMDB file. If
   it is missing or does not match, every page is read at the next start.
 * `owner` names the cluster and the node to which the store belongs, because the data of one
   cluster must not reach another.
+* `release` has the version that last opened the store, for the migrations of later releases.
+  0.10.0 neither writes nor removes it.
 """
 
 import os
@@ -26,11 +28,13 @@ from meshlb.records import dataclass
 from meshlb.store import walk
 from meshlb.store.damaged_files import set_file_aside, unused_suffix
 from meshlb.store.files import fsync_directory, read_private, write_private
+from meshlb.version import current_version
 
 DATA_FILE: Final = "data.mdb"
 LOCK_FILE: Final = "lock.mdb"
 CLEAN_FILE: Final = "clean"
 OWNER_FILE: Final = "owner"
+RELEASE_FILE: Final = "release"
 PINS: Final = "pins"
 """The default for the `contents` arguments, which tell error messages what a store holds."""
 
@@ -180,10 +184,11 @@ def forcing_full_check(directory: Path) -> Iterator[None]:
     (directory / CLEAN_FILE).unlink(missing_ok=True)
     yield
 
-    # Values that releases up to 0.4.1 have stored are dated by the last write in the directory, so
-    # the new file `clean` must not look more recent than that.
-    with suppress(OSError):
-        os.utime(directory / CLEAN_FILE, ns=(last_write_ns, last_write_ns))
+    # Stored values that have no time are dated by the last write in the directory, so the files
+    # that the check has written must not look more recent than that.
+    for name in (CLEAN_FILE, RELEASE_FILE):
+        with suppress(OSError):
+            os.utime(directory / name, ns=(last_write_ns, last_write_ns))
 
 
 def _fingerprint(directory: Path) -> bytes:
@@ -239,6 +244,14 @@ def check_owner(directory: Path, owner: Owner, *, contents: str = PINS) -> None:
     write_private(path, expected_text.encode())
 
 
+def record_release(directory: Path) -> None:
+    """Save this program's version next to a store; a full disk must not stop the node for that."""
+    text = f"{current_version()}\n".encode()
+    with suppress(StoreError):
+        if read_private(directory / RELEASE_FILE) != text:
+            write_private(directory / RELEASE_FILE, text, is_durable=False)
+
+
 def _describe_cluster(cluster: str) -> str:
     return f'the cluster "{cluster}"' if cluster else "a node without a cluster"
 
@@ -256,7 +269,7 @@ def set_aside(directory: Path, *other_files: str) -> Path:
     """
     names = [
         name
-        for name in (DATA_FILE, LOCK_FILE, OWNER_FILE, CLEAN_FILE, *other_files)
+        for name in (DATA_FILE, LOCK_FILE, OWNER_FILE, CLEAN_FILE, RELEASE_FILE, *other_files)
         if (directory / name).exists()
     ]
     suffix = unused_suffix(*(directory / name for name in names))

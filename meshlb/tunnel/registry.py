@@ -16,7 +16,6 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache, partial
 from typing import Protocol
-from weakref import WeakValueDictionary
 
 import trio
 
@@ -30,7 +29,6 @@ from meshlb.net.native_clients import NativeClient
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_pair_of, local_host
 from meshlb.net.stream import ReactorStream
-from meshlb.tunnel.compat.inherited_sockmaps import Sockmap, SockmapEnd
 from meshlb.tunnel.native_tunnels import OwnedTunnels, TunnelPlan
 from meshlb.tunnel.outcome_flags import (
     BACKEND_SENT,
@@ -134,7 +132,6 @@ class Tunnels:
 
     Attributes:
         counters: the counters of the process.
-        sockmaps: the BPF sockmaps still in use from releases up to 0.5.0, by name.
         rooms: the tunnels and streams (SSE, gRPC) that are closed when their session moves to
             another backend; see `room_register`.
         native: the tunnels that exist only in the C code.
@@ -153,7 +150,6 @@ class Tunnels:
         find_pool: Callable[[PoolName], "Pool | None"],
     ) -> None:
         self.counters = counters
-        self.sockmaps: WeakValueDictionary[str, Sockmap] = WeakValueDictionary()
         self.rooms = RoomRegister(find_pool)
         self.native = OwnedTunnels(reactor, self)
         self._websockets = 0
@@ -361,7 +357,7 @@ class Tunnels:
     ) -> Tunnel:
         """Continue a tunnel that another process has sent."""
         params.backend.enter()
-        down, up = map(self._end_of, (downstream, upstream))
+        down, up = (TunnelEnd.adopted(self._reactor, end) for end in (downstream, upstream))
         renew_at = None
         if key is not None:
             wait_s = renewal_interval_s(params.ttl_s) * ADOPTED_RENEWAL_FRACTION
@@ -387,17 +383,11 @@ class Tunnels:
         `states` are its client's and its backend's end. `event_flags` is None if no outcome is left
         to count.
         """
-        down, up = map(self._end_of, states)
+        down, up = (TunnelEnd.adopted(self._reactor, end) for end in states)
         tunnel = self._register(params, key, down, up, self.shared(credentials), renew_at, began_at)
         self._open[tunnel] = event_flags
         params.listener.tunnel_began()
         return tunnel
-
-    def _end_of(self, state: TunnelState) -> TunnelEnd:
-        # Only a socket from the kernel relay of a release up to 0.5.0 has a slot in a sockmap.
-        if state.slot is None:
-            return TunnelEnd.adopted(self._reactor, state)
-        return SockmapEnd.inherited(self._reactor, state, self.sockmaps[state.slot.sockmap])
 
     def _register(
         self,

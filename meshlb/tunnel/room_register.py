@@ -43,7 +43,7 @@ class RoomBackend(NamedTuple):
     key: SessionKey
     pool: PoolName
     rule: str
-    """The text that identifies the sticky rule; empty for a tunnel of a release up to 0.5.1."""
+    """The text that identifies the sticky rule."""
     ttl_s: float
     """The idle lifetime of the room's pin."""
     backend: BackendName

@@ -35,7 +35,7 @@ taken it over, and `attach` if not.
 
 import socket
 from collections.abc import Callable, Hashable
-from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
+from typing import TYPE_CHECKING, Protocol, Self
 
 from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.errors import Cause
@@ -75,17 +75,6 @@ if TYPE_CHECKING:
     from meshlb.upstream.backend import Backend
 
 
-class SockmapSlot(NamedTuple):
-    """The slot of a socket in a sockmap of releases up to 0.5.0; see `inherited_sockmaps`."""
-
-    sockmap: str
-    """The name of the sockmap."""
-    number: int
-    """The number of the slot."""
-    read_bytes: int
-    """How many bytes have been read from the socket since it entered the sockmap."""
-
-
 @dataclass(frozen=True, slots=True)
 class TunnelState:
     """One end of a tunnel, as it is sent to another process."""
@@ -99,8 +88,6 @@ class TunnelState:
     """Whether the other end's FIN has been forwarded to the socket."""
     silent_s: float
     """Seconds since the last byte."""
-    slot: SockmapSlot | None = None
-    """The socket's slot in an inherited sockmap; None if it is in no sockmap."""
 
 
 BULKY_BYTES_MIN = READ_BYTES // 2

@@ -25,6 +25,7 @@ import enum
 import hashlib
 import hmac
 import struct
+from dataclasses import replace
 from typing import NewType
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
@@ -32,6 +33,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from meshlb.errors import WireError
 from meshlb.model import Address, BootId, KeyId, NodeName
 from meshlb.records import dataclass
+from meshlb.version import UPGRADE_PATH
 from meshlb.wire.codec import record_codec
 from meshlb.wire.limits import HANDSHAKE_FRAME_BYTES_MAX
 from meshlb.wire.refusal import Refusal
@@ -44,7 +46,14 @@ from meshlb.wire.seal import (
     Keyring,
     derive,
 )
-from meshlb.wire.versions import ALL_FEATURES, NO_FEATURES, OUR_VERSIONS, Dialect, Versions
+from meshlb.wire.versions import (
+    ALL_FEATURES,
+    NO_FEATURES,
+    OUR_VERSIONS,
+    REQUIRED_FEATURE,
+    Dialect,
+    Versions,
+)
 
 PublicKey = NewType("PublicKey", bytes)
 Proof = NewType("Proof", bytes)
@@ -219,12 +228,14 @@ class RefusePeer:
         claimed_name: the name that the peer has given, possibly without proof; None if it has not
             given one yet.
         detail: an explanation of the reason, if more is known about it.
+        old_peer: the proven peer, if it is refused because its release is too old.
     """
 
     reason: Refusal
     claimed_name: NodeName | None
     payload: bytes
     detail: str = ""
+    old_peer: Identity | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -319,6 +330,13 @@ class _Side:
         claimed_name = self._peer.name if self._peer else None
         payload = refuse_frame(reason, is_synced=self._is_synced)
         return RefusePeer(reason, claimed_name, payload, detail)
+
+    def refuse_if_too_old(self) -> RefusePeer | None:
+        """End the handshake if the proven peer runs a release before `OLDEST_RELEASE`."""
+        if self._dialect.has(REQUIRED_FEATURE):
+            return None
+        refused = self.refuse(Refusal.OTHER_VERSION, f"its release is too old; {UPGRADE_PATH}")
+        return replace(refused, old_peer=self._peer)
 
     def _next_frame(self) -> tuple[FrameKind, bytes] | None:
         """Take the next message from the buffer: its kind and body, or None if incomplete."""

@@ -88,8 +88,7 @@ class Progress(NamedTuple):
     series: int
     """A random id for the current count in `changes`; 0 if the sender has none for the receiver.
 
-    The count begins again under a new id if it was lost, since releases up to 0.3.1 do not keep it,
-    or if the member was renamed.
+    The count begins again under a new id if it was lost, or if the member was renamed.
     """
     changes: int
     """A count that grows after records have changed."""
@@ -267,7 +266,7 @@ class VotersState:
     remembered: tuple[Progress, ...] = ()
     """The `flushed` progress that the sender remembers for each store that the receiver has had."""
     peers: tuple[NodeName, ...] = ()
-    """The voters to which the sender has a stream. Releases up to 0.9.0 name none."""
+    """The voters to which the sender has a stream."""
     pair: PairReport = NO_PAIR_REPORT
     """The sender's part in the casting vote; it matters only under a list of two voters."""
     forgotten: tuple[int, ...] = ()

@@ -4,6 +4,9 @@ During a rolling upgrade, a node must send only what its peer understands. So th
 `Dialect`: their highest common version, and the optional features that both have.
 `SettingOverride`, for example, is sent only to a peer with `Feature.SETTINGS`.
 
+Every peer that is admitted has all features up to `REQUIRED_FEATURE`, except the roles WITNESS and
+TIES. They are still announced, because `OLDEST_RELEASE` checks for them.
+
 A replicated value, such as a Redis key, is agreed on by Paxos among the voters. A witness is a
 member that only votes. An override is a state or setting that an operator changes at run time. A
 push gives all members the same configuration file.
@@ -31,7 +34,7 @@ class Feature(enum.IntFlag):
 
     BROADCAST = 1
     COPIES = 2
-    """Every node announces BROADCAST and COPIES, because releases up to 0.2.0.dev0 ask for them."""
+    """This member takes part in broadcasts, and keeps copies for its peers."""
     VALUES = 4
     """This member takes part in the consensus on replicated values."""
     ABSTENTION = 8388608
@@ -102,8 +105,7 @@ TERM_SHIFT: Final = 48
 """The position of `Member.term` in the `features` of a MemberUpdate: it has the highest 16 bits.
 
 That counter rises when a member gives up its share of the session keys or takes it back, and when
-it stands aside (see `Feature.TIES`) or returns. Releases up to 0.4.1 pass these bits on, whereas
-they would drop a new field.
+it stands aside (see `Feature.TIES`) or returns.
 """
 
 TERM_MODULUS: Final = 1 << 16
@@ -142,6 +144,10 @@ ALL_FEATURES: Final = (
     | Feature.STREAKS
     | Feature.EVENTS
 )
+
+REQUIRED_FEATURE: Final = Feature.EVENTS
+"""The newest feature of `OLDEST_RELEASE`. A peer that lacks it is refused."""
+
 NO_FEATURES: Final = Feature(0)
 """The empty set of features."""
 
@@ -224,7 +230,7 @@ def versions_to_announce(*, is_witness: bool, is_strict: bool) -> Versions:
         return WITNESS_VERSIONS
     if is_strict:
         return OUR_VERSIONS
-    # Leave out TIES: release 0.7.0 stands aside in any mode, but only while all members have TIES.
+    # Leave out TIES, as strict members stand aside only while all members have it.
     return Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES & ~Feature.TIES)
 
 

@@ -31,7 +31,6 @@ from meshlb.workers.messages import (
     FindLongRequests,
     KeepConnections,
     KnownProxies,
-    MergeRoomNames,
     OverrideSplits,
     SampleMore,
     Secrets,
@@ -51,7 +50,6 @@ Notice = (
     | CloseTunnels
     | EarlierConnections
     | OverrideSplits
-    | MergeRoomNames
     | FenceRooms
     | CookieClock
     | SampleMore
@@ -108,8 +106,6 @@ def apply_notice(plane: DataPlane, notice: Notice) -> None:
                 )
                 # The C code must not accept more clients before the limit is checked again.
                 listener.clients.accept_credit = 0
-        case MergeRoomNames(merges):
-            plane.merge_names(merges=merges)
         case FenceRooms(is_fenced):
             plane.fence_rooms(is_fenced=is_fenced)
         case SampleMore(pool_names):

@@ -225,15 +225,6 @@ class OverrideSplits(NamedTuple):
     overrides: dict[str, SplitOverride]
 
 
-class MergeRoomNames(NamedTuple):
-    """A notice of whether equal names under a pool's different `shared` rules are the same room.
-
-    If so, `/ws?pad=a` and `/p/a/txt`, for example, may give the same session key.
-    """
-
-    merges: bool
-
-
 class FenceRooms(NamedTuple):
     """A notice of whether the node refuses rooms, as it may when it lacks the majority."""
 
@@ -495,7 +486,6 @@ Message = (
     | CloseTunnels
     | EarlierConnections
     | OverrideSplits
-    | MergeRoomNames
     | FenceRooms
     | Linger
     | Pause
@@ -533,7 +523,6 @@ Message = (
 EssentialMessage = (
     Reload
     | Secrets
-    | MergeRoomNames
     | FenceRooms
     | StartAccepting
     | Pause

@@ -140,7 +140,6 @@ class Supervisor:
         self._earlier_connections = messages.EarlierConnections({})
         self._cookie_clock = messages.CookieClock(0.0)
         self._split_overrides = messages.OverrideSplits({})
-        self._room_name_merging = messages.MergeRoomNames(merges=True)
 
         self.on_admitted: Notification[Payload] = Notification()
         self.on_rooms: Notification[WorkerSlot, RoomReport] = Notification()
@@ -238,8 +237,6 @@ class Supervisor:
                 self._cookie_clock = message
             case messages.OverrideSplits():
                 self._split_overrides = message
-            case messages.MergeRoomNames():
-                self._room_name_merging = message
             case messages.ShareLimits():
                 # The unreported requests are charged once, and not again when this is replayed.
                 self._limit_shares = message._replace(owed_s=0.0)
@@ -467,7 +464,6 @@ class Supervisor:
             self._earlier_connections,
             self._cookie_clock,
             self._split_overrides,
-            self._room_name_merging,
             messages.FenceRooms(self._running_plane.are_rooms_fenced),
             messages.KnownProxies(tuple(self._running_plane.forwarded_guard.as_sightings())),
         )

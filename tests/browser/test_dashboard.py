@@ -353,17 +353,6 @@ def test_charts_begin_with_the_time_that_there_is(tmp_path: Path) -> None:
         assert "Clients shed per second peak 40now 40" in drawn
 
 
-def test_an_open_page_shows_the_traffic_of_a_node_of_an_older_release(tmp_path: Path) -> None:
-    class Older(FakeNode):
-        async def cluster_traffic(self):
-            return {"traffic": self.traffic.points()}
-
-    with served(Older()) as address, Browser(tmp_path) as browser, browser.open(address) as page:
-        page.wait_for(f"/Members alive|retrying/i.test({VISIBLE})")
-        assert "retrying" not in page.evaluate(VISIBLE)
-        assert page.evaluate(shown("traffic-scope")) == "this node"
-
-
 def test_the_dashboard_shows_who_has_each_floating_address_and_takes_no_text_for_markup(
     tmp_path: Path,
 ) -> None:

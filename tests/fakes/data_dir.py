@@ -18,8 +18,6 @@ NEEDED = (
 DISPENSABLE = ("certificates", "members", "owner", "pushed", "values/owner")
 """Files without which a node always starts, and says so."""
 
-OF_RUNNING_NODES = ("values/clock",)
-"""The same, for files that only `tests/peers/store/test_damaged_files.py` can try."""
 
 WRITTEN_AGAIN = (
     "address-ages",
@@ -29,6 +27,7 @@ WRITTEN_AGAIN = (
     "addresses-permanent",
     "*clean",
     "*lock.mdb",
+    "*release",
     "journal.bridge",  # It is needed like `journal`, but only for a moment after each batch.
     "values/suspect",
     "kubernetes/*",
@@ -57,4 +56,4 @@ OF_OTHER_CLUSTERS = ("keyring.*", "members.*", "overrides.*", "pushed.*")
 
 def is_listed(name: str) -> bool:
     patterns = (*NEEDED, *DISPENSABLE, *WRITTEN_AGAIN, *NEVER_READ, *OF_OTHER_CLUSTERS)
-    return name in OF_RUNNING_NODES or any(fnmatch(name, pattern) for pattern in patterns)
+    return any(fnmatch(name, pattern) for pattern in patterns)

@@ -8,7 +8,6 @@ from urllib.parse import urlsplit
 
 from prometheus_client.core import Metric
 
-from meshlb.cli.compat.legacy_status import findings_from_legacy_status
 from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.cluster.values.replicated_values import ValuesCounters, ValueSizeLimits
 from meshlb.core.configuration.acme_schedule import Issuance
@@ -77,7 +76,7 @@ from meshlb.views import (
     WorkerView,
 )
 from meshlb.wire.seal import key_id_of
-from tests.fakes.evidence import evidence_from
+from tests.fakes.evidence import evidence_from, unserved_findings
 
 POOL = PoolName("app")
 NOW = 1_767_330_000.0  # 2026-01-02 05:00:00 UTC
@@ -198,7 +197,7 @@ class FakeNode:
     away: tuple[str, ...] = ()
     pushed: tuple[object, ...] = ()
     brought: dict[str, bytes] = field(default_factory=dict)
-    features: tuple[str, ...] = ("broadcast", "files")
+    features: tuple[str, ...] = ("broadcast", "events")
     last_push: PushedView | None = None
     """Of its configuration file as it is now."""
     changes: tuple[str, ...] = ()
@@ -298,9 +297,7 @@ class FakeNode:
     def status(self) -> StatusView:
         facts = self._facts()
         status, members = asdict(facts), [asdict(each) for each in self.members()]
-        found = evaluate_rules(
-            evidence_from(status, members, NOW, list(findings_from_legacy_status(status)))
-        )
+        found = evaluate_rules(evidence_from(status, members, NOW, unserved_findings(status)))
         found = Incidents({}).update([*self.more_findings, *found], now=NOW, uptime_s=0)
         return replace(facts, findings=tuple(each.view() for each in found))
 
@@ -319,7 +316,7 @@ class FakeNode:
             raise RuntimeError("a bug")
         return StatusView(
             node="lb-1",
-            version="0.1.0",
+            version="0.10.0",
             pid=4712 if self.upgrades and not self.upgrade_fails else 4711,
             cluster="shop",
             uptime_s=12.5,

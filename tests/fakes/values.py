@@ -60,7 +60,6 @@ class ValuesInMemory(SharedValues):
         return time.time_ns() // 1_000_000
 
     value_bytes_max = VALUE_BYTES_MAX
-    may_divide = True
     standing = Standing(
         epoch=0, is_final=True, has_all_voters=True, is_isolated=True, has_all_records=True
     )

@@ -33,7 +33,6 @@ ONLY_IN_THE_SOURCE = {
 }
 """Names in the docstrings and build scripts of releases, which users do not see."""
 
-COMMITS = (history.RELEASED, history.RELEASED_VALUES, history.RELEASED_PUSHES)
 SHIPPED = ("meshlb", "docker", "docs/*.yml", "docs/*grafana.json", "docs/*.service", ":!*.md")
 
 # No release prints the target of a Markdown link: `meshlb options` keeps only its words.
@@ -45,7 +44,7 @@ def test_a_page_that_a_release_names_is_there(page: str) -> None:
     assert PRINTED[page] in (DOCS / page).read_text("utf-8")
 
 
-@pytest.mark.parametrize("commit", [*COMMITS, *history.RELEASES.values(), "HEAD"])
+@pytest.mark.parametrize("commit", [*history.RELEASES.values(), "HEAD"])
 def test_a_release_names_no_other_page_and_no_anchor(commit: str) -> None:
     require("git")
     command = ["git", "grep", "-h", "-F", ".md", commit, "--", *SHIPPED]

@@ -57,8 +57,8 @@ class Subscriber:
 class Node:
     """A machine; also the `PeerLinks` of its hub."""
 
-    def __init__(self, cluster: "Cluster", name: NodeName, *, has_replay: bool = True) -> None:
-        self.cluster, self.name, self.has_replay = cluster, name, has_replay
+    def __init__(self, cluster: "Cluster", name: NodeName) -> None:
+        self.cluster, self.name = cluster, name
         self.clock_offset_s = cluster.rng.uniform(0, 1e6)
         self.outgoing: dict[NodeName, deque[tuple[float, Topic[Any], bytes]]] = {}
         self.subscribers: list[Subscriber] = []
@@ -93,13 +93,13 @@ class Node:
 class Cluster:
     """Nodes whose links open whenever neither end is cut off."""
 
-    def __init__(self, seed: int, size: int = 3, *, older: Collection[str] = ()) -> None:
+    def __init__(self, seed: int, size: int = 3) -> None:
         self.rng = random.Random(seed)
         self.time = 0.0
         self.delay_s = self.rng.choice((0.0, 0.1, 0.3))
         self.link_capacity = self.rng.choice((8, 64, 100_000))
         names = map(NodeName, "abcde"[:size])
-        self.nodes = [Node(self, name, has_replay=name not in older) for name in names]
+        self.nodes = [Node(self, name) for name in names]
         self.sent: list[Sent] = []
         self.subscribers: list[Subscriber] = []
         self.messages_per_step = 0.1
@@ -138,8 +138,7 @@ class Cluster:
         for node, peer in (one, other), (other, one):
             node.outgoing[peer.name] = deque()
             node.hub.on_postings_missed(peer.name)
-            has_replay = one.has_replay and other.has_replay
-            node.hub.on_link_opened(peer.name, has_replay=has_replay, has_lost_channels=has_replay)
+            node.hub.on_link_opened(peer.name)
 
     def close_links(self, node: Node, end: LinkEnd = LinkEnd.LOST) -> None:
         for peer in self.nodes:

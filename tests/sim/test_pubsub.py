@@ -5,7 +5,6 @@ import pytest
 
 from meshlb.cluster.transport.broadcasts import BACKLOG_BYTES_MAX
 from meshlb.redis.pubsub import payloads
-from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.receiver import EXIT_NOTICE_S_MAX, LinkEnd, PeerState
 from meshlb.redis.pubsub.replay_log import (
     ENTRY_OVERHEAD_BYTES,
@@ -694,27 +693,6 @@ def test_a_subscription_that_the_publisher_does_not_know_yet_gets_the_messages_o
     assert subscriber.got == [7]
 
 
-def test_a_downgrade_that_fails_neither_repeats_nor_loses_a_message() -> None:
-    cluster = subscribed()
-    node, [subscriber] = cluster.nodes[0], cluster.nodes[0].subscribers
-    cluster.run(5)
-    node.hub.pause()
-    state = node.hub.pack()
-    cluster.close_links(node)
-    node.hub, node.has_replay, node.is_stalled = Hub(node, now=node.now), False, True
-    cluster.connect()
-    cluster.run(2 * KEEP_S_MIN)
-
-    cluster.close_links(node)
-    node.hub, node.has_replay, node.is_stalled = Hub(node, now=node.now), True, False
-    node.hub.restore(state)
-    node.hub.subscribe(subscriber, [NEWS])
-    node.hub.subscriptions.backdate(subscriber, NEWS, -float("inf"))
-    node.hub.resume()
-    cluster.connect()
-    cluster.check()
-
-
 def test_a_backlog_is_sent_only_as_fast_as_the_peer_delivers_it() -> None:
     cluster = subscribed()
     cluster.link_capacity = 100_000
@@ -759,18 +737,6 @@ def test_a_replay_goes_on_while_the_link_is_full_in_the_other_direction() -> Non
     assert cluster.missed(cluster.subscribers[0]) == []
 
 
-def test_an_upgrade_keeps_no_events_for_an_older_node() -> None:
-    cluster = subscribed(older="a")
-    older, upgraded, _ = cluster.nodes
-    subscriber = cluster.subscribe(older, EVENTS)
-    cluster.run(1)
-    assert not upgraded.hub.can_keep_back_all
-    cluster.upgrade(upgraded)
-    older.hub.unsubscribe(subscriber, [EVENTS])
-    cluster.settle()
-    assert not upgraded.hub._event_demand
-
-
 def test_a_dropped_acknowledgement_is_repeated_at_the_next_upkeep() -> None:
     cluster = subscribed()
     cluster.run(5)
@@ -788,42 +754,6 @@ def test_a_second_request_on_one_link_is_ignored() -> None:
     cluster.run(2)
     cluster.nodes[0].hub.on_replay_request("b", payloads.ReplayRequest(payloads.NO_POSITION, 10**9))
     cluster.check()
-
-
-def test_next_to_an_older_node_messages_of_a_gap_are_lost_and_none_is_kept() -> None:
-    cluster = subscribed(older="a")
-    older = cluster.nodes[0]
-    cluster.run(5)
-    cut_at = cluster.time
-    cluster.cut_off(older, 12)
-    cluster.run(5)
-    cluster.settle()
-    for subscriber in cluster.subscribers:
-        missed = cluster.missed(subscriber)
-        assert all("a" in (sent.node, subscriber.node) for sent in missed)
-        assert missed
-        assert all(cut_at - 0.2 < sent.at < cut_at + 12.2 for sent in missed)
-    assert are_connected(cluster) == [True] * 3
-    assert not any(node.hub._sender.absent_since for node in cluster.nodes)
-
-
-def test_a_node_that_comes_from_an_older_release_gets_no_message_twice() -> None:
-    cluster = subscribed(older="a")
-    node, [subscriber] = cluster.nodes[0], cluster.nodes[0].subscribers
-    cluster.run(5)
-    cluster.close_links(node)
-    cluster.run(0.3)
-    node.hub, node.has_replay = Hub(node, now=node.now), True
-    node.hub.restore(None)
-    started_at = cluster.time
-    cluster.connect()
-    cluster.run(2)
-    node.hub.subscribe(subscriber, [NEWS])
-    node.hub.subscriptions.backdate(subscriber, NEWS, -float("inf"))
-    node.hub.resume()
-    cluster.run(2)
-    cluster.settle()
-    assert all(sent.at <= started_at + 0.2 for sent in cluster.missed(subscriber))
 
 
 def test_the_longest_part_fits_into_a_late_payload() -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from meshlb import __version__, version
 from meshlb._revision import REVISION
+from meshlb.version import is_too_old
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 
@@ -62,3 +63,13 @@ def test_the_revision_is_a_placeholder_or_a_commit_hash() -> None:
 def test_the_command_says_the_version() -> None:
     said = subprocess.run([sys.executable, "-m", "meshlb", "--version"], capture_output=True)
     assert f"version {__version__}".encode() in said.stdout
+
+
+@pytest.mark.parametrize("old", ["0.1.0", "0.2.0.dev0", "0.9.1", "0.10.0.dev0+g1a2b3c4d"])
+def test_a_version_before_the_oldest_release_is_too_old(old: str) -> None:
+    assert is_too_old(old)
+
+
+@pytest.mark.parametrize("other", ["0.10.0", "0.10.1.dev0", "0.11.0.dev0+g1a2b", "1.0.0", "", "x"])
+def test_later_versions_and_other_texts_are_not_too_old(other: str) -> None:
+    assert not is_too_old(other)

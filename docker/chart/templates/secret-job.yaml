@@ -32,7 +32,7 @@ spec:
         - name: {{ $command }}
           args: [meshlb, {{ $command }}, --kubernetes, {{ .Release.Namespace }}/{{ $secret }}]
           {{- include "meshlb.container" . }}
-          {{- /* After `helm upgrade --reuse-values` from 0.9.1, `secretJob` is missing. */}}
+          {{- /* After `helm upgrade --reuse-values` `secretJob` may be missing. */}}
           resources: {{ (.Values.secretJob).resources | default $resources | toJson }}
 {{- end }}
 {{- end }}

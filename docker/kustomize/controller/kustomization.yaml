@@ -15,7 +15,7 @@
 # until you enable `status_service` in node.toml.
 #
 # The image is what docker/Dockerfile builds. Name a registry that the cluster can reach:
-# images: [{ name: meshlb, newName: registry.example/meshlb, newTag: "0.4.0" }]
+# images: [{ name: meshlb, newName: registry.example/meshlb, newTag: "0.11.0" }]
 
 namespace: meshlb # node.toml names it too.
 resources:

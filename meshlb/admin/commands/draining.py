@@ -35,7 +35,7 @@ from meshlb.core.affinity.pins.version_pins import NEW_SESSION_TTL_S, version_na
 from meshlb.core.affinity.split import Split
 from meshlb.core.pins.pin import MS_PER_S, Pin, touch_interval_s
 from meshlb.core.upstream.balancing import score, shares_of, weights_that_fit
-from meshlb.errors import AdminError, too_old
+from meshlb.errors import AdminError
 from meshlb.model import (
     POSITIONS,
     BackendName,
@@ -51,7 +51,6 @@ from meshlb.store import LmdbPins
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 from meshlb.views import MovedView, NodeRemainderView, RemainderView
-from meshlb.wire.versions import Feature
 
 log = structlog.get_logger()
 
@@ -118,8 +117,8 @@ class DrainCommands:
             returning_s=returning_s,
             nodes=tuple(_node_view(name, use) for name, use in replies.answers.items()),
             missing=missing,
-            older=tuple(name for name in replies.older if name not in ignored),
-            unable_to_cut=tuple(self._mesh.members_lacking(Feature.DRAIN_STREAMS)),
+            older=(),
+            unable_to_cut=(),
             is_locking_out=backend.is_pool_maintenance,
         )
 
@@ -190,9 +189,6 @@ class DrainCommands:
                 sessions.
             streams: what happens to the HTTP requests up to `end`.
         """
-        older_nodes = self._mesh.members_lacking(Feature.DRAIN_STREAMS)
-        if streams is not StreamAction.END and older_nodes:
-            raise too_old(older_nodes, f'`streams` = "{streams}"')
         if (state := self._override_state(pool, backend)) is BackendState.UP:
             message = f"expected {backend.name} to be draining or in maintenance; drain it first"
             raise AdminError(409, "not_draining", message)

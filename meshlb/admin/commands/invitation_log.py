@@ -1,8 +1,8 @@
 """Logs each use of an invitation, without letting unauthenticated requests flood the log.
 
 `meshlb join` fetches a member's encrypted files, and proves that it has an invitation token. But
-anybody may request these files, and `meshlb join` up to 0.4.0 sends no proof. Requests without a
-proof get their own, throttled log message, so that they neither hide nor displace the others.
+anybody may request these files. Requests without a proof get their own, throttled log message, so
+that they neither hide nor displace the others.
 """
 
 import math

@@ -90,7 +90,7 @@ class InvitationFiles(NamedTuple):
     content: Mapping[str, tuple[int, bytes]]
     """The mode and the content of each file by name, the configuration included."""
     members: tuple[tuple[str, str], ...] = ()
-    """The names and addresses of the live members; releases up to 0.3.2 send none."""
+    """The names and addresses of the live members; empty in some backups."""
 
     def document(self, name: str) -> dict[str, Any]:
         """Return the parsed TOML of a file; empty if it is missing, or has become invalid."""

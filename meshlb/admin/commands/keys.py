@@ -25,7 +25,6 @@ from meshlb.model import CLUSTER_SECRET_BYTES, ClusterSecret, KeyId, MemberState
 from meshlb.views import KeyStep, KeyView, TheftView
 from meshlb.wire.messages import KeyOverride, KeyringState
 from meshlb.wire.seal import key_id_of
-from meshlb.wire.versions import Feature
 
 LIVE_STATES: Final = (MemberState.ALIVE, MemberState.SUSPECT)
 
@@ -142,18 +141,8 @@ class KeyCommands:
             )
 
     def _refuse_unless_all_can_rotate(self, *, force: bool) -> None:
-        live_features = {
-            member.name: member.versions.features
-            for member in self._mesh.members()
-            if member.is_live
-        }
-        too_old = [name for name in live_features if Feature.COOKIE_KEYS not in live_features[name]]
-        if too_old:
-            remedy = "upgrade first, or use `meshlb keys install`, `use` and `remove`"
-            raise _rotation_stopped(
-                "older_release", too_old, f"releases up to 0.4.1 cannot do this; {remedy}"
-            )
-        if (unreachable := self._expected_members() - live_features.keys()) and not force:
+        live = {member.name for member in self._mesh.members() if member.is_live}
+        if (unreachable := self._expected_members() - live) and not force:
             remedy = "start it, or run `meshlb forget` if it will not return"
             raise _rotation_stopped(
                 "in_use", unreachable, f"a member that is away would be locked out; {remedy}"

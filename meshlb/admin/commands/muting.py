@@ -14,10 +14,10 @@ from meshlb.cluster.backends.mute_overrides import MUTE, MUTE_S_MAX, Mute
 from meshlb.cluster.backends.overrides import Overrides, Setting
 from meshlb.cluster.transport.broadcasts import Receipt, merge_receipts
 from meshlb.errors import AdminError
-from meshlb.monitoring.compat.legacy_findings import legacy_ids
 from meshlb.monitoring.findings.cluster_findings import ClusterFindings
 from meshlb.monitoring.findings.dead_backends import pool_summaries
 from meshlb.monitoring.findings.finding import KINDS, WARNING
+from meshlb.monitoring.findings.legacy_ids import legacy_ids
 from meshlb.monitoring.findings.mutes import MUTES_MAX, free_slot, mutes_in_force
 from meshlb.monitoring.rules.backends import after_grace_period
 from meshlb.views import iso_time
@@ -79,8 +79,8 @@ class MuteCommands:
             after_grace_period(finding).with_incident(muted_until=None)
             for finding in self._cluster_findings.current()
         ]
-        # The target may also be a finding's id in releases up to 0.4.1, or the id of the summary
-        # of a pool's dead backends.
+        # The target may also be the legacy id in a stored mute, or the id of the summary of a
+        # pool's dead backends.
         former_id_of = legacy_ids(findings)
         matching = [
             finding

@@ -10,10 +10,9 @@ from typing import TypedDict, TypeVar
 from meshlb.cluster.backends.overrides import OverrideLimitError, Setting
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.transport.broadcasts import Receipt
-from meshlb.errors import AdminError, too_old
+from meshlb.errors import AdminError
 from meshlb.model import BackendName, BackendState, PoolName
 from meshlb.upstream.pool import Pool
-from meshlb.wire.versions import Feature
 
 T = TypeVar("T")
 
@@ -65,8 +64,6 @@ async def override_setting(
 
     `scope` and `name` say what the setting is for, such as a pool and one of its backends.
     """
-    if value is not None and (too_old_members := mesh.members_lacking(Feature.SETTINGS)):
-        raise too_old(too_old_members, f"`meshlb {setting.name}`")
     try:
         return await mesh.override_setting(setting, scope, name, value)
     except OverrideLimitError as error:

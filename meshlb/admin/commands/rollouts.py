@@ -17,11 +17,10 @@ from meshlb.cluster.backends.results import ResultsSurvey
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.monitoring.comparison import Tally, tally_of
 from meshlb.counters import WorkerCounters
-from meshlb.errors import AdminError, too_old
+from meshlb.errors import AdminError
 from meshlb.model import NodeName, PoolName
 from meshlb.monitoring.facts.rollout_record import RolloutRecord
 from meshlb.monitoring.rules.left_behind import ROLLOUT
-from meshlb.wire.versions import Feature
 
 
 class PoolResults(TypedDict):
@@ -53,7 +52,7 @@ class RolloutCommands:
         answers = await self._survey.ask(pool)
         # `proxies` are all members except witnesses, which only vote.
         live = [member.name for member in self._mesh.proxies() if member.is_live]
-        why_missing = dict.fromkeys(live, f"{NO_ANSWER_REASON}, or its release is too old")
+        why_missing = dict.fromkeys(live, NO_ANSWER_REASON)
         why_missing |= unreachable_nodes(self._mesh)
         return {
             "nodes": {
@@ -74,8 +73,6 @@ class RolloutCommands:
         self, pool: PoolName, *, owner: str, progress: str, revision: str
     ) -> RolloutView:
         """Replace the record if `owner` holds it, or if its revision is still `revision`."""
-        if too_old_members := self._mesh.members_lacking(Feature.SETTINGS):
-            raise too_old(too_old_members, "`meshlb rollout`")
         stored = self.record(pool)
         if owner == stored["owner"] or revision == stored["revision"]:
             try:

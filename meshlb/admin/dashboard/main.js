@@ -47,7 +47,6 @@ let clusterMoves = { basis: "", askedAt: 0, answer: null };
 
 async function askForEvents(query) {
   const own = await ask("/v1/events", query);
-  if (!own.nodes) return { events: own.events, gaps: [] }; // Releases up to 0.9.1 count no moves.
   const isMove = ({ subject }) => subject === "session";
   const basis = JSON.stringify([query, own.events.filter(isMove)]);
   if (basis !== clusterMoves.basis || performance.now() - clusterMoves.askedAt > MOVES_INTERVAL_MS) {
@@ -70,9 +69,6 @@ function askForAll(filter) {
 }
 
 function showAll([status, { members }, traffic, pools, listeners, events, pins], filter) {
-  // A page that stays open may later reach a node of a release up to 0.4.1, which reports only its
-  // own traffic. So fill in the fields that it lacks.
-  traffic = { nodes: { this: status.node, counted: [status.node], missing: {}, older: [] }, since: {}, ...traffic };
   byId("ask-token").hidden = true;
   showFindings(status);
   showFigures(status, traffic);

@@ -26,11 +26,10 @@ function showListeners(listeners, filter) {
 }
 
 // `ends` is when a certificate expires; it is null while an ACME certificate has not been issued.
-// `word` is its state as the node judges it, which releases up to 0.8.1 do not send.
+// `word` is its state as the node judges it.
 function validity(ends, word) {
   if (ends === null) return state("pending");
   const left_s = (new Date(ends) - Date.now()) / 1000;
-  word ??= left_s < 0 ? "expired" : "valid";
   return spaced(state(word), ["valid", "expiring"].includes(word) && small(`for ${duration(left_s)}`));
 }
 

@@ -64,10 +64,9 @@ function trafficScope({ counted, missing, older, this: thisNode }) {
   return counted[0] === thisNode ? "this node" : counted[0];
 }
 
-function showTrafficGaps({ missing, older }, since) {
+function showTrafficGaps({ missing }, since) {
   const gaps = [
     ...Object.entries(missing).map(([name, why]) => `${name} is not counted: ${why}`),
-    ...older.map((name) => `${name} is not counted: its release is too old`),
     ...Object.entries(since).map(([name, at]) => `${name} is counted since ${moment(at)}`),
   ];
   if (gaps.length > NODES_SHOWN) gaps.push(`and ${gaps.splice(NODES_SHOWN).length} more`);

@@ -134,7 +134,7 @@ async def _requested_state(call: Call) -> BackendState:
     body=[
         Parameter("weight", range(WEIGHT_MAX + 1), "Its share of new sessions.", is_required=True)
     ],
-    errors={409: "node_too_old too_many"},
+    errors={409: "too_many"},
     allowed_in_lockdown=True,
 )
 async def _set_weight(call: Call) -> WeightOrder:
@@ -204,7 +204,7 @@ async def _remaining_use(call: Call) -> RemainderView:
             "`end` ends event streams (the default), `keep` does not, and `cut` cuts all requests.",
         ),
     ],
-    errors={409: "not_draining no_backend no_majority node_too_old"},
+    errors={409: "not_draining no_backend no_majority"},
     allowed_in_lockdown=True,
 )
 async def _move_sessions(call: Call) -> MovedView:

@@ -36,17 +36,16 @@ from meshlb.admin.commands.invitations import pack_files
 from meshlb.admin.confirming import ConfirmPolicy
 from meshlb.admin.refusals import after_change, backend_named, bad_request, pool_named
 from meshlb.admin.route import EVERYTHING, Parameter, route
-from meshlb.cluster.backends.overrides import OverrideLimitError, is_reset
+from meshlb.cluster.backends.overrides import OverrideLimitError
 from meshlb.core.consensus.value import KEY_BYTES_MAX, ValueRange
-from meshlb.errors import AdminError, StoreFullError, ValuesError, WireError, too_old
+from meshlb.errors import AdminError, StoreFullError, ValuesError, WireError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import SESSION_KEY_BYTES, SessionKey
 from meshlb.wire import backup
 from meshlb.wire.codec import decode, encode
 from meshlb.wire.limits import NAME_BYTES_MAX
-from meshlb.wire.messages import Override, SettingOverride
+from meshlb.wire.messages import Override
 from meshlb.wire.topics import PayloadCodec
-from meshlb.wire.versions import Feature
 
 if TYPE_CHECKING:
     from meshlb.redis.keys.keyspace import Keyspace
@@ -215,7 +214,7 @@ async def _read_values(call: Call) -> MsgpackResponse:
         Parameter("new", bool, "Adopt the hash key even if that ends present pins."),
     ],
     confirm=ConfirmPolicy(affects_all_pools=True),
-    errors={409: f"{COMMON_ERROR_CODES} node_too_old too_many"},
+    errors={409: f"{COMMON_ERROR_CODES} too_many"},
 )
 async def _begin_restore(call: Call) -> RestoredOrders:
     """Begin a restore with the hash key and the overrides."""
@@ -228,14 +227,6 @@ async def _begin_restore(call: Call) -> RestoredOrders:
         ]
     except WireError as error:
         raise bad_request(f"the overrides are malformed: {error}") from None
-
-    # Unlike a backend's state, an overridden setting such as a weight needs `Feature.SETTINGS`. An
-    # override that only undoes an earlier one (`is_reset`) does not count.
-    has_settings = any(
-        isinstance(override, SettingOverride) and not is_reset(override) for override in overrides
-    )
-    if has_settings and (too_old_members := mesh.members_lacking(Feature.SETTINGS)):
-        raise too_old(too_old_members, "the overrides in this backup")
 
     # If the hash key is not adopted, the overrides are still restored, but no pins can follow.
     why_no_pins = adopt_hash_key(call.parts.stores, saved, is_new=call.flag("new"))

@@ -73,7 +73,7 @@ async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
     ],
     body=FILE_PARAMETERS,
     errors={
-        409: "busy outdated no_majority no_cluster node_too_old",
+        409: "busy outdated no_majority no_cluster",
         422: "faulty_configuration",
         504: "undecided",
     },

@@ -35,7 +35,7 @@ async def _mutes(call: Call) -> dict[Literal["mutes"], Sequence[MuteView]]:
     role=STEER,
     confirm=BY_ALL_NODES,
     body=[Parameter("for_s", int, "How long the mute lasts.", is_required=True)],
-    errors={404: "unknown_finding", 409: "node_too_old too_many"},
+    errors={404: "unknown_finding", 409: "too_many"},
     allowed_in_lockdown=True,
 )
 async def _mute(call: Call) -> NewMute:

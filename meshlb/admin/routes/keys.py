@@ -85,7 +85,7 @@ async def _remove(call: Call) -> KeyStep:
     confirm=BY_ALL_NODES,
     query=[Parameter("force", bool, "Go on although a member is away, or cannot write its file.")],
     body=[Parameter("secret", str, "32 bytes in base64.")],
-    errors={409: "alone in_use not_in_file not_installed older_release too_many"},
+    errors={409: "alone in_use not_in_file not_installed too_many"},
 )
 async def _rotate(call: Call) -> KeyStep:
     """Replace all secrets with `secret` or a new one; cookies stay valid until they expire."""

@@ -126,7 +126,7 @@ async def _events(call: Call) -> EventsView:
     survives an upgrade and a restart. A kill loses its last second, or some more
     during a long flood of events. Beyond 1,000 events, the oldest of the most frequent kind is
     forgotten, so a flapping backend does not displace a push. Moves of sessions are kept apart, as
-    5,000 sums of a minute each. Releases up to 0.9.1 list only their own events, at any time.
+    5,000 sums of a minute each.
     """
     wanted = EventFilter(
         match=call.filter_text(),
@@ -171,8 +171,7 @@ async def _traffic(
 ) -> ClusterTrafficView | dict[Literal["traffic"], Sequence[TrafficView]]:
     """Show the traffic of the last 15 minutes, oldest first.
 
-    For the cluster, the node asks the others at most every 5 s. Releases up to 0.4.1 are not
-    counted.
+    For the cluster, the node asks the others at most every 5 s.
     """
     if _is_for_cluster(call):
         return await call.monitor.cluster_traffic.view()
@@ -278,7 +277,7 @@ async def _retire(call: Call) -> Annotated[dict[Literal["forgotten_by"], tuple[s
         raise AdminError(
             409,
             "not_confirmed",
-            "no member has agreed, which releases up to 0.4.1 cannot; run `meshlb leave` here, and"
+            "no member has agreed; run `meshlb leave` here, and"
             f" then `meshlb forget {mesh.name}` on another node",
         )
     call.parts.leave()

@@ -70,7 +70,7 @@ async def _rollout(call: Call) -> RolloutView:
         Parameter("progress", str, "How far it has come.", is_required=True),
         Parameter("revision", str, "The revision that it has read.", is_required=True),
     ],
-    errors={409: "rollout_running node_too_old too_many"},
+    errors={409: "rollout_running too_many"},
     allowed_in_lockdown=True,
 )
 async def _write_rollout(call: Call) -> RolloutView:

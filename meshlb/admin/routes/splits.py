@@ -44,7 +44,7 @@ async def _splits(call: Call) -> dict[Literal["splits"], Sequence[SplitView]]:
         Parameter("weights", dict[str, int], "A weight for each of its pools.", is_required=True),
         Parameter("move", bool, "Like `meshlb split --move`."),
     ],
-    errors={409: "node_too_old too_many"},
+    errors={409: "too_many"},
     allowed_in_lockdown=True,
 )
 async def _set_split(call: Call) -> SplitOrder:

@@ -16,7 +16,6 @@ from meshlb.model import MemberState
 from meshlb.text.digits import whole_number
 from meshlb.views import MemberUpgradeView
 from meshlb.wire.upgrades import UpgradeQuery, UpgradeReport
-from meshlb.wire.versions import Feature
 
 MemberUpgrades = dict[Literal["upgrades"], list[MemberUpgradeView]]
 
@@ -33,7 +32,7 @@ MemberUpgrades = dict[Literal["upgrades"], list[MemberUpgradeView]]
 async def _upgrades(call: Call) -> MemberUpgrades:
     """Ask all members, including witnesses, whether they are ready for an upgrade."""
     release = call.query.get("release", "")
-    # `UNKNOWN_TO` maps versions, such as "0.4.1", to the options that they do not have.
+    # `UNKNOWN_TO` maps versions, such as "0.10.0", to the options that they do not have.
     if release and release not in UNKNOWN_TO:
         raise bad_request(
             f"files can be checked for {', '.join(UNKNOWN_TO)}; for another release, run its own"
@@ -57,9 +56,8 @@ async def _upgrade_member(call: Call) -> MemberUpgrades:
     pid = whole_number(call.query.get("pid", ""), at_least=1, at_most=2**31)
     if pid is None:
         raise bad_request("`pid` must be the member's process, as `/v1/upgrades` shows it")
-    features = {member.name: member.versions.features for member in call.mesh.members()}
-    if Feature.UPGRADES not in features.get(name, ()):
-        message = f"{name} is not a member, or its release is too old: run `meshlb upgrade` there"
+    if name not in (member.name for member in call.mesh.members()):
+        message = f"{name} is not a member; see `meshlb members`"
         raise AdminError(409, "not_upgraded", message)
     return await _query_members(call, UpgradeQuery(member=name, pid=pid))
 
@@ -78,19 +76,12 @@ async def _query_members(call: Call, upgrade_query: UpgradeQuery) -> MemberUpgra
         if member.state is MemberState.LEFT:
             continue
 
-        # The reason is used only if the member has sent no report; empty means that it is ready.
-        is_older = Feature.UPGRADES not in member.versions.features
-        if member.state is not MemberState.ALIVE:
-            reason = f"it is {member.state.name.lower()}"
-        elif is_older:  # Its release cannot answer the query.
-            # `synced` means that it has the whole stick table. A witness only votes, and has none.
-            reason = "" if member.synced or member.is_witness else "it is not in sync"
-        else:
-            reason = NO_ANSWER_REASON
+        # The reason is used only if the member has sent no report.
+        is_alive = member.state is MemberState.ALIVE
+        reason = NO_ANSWER_REASON if is_alive else f"it is {member.state.name.lower()}"
         views[member.name] = MemberUpgradeView(
             name=member.name,
             is_self=member.name == mesh.name,
-            is_older=is_older,
             version=parts.member_releases.of(member.name),
             **reports.get(member.name, UpgradeReport(not_ready=reason))._asdict(),
         )

@@ -76,28 +76,16 @@ class ClusterStore:
         `digests` has the digest of each file's content, by the file's name.
         """
         body = backup.FILE_DIGESTS_CODEC.pack(tuple(digests.items()))
-        try:
-            return list(
-                self._post_with_retries(self._client.send, "/v1/backup/files", body)["not_in_force"]
-            )
-        except NodeRefusedError as error:
-            if error.code != "not_found":  # Releases up to 0.5.1 cannot tell.
-                raise
-            return []
+        answer = self._post_with_retries(self._client.send, "/v1/backup/files", body)
+        return list(answer["not_in_force"])
 
-    def files_before_edits(self, proofs: Mapping[str, bytes]) -> bytes | None:
+    def files_before_edits(self, proofs: Mapping[str, bytes]) -> bytes:
         """Return the content that the node is using of these files, packed by `pack_files`.
 
         `proofs` has a digest of each file on the disk, which proves that the caller may read it.
-        Return None if the node lacks this request, as releases up to 0.6.0 do.
         """
         body = backup.FILE_DIGESTS_CODEC.pack(tuple(proofs.items()))
-        try:
-            return self._post_with_retries(self._client.send_for_bytes, "/v1/backup/contents", body)
-        except NodeRefusedError as error:
-            if error.code != "not_found":
-                raise
-            return None
+        return self._post_with_retries(self._client.send_for_bytes, "/v1/backup/contents", body)
 
     def begin_restore(self, saved: SavedCluster) -> Any:
         """Send the hash key and the overrides of a backup, and return the node's JSON response.
@@ -124,17 +112,9 @@ class ClusterStore:
     def values(self) -> Iterator[Sequence[SavedValue]]:
         """Yield all values in pages."""
         last_key = b""
-        try:
-            while page := self._fetch_record(
-                "/v1/backup/range", last_key, backup.VALUES_CODEC
-            ).values:
-                yield page
-                last_key = page[-1].key
-        except NodeRefusedError as error:
-            if error.code != "not_found":  # Releases up to 0.5.1 read each key separately.
-                raise
-            for keys in self.scan():
-                yield from self.read([key for key in keys if key > last_key])
+        while page := self._fetch_record("/v1/backup/range", last_key, backup.VALUES_CODEC).values:
+            yield page
+            last_key = page[-1].key
 
     def restore_pins(self, page: bytes) -> dict[str, int]:
         """Send a packed page of pins from a backup, and return the count for each outcome."""

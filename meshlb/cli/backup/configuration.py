@@ -138,9 +138,7 @@ def _fetch_from_node(
     file, the node also returns its included files and its `own_file`.
     """
     proofs = {name: proof_of_reading(on_disk.content[name][1]) for name in names}
-    if (packed := store.files_before_edits(proofs)) is None:
-        raise ValueError("a file was edited, and the node's release keeps no earlier content")
-    files = unpack_files(packed)
+    files = unpack_files(store.files_before_edits(proofs))
     if not_returned := sorted(proofs.keys() - files.content.keys()):
         raise ValueError(f"the node uses another content of {', '.join(not_returned)}")
     return files

@@ -42,9 +42,7 @@ REFUSED_BY_MACHINE: Final = (
     *("socket_io", "connect", "probe", "keep_open", "sources", "no_sticky", "listener", "password"),
     *("room_size", "client_cert", "client_key"),
 )
-"""The options that `machine` refuses. It ignores its other unused options, because releases up to
-0.3.2 accepted them.
-"""
+"""The options that `machine` refuses. It ignores its other unused options."""
 
 
 @click.command()

@@ -346,7 +346,7 @@ class DrillNodes:
             is_over: whether the drill is ending, so that the record names no running process.
         """
         path = f"/v1/pools/{quote_path_segment(self.pool)}/rollout"
-        with suppress(NodeRefusedError):  # Releases up to 0.3.2 keep no record.
+        with suppress(NodeRefusedError):  # The drill goes on without its record.
             record = await node.ask("GET", path)
             progress = unpack_progress(record)
             # `is_running` returns None if it cannot tell, as for a process on another machine.

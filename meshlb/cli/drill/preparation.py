@@ -169,7 +169,7 @@ def _pools_for(client: AdminClient, options: DrillOptions, requested_pool: str |
     url = site_url(options.urls[0], options.host, options.websocket or options.socket_io_path)
     try:
         routes = fetch_routes(client, url, options.first_source)
-    except NodeRefusedError:  # Releases up to 0.3.2 find routes only for HTTP.
+    except NodeRefusedError:  # The node cannot explain this URL.
         return [resolve_pool(client, requested_pool)]
     for route in routes:
         split_pools = [split_pool.name for split_pool in route.split.pools] if route.split else []

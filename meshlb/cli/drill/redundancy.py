@@ -5,7 +5,6 @@ A pool of one backend or a single node never had redundancy, so it may still be 
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from meshlb.cli.compat.legacy_views import with_legacy_flags
 from meshlb.cli.rollout.cluster import is_failing, override_state
 from meshlb.core.majorities import majority_of
 from meshlb.views import BackendView, MemberView, PoolView, StatusView
@@ -13,9 +12,7 @@ from meshlb.views import BackendView, MemberView, PoolView, StatusView
 
 def can_serve(backend: BackendView) -> bool:
     """Return whether a backend could take another one's clients: up, healthy and weighted."""
-    return bool(backend.state == "up" and backend.weight) and not is_failing(
-        with_legacy_flags(backend)
-    )
+    return bool(backend.state == "up" and backend.weight) and not is_failing(backend)
 
 
 def lost_redundancy(

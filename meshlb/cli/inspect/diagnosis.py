@@ -227,8 +227,7 @@ def check_c_extension(status: StatusView) -> Iterator[Finding]:
     cost = "so requests take about twice the CPU"
     if not native.is_installed():
         yield doctor_finding(f"the compiled part is not installed, {cost}", native.HOW_TO_COMPILE)
-    # `lacks` is true if the node's release is too old to report that field.
-    elif native.is_compiled() and not (status.compiled or status.lacks("compiled")):
+    elif native.is_compiled() and not status.compiled:
         yield doctor_finding(
             f"the node does not use the compiled part, {cost}",
             "run `meshlb upgrade`; if the node's environment has MESHLB_NATIVE=0, remove that and"

@@ -174,7 +174,7 @@ def _collect_findings(
         status = fetch_status(client)
         members = _fetch_list(client, "members", MemberView, details="true")
         keys = _fetch_list(client, "keys", KeyView)
-        responses = NodeResponses(status, health.active_findings(client, status), members, keys)
+        responses = NodeResponses(status, health.active_findings(status), members, keys)
     except NodeRefusedError as refusal:
         remedy = "start the node, or give its address with --admin"
         problems.append(doctor_finding(f"no node answers: {refusal}", remedy))

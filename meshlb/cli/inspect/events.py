@@ -9,11 +9,11 @@ from rich.text import Text
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.console import console
-from meshlb.cli.exit_codes import IncompleteChangeError, NodeRefusedError, echo, print_error
+from meshlb.cli.exit_codes import IncompleteChangeError, echo, print_error
 from meshlb.cli.inspect.health import event_line
 from meshlb.cli.inspect.periods import EXAMPLES, Period, parse_period
 from meshlb.cli.options import admin_options
-from meshlb.cli.queries import fetch_members, fetch_status
+from meshlb.cli.queries import fetch_members
 from meshlb.monitoring.decoded_views import decode
 from meshlb.text.name_lists import shortened_list
 from meshlb.views import MOVES_SUBJECT, EventsView
@@ -86,29 +86,12 @@ def events(
 def _fetch(
     client: AdminClient, period: Period, *, all_nodes: bool, limit: int, match: str
 ) -> EventsView:
-    """Return the node's list; raise `NodeRefusedError` if its release cannot make that list."""
+    """Return the node's list."""
     query = {name: at.isoformat() for name, at in period._asdict().items() if at is not None}
     if all_nodes:
         query["scope"] = "cluster"
-    try:
-        response = client.get("/v1/events", limit=str(limit), match=match, **query)
-    except NodeRefusedError as refusal:
-        if refusal.code != "not_found":
-            raise
-        raise _too_old(client, "list events", "upgrade it, or read its log") from None
-    found = decode(EventsView, response)
-    # Releases up to 0.9.1 ignore these parameters.
-    if query and found.lacks("nodes"):
-        advice = "ask another node, or leave out --since, --until and --all-nodes"
-        raise _too_old(client, "list the events of a period or of all nodes", advice)
-    return found
-
-
-def _too_old(client: AdminClient, job: str, advice: str) -> NodeRefusedError:
-    status = fetch_status(client)
-    return NodeRefusedError(
-        f"node {status.node} is too old to {job} (meshlb {status.version}); {advice}"
-    )
+    response = client.get("/v1/events", limit=str(limit), match=match, **query)
+    return decode(EventsView, response)
 
 
 def _show(found: EventsView, period: Period, text: str, *, with_nodes: bool) -> None:

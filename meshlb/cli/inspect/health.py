@@ -14,7 +14,6 @@ from rich.text import Text
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient
-from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.findings.finding import Finding, Incident, Wording
 from meshlb.text.name_lists import shortened_list
@@ -26,17 +25,8 @@ FINDINGS_IN_SUMMARY: Final = 2
 """The number of findings that the one-line summary names; further ones are only counted."""
 
 
-def active_findings(client: AdminClient, status: StatusView) -> list[Finding]:
-    """Return the findings that are not muted."""
-    if not status.lacks("findings"):
-        return findings_in_status(status)
-    from meshlb.cli.compat.legacy_status import findings_by_rules  # It loads all rules.
-
-    return findings_by_rules(client, status)
-
-
-def findings_in_status(status: StatusView) -> list[Finding]:
-    """Return the findings in a `status` that are not muted; a node up to 0.2.0 lists none."""
+def active_findings(status: StatusView) -> list[Finding]:
+    """Return the findings in a `status` that are not muted."""
     return list(map(_finding_from_view, status.findings))
 
 
@@ -46,9 +36,7 @@ def muted_findings(status: StatusView) -> list[Finding]:
 
 
 def with_all_findings(client: AdminClient, status: StatusView) -> StatusView:
-    """Return `status` with all findings, not only ten of each kind, if the node can list them."""
-    if status.lacks("muted"):  # The node's release is too old for that.
-        return status
+    """Return `status` with all findings, not only ten of each kind."""
     all_findings = client.get("/v1/findings")["findings"]
     active = [finding for finding in all_findings if not finding["muted_until"]]
     muted = [finding for finding in all_findings if finding["muted_until"]]
@@ -86,7 +74,7 @@ def finding_rows(found: Sequence[Finding], status: StatusView) -> dict[str, Text
         lines_by_row.setdefault(row, []).extend(finding_lines(finding, status))
 
     if names := status.unreported:  # These live members have not sent their findings.
-        why = "starting, unreachable or of an older release; ask there too"
+        why = "starting or unreachable; ask there too"
         lines_by_row["not included"] = [
             Text(legible(f"findings of {shortened_list(names)}: {why}"))
         ]
@@ -119,15 +107,9 @@ def circumstances(incident: Incident, status: StatusView) -> Iterator[str]:
         yield f"muted until {plain_text.format_time(incident.muted_until)}"
 
 
-def recent_events(client: AdminClient, *, limit: int) -> list[EventView] | None:
-    """Return the node's latest events, oldest first; None if its release does not keep any."""
-    try:
-        response = client.get("/v1/events", limit=str(limit))
-        return decode_each(EventView, response["events"])
-    except NodeRefusedError as refusal:
-        if refusal.code != "not_found":
-            raise
-        return None
+def recent_events(client: AdminClient, *, limit: int) -> list[EventView]:
+    """Return the node's latest events, oldest first."""
+    return decode_each(EventView, client.get("/v1/events", limit=str(limit))["events"])
 
 
 def event_line(event: EventView) -> Text:

@@ -52,7 +52,7 @@ def check(client: AdminClient) -> int:
     status = fetch_status(client)
     # Findings are the problems that the cluster reports. Those that an operator has muted do not
     # affect the state.
-    findings = health.active_findings(client, status)
+    findings = health.active_findings(status)
     muted = health.muted_findings(status)
 
     # One finding may stand for several, as "And 12 more" does.

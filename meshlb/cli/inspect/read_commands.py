@@ -73,7 +73,7 @@ def status(client: AdminClient, as_json: bool, shows_all: bool, is_plugin: bool)
         "node": (
             f"{node_status.node} (pid {node_status.pid}, meshlb {node_status.version}, {build})"
         ),
-        **health.finding_rows(health.active_findings(client, node_status), node_status),
+        **health.finding_rows(health.active_findings(node_status), node_status),
     }
     # The groups of rows have no headings or indentation, because scripts search for row names.
     show.named_rows(
@@ -96,8 +96,6 @@ def _node_rows(node_status: views.StatusView) -> dict[str, str | None]:
         "configuration": _describe_configuration(node_status.config),
         "workers": _describe_workers(node_status.workers),
         **_earlier_process_rows(node_status.upgrade.earlier),
-        # Only releases up to 0.5.0 report this.
-        "tunnels": "relayed by the kernel" if node_status.kernel_relay.active else None,
     }
 
 
@@ -317,8 +315,7 @@ def pools(client: AdminClient, as_json: bool, pool: str | None) -> None:
     if as_json:
         show_json(response)
         return
-    # `nodes` says whose load is in the figures; releases up to 0.2.0 do not send it.
-    nodes = decode(views.CountedNodesView, response["nodes"]) if "nodes" in response else None
+    nodes = decode(views.CountedNodesView, response["nodes"])  # Their load is in the figures.
     show.pools(decode_each(views.PoolView, response["pools"]), nodes)
 
 

@@ -3,8 +3,7 @@
 The heading of a column may begin with marks that control its layout (see `cli.console.Column`): `#`
 aligns numbers to the right, `~` lets cells wrap, and a narrow terminal drops `?` columns first and
 `!` columns next. A pin's rank says who has agreed on it: the majority ("quorate"), a minority, or
-no other node yet ("provisional"). `view.lacks(FIELD)` is true if the node's release is too old to
-report that field.
+no other node yet ("provisional").
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,7 +11,6 @@ from http import HTTPStatus
 
 from rich.text import Text
 
-from meshlb.cli.compat.legacy_views import cluster_load
 from meshlb.cli.console import TextTable, show
 from meshlb.cli.inspect import split_wording
 from meshlb.cli.plain_text import format_duration, format_time, print_line
@@ -227,11 +225,8 @@ def format_pins_moved(count: int) -> str:
     return f"{count:,} pin{'' if count == 1 else 's'} moved" if count else "no pin moved"
 
 
-def pools(pool_views: Sequence[PoolView], nodes: CountedNodesView | None = None) -> None:
-    """Print a table for each pool, and which nodes are counted in its figures.
-
-    `nodes` is None for a node of a release up to 0.2.0, which does not report that.
-    """
+def pools(pool_views: Sequence[PoolView], nodes: CountedNodesView) -> None:
+    """Print a table for each pool, and which nodes are counted in its figures."""
     for pool in pool_views:
         show(pool_table(pool, nodes), *_stickiness_lines(pool.sessions))
     show(*coverage_notes(nodes))
@@ -254,11 +249,8 @@ def _stickiness_lines(sessions: SessionsView | None) -> list[Text]:
     return [Text(text)] if total or moves_by_reason else []
 
 
-def coverage_notes(nodes: CountedNodesView | None) -> list[Text]:
+def coverage_notes(nodes: CountedNodesView) -> list[Text]:
     """Return the lines that say which nodes' load is in the figures of the pool tables."""
-    if nodes is None:
-        text = "figures are of all live nodes, states as this node sees them; it is too old to say"
-        return [Text(f"{text} which nodes are missing, or which connections are tunnels", "dim")]
     counted = nodes.counted
     lines = []
     if len(counted) > 1 or nodes.missing:
@@ -268,18 +260,12 @@ def coverage_notes(nodes: CountedNodesView | None) -> list[Text]:
         )
     for name, reason in nodes.missing.items():
         lines.append(Text(f"+ {name} is not counted: {reason}", "yellow"))
-    if old_node_names := ", ".join(nodes.older):
-        lines.append(
-            Text(f"+ too old to say which connections are tunnels: {old_node_names}", "yellow")
-        )
     return lines
 
 
 def pool_table(pool: PoolView, nodes: CountedNodesView | None = None) -> TextTable:
     """Return a table with a row for each backend; a figure that lacks some nodes has a `+`."""
     lower_bound_mark = "+" if nodes and nodes.missing else ""
-    # `nodes.older` are the nodes whose release does not count tunnels separately.
-    tunnels_mark = "+" if nodes and nodes.older else lower_bound_mark
     discovery = pool.discovery
     title = pool.name
     if discovery is not None:
@@ -297,7 +283,7 @@ def pool_table(pool: PoolView, nodes: CountedNodesView | None = None) -> TextTab
             Text(" ".join([backend.address, *map("({})".format, backend.endpoints)])),
             str(backend.weight),
             _connections_cell(backend, pool.max_connections, lower_bound_mark),
-            "" if backend.lacks("cluster") else f"{backend.cluster.tunnels:,}{tunnels_mark}",
+            f"{backend.cluster.tunnels:,}{lower_bound_mark}",
             f"{backend.pins:,}",
             *_recent_request_cells(backend),
             Text(_state_reasons(backend), "dim"),
@@ -311,7 +297,7 @@ def _connections_cell(backend: BackendView, limit: int | None, lower_bound_mark:
     `limit` is the pool's `max_connections`, if any. `lower_bound_mark` is "+" if some nodes are not
     counted, and otherwise empty.
     """
-    load = cluster_load(backend)
+    load = backend.cluster
     text = f"{load.connections:,}{lower_bound_mark}" + ("" if limit is None else f" of {limit:,}")
     return text + (f", {load.waiting:,}{lower_bound_mark} waiting" if load.waiting else "")
 
@@ -376,7 +362,7 @@ def routes(route_views: Sequence[RouteView]) -> None:
             outcome = f"the pool of its session; new sessions: {split_wording.summary(split)}"
         elif route.location:
             outcome = f"{route.status}, to {route.location}"
-        elif route.needs_certificate:  # Nodes up to 0.3.0 do not report it.
+        elif route.needs_certificate:
             outcome = f"{route.status}, unless the client has a certificate"
         elif (route.status or 0) < HTTPStatus.BAD_REQUEST:  # The node responds itself.
             outcome = str(route.status)
@@ -386,7 +372,7 @@ def routes(route_views: Sequence[RouteView]) -> None:
             matched = "no route"
             outcome = str(route.status)
 
-        if route.protocol != "http":  # TCP or UDP. Nodes up to 0.3.2 explain only HTTP.
+        if route.protocol != "http":  # TCP or UDP.
             matched = f"server name {route.route}" if route.route else route.protocol.upper()
             print_line(f"listener {route.listener}, {matched} → {outcome}")
             if not route.is_refused:
@@ -398,10 +384,7 @@ def routes(route_views: Sequence[RouteView]) -> None:
         if route.action:
             for step in (*route.filters, route.action, _fast_path_note(route)):
                 print_line(f"  {step}")
-        elif (route.pool or split) and not route.lacks("compiled"):
-            # Nodes up to 0.3.2 send no `action`, and explain only routes to pools.
-            print_line(f"  {_fast_path_note(route)}")
-        for skipped in route.passed:  # Nodes up to 0.2.0.dev0 do not report it.
+        for skipped in route.passed:
             name = skipped.route or "for any host and path"
             print_line(f"  skipped route {name}, because of its {skipped.why}")
     if not route_views:

@@ -20,7 +20,6 @@ from rich.text import Text
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
-from meshlb.cli.compat.legacy_views import cluster_load
 from meshlb.cli.console import console
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.inspect import health, show
@@ -125,7 +124,7 @@ class TopScreen:
         self._height = height
         self._status = fetch_grouped_status(client)
         # Findings are the problems that the cluster reports, such as a backend that is down.
-        self._findings = health.active_findings(client, self._status)
+        self._findings = health.active_findings(self._status)
         self._members = fetch_member_details(client)
         self._traffic = decode_each(TrafficView, client.get("/v1/traffic")["traffic"])
         limit_param = {} if height is None else {"limit": str(min(height, POOLS_MAX))}
@@ -133,7 +132,7 @@ class TopScreen:
         self._pools = decode_each(PoolView, response["pools"])
         self._uncounted_nodes = decode(CountedNodesView, response.get("nodes", {})).missing
         """The nodes whose load is missing from the backends' figures, each with the reason."""
-        self._events = health.recent_events(client, limit=EVENTS_SHOWN) or []
+        self._events = health.recent_events(client, limit=EVENTS_SHOWN)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Yield the lines; the backends get the height that the other parts leave."""
@@ -239,8 +238,8 @@ def _backend_cells(pool: PoolView, backend: BackendView, *, is_lower_bound: bool
 
     With `is_lower_bound`, some nodes are not counted, and the connections get a `+`.
     """
-    # `for_s` is the age of the health state, not of "failing". Nodes up to 0.2.0 do not send it.
-    has_state_age = show.backend_state(backend) != "failing" and not backend.lacks("for_s")
+    # `for_s` is the age of the health state, not of "failing".
+    has_state_age = show.backend_state(backend) != "failing"
     mark = "+" if is_lower_bound else ""
     return [
         Text(f"{pool.name}/{backend.name}"),
@@ -250,7 +249,7 @@ def _backend_cells(pool: PoolView, backend: BackendView, *, is_lower_bound: bool
             " ".join(plain_text.format_duration(backend.for_s).split()[:2]) if has_state_age else ""
         ),
         Text(str(backend.weight)),
-        Text(f"{cluster_load(backend).connections:,}{mark}"),
+        Text(f"{backend.cluster.connections:,}{mark}"),
         Text(f"{backend.pins:,}"),
         Text(f"{backend.requests:,}"),
         Text(f"{backend.errors:,}", "bold red" if backend.errors else ""),

@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from meshlb.cli.client import AdminClient, backend_path, quote_path_segment
-from meshlb.cli.compat.legacy_views import with_legacy_flags
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.rollout.report import Narrator, RolloutStopError
 from meshlb.cli.steer.backend_waiting import PROBE_TIMEOUT_S, UNREACHABLE_S_MAX
@@ -59,7 +58,7 @@ class RolloutCluster:
 
     def backends(self, pool: str) -> dict[str, BackendView]:
         """Return the backends of a pool by their names."""
-        return {backend.name: with_legacy_flags(backend) for backend in self.pool(pool).backends}
+        return {backend.name: backend for backend in self.pool(pool).backends}
 
     def pool(self, pool: str) -> PoolView:
         """Return a pool as it is now."""

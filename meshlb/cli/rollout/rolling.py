@@ -69,13 +69,13 @@ class RollingDeployment:
         self._pool = steering.pool
         self._selected = named
         self._fails_over = steering.fails_over()
-        """Whether the pool's sessions may move; None if the node is too old to say."""
+        """Whether the pool's sessions may move."""
         self._moved_share = 0.0
         """The share of the next backend's sessions that has moved to the backend being watched."""
         self._next_move_at = 0.0
         """The earliest time at which more of them may move."""
         # A backend whose sessions wait for it gets the release while it is still draining.
-        bad_states = {"maintenance", "draining"} if self._fails_over is False else {"maintenance"}
+        bad_states = {"maintenance"} if self._fails_over else {"maintenance", "draining"}
         backends = steering.backends()
         self._maybe_bad = {
             name for name, backend in backends.items() if override_state(backend) in bad_states
@@ -101,11 +101,7 @@ class RollingDeployment:
         # earlier run has left a backend out of service, or in the middle of its deployment.
         if pending and not self._progress.held and not self._progress.is_installed:
             self._steering.require_not_last(pending[0])
-        if self._fails_over is None:
-            self._narrator.warn(
-                "the node is too old to report `failover = false`, so all sessions will move"
-            )
-        elif not self._fails_over:
+        if not self._fails_over:
             self._narrator.record_event(
                 f"pool {self._pool} has `failover = false`, so sessions wait for their backend;"
                 " only a failed release or a rollback moves them"

@@ -26,7 +26,6 @@ from meshlb.cli.steer.backend_waiting import (
     describe_remainder,
     move_body,
     paced_key_ranges,
-    require_ability_to_cut,
     streams_during_move,
     wait_after_move,
     wait_for_empty,
@@ -68,15 +67,13 @@ class PoolSteering:
         """For each draining backend, the time until which it keeps its sessions."""
         self.standbys = {name for name, backend in self.backends().items() if is_standby(backend)}
         """The backends that got no new clients at the start: idle backups, or of weight 0."""
-        if cut_after_s is not None and (any_backend := next(iter(self.backends()), None)):
-            require_ability_to_cut(cluster.remainder(pool, any_backend))
 
     def backends(self) -> dict[str, BackendView]:
         """Return the backends as they are now."""
         return self.cluster.backends(self.pool)
 
-    def fails_over(self) -> bool | None:
-        """Return False if the pool has `failover = false`; None if the node does not say."""
+    def fails_over(self) -> bool:
+        """Return False if the pool has `failover = false`."""
         return self.cluster.pool(self.pool).fails_over
 
     def is_out_by_rollout(self, backend: BackendView) -> bool:

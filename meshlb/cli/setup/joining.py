@@ -459,7 +459,7 @@ def _adapt_member_files(
     copies = {}
     for name, (mode, content) in files.content.items():
         if name in (*local_key_files, json_schema.FILE_NAME):
-            continue  # Releases up to 0.4.1 send these too, but they must not be copied.
+            continue  # A backup may have these, but they must not be copied.
         new_content = _without_dns_command(name, content)
         # The shared configuration stays unchanged, unless it has the per-node settings too, or
         # there is no other node.
@@ -516,8 +516,8 @@ def _with_admin_address_replaced(
 def _seeds(files: "InvitationFiles", port: str) -> list[str]:
     """Return the addresses for `cluster.join`: those of the live members.
 
-    The addresses in the member's files may be out of date. If the member has sent no list, as
-    releases up to 0.3.2 do, use its own address.
+    The addresses in the member's files may be out of date. Without a list, use the member's own
+    address.
     """
     live = [address for _, address in files.members[:SEEDS_MAX]]
     return live or [f"{in_brackets(files.own)}:{port}"]

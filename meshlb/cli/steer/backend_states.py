@@ -243,7 +243,7 @@ def _accepts_new_sessions(
     If a route splits its traffic between `pool` and other pools, their backends count too.
     """
     target_pools = {pool}
-    for split in fetch_status(client).splits:  # Nodes up to 0.2.0 report no splits.
+    for split in fetch_status(client).splits:
         if split.routes and any(split_pool.name == pool for split_pool in split.pools):
             target_pools.update(
                 split_pool.name

@@ -21,7 +21,6 @@ from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, backend_path, quote_path_segment, show_json, state_path
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, print_error
 from meshlb.cli.queries import fetch_members, fetch_status
-from meshlb.errors import too_old
 from meshlb.model import StreamAction
 from meshlb.monitoring.decoded_views import decode
 from meshlb.records import dataclass
@@ -171,17 +170,7 @@ def streams_during_move(cut_after_s: float | None) -> StreamAction:
 
 def move_body(start: float, end: float, streams: StreamAction) -> dict[str, object]:
     """Return the body of the request that moves the sessions from `start` to `end`."""
-    body: dict[str, object] = {"from": start, "to": end}
-    if streams is not StreamAction.END:  # Releases up to 0.8.1 refuse the field.
-        body["streams"] = streams.value
-    return body
-
-
-def require_ability_to_cut(remainder: RemainderView) -> None:
-    """Raise `NodeRefusedError` unless all nodes support `--cut-after`."""
-    older_nodes = ("this node",) if remainder.unable_to_cut is None else remainder.unable_to_cut
-    if older_nodes:
-        raise NodeRefusedError(str(too_old(older_nodes, "--cut-after")))
+    return {"from": start, "to": end, "streams": streams.value}
 
 
 def paced_key_ranges(pins: int, spread_s: float) -> Iterator[tuple[float, float]]:
@@ -239,7 +228,7 @@ class BackendWait:
                 cut. With None, a move ends event streams at once, and cuts no request.
 
         Raises:
-            NodeRefusedError: a backend is unknown, or a node is too old.
+            NodeRefusedError: a backend is unknown.
         """
         self._client = client
         self._backend_keys = backend_keys
@@ -260,10 +249,6 @@ class BackendWait:
             self._fetch_remainder(backend_key, client.send) for backend_key in backend_keys
         ]
         """The result of the latest poll, for each backend."""
-        if too_old_nodes := self._remainders[0].older:  # These nodes cannot report a remainder.
-            raise NodeRefusedError(str(too_old(too_old_nodes, "--wait")))
-        if cut_after_s is not None:
-            require_ability_to_cut(self._remainders[0])
         if ignored:
             _require_known_nodes(client, ignored)
 
@@ -397,7 +382,7 @@ class BackendWait:
                     f"another command has set {backend_key[1]} to {remainder.order}"
                 )
             # Only a failed check keeps a backend out of service. A node that gives no result,
-            # because it is silent, dead or too old, does not.
+            # because it is silent or dead, does not.
             is_in_service = remainder.order == "up"
             has_passed, error_by_node = (True, {}) if is_in_service else self._probe(remainder)
             if not has_passed and any(error_by_node.values()):
@@ -432,17 +417,9 @@ class BackendWait:
             Whether it has passed, and each node's error ("" for none).
         """
         path = f"{backend_path(*_backend_key(remainder))}/probe"
-        try:
-            result = self._send_with_retries(
-                "POST", path, ignore=self._ignored_nodes, timeout_s=PROBE_TIMEOUT_S
-            )
-        except NodeRefusedError as refusal:
-            if refusal.code != "not_found":
-                raise
-            # The node's API has no such request. Warn below, and rely on its regular checks.
-            result = {"passed": True, "nodes": {}, "missing": {}, "older": ["this node"]}
-        for name in result["older"]:
-            self._client.warn(f"{name} is too old to probe on request; its state may be outdated")
+        result = self._send_with_retries(
+            "POST", path, ignore=self._ignored_nodes, timeout_s=PROBE_TIMEOUT_S
+        )
         self._update_remainder(remainder, probes=result["nodes"], missing=result["missing"])
         return result["passed"], result["nodes"]
 

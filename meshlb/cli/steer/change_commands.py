@@ -22,6 +22,7 @@ from meshlb.cli.exit_codes import (
 from meshlb.cli.options import admin_options, pool_option, secret_argument
 from meshlb.cli.setup.new_node import disable_service, has_systemd_unit
 from meshlb.cli.setup.node_files import CONFIG_FILE, letting_node_read, local_folder, refresh_schema
+from meshlb.version import OLDEST_RELEASE
 
 RELOAD_TIMEOUT_S = 90.0
 """The time-out of a reload, which first probes new backends; a probe may take a minute."""
@@ -167,8 +168,7 @@ def upgrade(
     ready within 60 s, the old one keeps serving. SIGUSR2 does the same as this command.
 
     With --all, every member first checks its files with its installed program. The command stops at
-    the first member that does not come back, and continues there when you run it again. It exits
-    with 4 if it had to leave out members of a release up to 0.4.1.
+    the first member that does not come back, and continues there when you run it again.
     """
     from meshlb.cli.steer.own_upgrade import upgrade_node, wait_for_old_processes
     from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
@@ -176,7 +176,7 @@ def upgrade(
     if wait and (is_for_all or check_for):
         raise CommandUsageError("--wait is for a single node; leave it out")
     if check_for == "":
-        raise CommandUsageError("--check-for needs a version, such as 0.4.1")
+        raise CommandUsageError(f"--check-for needs a version, such as {OLDEST_RELEASE}")
     rolling = RollingUpgrade(client, as_json=as_json)
     if check_for:
         result = rolling.check_downgrade(check_for)

@@ -12,7 +12,7 @@ import click
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
+from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.cli.options import admin_options
 from meshlb.config.values.kinds import parse_duration
 
@@ -39,10 +39,10 @@ def mute(client: AdminClient, as_json: bool, duration: str, finding: str | None)
     except ValueError as error:
         raise CommandUsageError(f"--for: {error}") from None
     if finding is None:
-        answer = _send(client, "GET", "/v1/mutes")
+        answer = client.send("GET", "/v1/mutes")
         lines = list(map(_describe_mute, answer["mutes"])) or ["nothing is muted"]
     else:
-        answer = _send(client, "PUT", _mute_path(finding), {"for_s": for_s})
+        answer = client.send("PUT", _mute_path(finding), body={"for_s": for_s})
         matching = f"; matching findings now: {answer['findings']:,}"
         lines = [_describe_mute(answer) + matching + plain_text.unacknowledged_suffix(answer)]
     if as_json:
@@ -57,7 +57,7 @@ def mute(client: AdminClient, as_json: bool, duration: str, finding: str | None)
 @click.argument("finding")
 def unmute(client: AdminClient, as_json: bool, finding: str) -> None:
     """End the mute of a FINDING or a kind, on all nodes."""
-    answer = _send(client, "DELETE", _mute_path(finding))
+    answer = client.send("DELETE", _mute_path(finding))
     if as_json:
         show_json(answer)
         return
@@ -82,12 +82,3 @@ def _mute_path(finding: str) -> str:
             f"expected an id that `meshlb status` shows in brackets, or a kind; found {finding!r}"
         )
     return f"/v1/mutes/{target}"
-
-
-def _send(client: AdminClient, method: str, path: str, body: dict[str, int] | None = None) -> Any:
-    try:
-        return client.send(method, path, body=body)
-    except NodeRefusedError as refusal:
-        if refusal.code != "not_found":
-            raise
-        raise NodeRefusedError("the node is too old to mute findings; upgrade it") from None

@@ -9,9 +9,13 @@ from typing import Any
 
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.queries import fetch_status
+from meshlb.cli.queries import fetch_members, fetch_status
 from meshlb.monitoring.decoded_views import decode
+from meshlb.version import UPGRADE_PATH
 from meshlb.views import NextProcess
+
+REQUIRED_FEATURE_NAME = "events"
+"""The name of `wire.versions.REQUIRED_FEATURE` in the admin API."""
 
 UPGRADE_S_MAX = 200.0
 """How long the new process may take to start, and again to be ready."""
@@ -29,15 +33,9 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
     Raises:
         NodeRefusedError: the upgrade has failed, or the new process does not answer.
     """
-    try:
-        # Note the time of the last failed upgrade, to recognise a new failure later.
-        previous_failure_at = fetch_status(client).upgrade.failed_at
-    except NodeRefusedError as refusal:
-        # A witness (a member that only votes) of release 0.3.0 or 0.3.1 may be able to do nothing
-        # but upgrade; see `meshlb.admin.compat.earlier_witness`.
-        if refusal.code != "upgrade_needed":
-            raise
-        previous_failure_at = None
+    refuse_old_members(client)
+    # Note the time of the last failed upgrade, to recognise a new failure later.
+    previous_failure_at = fetch_status(client).upgrade.failed_at
     answer = client.send("POST", "/v1/upgrade", timeout_s=UPGRADE_S_MAX)
     process = decode(NextProcess, answer)
     pid = process.pid
@@ -62,6 +60,17 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
         f"no response from the new process {pid}{where}, within {UPGRADE_S_MAX:g} s;"
         " if the node is being drained, the upgrade may still follow"
     )
+
+
+def refuse_old_members(client: AdminClient) -> None:
+    """Raise `NodeRefusedError` if an upgraded node would refuse a live member as too old."""
+    names = [
+        member.name
+        for member in fetch_members(client)
+        if member.state == "alive" and REQUIRED_FEATURE_NAME not in member.features
+    ]
+    if names:
+        raise NodeRefusedError(f"the release of {', '.join(names)} is too old; {UPGRADE_PATH}")
 
 
 def wait_for_old_processes(client: AdminClient) -> None:

@@ -70,12 +70,7 @@ def rebalance_pool(
 
 
 def _ask_for_plan(client: AdminClient, path: str) -> PoolBalanceView:
-    try:
-        return decode(PoolBalanceView, client.send("GET", path, timeout_s=REQUEST_TIMEOUT_S))
-    except NodeRefusedError as refusal:
-        if refusal.code != "not_found":
-            raise
-        raise NodeRefusedError("this node's release cannot rebalance a pool; upgrade it") from None
+    return decode(PoolBalanceView, client.send("GET", path, timeout_s=REQUEST_TIMEOUT_S))
 
 
 def _show_plan(plan: PoolBalanceView) -> None:

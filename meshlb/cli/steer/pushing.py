@@ -8,7 +8,7 @@ import base64
 import getpass
 import socket
 import threading
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -29,7 +29,6 @@ from meshlb.cli.queries import fetch_members, fetch_status
 from meshlb.cli.setup.node_files import letting_node_read
 from meshlb.cli.steer.rolling_upgrade import (
     RollingUpgrade,
-    connected_member,
     group_nodes_by_line,
     refuse_if_any,
 )
@@ -49,7 +48,6 @@ NEEDS_TEXTS: Final = {
     "reload": "needs a reload, which `meshlb push` does",
     "upgrade": "needs an upgrade, which `meshlb push --upgrade` does",
     "restart": "needs a restart",
-    "unknown": "checked, but releases up to 0.4.1 do not list their changes",
 }
 """The dry run's text for what a node needs in order to apply the file."""
 
@@ -128,8 +126,6 @@ def push(
                 method, path, body=body, timeout_s=PUSH_TIMEOUT_S, is_interim=False, **query
             )
 
-    if dry_run or upgrade:
-        _require_preview_support(client)
     # Editors often leave files that only root can read, so give the local node access first.
     with letting_node_read(client, Path(file) if file != "-" and Path(file).is_file() else None):
         if dry_run:
@@ -192,23 +188,11 @@ def _request_body(client: AdminClient, file: str, *, without_files: bool) -> obj
         attachments |= _attached_files([content, *attachments.values()], Path(file))
     body: object = content
     if attachments:
-        _require_file_support(client, attachments)
         encoded = {
             name: base64.b64encode(attachment).decode() for name, attachment in attachments.items()
         }
         body = {"configuration": base64.b64encode(content).decode(), "files": encoded}
     return body
-
-
-def _require_preview_support(client: AdminClient) -> None:
-    """Refuse to go on if the node's release has neither `--dry-run` nor `--upgrade`."""
-    member = connected_member(client)
-    if "upgrades" not in member.features:
-        raise NodeRefusedError(
-            f"{member.name} runs meshlb {member.version}, which has neither --dry-run nor"
-            " --upgrade, so nothing was pushed. Upgrade it first; or use `meshlb check`, `meshlb"
-            " push --for-upgrade`, and then `meshlb upgrade` on each node"
-        )
 
 
 def _show_preview(preview: PushPreviewView, *, as_json: bool) -> None:
@@ -321,17 +305,6 @@ def _attached_files(contents: list[bytes], file: Path) -> dict[str, bytes]:
             err=True,
         )
     return found
-
-
-def _require_file_support(client: AdminClient, attachments: Collection[str]) -> None:
-    """Refuse to send files to a node whose version cannot receive them."""
-    member = connected_member(client)
-    if "files" not in member.features:
-        raise NodeRefusedError(
-            f"{member.name} runs meshlb {member.version}, which cannot receive files"
-            f" with a push: upgrade it first, or copy {', '.join(attachments)} to each node and"
-            " push --without-files"
-        )
 
 
 def _summary(answer: PushView, *, will_upgrade: bool) -> str:

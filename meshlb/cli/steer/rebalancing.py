@@ -101,8 +101,7 @@ def rebalance(
         view = _send(client, "DELETE" if stop else "GET")
     else:
         body: dict[str, object] = {"rate": rate, "force": force, "dry_run": dry_run}
-        # Leave out the default kind, because releases up to 0.3.2 refuse the key "kind".
-        if kind not in (None, ConnectionKind.WEBSOCKETS):
+        if kind is not None:
             body["kind"] = kind
         try:
             view = _send(client, "POST", body)
@@ -119,15 +118,7 @@ def rebalance(
 
 
 def _send(client: AdminClient, method: str, body: dict[str, object] | None = None) -> RebalanceView:
-    try:
-        answer = client.send(method, PATH, body=body, timeout_s=REQUEST_TIMEOUT_S)
-    except NodeRefusedError as refusal:
-        if refusal.code == "bad_request" and body and "kind" in body:
-            message = "this node's release can rebalance only WebSockets; ask a newer node"
-            raise NodeRefusedError(message) from None
-        if refusal.code != "not_found":
-            raise
-        raise NodeRefusedError("this node's release cannot rebalance; ask a newer node") from None
+    answer = client.send(method, PATH, body=body, timeout_s=REQUEST_TIMEOUT_S)
     # All fields have defaults, so any JSON would decode. Reading "state" explicitly raises an error
     # if the response is not from meshlb.
     return decode(RebalanceView, {**answer, "state": answer["state"]})

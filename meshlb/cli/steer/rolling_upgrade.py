@@ -1,8 +1,8 @@
 """Upgrades the members of a cluster one after the other, through the admin API of one of them.
 
-The node that the command is connected to comes last. Its upgrade may change its admin API, or be a
-downgrade to a release that cannot tell the others to upgrade. Each run finds out from the members
-what is left to do, so nothing has to be saved in order to resume an interrupted run.
+The node that the command is connected to comes last. Its upgrade may change its admin API. Each run
+finds out from the members what is left to do, so nothing has to be saved in order to resume an
+interrupted run.
 """
 
 import time
@@ -10,11 +10,11 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from meshlb.cli.client import AdminClient, quote_path_segment
-from meshlb.cli.exit_codes import IncompleteChangeError, NodeRefusedError, echo
-from meshlb.cli.queries import fetch_members
-from meshlb.cli.steer.own_upgrade import UPGRADE_S_MAX, upgrade_node
+from meshlb.cli.exit_codes import NodeRefusedError, echo
+from meshlb.cli.steer.own_upgrade import UPGRADE_S_MAX, refuse_old_members, upgrade_node
 from meshlb.monitoring.decoded_views import decode_each
-from meshlb.views import MemberUpgradeView, MemberView
+from meshlb.version import OLDEST_RELEASE, is_too_old
+from meshlb.views import MemberUpgradeView
 
 REQUEST_TIMEOUT_S: Final = 110.0
 """The time-out of a request to `/v1/upgrades`; the node may wait for the checks of all members."""
@@ -34,18 +34,13 @@ If the new process does not get ready, the old one resumes serving after a minut
 STEADY_S: Final = 2.0
 """How long an upgraded member must stay ready before the next one is upgraded."""
 
-UNREPORTED_STEADY_S: Final = 6.0
-"""Replaces `STEADY_S` for a member that now runs a release up to 0.4.1.
-
-Such a member does not report its state, so a crash shows only when its gossip probes fail.
-"""
 
 POLL_S: Final = 0.25
 
 Members = Mapping[str, MemberUpgradeView]
 """The items of `/v1/upgrades`, by member name.
 
-An item's `pid` is 0 if the member has not answered, or runs a release up to 0.4.1.
+An item's `pid` is 0 if the member has not answered.
 """
 
 
@@ -54,7 +49,6 @@ class RollingUpgrade:
 
     Attributes:
         upgraded: the members that it has upgraded.
-        by_hand: the members of releases up to 0.4.1, which only their own admin API can upgrade.
     """
 
     def __init__(self, client: AdminClient, *, as_json: bool) -> None:
@@ -62,15 +56,19 @@ class RollingUpgrade:
         self._client = client
         self._as_json = as_json
         self.upgraded: list[str] = []
-        self.by_hand: list[str] = []
 
     @property
     def result(self) -> dict[str, list[str]]:
-        """The names of the upgraded members and of those left out, for `--json`."""
-        return {"upgraded": self.upgraded, "by_hand": self.by_hand}
+        """The names of the upgraded members, for `--json`; no member is left to do by hand."""
+        return {"upgraded": self.upgraded, "by_hand": []}
 
     def check_downgrade(self, release: str) -> dict[str, list[str]]:
         """Check before a downgrade that `release` knows all options in use; return the JSON."""
+        if is_too_old(release):
+            raise NodeRefusedError(
+                f"meshlb {release} is too old; downgrade all nodes to {OLDEST_RELEASE} first, and"
+                " check with that"
+            )
         members = self._fetch_members(release=release)
         refuse_if_any(f"not ready for meshlb {release}", _describe_faults(members))
         warnings = group_nodes_by_line({name: member.warnings for name, member in members.items()})
@@ -97,16 +95,7 @@ class RollingUpgrade:
         A member needs an upgrade if another release is installed than it runs, or if its
         configuration file has changes that a reload cannot apply.
         """
-        node = connected_member(self._client)
-        if "upgrades" not in node.features:
-            # A node up to 0.4.1 cannot tell the others to upgrade, so it has to go first.
-            self._upgrade_connected(node.name)
-            if "upgrades" not in connected_member(self._client).features:
-                raise IncompleteChangeError(
-                    f"the release at {node.name} cannot upgrade other nodes: run `meshlb upgrade`"
-                    " on each of them, one after the other"
-                )
-
+        refuse_old_members(self._client)
         self._wait_until_all_ready()
         # Each member checks its files with its installed release.
         members = self._fetch_members(check="true")
@@ -128,11 +117,7 @@ class RollingUpgrade:
         # The connected node (`is_self`) sorts last.
         for name, member in sorted(members.items(), key=lambda item: item[1].is_self):
             changes_version = member.installed != member.version
-            if name in self.upgraded:
-                continue
-            if member.is_older:  # It runs a release up to 0.4.1.
-                self.by_hand.append(name)
-            elif name in to_upgrade:
+            if name in to_upgrade:
                 goal = f"from {member.version} to {member.installed}"
                 self._print(f"{name}: upgrading {goal if changes_version else 'to apply its file'}")
                 current = self._wait_until_all_ready().get(name)
@@ -148,12 +133,7 @@ class RollingUpgrade:
                 self._print(f"{name}: already runs the installed meshlb {member.version}")
 
     def finish(self) -> None:
-        """Print the result, or raise `IncompleteChangeError` if members need a manual upgrade."""
-        if self.by_hand:
-            raise IncompleteChangeError(
-                f"left out {', '.join(self.by_hand)}, because releases up to 0.4.1 do not upgrade"
-                " from another node. Run `meshlb upgrade` on each that needs it, one at a time"
-            )
+        """Print the result."""
         self._print(f"done: upgraded {', '.join(sorted(self.upgraded)) or 'no node'}")
 
     def _upgrade_connected(self, name: str) -> None:
@@ -182,9 +162,7 @@ class RollingUpgrade:
             if state != last_state:
                 changed_at = time.monotonic()
             last_state = state
-            # Without a pid, a ready member runs a release that does not report one.
-            steady_s = STEADY_S if current.pid else UNREPORTED_STEADY_S
-            if not current.not_ready and time.monotonic() >= changed_at + steady_s:
+            if not current.not_ready and time.monotonic() >= changed_at + STEADY_S:
                 break
             is_lost = not current.pid and time.monotonic() > changed_at + DEAD_S_MAX
             if is_lost or time.monotonic() > started_at + 2 * UPGRADE_S_MAX:
@@ -194,8 +172,8 @@ class RollingUpgrade:
         if current.pid == old_pid:  # The old process has resumed.
             faults = [f"{name}: {fault}" for fault in current.faults]
             raise self._stop_error(f"{name}: not upgraded, and serves as before", *faults)
-        process = f"process {current.pid}, " if current.pid else ""
-        self._record_upgraded(name, f"{process}meshlb {current.version or before.installed}")
+        version = current.version or before.installed
+        self._record_upgraded(name, f"process {current.pid}, meshlb {version}")
 
     def _wait_until_all_ready(self) -> Members:
         """Wait until all members are ready, and return them.
@@ -248,17 +226,11 @@ class RollingUpgrade:
         echo(line, err=self._as_json)
 
 
-def connected_member(client: AdminClient) -> MemberView:
-    """Return the item of `/v1/members` for the node that `client` is connected to."""
-    return next(member for member in fetch_members(client) if member.is_self)
-
-
 def _describe_faults(members: Members) -> list[str]:
     """Return each fault of a check once, with the members that have it."""
     faults_by_member = {
         name: member.faults if member.pid else [f"not checked, as {member.not_ready}"]
         for name, member in members.items()
-        if not member.is_older
     }
     return [
         f"{', '.join(names)}: {fault}"

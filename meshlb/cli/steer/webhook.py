@@ -6,7 +6,6 @@ import click
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
-from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.options import admin_options
 
 TIMEOUT_S: Final = 150.0
@@ -22,12 +21,7 @@ def webhook() -> None:
 @admin_options
 def send_test(client: AdminClient, as_json: bool) -> None:
     """Have the node post a test message to its webhook."""
-    try:
-        answer = client.send("POST", "/v1/webhook/test", timeout_s=TIMEOUT_S)
-    except NodeRefusedError as refusal:
-        if refusal.code != "not_found":
-            raise
-        raise NodeRefusedError("the node is too old to have a webhook; upgrade it") from None
+    answer = client.send("POST", "/v1/webhook/test", timeout_s=TIMEOUT_S)
     if as_json:
         show_json(answer)
     else:

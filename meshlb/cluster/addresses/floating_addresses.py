@@ -822,8 +822,7 @@ class FloatingAddresses:
         # needs them.
         self._grants.prepare_cleanup(None if self._inherited else step.request)
 
-        # Report this machine's permanent addresses as held too, because releases up to 0.8.0 leave
-        # an address alone only while another member reports that.
+        # Report this machine's permanent addresses as held too, so that no member takes them.
         request = step.request._replace(held=(*step.request.held, *self._permanent.here))
         self._mesh.best_effort.post(LEASE_REQUEST_TOPIC, request)
         self._history.send_if_due()

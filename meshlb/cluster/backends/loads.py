@@ -91,7 +91,6 @@ class BackendLoads:
         self._reports_idle = reports_none
         self._repeat_at = -math.inf
         """When all numbers are next sent, changed or not."""
-        self._began_at = math.inf
         self._broadcast_at = -math.inf
         self._known_peers = frozenset[NodeName]()
         """The other members at the last regular broadcast."""
@@ -112,7 +111,6 @@ class BackendLoads:
 
     async def run(self) -> None:
         """Broadcast this node's numbers until cancelled."""
-        self._began_at = trio.current_time()
         await alarms.repeat(self._tick)
 
     def _tick(self) -> float:
@@ -200,14 +198,9 @@ class BackendLoads:
         self._reporting_boot_ids.pop(member, None)
         self._notify_totals(loads or ())
 
-    def knows(self, member: NodeName, *, reports_none: bool) -> bool:
-        """Return whether the numbers of `member` are known.
-
-        `reports_none` says that the member sends a report even if it has no load. If it does not,
-        its silence is taken to mean zero once `REPEAT_EVERY_S` has passed.
-        """
-        has_waited = trio.current_time() > self._began_at + REPEAT_EVERY_S + 2 * BROADCAST_EVERY_S
-        return member in self._reports.latest() or (has_waited and not reports_none)
+    def knows(self, member: NodeName) -> bool:
+        """Return whether `member` has reported its numbers."""
+        return member in self._reports.latest()
 
     def elsewhere(self, backend: BackendId) -> int:
         """Return the total load of all other nodes on a backend."""

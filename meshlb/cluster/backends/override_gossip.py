@@ -13,7 +13,6 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from meshlb.cluster.backends.overrides import Overrides, is_reset, target_of
-from meshlb.cluster.compat.override_tables import LegacyTable
 from meshlb.cluster.transport.broadcasts import Broadcasts, Receipt
 from meshlb.cluster.transport.link import Link
 from meshlb.model import NodeName
@@ -21,7 +20,6 @@ from meshlb.wire.codec import decode, encode
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.messages import Message, Override, Payload
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import Feature
 
 # `in_lockdown`: these messages pass even while stolen secrets are being replaced.
 NEW_OVERRIDE_TOPIC: Final = Topic("backend-state", Payload, in_lockdown=True)
@@ -60,13 +58,11 @@ class OverrideGossip:
         self._broadcasts = broadcasts
         self._on_new_override = on_new_override
         self._send_to_all = send_to_all
-        self._legacy_tables: dict[NodeName, LegacyTable] = {}
         self._refused_by: dict[Payload, set[NodeName]] = {}
         """For each broadcast under way, the members that have refused its override."""
         broadcasts.handle(
             NEW_OVERRIDE_TOPIC,
             self._receive_override,
-            on_gone=self._forget_member,
             # Acknowledge an override only once it is on disk.
             defer_ack=overrides.disk.call_when_done,
         )
@@ -75,15 +71,7 @@ class OverrideGossip:
 
     def send_all(self, link: Link) -> None:
         """Send the known overrides on a new stream."""
-        overrides = self._overrides.known_in_use()
-        link.send(*overrides)
-        self._forget_member(link.name)
-        if not link.dialect.has(Feature.VOUCHING):  # The peer runs a release up to 0.4.1.
-            self._legacy_tables[link.name] = LegacyTable()
-            self._legacy_tables[link.name].note(overrides)
-
-    def _forget_member(self, name: NodeName) -> None:
-        self._legacy_tables.pop(name, None)
+        link.send(*self._overrides.known_in_use())
 
     def receive(
         self, sender: NodeName, messages: Iterable[Message], *, is_in_use: bool = False
@@ -95,21 +83,12 @@ class OverrideGossip:
         overrides = [message for message in messages if isinstance(message, Override)]
         if not overrides:
             return
-        if sender in self._legacy_tables:
-            # Such a member broadcasts its operator's override even if it could not store it. So
-            # only an override that it forwards is known to be in its table.
-            self._legacy_tables[sender].note(overrides, are_held=not is_in_use)
         new_overrides = self._overrides.merge(overrides, is_in_use=is_in_use)
         for override in new_overrides:
             self._on_new_override(override)
-            self._note_sent(override)
         if new_overrides:  # They travel together, so that the others apply them in one step too.
             self._send_to_all(new_overrides, sender)
         self._overrides.save()
-
-    def _note_sent(self, override: Override) -> None:
-        for table in self._legacy_tables.values():
-            table.note([override])
 
     def _receive_in_use(self, sender: NodeName, payload: Payload) -> None:
         self.receive(sender, decode(payload), is_in_use=True)
@@ -155,7 +134,6 @@ class OverrideGossip:
         """
         payload = Payload(encode([override]))
         full_members = self._refused_by.setdefault(payload, set())
-        self._note_sent(override)
         try:
             receipt = await self._broadcasts.broadcast(
                 NEW_OVERRIDE_TOPIC,
@@ -164,9 +142,6 @@ class OverrideGossip:
             )
         finally:
             self._refused_by.pop(payload, None)
-        full_members.update(
-            name for name, table in self._legacy_tables.items() if table.may_lack(override)
-        )
         # A reset only undoes earlier overrides. A member that could not store it has none to undo,
         # so that is no error.
         return receipt, set() if is_reset(override) else full_members

@@ -387,8 +387,8 @@ class Overrides:
     def _reopenings(self, pools: Iterable[PoolName]) -> Iterator[Override]:
         """Yield a reset for each closed pool that has had a backend put back into service.
 
-        Every node derives it, because releases up to 0.9.1 send none. It must be stored, since the
-        backend's own override expires if the backend is removed.
+        Every node derives it. It must be stored, since the backend's own override expires if the
+        backend is removed.
         """
         for pool in pools:
             if (closure := self._closure_of(pool)) is None:

@@ -14,7 +14,6 @@ from meshlb.cluster.asking import NO_ANSWER_REASON, Survey, unreachable_nodes
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import POSITIONS, BackendId, BackendName, NodeName, PoolName, StreamAction
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import Feature
 
 WRITING_ROOMS_MAX: Final = 1_024
 """The most items in `BackendUse.writing`, so that a report fits into one payload."""
@@ -46,7 +45,7 @@ class BackendUse(NamedTuple):
     """Why the node's real load may be higher than these numbers; empty if they are complete."""
     writing: tuple[int, ...] = ()
     """The rooms (sessions that many clients share) with unanswered writes, each given as the
-    `position_of` its key. Releases up to 0.6.1 send none.
+    `position_of` its key.
     """
 
 
@@ -69,7 +68,7 @@ class TunnelOrder(NamedTuple):
 
 
 class StreamOrder(NamedTuple):
-    """A `TunnelOrder` that does not end event streams. It needs `Feature.DRAIN_STREAMS`."""
+    """A `TunnelOrder` that does not end event streams."""
 
     pool: PoolName
     backend: BackendName
@@ -92,8 +91,6 @@ class ClusterUse(NamedTuple):
     """The numbers of the nodes that have answered without a `doubt`."""
     missing: dict[NodeName, str]
     """The nodes whose numbers are unknown, with the reasons."""
-    older: tuple[NodeName, ...]
-    """The nodes in `missing` whose release cannot answer."""
 
 
 class BackendSurvey:
@@ -131,15 +128,11 @@ class BackendSurvey:
         # Give each node a reason why its numbers are unknown; later lines overrule earlier ones. A
         # live node that has answered gets its `doubt`, which is empty if its numbers are complete.
         live = [member.name for member in self._mesh.proxies() if member.is_live]
-        too_old = tuple(self._mesh.members_lacking(Feature.DRAIN))
         reasons = dict.fromkeys(live, NO_ANSWER_REASON) | unreachable_nodes(self._mesh)
-        reasons |= dict.fromkeys(too_old, "its release is too old to report this")
         reasons |= {name: use.doubt for name, use in reports.items() if name in live}
 
         answers = {name: reports[name] for name in sorted(reasons) if not reasons[name]}
-        return ClusterUse(
-            answers, {name: reason for name, reason in reasons.items() if reason}, too_old
-        )
+        return ClusterUse(answers, {name: reason for name, reason in reasons.items() if reason})
 
     def close_tunnels(
         self, backend: BackendId, upto: int, streams: StreamAction = StreamAction.END

@@ -13,6 +13,7 @@ once
   this node has met no other;
 * members that look for this node have had time to find it, if it has neither met a member nor any
   history: it may replace a machine whose address they know;
+* it has refused no peer as too old, unless it knows the voters and has met a member;
 * there is a stream to every live member, so that their decisions reach this node from now on, or
   `CONNECT_WAIT_S_MAX` has passed: one member without a stream must not stop all others;
 * the table of a member in sync was pulled, if there is a live one, however long it takes to reach
@@ -47,6 +48,7 @@ from typing import Final
 import structlog
 
 from meshlb.bounded import keep_newest
+from meshlb.cluster.membership.old_peers import OldPeers
 from meshlb.cluster.membership.seeds import JoinAttempts
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.core.membership.members import Member
@@ -54,6 +56,7 @@ from meshlb.core.membership.membership import Membership
 from meshlb.core.pins.events import TablesCompared
 from meshlb.model import Address, BootId, MemberState, NodeName
 from meshlb.records import dataclass
+from meshlb.version import UPGRADE_PATH
 from meshlb.wire.messages import PushPull
 from meshlb.wire.refusal import Refusal
 from meshlb.wire.versions import Feature
@@ -99,6 +102,10 @@ class SyncSituation:
     """How long to wait for members to dial this node; see `Membership.discovery_wait_s`."""
     refusals: Collection[RefusalByPeer]
     """Recent refusals by nodes that have not admitted this one since."""
+    old_peers: Collection[NodeName] = ()
+    """The peers that this node has refused because their release is too old."""
+    knows_voters: bool = False
+    """Whether this node knows the voters of its cluster, and so cannot found another one."""
     me: NodeName
     others: tuple[Member, ...]
     """All members except this node, in the order in which to ask for their tables."""
@@ -137,6 +144,10 @@ def next_sync_step(situation: SyncSituation) -> SyncDecision:
     )
     if situation.untried_seeds and situation.age_s < seed_wait_s:
         return SyncDecision("looking for members")
+    # The cluster of an old peer exists already, so only its members may go on without that peer.
+    if situation.old_peers and not (situation.connected_peers and situation.knows_voters):
+        names = ", ".join(situation.old_peers)
+        return SyncDecision(f"the release of {names} is too old; {UPGRADE_PATH}")
     if not situation.connected_peers and situation.refusals:
         return SyncDecision(_exclusion_reason(situation))
     if not situation.others and situation.age_s < situation.wait_for_contact_s:
@@ -236,6 +247,7 @@ class TableSync:
 
     Attributes:
         reason: what this node still lacks to be in sync; empty once it is.
+        old_peers: the peers that this node has refused because their release is too old.
     """
 
     def __init__(
@@ -261,6 +273,7 @@ class TableSync:
         """The members whose stalled pulls have already been logged."""
         self._is_in_sync = False
         self.reason = "starting"
+        self.old_peers = OldPeers()
         pins.is_member_synced.bind(self._is_member_synced)
 
     def _is_member_synced(self, name: NodeName) -> bool:
@@ -309,8 +322,7 @@ class TableSync:
         if peer is None or not self.is_complete:
             return
         for member in self._membership.members():
-            # Releases up to 0.9.1, which lack this feature, send their table without pauses. The
-            # claims of new sessions would wait behind it, again and again.
+            # A member that is too old may be in the view through gossip, but it has no stream.
             if member.name == peer and member.synced and Feature.EVENTS in member.versions.features:
                 self._pins.pull_missed_uses(peer)
 
@@ -332,6 +344,7 @@ class TableSync:
 
         if not self._is_in_sync:
             self._warn_of_stalls(others)
+            knows_voters = bool(self._membership.voters)
             decision = next_sync_step(
                 SyncSituation(
                     age_s=now - self._started_at - self._suspended_s,
@@ -343,6 +356,8 @@ class TableSync:
                         for refusal, expires_at in self._refusals.values()
                         if now < expires_at
                     ],
+                    old_peers=self.old_peers.recent(now) if knows_voters else self.old_peers.all(),
+                    knows_voters=knows_voters,
                     me=me.name,
                     others=tuple(others),
                     connected_peers=connected,

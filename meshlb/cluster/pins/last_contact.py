@@ -1,8 +1,7 @@
 """Records on disk when this node was last in the majority, for its next start; see `absence`.
 
 After a long downtime, a member of a cluster does not trust its clock at first. The downtime may
-only seem long because the clock is fast, and members of releases up to 0.9.0 that return would drop
-the pins that this one lacks. So it keeps the pins that expired while it was off.
+only seem long because the clock is fast. So it keeps the pins that expired while it was off.
 
 All times are table time, the clock by which pins expire.
 

@@ -159,7 +159,7 @@ class MajorityStreaks:
         return self._peers.keys()
 
     def of_peer(self, peer: NodeName) -> Streak | None:
-        """Return the streak of `peer`; None if it runs a release up to 0.9.0."""
+        """Return the streak of `peer`; None if it has reported none."""
         return self._peers[peer][0] if peer in self._peers else None
 
     def was_met_by(self, peer: NodeName) -> bool:

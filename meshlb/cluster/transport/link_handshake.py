@@ -57,8 +57,10 @@ async def run_handshake(
                 case Send(payload):
                     await stream.send_all(payload)
                 case PeerProof(peer):  # The peer has proven that it holds a cluster secret.
-                    if (refusal := admit(peer)) is not None:
+                    refused = side.refuse_if_too_old()
+                    if refused is None and (refusal := admit(peer)) is not None:
                         refused = side.refuse(refusal)
+                    if refused is not None:
                         await stream.send_all(refused.payload)
                         return refused
                     if isinstance(side, Responder):

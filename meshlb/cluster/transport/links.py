@@ -131,6 +131,10 @@ class LinkEvents(MessageReceiver, Protocol):
         """Return why an authenticated peer may not have a link; None if it may."""
         ...
 
+    def on_old_peer(self, peer: Identity) -> None:
+        """Note that an authenticated peer was refused because its release is too old."""
+        ...
+
     def on_link_opened(self, link: Link) -> None:
         """Use `link` for its peer from now on."""
         ...
@@ -351,6 +355,8 @@ class Links:
                     if self._credentials.keyring.secret(key_id) != initial_keyring.secret(key_id):
                         raise trio.BrokenResourceError("the secret was removed meanwhile")
                 handshake = stream, outcome
+                if isinstance(outcome, RefusePeer) and outcome.old_peer is not None:
+                    self._events.on_old_peer(outcome.old_peer)
                 if side is Responder and isinstance(handshake[1], RefusePeer):
                     await self._log_refusal_and_linger(tcp_stream, handshake[1])
         finally:
@@ -663,7 +669,7 @@ _EXPLANATIONS: Final = {
         " move a node to the other cluster, move its data_dir away"
     ),
     Refusal.NAME_TAKEN: "a live member at another address has this node's name",
-    Refusal.OTHER_VERSION: "the member speaks no protocol version that this node speaks",
+    Refusal.OTHER_VERSION: "the releases of the two nodes are too far apart",
     Refusal.CLUSTER_FULL: f"the cluster already has the maximum of {MEMBERS_LIVE_MAX} members",
     Refusal.TOO_MANY: "the member has too many connections",
     Refusal.TLS_REQUIRED: "the member requires TLS, but this node has no [cluster] tls",

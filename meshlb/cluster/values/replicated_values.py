@@ -67,6 +67,7 @@ from meshlb.core.consensus.value import (
     DECISION_PREFIX,
     IS_CLIENT_WAITING,
     KEY_BYTES_MAX,
+    OWN_KEYS,
     WAITS_SINCE_MS,
     Ballot,
     Change,
@@ -77,7 +78,6 @@ from meshlb.core.consensus.value import (
     ValueRange,
     VersionedAnswer,
 )
-from meshlb.core.consensus.value import OWN_KEYS as OWN_KEYS  # Releases up to 0.3.1 have it here.
 from meshlb.counters import Histogram
 from meshlb.errors import (
     MissedWritesError,
@@ -278,7 +278,6 @@ class ReplicatedValues(Machine[Effect]):
         wall_ms: Callable[[], int],
         on_behind: Callable[[bool], None],
         on_ahead: Callable[[bool], None],
-        may_divide: Callable[[], bool],
     ) -> None:
         """Store the dependencies; nothing happens before `run` or `begin`.
 
@@ -294,8 +293,6 @@ class ReplicatedValues(Machine[Effect]):
                 acknowledged writes. The flag is to be saved for the next start.
             on_ahead: called with whether this member is ahead, whenever that changes: it may
                 have writes that were made in a minority, and that no majority has adopted yet.
-            may_divide: returns whether all members can read a Redis key whose elements are divided
-                among several values.
         """
         self.consensus = machine
         self._store = store
@@ -306,7 +303,6 @@ class ReplicatedValues(Machine[Effect]):
         self.clock = loop.now
         self._lane = loop.add(self)
         """Schedules the rounds of this object in the member's loop."""
-        self._may_divide = may_divide
         self._removed_voters = RemovedVoters()
         """Warns if a voter that an operator has removed votes again."""
         self.counters = ValuesCounters()
@@ -620,11 +616,6 @@ class ReplicatedValues(Machine[Effect]):
     def value_bytes_max(self) -> int:
         """The configured limit on the size of one value."""
         return self.size_limits.value_bytes
-
-    @property
-    def may_divide(self) -> bool:
-        """Whether all members can read a Redis key that is spread over several values."""
-        return self._may_divide()
 
     @property
     def is_alone(self) -> bool:

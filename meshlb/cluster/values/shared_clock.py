@@ -12,13 +12,11 @@ Spec: protocol/spec/broadcast.md, B11.
 """
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final
 
 import structlog
 import trio
 
-from meshlb.cluster.compat.clock_file import ClockFile
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.clock.cluster_clock import (
     CORRECT_AFTER_S,
@@ -30,8 +28,6 @@ from meshlb.core.clock.cluster_clock import (
 from meshlb.core.clock.expiries import ClockStep, StoredTime, TimeFrame
 from meshlb.core.clock.restart import DRIFT_MS
 from meshlb.core.clock.ticks import next_tick
-from meshlb.core.compat.legacy_clock import LegacyClockReport, legacy_report, receive_legacy
-from meshlb.files.disk_threads import in_own_thread
 from meshlb.hooks import Notification
 from meshlb.model import NodeName
 from meshlb.net import alarms
@@ -40,7 +36,6 @@ from meshlb.wire.topics import Topic
 
 # `in_lockdown`: these reports pass even while stolen secrets are being replaced.
 TIME_TOPIC: Final = Topic("time", TimeReport, in_lockdown=True)
-LEGACY_CLOCK_TOPIC: Final = Topic("clock", LegacyClockReport, in_lockdown=True)
 
 ANNOUNCE_EVERY_S: Final = 2.0
 """How often a member broadcasts its clock, in addition to each change and each new stream."""
@@ -61,8 +56,6 @@ IDLE_SAVE_EVERY_S: Final = 120.0
 """How often the time is saved, and how often while no value changes. After a crash, the node cannot
 tell the time since the last save from downtime."""
 
-WRITE_FILE_EVERY_S: Final = 600.0
-"""How often the `ClockFile` is written, in addition to each change and the shutdown."""
 
 STARTUP_WAIT_S_MAX: Final = 1.0
 """How long a starting node waits for the others' reports before it serves with a guessed time."""
@@ -88,8 +81,6 @@ class SharedClock:
         *,
         peers: Callable[[], ClockPeers],
         stored: StoredTime,
-        file: Path,
-        is_durable: bool = False,
         has_values: Callable[[], bool],
         changes: Callable[[], int],
     ) -> None:
@@ -99,15 +90,12 @@ class SharedClock:
             wall_ms: reads the wall clock, in milliseconds since 1970. The reading must not be
                 rounded down, or the cluster's time would lag behind that of local clients.
             peers: returns the voters, and which peers are of this node's cluster.
-            file: the path of the `ClockFile`.
-            is_durable: whether writes of that file may be flushed to disk.
             has_values: returns whether the key-value store has any values.
             changes: returns a number that grows when values change.
         """
         self._mesh = mesh
         self._wall_ms = wall_ms
         self._peers = peers
-        self._file = ClockFile(file, is_durable=is_durable)
         self._has_values = has_values
         self._had_values = has_values()
         self._change_count = changes
@@ -115,8 +103,6 @@ class SharedClock:
         self._clock = ClusterClock(mesh.name, stored, self._now(), wall_ms())
         """The sans-I/O state of the cluster's time."""
         self._clock.is_of_former_cluster = peers().has_former_clock
-        self._changed = trio.Event()
-        """Set when the clock has changed since the `ClockFile` was last written."""
         self._announce_at = self._stable_at = 0.0
         """When the clock is next broadcast, and from when it counts as stable again."""
         self._last_states: dict[NodeName, tuple[object, float]] = {}
@@ -125,7 +111,6 @@ class SharedClock:
         """
         self.on_change: Notification[TimeFrame, StoredTime, list[ClockStep]] = Notification()
         mesh.broadcasts.handle(TIME_TOPIC, self._on_report)
-        mesh.broadcasts.handle(LEGACY_CLOCK_TOPIC, self._on_legacy_report)
         mesh.best_effort.watch(opened=self._announce, closed=self._on_stream_closed)
 
     @property
@@ -161,7 +146,6 @@ class SharedClock:
         finally:
             self._clock.update(self._now(), self._wall_ms(), self._peers())
             self.store()
-            self._file.write(self._clock.to_save(self._now()).known)
 
     @fatal("the commits of the stores")
     def store(self) -> None:
@@ -213,10 +197,9 @@ class SharedClock:
         self._last_states.clear()
 
     def _announce(self, to: NodeName | None = None) -> None:
-        """Send this node's clock to the member `to`, or to all, in both forms of report."""
+        """Send this node's clock to the member `to`, or to all."""
         now = self._now()
         self._mesh.best_effort.post(TIME_TOPIC, self._clock.report(now, self._wall_ms()), to=to)
-        self._mesh.best_effort.post(LEGACY_CLOCK_TOPIC, legacy_report(self._clock, now), to=to)
 
     def _on_report(self, member: NodeName, report: TimeReport) -> None:
         self._clock.on_report(member, report, now := self._now())
@@ -227,12 +210,6 @@ class SharedClock:
         # Once the clock is set, re-evaluate at once only for a voter, or for a member whose clock
         # no majority has ever set (generation 0).
         if self.frame.is_guess or not report.known.generation or member in self._peers().voters:
-            self._review()
-
-    def _on_legacy_report(self, member: NodeName, report: LegacyClockReport) -> None:
-        receive_legacy(self._clock, member, report, self._now())
-        # Such a report is urgent only while this node has no clock of its present cluster.
-        if self.frame.is_guess or self._clock.is_of_former_cluster:
             self._review()
 
     def on_cluster_changed(self) -> None:
@@ -262,30 +239,16 @@ class SharedClock:
         self._last_states.clear()
         self.store()
         self._announce()
-        self._changed.set()
 
     async def _save_periodically(self) -> None:
-        """Store the time with the values, and write the `ClockFile`, each when it is due."""
-        write_file_at = store_at = self._now()
+        """Store the time with the values when that is due."""
+        store_at = self._now()
         change_count = self._change_count()
         while True:
-            with trio.move_on_after(SAVE_EVERY_S):
-                await self._changed.wait()
-
+            await trio.sleep(SAVE_EVERY_S)
             if self._has_values() and (
                 change_count != self._change_count() or self._now() >= store_at
             ):
                 change_count = self._change_count()
                 store_at = self._now() + IDLE_SAVE_EVERY_S
                 self.store()
-
-            # A write that has failed is tried again each time.
-            if (
-                not (self._changed.is_set() or self._file.is_failing)
-                and self._now() < write_file_at
-            ):
-                continue
-            self._changed = trio.Event()
-            write_file_at = self._now() + WRITE_FILE_EVERY_S
-            saved_clock = self._clock.to_save(self._now()).known
-            await in_own_thread(self._file.write, saved_clock)

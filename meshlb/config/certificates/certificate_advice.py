@@ -69,10 +69,7 @@ def warnings(settings: Settings, *, with_guesses: bool) -> Iterator[str]:
 def _ca_files(settings: Settings) -> list[Path]:
     """Return the files of trusted CAs that the configuration names, without duplicates."""
     listener_tls = [listener.tls for listener in settings.listeners if listener.tls is not None]
-    # After an upgrade on disk, a running node of a release up to 0.3.1 may import this module, and
-    # its settings lack these options.
-    port_tls = [getattr(port, "tls", None) for port in (settings.admin, settings.redis)]
-    webhook = getattr(settings, "webhook", None)
+    port_tls = [port.tls for port in (settings.admin, settings.redis) if port is not None]
 
     client_checks = [
         *listener_tls,
@@ -80,7 +77,7 @@ def _ca_files(settings: Settings) -> list[Path]:
         *port_tls,
     ]
     ca_files = [check.client_ca for check in client_checks if check is not None]
-    https_clients = [*(tls.acme for tls in listener_tls), webhook, settings.kubernetes]
+    https_clients = [*(tls.acme for tls in listener_tls), settings.webhook, settings.kubernetes]
     ca_files += [client.ca_file for client in https_clients if client is not None]
     ca_files += [pool.tls.ca for pool in settings.pools.values() if pool.tls is not None]
     if settings.cluster is not None and settings.cluster.tls is not None:

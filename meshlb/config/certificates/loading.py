@@ -432,7 +432,6 @@ def common_names(certificate: x509.Certificate) -> list[str]:
     return [str(attribute.value) for attribute in attributes]
 
 
-# Running nodes of 0.3.0 and 0.3.1 import this function late, so it keeps its name.
 def names_in(content: bytes) -> frozenset[str]:
     """Return the names and addresses in the leaf certificate of `content`; empty without one."""
     try:

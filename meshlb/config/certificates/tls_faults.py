@@ -17,7 +17,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
@@ -41,11 +41,7 @@ from meshlb.config.certificates.loading import (
     subject_of,
 )
 from meshlb.config.certificates.tls_policy import allowed_params, trial_context
-
-# A running node of a release up to 0.3.1 may import this module from a newer installation, and the
-# `paths` that it has already loaded lacks `OptionPath`.
-if TYPE_CHECKING:
-    from meshlb.config.paths import OptionPath
+from meshlb.config.paths import OptionPath
 
 ACME_NAMES_MAX: Final = 100
 """The most names in one certificate; Let's Encrypt accepts no more."""

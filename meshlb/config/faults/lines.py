@@ -9,16 +9,12 @@ import re
 import tomllib
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from meshlb.config import paths
 from meshlb.config.marked_lines import unmarked
 from meshlb.config.own_file import LAST_PART, OwnFile
-
-# A running node of a release up to 0.3.1 may import this module from a newer installation, and the
-# `paths` that it has already loaded lacks `OptionPath`.
-if TYPE_CHECKING:
-    from meshlb.config.paths import OptionPath
+from meshlb.config.paths import OptionPath
 
 _TOKEN: Final = re.compile(
     r"""

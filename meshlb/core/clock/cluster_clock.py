@@ -94,8 +94,6 @@ class _Reading(NamedTuple):
 
     report: TimeReport
     received_at: float
-    is_legacy: bool = False
-    """Whether it was converted from the `LegacyClockReport` of a release up to 0.3.1."""
 
     def wall_ms(self, now: float) -> float:
         """Return what the member's wall clock shows at `now`."""
@@ -209,15 +207,11 @@ class ClusterClock:
             return TimeReport(0, SavedClock(), int(wall_ms))
         return TimeReport(self.clock_id, self.last_certain(now), int(wall_ms))
 
-    def on_report(
-        self, member: NodeName, report: TimeReport, now: float, *, is_legacy: bool = False
-    ) -> None:
+    def on_report(self, member: NodeName, report: TimeReport, now: float) -> None:
         """Record the report of `member`; raise `ValueError` if a number is out of range."""
-        if is_legacy and member in self._readings and not self._readings[member].is_legacy:
-            return  # The member also sends the current form of report, which takes precedence.
         if max(map(abs, (report.name, *report.known, report.wall_ms))) > READING_MAX:
             raise ValueError("a number in the time report is out of range")
-        self._readings[member] = _Reading(report, now, is_legacy)
+        self._readings[member] = _Reading(report, now)
 
     def has_reports_from(self, members: Iterable[NodeName]) -> bool:
         return all(member in self._readings for member in members)
@@ -302,7 +296,7 @@ class ClusterClock:
         """Take the clock of the cluster that this member has joined, once a peer reports it.
 
         If a majority is present for a while and reports no clock, this member's date becomes the
-        clock: the first builds of 0.1.0 have no clock, and the members that had one may be lost.
+        clock, because the members that had one may be lost.
         """
         reading = next((candidate for candidate in readings if candidate.report.name), None)
         self._majority_present_since = (
@@ -454,9 +448,7 @@ class ClusterClock:
         date_ms = min(max(self.date_ms(now), earliest_ms), latest_ms)
         # Prefer an offset that other members use, so that a client reads back the date that it has
         # set, at any member.
-        offsets_in_use = [
-            vote.report.known.offset_ms for vote in votes if vote.report.name and not vote.is_legacy
-        ]
+        offsets_in_use = [vote.report.known.offset_ms for vote in votes if vote.report.name]
         offset_ms = _snap_offset(
             self.clock_ms(now) - date_ms, (0, *offsets_in_use, self.frame.offset_ms)
         )
@@ -477,8 +469,7 @@ class ClusterClock:
     def outrank_standalone_peers(self) -> None:
         """Make this clock win over that of a node which has set its own alone (generation 0).
 
-        Call this if this member has values that expire by its clock. Releases up to 0.4.0 bring
-        their clock with them when they join, unless it is outranked.
+        Call this if this member has values that expire by its clock.
         """
         reports = (reading.report for reading in self._readings.values())
         if self.clock_id and any(report.name and not report.known.generation for report in reports):

@@ -469,11 +469,7 @@ class ChallengeResponse(NamedTuple):
     thumbprint: str
     """The thumbprint of the account's key (RFC 8555 8.1)."""
     digest: bytes
-    """The SHA-256 digest of the key authorization.
-
-    It is empty if the lease holder runs a release up to 0.2.0.dev0, which does not report the
-    digest. Then any challenge of the CA is answered.
-    """
+    """The SHA-256 digest of the key authorization."""
 
 
 @dataclass(frozen=True, slots=True)

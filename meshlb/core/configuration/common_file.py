@@ -66,7 +66,6 @@ class PushedFile(NamedTuple):
     """Two zlib streams: the configuration file, and then the attachments, if there are any.
 
     The attachments are a MessagePack map, keyed by the file names that the configuration uses.
-    Releases up to 0.2.0.dev0 ignore them.
     """
     digest: bytes
     """The result of `digest_of` for the file and those that it includes."""
@@ -76,7 +75,7 @@ class PushedFile(NamedTuple):
     """The node that received the push from the operator, and proposes it."""
     carried_over: tuple[str, ...] = ()
     """The names of the attachments that the operator has not sent. They come from the previous
-    push, and are only for nodes that have missed it. Releases up to 0.9.0 ignore this.
+    push, and are only for nodes that have missed it.
     """
     unknown: tuple[Any, ...] = ()
     """Further fields that a later release has appended; `pack` writes them back."""
@@ -124,10 +123,7 @@ class PushedFile(NamedTuple):
         return cls(ident, packed, digest_of(content, included_contents), by, asked)
 
     def signed(self, secret: bytes) -> "PushedFile":
-        """Return a copy whose `ident` ends with a signature by `secret`.
-
-        The signature has no field of its own, because releases up to 0.5.0 would drop that field.
-        """
+        """Return a copy whose `ident` ends with a signature by `secret`."""
         nonce = self.ident[:SIGNATURE_BYTES]
         signature = hmac.digest(secret, b"meshlb push" + nonce + self.packed, "sha256")
         return self._replace(ident=nonce + signature[:SIGNATURE_BYTES])

@@ -6,8 +6,7 @@ compares records with the others, one range of keys at a time, and takes the new
 
 Most of the time goes into reading the keys. So a request has the ballots packed, that is, as the
 bytes that are on disk, and the other voter compares these bytes. Hashes of ranges would need the
-same reading, and more round trips wherever a write was missed. Releases up to 0.5.1 get decoded
-ballots.
+same reading, and more round trips wherever a write was missed.
 
 Once it has compared with a majority of the voters, counting itself, a member has caught up: it has
 all that was agreed on under earlier lists. It still continues with the other voters, and starts

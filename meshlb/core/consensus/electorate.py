@@ -62,7 +62,7 @@ RENAMED: Final = 2
 
 `LOSS_POSSIBLE` says that acknowledged values may be lost, and `RENAMED` that voters have other
 names. A renamed cluster does not count as a descendant of the previous one, which lives on if the
-new one was made from copied disks. Releases up to 0.2.0.dev0 treat any flag as `LOSS_POSSIBLE`.
+new one was made from copied disks.
 """
 
 _without_progress: Final = attrgetter(

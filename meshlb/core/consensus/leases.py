@@ -204,7 +204,7 @@ class ReadLeases:
             and now >= self._requested_at + RENEW_AFTER_S
             # A member that may be slow takes no lease, since other writers would wait for it.
             and self._member.name not in self._member.unfit_members
-            # An outdated voter must not ask, because release 0.4.1 would grant it a lease.
+            # An outdated voter would get no lease.
             and self._store_id in self._member.quorum.names_by_store
         ):
             self.renew(reachable_voters, now)

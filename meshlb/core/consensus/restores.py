@@ -36,7 +36,7 @@ That is more than there are voters, because a snapshot may bring back a store th
 WAIT_FOR_VOTERS_S: Final = 1.0
 """How long a member waits, from its first stream on, for the voters that remember its progress.
 
-The peer that it meets first may know nothing, because it was away or runs a release up to 0.3.1.
+The peer that it meets first may know nothing, because it was away.
 """
 
 HELD_MESSAGES_MAX: Final = 256

@@ -145,8 +145,7 @@ class VoteState:
     is_restored: bool = False
     """Whether this member has given up its vote because its disk was restored from a snapshot."""
     time: StoredTime | None = None
-    """The clock that expiry times refer to. Releases up to 0.4.0 drop this field and those below.
-    """
+    """The clock that expiry times refer to."""
     has_former_clock: bool = False
     """Whether this member has joined another cluster, but does not have its clock yet."""
     has_guessed_wrong: bool = False
@@ -182,8 +181,7 @@ class VoteState:
     def fields(self) -> tuple[Any, ...]:
         """Return all fields in the order in which they are written to disk.
 
-        Fields that were added over time are nested in the first item. Releases up to 0.3.1 skip
-        that item, or its first part.
+        Fields that were added over time are nested in the first item.
         """
         is_renamed = self.stray is StrayState.RENAMED
         corrections = (
@@ -203,7 +201,7 @@ class VoteState:
             self.origin,
             self.voters,
             self.is_whole,
-            # Releases up to 0.3.1 do not know all kinds, so RENAMED and RESTORED are flags above.
+            # RENAMED and RESTORED are stored as flags above.
             StrayState.STALE if self.stray > StrayState.FOREIGN else self.stray,
             self.reserved,
             self.floor,

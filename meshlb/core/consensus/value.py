@@ -298,10 +298,6 @@ class SharedValues(Protocol):
         """The limit on the size of one value, which may be lower than `VALUE_BYTES_MAX`."""
 
     @property
-    def may_divide(self) -> bool:
-        """Whether all members' releases can read a Redis key that is split among several values."""
-
-    @property
     def standing(self) -> Standing:
         """Which other members share this member's view of the values at present."""
 

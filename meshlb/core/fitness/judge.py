@@ -371,7 +371,7 @@ class Judge:
         times = {bit: (hold_down_s, stable_for_s) for bit, hold_down_s, stable_for_s in timers}
         for duty, state in self._states.items():
             state.hold_down_s, state.stable_for_s = times.get(duty, (0.0, 0.0))
-            # Releases up to 0.5.0 give up duties for more checks; such reasons are dropped.
+            # Another release may give up duties for more checks; such reasons are dropped.
             state.reasons = [
                 reason
                 for reason in report.reasons

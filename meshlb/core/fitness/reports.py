@@ -33,8 +33,7 @@ DRIFT_STEP: Final = 5
 class Load(NamedTuple):
     """How late a node's event loop runs (`lag_ms`).
 
-    Only releases up to 0.5.0 measure and read the other fields. The default of 100 % CPU shows them
-    that this node has no spare capacity, so they keep their clients when they are merely slow.
+    The other fields are unused, and only keep their places in the report.
     """
 
     cpu_percent: int = 100

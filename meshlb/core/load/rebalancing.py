@@ -175,7 +175,6 @@ class Rebalance:
         counts: Counts,
         *,
         rate: int,
-        outsiders: int,
         now: float,
         kind: ConnectionKind = ConnectionKind.WEBSOCKETS,
     ) -> None:
@@ -184,11 +183,9 @@ class Rebalance:
         Args:
             counts: the open connections of each node.
             rate: the most connections that all nodes together close in a second.
-            outsiders: the number of further nodes to which clients may reconnect, but which are not
-                in `counts`.
         """
         total = sum(counts.values())
-        reconnects_to_judge = RECONNECTS_PER_NODE * (len(counts) + outsiders)
+        reconnects_to_judge = RECONNECTS_PER_NODE * len(counts)
         self.ending: Ending | None = None
         self._kind = kind
         self._noun = NOUNS[kind]
@@ -196,7 +193,7 @@ class Rebalance:
         self._allowance = 0.0
         """The fraction of a close that the rate allowed, but that the last step could not use."""
         self._stepped_at = now - STEP_S
-        self._reachable_nodes = len(counts) + outsiders
+        self._reachable_nodes = len(counts)
         """The number of nodes to which a client may reconnect."""
         self._closes_max = CLOSES_PER_WEBSOCKET_MAX * total + reconnects_to_judge
         self._round_size = max(ROUND_MIN, round(FIRST_ROUND_FRACTION * total))

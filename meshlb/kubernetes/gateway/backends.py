@@ -239,6 +239,6 @@ def _pool_of(
     digest = hashlib.blake2b(options_json.encode(), digest_size=6).hexdigest()
     own_name = PoolName(shorten_to_label(f"{name}_{digest}"))
     if any(rule.by is StickyBy.HEADER for rule in pool.sticky):
-        # Nodes of 0.9.1 pin header values under the pool's own name, so look there too.
+        # Stored pins of header values may be under the pool's own name, so look there too.
         pool = with_related(pool, [(own_name, pool.sticky[0].key_name)])
     return own_name, pool.model_copy(update={"seals_as": name})

@@ -2,8 +2,7 @@
 
 `ClusterTraffic` adds up the nodes' ten-second periods for the graphs. Periods are matched by their
 ages, so wall clocks need not agree. `MemberDetails` collects each member's load, whether it is
-drained, and the addresses at which it serves; releases up to 0.6.1 do not report these. Both query
-the other nodes only on demand.
+drained, and the addresses at which it serves. Both query the other nodes only on demand.
 
 Spec: protocol/spec/broadcast.md, B47.
 """
@@ -34,7 +33,6 @@ from meshlb.net.addresses.interfaces import Interfaces
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.views import ClusterTrafficView, CountedNodesView, MemberView, iso_time
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import Feature
 
 TRAFFIC_CACHE_S: Final = STEP_S / 2
 """How long the cluster's summed traffic is cached."""
@@ -59,7 +57,6 @@ class ClusterTraffic:
             int,  # The query is the number of periods wanted.
             tuple[Period, ...],  # The answer lists them, newest first.
             self._on_query,
-            feature=Feature.TRAFFIC,
             in_lockdown=True,  # This works even while the cluster's secrets count as stolen.
         )
         self._query_lock = trio.Lock()
@@ -86,9 +83,7 @@ class ClusterTraffic:
 
     async def _query_nodes(self) -> ClusterTrafficView:
         now = time.time()
-        # `missing` has the reason for each silent node; `too_old` names those whose release cannot
-        # answer.
-        answers, missing, too_old = await self._inquiry.ask(POINTS_MAX, timeout_s=ANSWER_S_MAX)
+        answers, missing = await self._inquiry.ask(POINTS_MAX, timeout_s=ANSWER_S_MAX)
         for name, periods in answers.items():
             if len(periods) > POINTS_MAX or not all(period.is_valid for period in periods):
                 missing[name] = "its answer is malformed"
@@ -110,7 +105,7 @@ class ClusterTraffic:
                 this=self._mesh.name,
                 counted=tuple(counted),
                 missing={str(name): reason for name, reason in missing.items()},
-                older=tuple(name for name in too_old if name not in missing),
+                older=(),
             ),
             # For each node with a shorter history than the others, say when that history begins.
             # Nodes that start together can be one period apart, which is ignored.

@@ -11,7 +11,6 @@ from meshlb.cluster.asking import ANSWER_S_MAX, Inquiry
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import BackendName, SessionKey
 from meshlb.views import RoomView
-from meshlb.wire.versions import Feature
 
 
 class RoomSurvey:
@@ -32,7 +31,6 @@ class RoomSurvey:
             SessionKey,  # The query is the room's key.
             dict[str, int],  # The answer has the number of connections by backend.
             self._on_query,
-            feature=Feature.ROOMS,
             in_lockdown=True,  # This works even while the cluster's secrets count as stolen.
         )
 
@@ -42,8 +40,7 @@ class RoomSurvey:
 
     async def view(self, key: SessionKey) -> RoomView:
         """Return the connections of the nodes that answer, and name the others."""
-        answers, missing, too_old = await self._inquiry.ask(key, timeout_s=ANSWER_S_MAX)
-        missing |= dict.fromkeys(too_old, "its release is too old to report this")
+        answers, missing = await self._inquiry.ask(key, timeout_s=ANSWER_S_MAX)
         return RoomView(
             connections={str(node): counts for node, counts in answers.items()},
             missing={str(node): reason for node, reason in missing.items()},

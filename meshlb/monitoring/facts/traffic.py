@@ -84,7 +84,7 @@ class Period(NamedTuple):
     waits: tuple[int, ...]
     """The cumulative histogram of how long new clients have waited to be admitted."""
     connections: int | None = None
-    """The open connections at its end. Releases up to 0.6.1 send neither this nor `cpu_ms`."""
+    """The open connections at its end."""
     cpu_ms: int = 0
 
     @property

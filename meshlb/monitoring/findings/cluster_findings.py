@@ -12,7 +12,6 @@ from typing import Final
 from meshlb.cluster.mesh import Mesh
 from meshlb.logs.bugs import bugs
 from meshlb.model import Address, MemberState
-from meshlb.monitoring.compat.legacy_findings import with_muted_legacy_ids
 from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 from meshlb.monitoring.findings.finding_reports import FindingReports, age_s
 from meshlb.monitoring.findings.merging import PER_KIND_MAX, limited_per_kind, merged
@@ -77,10 +76,7 @@ class ClusterFindings:
 
         # Each member gets an equal share of the cluster-wide limit.
         per_kind_max = SHARED_PER_KIND_MAX // (1 + len(self._reports.by_member()))
-        if shared := list(filter(_should_share, self._local_findings)):
-            # Releases up to 0.4.1 need a muted finding to carry the id by which they know it.
-            mutes = mutes_in_force(self._mesh.overrides, time.time()).values()
-            shared = with_muted_legacy_ids(shared, {mute.target for mute in mutes})
+        shared = list(filter(_should_share, self._local_findings))
         self._reports.send(limited_per_kind(shared, max(PER_KIND_MAX, per_kind_max)))
 
     def report_failure(self) -> None:

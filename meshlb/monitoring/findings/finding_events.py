@@ -3,8 +3,8 @@
 import structlog
 
 from meshlb.logs.recent_events import recent
-from meshlb.monitoring.compat.legacy_findings import legacy_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding
+from meshlb.monitoring.findings.legacy_ids import legacy_ids
 
 log = structlog.get_logger()
 

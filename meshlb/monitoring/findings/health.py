@@ -92,6 +92,7 @@ class Health:
             now=time.time(),
             unserved=unserved,
             has_stolen_secrets=bool(mesh.keys and mesh.keys.theft),
+            old_peers=mesh.old_peers,
             lacks_new_secret=bool(mesh.keys and mesh.keys.lacks_new_secret),
             refused_credentials=reloader.credentials.revoked_files,
             pools={pool: self._backends_of(pool) for pool in degraded_pools},

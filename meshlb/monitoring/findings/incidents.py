@@ -68,10 +68,7 @@ class Incidents:
         start_times = {}
         self._open = []
         for finding_id, finding in current.items():
-            # In an upgrade from a release up to 0.4.1, most times are keyed by subject.
-            known_start = self._start_times.get(finding_id) or self._start_times.get(
-                finding.subject
-            )
+            known_start = self._start_times.get(finding_id)
             was_open = known_start or finding_id in self._previous_run_ids
             if was_open or uptime_s - self._first_seen_at[finding_id] >= finding.after_s:
                 # Keep the earlier time: after an upgrade, a dead member seems newly dead.

@@ -17,9 +17,9 @@ from typing import Final
 
 from meshlb.cluster.backends.mute_overrides import MUTE, Mute
 from meshlb.cluster.backends.overrides import Overrides
-from meshlb.monitoring.compat.legacy_findings import legacy_ids
 from meshlb.monitoring.findings.dead_backends import pool_summaries
 from meshlb.monitoring.findings.finding import ERROR, Finding
+from meshlb.monitoring.findings.legacy_ids import legacy_ids
 from meshlb.views import iso_time
 
 MUTES_MAX: Final = 256

@@ -32,7 +32,6 @@ from meshlb.core.monitoring.webhook_outbox import Notice, Outbox, PostFailure, S
 from meshlb.errors import AdminError
 from meshlb.logs.bugs import report_bug
 from meshlb.model import NodeName
-from meshlb.monitoring.compat.legacy_findings import open_legacy_ids, without_legacy_posted
 from meshlb.monitoring.findings.cluster_findings import (
     TRANSIENT_KINDS,
     TRANSIENT_S,
@@ -40,6 +39,7 @@ from meshlb.monitoring.findings.cluster_findings import (
 )
 from meshlb.monitoring.findings.dead_backends import with_summaries
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingType
+from meshlb.monitoring.findings.legacy_ids import open_legacy_ids, without_legacy_posted
 from meshlb.monitoring.history_files import HistoryFile
 from meshlb.monitoring.messages.formats import (
     BUNDLE_BYTES_MAX,

@@ -69,10 +69,7 @@ class RecentChange(NamedTuple):
 
 
 class Evidence(NamedTuple):
-    """The snapshot of a node's state that the monitoring rules examine.
-
-    For a node of a release up to 0.2.0, only the first four fields are known.
-    """
+    """The snapshot of a node's state that the monitoring rules examine."""
 
     status: StatusView
     members: Sequence[MemberView]
@@ -109,6 +106,8 @@ class Evidence(NamedTuple):
     """The files in which the node has found a revoked credential."""
     awaited_voters: Sequence[str] = ()
     """The absent voters that hold writes of replicated data which this node has missed."""
+    old_peers: Sequence[str] = ()
+    """The nodes that this one refuses because their release is too old."""
     tie: Tie = NO_TIE
     """The two sides of a failed network link, which both still reach a third member."""
     is_tie_broken: bool = False

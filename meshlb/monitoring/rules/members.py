@@ -11,6 +11,7 @@ from typing import Final
 
 from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
+from meshlb.version import UPGRADE_PATH
 from meshlb.views import iso_time
 
 SUSPECT_GRACE_S: Final = 3.0
@@ -35,6 +36,9 @@ JOIN_ADDRESS_SILENT: Final = FindingType(
 )
 DEAD: Final = FindingType("members_missing", ERROR, "Member {member} is dead")
 SUSPECT: Final = DEAD.stage(WARNING, "Member {member} does not answer")
+TOO_OLD: Final = FindingType(
+    "members_missing", ERROR, "The release of {member} is too old", detail=UPGRADE_PATH
+)
 ADDRESS_CONFLICT: Final = FindingType(
     "address_conflict",
     ERROR,
@@ -72,6 +76,8 @@ def member_findings(evidence: Evidence) -> Iterator[Finding]:
         yield MINORITY(reason=reason, severity=WARNING if evidence.is_joining else ERROR)
     for address in status.unmet:
         yield JOIN_ADDRESS_SILENT(address=address, after_s=0.0 if status.quorate else ONLY_IF_OPEN)
+    for name in evidence.old_peers:
+        yield TOO_OLD(member=name)
 
     # A voter that has dropped out of the member list has not recovered, so keep its alert open.
     for name in sorted({*status.voters} - {member.name for member in evidence.members}):

@@ -2,9 +2,6 @@
 
 A flood of them must neither use up descriptors nor lock out legitimate peers. So at the limit, a
 new connection evicts the oldest: a legitimate peer authenticates within milliseconds.
-
-This module and its class keep their names, because running nodes of 0.3.0 and 0.3.1 import the
-admin API late, and that has to find them among the modules that these nodes have loaded.
 """
 
 from collections.abc import Callable

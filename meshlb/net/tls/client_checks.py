@@ -113,8 +113,7 @@ class ClientCertPolicy:
         self._session_scope = self.digest
         """OpenSSL's session id context for the hosts with this policy."""
         if settings.client_ca is not None and not self._is_optional:
-            # Releases up to 0.9.1 use the bare digest even for an ACME challenge, whose client has
-            # presented no certificate. Their tickets must not be accepted.
+            # Tickets with the bare digest may be of clients that have presented no certificate.
             self._session_scope = hashlib.sha256(b"required" + self.digest).digest()
         self._has_crls = settings.client_crl is not None
         self._depth = settings.client_verify_depth

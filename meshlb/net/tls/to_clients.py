@@ -122,9 +122,7 @@ class TlsProof(NamedTuple):
     trusted ones if the session was resumed. Empty if the client has presented no certificate.
     """
     chain: bytes = b""
-    """The client's certificate and intermediates as concatenated DER. Releases up to 0.2.0.dev0
-    do not keep them.
-    """
+    """The client's certificate and intermediates as concatenated DER."""
     server_name: bytes = b""
     """The SNI name that has selected the client's CAs; empty if all names have the same CAs."""
 

@@ -38,7 +38,6 @@ import structlog
 import trio
 
 from meshlb.cluster.transport.broadcasts import Receipt
-from meshlb.cluster.values.replicated_values import OWN_KEYS
 from meshlb.config import Settings
 from meshlb.config.certificates.dns_challenge import record_name, record_text
 from meshlb.config.loader import read_token
@@ -52,7 +51,7 @@ from meshlb.core.configuration.acme_schedule import (
     IssuanceTask,
     IssuedCertificates,
 )
-from meshlb.core.consensus.value import Change, Value
+from meshlb.core.consensus.value import OWN_KEYS, Change, Value
 from meshlb.errors import AuthorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.logs.bugs import report_bug
@@ -79,14 +78,12 @@ class ExpectedChallenge(NamedTuple):
     """The thumbprint of the account key."""
     digests: dict[str, bytes]
     """The digest of the expected response, by host name. An empty digest means that the attempt is
-    over. Releases up to 0.2.0.dev0 send no digests.
+    over.
     """
 
 
-CERTIFICATES: Final = Topic("certificates", ExpectedChallenge)
-# The topic stays in use during a lockdown, while the cluster replaces stolen secrets. A running
-# release up to 0.3.1 may load this module, and its `Topic` lacks the argument for that.
-vars(CERTIFICATES).update(is_allowed_in_lockdown=True)
+CERTIFICATES: Final = Topic("certificates", ExpectedChallenge, in_lockdown=True)
+"""The topic stays in use during a lockdown, while the cluster replaces stolen secrets."""
 
 CERTIFICATE_KEYS: Final = OWN_KEYS + b"certificate "
 """The prefix of the keys of the replicated values; a certificate's `ident` follows."""
@@ -201,10 +198,9 @@ def wanted_certificates(settings: Settings) -> dict[bytes, WantedCertificate]:
     default_challenge = "http-01" if serves_port_80 else "tls-alpn-01"
     tables = [listener.tls.acme for listener in settings.listeners if listener.tls is not None]
     return {
-        # A running 0.3.1 may import this module late, and its settings have no `dns`.
         acme.ident: WantedCertificate(
             acme,
-            "dns-01" if getattr(acme, "dns", None) else acme.challenge or default_challenge,
+            "dns-01" if acme.dns else acme.challenge or default_challenge,
             acme.hosts,
         )
         for acme in tables
@@ -254,10 +250,6 @@ class CertificateIssuer:
         """This node's latest copy of each certificate's replicated state, by `ident`."""
         self._responses: dict[str, ChallengeResponse] = {}
         """The latest challenge response for each host name, from a broadcast or from that state."""
-        self._legacy_orders: dict[bytes, str] = {}
-        """The account thumbprint for each `acme` table for which a release up to 0.2.0.dev0 may be
-        ordering. Such a release sends no digests, so any HTTP challenge is answered.
-        """
         self._wakeups: dict[bytes, trio.Event] = {}
         self._early_retries: dict[bytes, bool] = {}
         """Certificates to retry sooner than planned, each mapped to whether to retry at once."""
@@ -355,8 +347,6 @@ class CertificateIssuer:
         table = self.tables.get(ident)
         if table is None:
             return  # This node's configuration has no such table.
-        if not digests:  # The sender runs a release up to 0.2.0.dev0.
-            self._legacy_orders[ident] = thumbprint
         for name in digests.keys() & {*table.hosts}:
             self._responses[name] = ChallengeResponse(thumbprint, digests[name])
         self._update_listeners()
@@ -465,19 +455,10 @@ class CertificateIssuer:
 
     def _challenge_responses(self) -> dict[str, tuple[ChallengeResponse, ...]]:
         """Return the responses to all current challenges by host name, the latest last."""
-        # An empty digest makes the listeners answer any challenge with the thumbprint.
-        found = [
-            (name, ChallengeResponse(thumbprint, b""))
-            for ident, thumbprint in self._legacy_orders.items()
-            if ident in self.tables
-            for name in self.tables[ident].hosts
-        ]
-        for names, issuance in self.known():
+        found: list[tuple[str, ChallengeResponse]] = []
+        for _, issuance in self.known():
             if not issuance.order or not issuance.thumbprint:
                 continue  # No challenge is pending.
-            # A release up to 0.2.0.dev0 stores no digests, and answers any HTTP challenge.
-            if not issuance.digests:
-                found += [(name, ChallengeResponse(issuance.thumbprint, b"")) for name in names]
             found += [
                 (host, ChallengeResponse(issuance.thumbprint, digest))
                 for host, digest in issuance.digests.items()
@@ -537,9 +518,7 @@ class CertificateIssuer:
 
         state, is_accepted = await self._values.change(wanted.key, apply_step)
         ident = wanted.ident
-        if ident in self.wanted and (
-            state != self._issuances[ident] or ident in self._legacy_orders
-        ):
+        if ident in self.wanted and (state != self._issuances[ident]):
             self._adopt_state(ident, state)
             if self._local_copies is not self._values:  # A lone node has just written its file.
                 value = Value(acme_schedule.pack(state), state.kept_until_ms)
@@ -550,7 +529,6 @@ class CertificateIssuer:
         """Take over a certificate's replicated state, and update the listeners."""
         before = self._issuances[ident]
         self._issuances[ident] = state
-        self._legacy_orders.pop(ident, None)
         if state.digests != before.digests:
             for name in before.digests:
                 self._responses.pop(name, None)
@@ -867,11 +845,6 @@ class CertificateIssuer:
         await self._update_as_holder(
             wanted, lambda state, _: replace(state, thumbprint=thumbprint, digests=digests)
         )
-        # A release up to 0.2.0.dev0 reads only the state of the table's own certificate.
-        if wanted.dns is None and (table := self._table_of(wanted)) != wanted:
-            await self._update_state(
-                table, lambda state, _: replace(state, digests={**state.digests, **digests})
-            )
         self._challenged_names[wanted.ident] = tuple(digests)
         await self._broadcast_challenges(wanted, thumbprint, digests)
         if (records := self._external_dns(wanted)) is not None:

@@ -24,7 +24,6 @@ from meshlb.model import NodeName
 from meshlb.net.addresses.duplicates import machines_using
 from meshlb.net.addresses.interfaces import Interfaces, permanent_among
 from meshlb.net.addresses.neighbours import own_hardware_addresses
-from meshlb.wire.versions import Feature
 
 ANSWER_S_MAX: Final = 5.0
 """How long the nodes may take to probe; it usually takes them little more than a second."""
@@ -42,12 +41,9 @@ class AddressUse(NamedTuple):
     users: tuple[tuple[str, str], ...] = ()
     """(IP address, MAC address) for each address that another machine answers for."""
     member_macs: tuple[str, ...] = ()
-    """The MAC addresses of this node. It reports none if an address is `permanent`, so that
-    release 0.8.0 refuses the push too."""
+    """The MAC addresses of this node. It reports none if an address is `permanent`."""
     permanent: tuple[str, ...] | None = None
-    """The addresses that are permanent on this node's machine; None from release 0.8.0, which
-    cannot tell.
-    """
+    """The addresses that are permanent on this node's machine; None in a refusal."""
 
 
 class AddressConflict(NamedTuple):
@@ -77,7 +73,6 @@ class NewAddressCheck:
             tuple[str, ...],
             AddressUse,
             self._probe,
-            feature=Feature.ADDRESS_USE,
             refusal=AddressUse,
         )
 

@@ -16,7 +16,6 @@ from meshlb.node.serving import Serving
 from meshlb.node.sessions.moved_sessions import MovedSessions
 from meshlb.store import LmdbPins
 from meshlb.views import ClusterLoadView, CountedNodesView
-from meshlb.wire.versions import Feature
 
 
 class BackendUsage:
@@ -90,21 +89,18 @@ class BackendUsage:
     def counted_nodes(self) -> CountedNodesView:
         """Return which nodes are in the numbers of `cluster_loads`, and which are not."""
         mesh = self._mesh
-        # A node that lacks this feature does not report a load of zero.
-        outdated_nodes = tuple(self._mesh.members_lacking(Feature.DRAIN))
         live_names = [member.name for member in mesh.proxies() if member.is_live]
         missing = {
             name: "it has not reported yet"
             for name in live_names
-            if name != mesh.name
-            and not self._connections.knows(name, reports_none=name not in outdated_nodes)
+            if name != mesh.name and not self._connections.knows(name)
         }
         missing |= unreachable_nodes(mesh)
         return CountedNodesView(
             this=mesh.name,
             counted=tuple(sorted(name for name in live_names if name not in missing)),
             missing={str(name): reason for name, reason in sorted(missing.items())},
-            older=outdated_nodes,
+            older=(),
         )
 
     def _local_use(self, backend_id: BackendId) -> BackendUse:

@@ -41,7 +41,6 @@ from meshlb.upstream.backend import ASKS_FOR_DRAIN, Backend, is_endpoint
 from meshlb.upstream.backend_watch import BackendWatch
 from meshlb.upstream.pool import Pool
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import Feature
 
 QUERIED_MEMBERS_MAX: Final = 3
 """How many members are asked about a backend; for rooms, all members are asked."""
@@ -233,7 +232,6 @@ class PeerHealthChecks:
             for member in self._mesh.proxies()
             if member.name != self._mesh.name
             and member.state is MemberState.ALIVE
-            and Feature.FITNESS in member.versions.features
             # For an ordinary session, do not wait for a member that says it is too sick.
             and (is_room or Duty.AWAITED not in self._mesh.fitness.given_up(member.name))
         ][: None if is_room else QUERIED_MEMBERS_MAX]

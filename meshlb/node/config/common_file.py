@@ -28,11 +28,11 @@ from typing import Final, NamedTuple, Protocol
 import structlog
 import trio
 
-from meshlb.bounded import cache_key, keep_newest
+from meshlb.bounded import keep_newest
 from meshlb.cluster.asking import truncate_errors
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.secrets import LOCKED_DOWN_MESSAGE
-from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues
+from meshlb.cluster.values.replicated_values import ReplicatedValues
 from meshlb.config import Settings
 from meshlb.config.dns_command import check_push
 from meshlb.config.drafts import DraftPath, Drafts, FileChange
@@ -40,7 +40,7 @@ from meshlb.config.file import ConfigFile, why_not_written
 from meshlb.config.loader import load
 from meshlb.core.configuration import common_file
 from meshlb.core.configuration.common_file import AgreedFile, PushedFile
-from meshlb.core.consensus.value import Value
+from meshlb.core.consensus.value import OWN_KEYS, Value
 from meshlb.core.majorities import majority_of
 from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
@@ -89,10 +89,6 @@ present."""
 REPLIES_MAX: Final = 16
 """The number of proposals whose outcome at this node is remembered."""
 
-REPORTERS_MAX: Final = 1_024
-"""The most members in `PushParticipant.ever_reported`. Beyond it all are forgotten, and a member
-that does not report from then on is assumed to run a release up to 0.1.0.
-"""
 
 NEEDS_UPGRADE_MESSAGE: Final = (
     "the file is saved, and takes effect after `meshlb upgrade` on that node"
@@ -216,10 +212,8 @@ class PushParticipant:
         file: the configuration file of this node.
         agreed: the last committed push and any pending proposal, as this node last read them.
         peer_configs: the configurations that other live members have reported.
-        peer_token_fingerprints: the fingerprints of their admin tokens; releases up to 0.4.0 report
-            none.
+        peer_token_fingerprints: the fingerprints of their admin tokens.
         tables: compares the TOML tables of all members' configurations.
-        ever_reported: the members that have ever reported their configuration.
         on_reply: called with a node and its reply to a proposal.
         on_effects: called before `on_reply`, with what the proposal would change at that node.
         on_running_config: called when a node, this one included, switches to another file.
@@ -290,7 +284,6 @@ class PushParticipant:
         self.peer_configs: dict[NodeName, RunningConfig] = {}
         self.peer_token_fingerprints: dict[NodeName, bytes] = {}
         self.tables = TableComparison(mesh, self._own_table_digests())
-        self.ever_reported: set[NodeName] = set()
         self.on_reply: Notification[NodeName, ProposalReply] = Notification()
         self.on_effects: Notification[NodeName, PushEffects] = Notification()
         self.on_running_config: Notification[()] = Notification()
@@ -484,7 +477,6 @@ class PushParticipant:
 
     def _receive_running(self, sender: NodeName, running: RunningConfig) -> None:
         self.peer_configs[sender] = running
-        cache_key(self.ever_reported, sender, REPORTERS_MAX)  # Add to a bounded set.
         self.on_running_config.notify()
         if running.number > self._handled_push[0]:
             self.wake()  # This node has missed a push.

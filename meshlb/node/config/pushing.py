@@ -38,10 +38,9 @@ from meshlb.config.changes import OPTIONS_COPIED_TO_WITNESS
 from meshlb.config.listed_addresses import floating_addresses_in
 from meshlb.core.configuration import common_file
 from meshlb.core.configuration.common_file import AgreedFile, AttachedFile, PushedFile
-from meshlb.core.membership.members import Member
 from meshlb.errors import AdminError, ConfigError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
-from meshlb.model import BootId, MemberState, NodeName, StickyBy
+from meshlb.model import BootId, MemberState, NodeName
 from meshlb.node.addresses.new_addresses import AddressConflict, NewAddressCheck
 from meshlb.node.config.common_file import (
     NEEDS_UPGRADE_MESSAGE,
@@ -57,7 +56,6 @@ from meshlb.node.config.pushed_includes import included_in
 from meshlb.text.name_lists import shortened_list
 from meshlb.text.saved_files import text_of
 from meshlb.views import NodeChangesView, PushPreviewView, PushView
-from meshlb.wire.versions import Feature
 
 TRIAL_S_MAX: Final = 75.0
 """How long members may take to try out the file: they run health checks on new backends first, and
@@ -172,7 +170,6 @@ class ConfigPusher:
             previous_push = await self._propose(file, is_forced=is_forced)
             try:
                 await self._await_prepared()
-                self._refuse_outdated_writes(file, is_forced=is_forced)
                 agreed = await self._commit(file)
             except BaseException:
                 await self._abort(file)
@@ -283,25 +280,6 @@ class ConfigPusher:
         folder = self.participant.file.path.absolute().parent
         return os.path.relpath(folder / name, folder)
 
-    def _refuse_outdated_writes(self, file: PushedFile, *, is_forced: bool) -> None:
-        """Raise `AdminError` if a member would replace its own file by that of an earlier push.
-
-        Releases up to 0.9.0 do that in a forced push, as they ignore `PushedFile.carried_over`.
-        """
-        if not is_forced:
-            return
-        own_release = self._releases.of(self.participant.name)
-        faults = [
-            f"{member}: runs {self._release_of(member)}, which would replace its {name} by that of"
-            " an earlier push: upgrade it first, or send the current file with the push"
-            for member in sorted(self._live_members())
-            if self._releases.of(member) != own_release
-            for name in file.carried_over
-            if self._effects.get(member, PushEffects()).may_write(self._relative_name(name))
-        ]
-        if faults:
-            raise _refusal_error(faults)
-
     async def preview(
         self,
         content: bytes,
@@ -320,7 +298,6 @@ class ConfigPusher:
             previous_push = await self._propose(file, is_forced=is_forced)
             try:
                 await self._await_prepared()
-                self._refuse_outdated_writes(file, is_forced=is_forced)
             except AdminError as error:
                 faults += error.faults
             finally:
@@ -330,9 +307,7 @@ class ConfigPusher:
         written_files = [
             name for name in changed.values() if not self._is_unchanged_everywhere(name)
         ]
-        # Members without this feature report no effects, and are listed as unknown.
-        unknown_effects = dict.fromkeys(self._mesh.members_lacking(Feature.UPGRADES), PushEffects())
-        effects_by_member = sorted((unknown_effects | self._effects).items())
+        effects_by_member = sorted(self._effects.items())
         faults += [
             f"{name}: {fault}"
             for name, member_effects in effects_by_member
@@ -396,7 +371,6 @@ class ConfigPusher:
         if minority_reason := why_minority(self._mesh.membership):
             raise _no_majority_error(minority_reason)
         await self._await_reports()
-        self._refuse_unsupported_files(attached)
 
         own_name = self.participant.name
         try:
@@ -424,8 +398,6 @@ class ConfigPusher:
             if secret is not None:
                 file = file.signed(secret)
             await self.participant.check(file, is_forced=is_forced)
-            for document in documents:
-                self._refuse_unknown_rules(document)
             if unreferenced := attached.keys() - {*referenced, *included}:
                 raise ValueError(
                     f"the configuration does not refer to {', '.join(sorted(unreferenced))}"
@@ -456,10 +428,7 @@ class ConfigPusher:
         now_ms = self.participant.now_ms()
         previous = {} if agreed.file is None else agreed.file.attachments
         files = {name: AttachedFile(content, now_ms) for name, content in attached.items()}
-        if not self._without_file_support():
-            files |= {
-                name: previous[name] for name in referenced if name in previous.keys() - attached
-            }
+        files |= {name: previous[name] for name in referenced if name in previous.keys() - attached}
         if is_forced:
             return files  # The new timestamps make members that are away give up their edits too.
         # A file whose content (`[0]`) is unchanged keeps its earlier timestamp.
@@ -468,19 +437,11 @@ class ConfigPusher:
         }
         return files | {name: previous[name] for name in unchanged}
 
-    def _without_file_support(self) -> list[NodeName]:
-        """Return the live members whose release does not support files in a push."""
-        return sorted(
-            member.name
-            for member in self._mesh.proxies()
-            if member.is_live and not _supports_attachments(member)
-        )
-
     async def _await_reports(self) -> None:
         """Wait until every live member has reported its configuration.
 
         Raises:
-            AdminError: a member has not, because its release is too old or it does not answer.
+            AdminError: a member does not answer.
         """
 
         def all_known() -> bool:
@@ -490,32 +451,9 @@ class ConfigPusher:
         if not await self._waiter.until(
             all_known, timeout_s=REPORT_TIMEOUT_S, poll_s=RESEND_EVERY_S
         ):
-            raise _refusal_error(map(self._why_unreported, self._unreported_members()))
-
-    def _refuse_unsupported_files(self, attached: Mapping[str, bytes]) -> None:
-        """Refuse a push with files that only some members could receive.
-
-        Raises:
-            AdminError: a member's release does not support files in a push.
-        """
-        if attached and (unsupported := self._without_file_support()):
             raise _refusal_error(
-                f"{name}: runs {self._release_of(name)}, which cannot receive files with a push:"
-                f" upgrade it first, or copy {', '.join(attached)} to each node and push"
-                " --without-files"
-                for name in unsupported
-            )
-
-    def _refuse_unknown_rules(self, document: Mapping[str, object]) -> None:
-        """Raise `AdminError` if a member's release cannot apply a sticky rule of `document`."""
-        key_sources = (source for _, source in paths.find(document, "pool.*.sticky.*.by"))
-        if StickyBy.CERTIFICATE in key_sources and (
-            unsupported := self._mesh.members_lacking(Feature.CERTIFICATES)
-        ):
-            raise _refusal_error(
-                f"{name}: runs {self._release_of(name)}, which has no sticky rule"
-                ' `by = "certificate"`: upgrade it first'
-                for name in unsupported
+                f"{name}: does not answer; see `meshlb members`"
+                for name in self._unreported_members()
             )
 
     def _unreported_members(self) -> tuple[NodeName, ...]:
@@ -523,18 +461,8 @@ class ConfigPusher:
         reported = {*self.participant.peer_configs, self.participant.name}
         return tuple(sorted(self._live_members().keys() - reported))
 
-    def _why_unreported(self, name: NodeName) -> str:
-        if name in self.participant.ever_reported:
-            return f"{name}: does not answer; see `meshlb members`"
-        return (
-            f"{name}: runs {self._release_of(name)}, which does not support `meshlb push`; upgrade"
-            " it first"
-        )
-
     def _explain_fault(self, name: NodeName, fault: str) -> str:
         """Return a member's error message, reworded if its cause is the member's release."""
-        if ": include: unknown key" in fault:  # Releases up to 0.3.2 say this.
-            return f"runs {self._release_of(name)}, which has no `include`: upgrade it first"
         # This node has accepted the same choice, so the member's release does not know it yet.
         setting, is_unknown_choice, _ = fault.partition(": expected one of ")
         if is_unknown_choice and ".sticky[" in setting:
@@ -684,15 +612,13 @@ class ConfigPusher:
                 if trio.current_time() < deadline:
                     await trio.sleep(RESEND_EVERY_S)
                     continue
-                undecided = AdminError(
+                raise AdminError(
                     504,
                     "undecided",
                     f"the majority was lost during the push ({error}): once it is back, either all"
                     " nodes apply the file or none does; `meshlb status` shows which",
-                )
-                # A running release up to 0.3.1 may load this module, and lacks the argument.
-                undecided.has_changed = True
-                raise undecided from None
+                    has_changed=True,
+                ) from None
             if agreed is None:
                 # The proposal was withdrawn before it could be committed.
                 raise _refusal_error(["a member timed out waiting for this push; push again"])
@@ -784,13 +710,8 @@ class ConfigPusher:
             running = running or self.participant.peer_configs.get(name)
             if running is None:
                 # A report ends with its stream, seconds before a killed member is declared dead.
-                # So a missing one shows another file only if the member's release never reports.
-                if (
-                    name not in self.participant.ever_reported
-                    and name in self._mesh.members_lacking(Feature.FILES)
-                ):
-                    reasons[name] = "has not reported which configuration it runs"
-            elif running.faults:
+                continue
+            if running.faults:
                 reasons[name] = f"push {agreed.number}: {'; '.join(running.faults)}"
             elif running.number < agreed.number:
                 reasons[name] = f"has not applied push {agreed.number} yet"
@@ -883,7 +804,3 @@ def _no_majority_error(reason: str) -> AdminError:
     return AdminError(
         409, "no_majority", f"this node is not in the majority, so nothing was changed: {reason}"
     )
-
-
-def _supports_attachments(member: Member) -> bool:
-    return Feature.FILES in member.versions.features

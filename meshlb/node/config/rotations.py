@@ -2,8 +2,7 @@
 
 A rotation works like a configuration push: every live node checks that it can write the files, the
 decision is stored in a replicated value (a record on which a majority agrees), and a node that was
-down catches up from it. That value is separate from the pushed file, so a rotation needs no push,
-and pushes through releases up to 0.4.1 cannot drop it.
+down catches up from it. That value is separate from the pushed file, so a rotation needs no push.
 
 Each new credential is encrypted with the one that it replaces. So a node with a token of its own
 keeps it, and neither that node nor a witness (a member that only votes) learns the token of the
@@ -37,7 +36,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from meshlb.cluster.asking import ERROR_CHARACTERS_MAX, Inquiry
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.secrets import LOCKED_DOWN_MESSAGE
-from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues
+from meshlb.cluster.values.replicated_values import ReplicatedValues
 from meshlb.config import Settings
 from meshlb.config.credential_changes import (
     SEED_BYTES,
@@ -62,7 +61,7 @@ from meshlb.config.drafts import drafts, recover
 from meshlb.config.file import why_not_written
 from meshlb.config.kept_files import with_contents
 from meshlb.config.loader import read_content
-from meshlb.core.consensus.value import Value
+from meshlb.core.consensus.value import OWN_KEYS, Value
 from meshlb.errors import AdminError, ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
@@ -71,7 +70,6 @@ from meshlb.node.config.reloading import PartlyAppliedError, Reloader, as_config
 from meshlb.node.credentials import NodeSecrets
 from meshlb.views import RotationView
 from meshlb.wire.topics import PayloadCodec, Topic
-from meshlb.wire.versions import Feature
 
 KEY: Final = OWN_KEYS + b"rotations"
 """The key of the replicated value that lists the rotations, the oldest first."""
@@ -286,7 +284,6 @@ class CredentialRotator(RotationFollower):
             RotationQuery,
             RotationReport,
             self._report,
-            feature=Feature.ROTATION,
             refusal=lambda: RotationReport(False, LOCKED_DOWN_MESSAGE),
         )
         """Sends a `RotationQuery` to all nodes, and answers theirs with `_report`."""
@@ -342,10 +339,6 @@ class CredentialRotator(RotationFollower):
         Raises:
             AdminError: nothing has changed, unless the error says so.
         """
-        if unsupported := self._mesh.members_lacking(Feature.ROTATION):
-            raise _refusal_error(
-                f"{name}: its release cannot do this; upgrade it first" for name in unsupported
-            )
         try:
             await self._apply_stored_rotations()
             file, rotation = await self._next_step(label, finish=finish)
@@ -407,7 +400,7 @@ class CredentialRotator(RotationFollower):
         if keys := self._mesh.keys:
             keys.refuse_in_lockdown()
         query = RotationQuery(rotation, is_trial)
-        reports, missing, _ = await self._inquiry.ask(query, timeout_s=ANSWER_S_MAX)
+        reports, missing = await self._inquiry.ask(query, timeout_s=ANSWER_S_MAX)
         live = {member.name for member in self._mesh.proxies() if member.is_live}
         faults = {str(name): report.fault for name, report in reports.items() if report.fault}
         faults |= {name: why for name, why in missing.items() if name in live}

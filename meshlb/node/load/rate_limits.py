@@ -29,7 +29,6 @@ from meshlb.net import alarms
 from meshlb.node.load.process_limits import ROUND_ROBIN_OFFSETS, ProcessLimits
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import Feature
 
 # With `in_lockdown`, a topic stays in use while the cluster replaces stolen secrets.
 ADMITTED: Final = Topic("admitted", Payload, in_lockdown=True)
@@ -183,13 +182,9 @@ class ClusterLimits:
         return max((gap_s for gap_s in gaps_s if gap_s < REPORT_GAP_S_MAX), default=0.0)
 
     def inherit(self, totals: Iterable[bytes]) -> None:
-        """Add the totals of the previous process, after an upgrade.
-
-        They are dropped if a member runs a release up to 0.4.1, which may send them again.
-        """
-        if not self._mesh.members_lacking(Feature.TOTALS):
-            for payload in totals:
-                self._limits.receive_admitted(Payload(payload), is_total=True)
+        """Add the totals of the previous process, after an upgrade."""
+        for payload in totals:
+            self._limits.receive_admitted(Payload(payload), is_total=True)
 
     def send_totals_to_new_members(self, now: float) -> None:
         """Send the current counts to members that start after this node, once they can serve."""
@@ -213,9 +208,8 @@ class ClusterLimits:
             if boot not in self._ready_at and peer.name in self._connected:
                 self._ready_at[boot] = now
                 if self._must_send_totals(peer, ready.values(), now):
-                    topic = TOTALS if Feature.TOTALS in peer.versions.features else ADMITTED
                     totals = self._limits.bucket_levels(is_exact=False)
-                    self._mesh.best_effort.post(topic, *totals, to=peer.name)
+                    self._mesh.best_effort.post(TOTALS, *totals, to=peer.name)
 
     def _must_send_totals(self, new_member: Member, ready: Iterable[Member], now: float) -> bool:
         """Return whether it is up to this node to send the totals to a new member.
@@ -226,9 +220,6 @@ class ClusterLimits:
         lower_named = [
             member for member in ready if member.name < mesh.name and member is not new_member
         ]
-        # Releases up to 0.4.1 add up all totals that they receive, so only one member may send.
-        if mesh.members_lacking(Feature.TOTALS):
-            return not lower_named
         unreachable = {*mesh.silent_voters, *mesh.exited_members}
         return all(
             member.name in unreachable

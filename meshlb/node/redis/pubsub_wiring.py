@@ -16,7 +16,6 @@ from meshlb.redis.pubsub import payloads
 from meshlb.redis.pubsub.hub import UPKEEP_EVERY_S, Hub
 from meshlb.redis.pubsub.receiver import LinkEnd, PeerState
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import Feature
 
 SILENCE_S_MAX: Final = 0.15
 """The longest silence before a reset after which a link still counts as having worked to the end.
@@ -49,11 +48,7 @@ def hub_on(mesh: Mesh, reactor: Reactor) -> Hub:
 
     def on_opened(link: Link) -> None:
         open_links[link.name] = link
-        hub.on_link_opened(
-            link.name,
-            has_replay=link.dialect.has(Feature.REPLAY),
-            has_lost_channels=link.dialect.has(Feature.LOST_CHANNELS),
-        )
+        hub.on_link_opened(link.name)
 
     def on_closed(peer: NodeName) -> None:
         link = open_links.pop(peer, None)

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 ABILITIES: Final = ("redis", "subscribers", "redis_state", "messages")
 """What this program can take over in an upgrade: connections (`redis`), their subscriptions
 (`subscribers`), transactions and scripts (`redis_state`), and the published messages that wait for
-them (`messages`)."""
+them (`messages`). 0.10.0 hands over only what `hello` names."""
 
 FLUSH_S_MIN: Final = 0.2
 FLUSH_S_MAX: Final = 1.0
@@ -169,8 +169,7 @@ class RedisService:
             from meshlb.redis.upgrade import shared_state
 
             shared_state.restore(self._server.counters, state)
-            # Releases up to 0.6.1 do not count remote clients separately, so take all clients.
-            self._gate.remote_clients = state.get("remote_clients", self.accepted)
+            self._gate.remote_clients = state["remote_clients"]
             for name, count in state.get("messages", {}).items():
                 # Another release may have other counters.
                 if hasattr(self.counters, name):
@@ -194,30 +193,19 @@ class RedisService:
             server.use_password(secrets.redis_password, secrets.old_password_digest)
             server.retry_rules_change = None
 
-    async def pause_for_upgrade(
-        self, abilities: Collection[str], *, timeout_s: float
-    ) -> "Sequence[ParkedClient]":
+    async def pause_for_upgrade(self, *, timeout_s: float) -> "Sequence[ParkedClient]":
         """Stop serving for an upgrade, and park the clients that the next process can take over.
 
         No further command is read from a parked client, so that its connection can move.
 
         The other clients are disconnected: they connect again, and wait for the next process.
 
-        Args:
-            abilities: the `ABILITIES` of the next process.
-
         Returns:
             The clients whose connections can be moved, see `RedisServer.pause_for_upgrade`.
         """
         if self._server is None:
             return ()
-        parked = await self._server.pause_for_upgrade(
-            can_hand_over="redis" in abilities,
-            with_subscriptions="subscribers" in abilities,
-            with_all_state="redis_state" in abilities,
-            with_messages="messages" in abilities,
-            timeout_s=timeout_s,
-        )
+        parked = await self._server.pause_for_upgrade(timeout_s=timeout_s)
         self._server.stop()
         return parked
 

@@ -87,13 +87,6 @@ async def notify_main_pid(pid: int) -> None:
         await send_when_possible(sock, b"MAINPID=%d" % pid)
 
 
-async def turn_watchdog_off() -> None:
-    """Turn the watchdog off until a restart, or until a new process calls `notify_ready`."""
-    if watchdog_timeout_s():
-        with contextlib.suppress(OSError), connect_to_supervisor() as sock:
-            await send_when_possible(sock, f"{WATCHDOG_VARIABLE}=0".encode())
-
-
 def watchdog_timeout_s() -> float:
     """Return how long the supervisor waits for a sign of life; 0 if it expects none."""
     timeout = os.environ.get(WATCHDOG_VARIABLE, "")

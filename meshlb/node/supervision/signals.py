@@ -12,7 +12,7 @@ then reach the successor in one of three ways:
 2. Other supervisors cannot be told. So the old process stays, and stands in for the node: it
    forwards signals through a Unix socket (`channel`). Once its own work is done, it executes the
    small program `stand_in.py`, which ends when the node does. Further upgrades pass the channel on.
-3. systemd waits only for its own children. A node that a script or a release up to 0.2.0.dev0 has
+3. systemd waits only for its own children. A node that a script has
    started becomes systemd's child only when its parent ends. In the interim, an extra process that
    runs `stand_in.py` is systemd's main process.
 
@@ -270,8 +270,8 @@ class Supervision:
             # after a stop request, it no longer accepts another main process.
             return SuccessorProcess(pid, channel)
         if not is_main_pid_set and not _has_message(channel):
-            # Like way 3, but without a channel. A successor that has not sent its PID is of a
-            # release up to 0.2.0.dev0, and cannot make itself the main process.
+            # Like way 3, but without a channel. A successor that has not sent its PID does not make
+            # itself the main process.
             await _start_interim(pid, fallback_pid=os.getpid())
         channel.close()
         return None

@@ -4,7 +4,7 @@ A supervisor, a shell or a container takes the end of the process that it has st
 the node. So that process becomes this small program, and ends when the node does (`StandIn.wait`).
 
 systemd can be told of another process. But it does not wait for the end of one that is not its own
-child. A node that a script or a release up to 0.2.0.dev0 has started becomes systemd's child only
+child. A node that a script has started becomes systemd's child only
 once its parent has ended. Until then this program is the unit's main process; it forks to become a
 child of systemd (`StandIn.become_main`).
 
@@ -63,7 +63,7 @@ class StandIn:
     def __init__(self, channel: socket.socket, node_pid: int) -> None:
         """Begin to forward signals to the node.
 
-        `channel` leads to the node's process, unless that runs a release up to 0.2.0.dev0.
+        `channel` leads to the node's process.
         """
         channel.setblocking(True)
         self._channel = channel

@@ -30,7 +30,7 @@ from meshlb.core.pins.pin import LIFETIME_S_MAX
 from meshlb.counters import ListenerCounters, QueueCounters, WorkerCounters, total
 from meshlb.errors import HandOverError
 from meshlb.hooks import Notification
-from meshlb.model import POSITIONS, BackendName, PoolName, SessionKey, StreamAction
+from meshlb.model import BackendName, PoolName, SessionKey, StreamAction
 from meshlb.net.containment import Contained, run_once
 from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.proxy.admission.access_policy import ClientCredentials
@@ -45,7 +45,8 @@ from meshlb.proxy.upgrade.staying_connections import (
     decide_access,
 )
 from meshlb.tunnel.room_register import RoomBackend, RoomReport
-from meshlb.upstream.backend import ALL_ADDRESSES, Backend
+from meshlb.upstream.backend import Backend
+from meshlb.version import is_too_old
 from meshlb.wire.topics import PayloadCodec, pack
 from meshlb.workers.upgrade.control_channel import ControlChannel
 from meshlb.workers.upgrade.pin_queries import answer_queries, unpack_queries
@@ -95,10 +96,10 @@ class EarlierProcessRecord:
         version: the release of its program.
         replaced_at: when it was replaced, in seconds of the monotonic clock.
         listeners: for each listener, the number of its clients and the number of its tunnels.
-        websockets: the number of its WebSockets; 0 if its release does not report it.
+        websockets: the number of its WebSockets.
         tunnels_of: the same for its other tunnels, by `ConnectionKind`.
         backends: the number of its requests and tunnels at each backend.
-        tunnels: the number of its tunnels, by `pool/backend`; empty if its release does not say.
+        tunnels: the number of its tunnels, by `pool/backend`.
         waiting: the number of its requests in the queue of each backend, by `pool/backend`.
         logins: for its clients that are logged in on their connection (NTLM, Negotiate), the
             settings and the backend that must stay the same if they are to send more requests.
@@ -275,7 +276,7 @@ class EarlierProcesses:
             case "counted":  # By how much its counters have grown.
                 self._reported_counters.retire(WorkerCounters.unpack_known(payload["counts"]))
             case "sessions":  # The pins that its connections still use.
-                rule_label = str(payload.get("rule", ""))  # Releases up to 0.9.0 send none.
+                rule_label = str(payload.get("rule", ""))
                 for number, (key, ttl_s) in enumerate(payload["keys"], 1):
                     self._renew(SessionKey(key), rule_label, min(float(ttl_s), LIFETIME_S_MAX))
                     if number % PINS_PER_BATCH_MAX == 0:
@@ -347,15 +348,20 @@ class EarlierProcesses:
         )
         for rank, process in enumerate(lingering):
             age_s = time.monotonic() - process.replaced_at
-            has_timed_out = age_s >= node_settings.linger_timeout_s
+            reason = ""
+            if is_too_old(process.version):
+                reason = "its release is too old"
+            elif age_s >= node_settings.linger_timeout_s:
+                reason = "linger_timeout has passed"
+            elif rank >= PROCESSES_MAX:
+                reason = "there are too many"
             # Wait for its `hello`, which has its PID and age, but not forever: it may never come.
-            may_be_stopped = process.pid or age_s >= EXIT_S_MAX
-            if may_be_stopped and (has_timed_out or rank >= PROCESSES_MAX):
+            if reason and (process.pid or age_s >= EXIT_S_MAX):
                 log.warning(
                     "closing the connections of an earlier process",
                     pid=process.pid,
                     connections=process.connections,
-                    reason="linger_timeout has passed" if has_timed_out else "there are too many",
+                    reason=reason,
                 )
                 process.stop(node_settings.shutdown_timeout_s)
             invalid_logins = [
@@ -487,8 +493,6 @@ class EarlierProcesses:
             if not process.channel.has_capacity:
                 continue
             if streams is StreamAction.KEEP:
-                # Releases up to 0.8.1 ignore `streams`, and would end the event streams at once.
-                # They also ignore an unknown command, so their tunnels stay open until the cut.
                 process.channel.put(
                     "close_only_tunnels",
                     backend=backend,
@@ -508,9 +512,6 @@ class EarlierProcesses:
             # A repetition is not queued behind messages that the process has yet to read.
             if process.channel.is_flushed or not is_repeated:
                 process.channel.put("cut_off", backend=ref, ips=server.ips)
-                if server.ips == ALL_ADDRESSES:
-                    # Releases up to 0.3.2 know only this command; `POSITIONS` selects all tunnels.
-                    process.channel.put("close", backend=ref, upto=POSITIONS)
 
     async def ask(self, what: str, *, timeout_s: float, **payload: Any) -> bool:
         """Send the query `what` to all earlier processes; return whether any answers "busy"."""

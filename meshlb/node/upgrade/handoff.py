@@ -71,7 +71,7 @@ class NodeState(NamedTuple):
     proxy_habits: Sequence[Sequence[Any]] = ()
     """The sightings of `ForwardedGuard`, each followed by three durations that 0.10.0 reads."""
     moves: Sequence[Any] = ()
-    """The sums of moved sessions; see `RecentMoves.pack`. Releases up to 0.9.1 have none."""
+    """The sums of moved sessions; see `RecentMoves.pack`."""
     are_rooms_fenced: bool = False
     """Whether the node refuses rooms, because the members that it cannot reach may move them."""
     down_before_cut: Sequence[str] = ()
@@ -85,7 +85,7 @@ class NodeState(NamedTuple):
     def pack(self) -> dict[str, Any]:
         """Return the payload of the message `sockets`."""
         state = self._asdict() | {"onsets": dict(self.onsets)}
-        # Releases up to 0.2.0.dev0 expect these two in a list of their own.
+        # Other releases expect these two in a list of their own.
         known = [dict(state.pop("members")), dict(state.pop("addresses"))]
         return {"known": known, "state": state}
 

@@ -89,8 +89,8 @@ async def check_release(path: Path, release: str) -> UpgradeCheck:
     if release not in UNKNOWN_TO:
         return UpgradeCheck(faults=[f"meshlb {__version__} does not know the options of {release}"])
 
-    def check_as_it_reads(_: Document, directory: Path) -> Iterator[str]:
-        return unknown_options(release, read_without_marked_lines(path), directory)
+    def check_as_it_reads(_document: Document, _directory: Path) -> Iterator[str]:
+        return unknown_options(release, read_without_marked_lines(path))
 
     try:
         await in_own_thread(partial(load, path, extra_check=check_as_it_reads))

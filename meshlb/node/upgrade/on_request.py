@@ -7,7 +7,7 @@ Spec: protocol/spec/broadcast.md, B120.
 """
 
 import os
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -24,7 +24,6 @@ from meshlb.node.config.reloading import Reloader
 from meshlb.node.upgrade import obstacles
 from meshlb.node.upgrade.upgrading import INTERNAL_ERROR, Upgrader
 from meshlb.wire.upgrades import UpgradeQuery, UpgradeReport
-from meshlb.wire.versions import Feature
 
 REPORT_S_MAX: Final = 2.0
 """How long members may take to report their state; then they are missing from the result."""
@@ -48,15 +47,12 @@ class RequestedUpgrades:
         *,
         upgrade: Callable[[], Awaitable[object]],
         why_not_ready: Callable[[], str],
-        downgrade_warnings: Callable[[str], Iterable[str]],
     ) -> None:
         """Store the dependencies; `run` starts to answer.
 
         Args:
             path: this node's configuration file.
             upgrade: begins the upgrade of this node.
-            downgrade_warnings: returns warnings about what a downgrade to the given release would
-                break.
         """
         self._mesh = mesh
         self._upgrader = upgrader
@@ -64,7 +60,6 @@ class RequestedUpgrades:
         self._path = path
         self._upgrade = upgrade
         self._why_not_ready = why_not_ready
-        self._downgrade_warnings = downgrade_warnings
         self._upgrade_requested = trio.Event()
         self._check_lock = trio.Lock()
         self._refusals: Sequence[str] = ()
@@ -77,7 +72,6 @@ class RequestedUpgrades:
             UpgradeQuery,
             UpgradeReport,
             self._answer,
-            feature=Feature.UPGRADES,
             with_witnesses=True,
             refusal=lambda: UpgradeReport(*self._state(), faults=(LOCKED_DOWN_MESSAGE,)),
         )
@@ -124,10 +118,7 @@ class RequestedUpgrades:
                     check = await obstacles.check_installed(self._path, self._reloader.settings)
 
         faults = truncate_errors(check.faults)
-        warnings = (
-            () if faults else truncate_errors(self._downgrade_warnings(query.release), "… and more")
-        )
-        return UpgradeReport(*state, check.installed, check.has_changes, faults, warnings)
+        return UpgradeReport(*state, check.installed, check.has_changes, faults)
 
     def _state(self) -> tuple[int, str, bool]:
         """Return the PID, why the node is not ready, and whether its container ends with it."""

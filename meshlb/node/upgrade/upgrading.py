@@ -11,7 +11,7 @@ says what the process does in between.
                     names the version of these channels
     old   watched   which process the node's supervisor watches, see `supervision.signals`
     old   redis     its Redis clients, see `redis.upgrade.client_handover`
-    old   flows …   its UDP flows, see `proxy.upgrade.flow_handover`; only if `hello` asks for them
+    old   flows …   its UDP flows, see `proxy.upgrade.flow_handover`
     new             opens the store, joins, and accepts clients once its table is in sync
     new   ready     the number of its processes that serve clients
     old   line …    the sockets over which connections move, see `proxy.upgrade.handover`; each
@@ -39,7 +39,7 @@ import socket
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import structlog
 import trio
@@ -61,6 +61,7 @@ from meshlb.node.upgrade.handoff import NodeState
 from meshlb.node.upgrade.new_program import NewProgram, upgrade_command
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from meshlb.store.directory import StoreDirectory
+from meshlb.version import OLDEST_RELEASE, UPGRADE_PATH, is_too_old
 from meshlb.workers.upgrade import control_channel
 
 if TYPE_CHECKING:
@@ -204,29 +205,24 @@ async def _start_successor(argv: Sequence[str], own_identity: Mapping[str, Any])
             # The keys of the payload say what the new release can do; see
             # `NodeHandoff.request_sockets`.
             successor.admin = hello.payload.get("admin")
-            successor.redis_abilities = {
-                ability for ability in ABILITIES if hello.payload.get(ability)
-            }
             successor.supports_lingering = control_channel.VERSION in hello.payload.get(
                 "earlier", ()
             )
-            successor.accepts_flows = successor.supports_lingering and "flows" in hello.payload
-            successor.feeds_watchdog = "watchdog" in hello.payload
             successor.knows_state_folders = "state_folder" in hello.payload
 
         if hello.what == "faults":
             raise UpgradeError("the new program rejects the configuration", hello.payload)
         if hello.what != "hello" or hello.payload["conversation"] != PROTOCOL_VERSION:
             raise UpgradeError("the new program does not know how to take over from this one")
+        if is_too_old(version := hello.payload["version"]):
+            raise UpgradeError(
+                f"meshlb {version} is too old to take over; downgrade all nodes to"
+                f" {OLDEST_RELEASE} first"
+            )
         if hello.payload["identity"] != own_identity:
             raise UpgradeError(
                 "the new configuration belongs to a different node; that needs a restart"
             )
-
-        # "named" says that the new program leaves it to this process to name it to systemd.
-        if not hello.payload.get("named"):
-            # A release up to 0.2.0.dev0 expects to be a child of this process.
-            await program.adopt()
     except trio.TooSlowError:
         await successor.give_up()
         raise UpgradeError(f"the new program did not start within {START_S_MAX:g} s") from None
@@ -251,12 +247,8 @@ class Successor:
     Attributes:
         program: its process.
         admin: the address of the admin API in its configuration; None if it does not send one.
-        redis_abilities: what it can take over of Redis clients; see `redis_service.ABILITIES`.
         supports_lingering: whether it can look after old processes that linger for their
             connections.
-        accepts_flows: whether it can continue UDP flows; releases up to 0.3.2 cannot.
-        feeds_watchdog: whether it feeds systemd's watchdog under load; releases up to 0.6.0 may
-            not.
         knows_state_folders: whether it can use a state folder; releases up to 0.10.0 cannot.
         has_served: whether it has reported that it serves clients.
     """
@@ -266,8 +258,7 @@ class Successor:
         self._channel = channel
         self.admin: str | None = None
         self.has_served = False
-        self.redis_abilities: set[str] = set()
-        self.supports_lingering = self.accepts_flows = self.feeds_watchdog = False
+        self.supports_lingering = False
         self.knows_state_folders = False
         self._their_control_sockets: list[socket.socket] = []
         """The new process's ends of the pairs from `open_control_sockets`, to be sent to it."""
@@ -366,7 +357,7 @@ class Successor:
         self, serving: Serving, sockets_message: FdMessage, other_messages: Sequence[FdMessage]
     ) -> FdMessage:
         """Send all that the new process needs before it serves, and return its `ready`."""
-        flows = release_flows(serving.plane) if self.accepts_flows else []
+        flows = release_flows(serving.plane) if self.supports_lingering else []
         # These keys tell the new process what to expect; see `NodeHandoff.request_sockets`. "names"
         # says that this process will name the new one to systemd as the main process. "room_names"
         # says that equal names under a pool's different `shared` rules can be one room (a session
@@ -467,9 +458,8 @@ class NodeHandoff:
 
     Attributes:
         control_sockets: after `request_sockets`, the control channels to the previous process and
-            its workers; releases up to 0.2.0.dev0 send them later.
-        redis_clients: after `request_sockets`, the Redis clients that move here; those of releases
-            up to 0.2.0.dev0 are read later.
+            its workers.
+        redis_clients: after `request_sockets`, the Redis clients that move here.
     """
 
     def __init__(self, channel: FdChannel) -> None:
@@ -482,8 +472,6 @@ class NodeHandoff:
         """The message that says which process the supervisor watches; None until it has arrived."""
         self._will_be_made_main = False
         """Whether the previous process will name this one to systemd as the main process."""
-        self._could_merge_names = True
-        """Whether the previous release could merge the names of rooms; those up to 0.6.1 cannot."""
 
     @classmethod
     def from_environment(cls) -> "NodeHandoff | None":
@@ -504,14 +492,14 @@ class NodeHandoff:
         """Send `hello`, and return the message `sockets`; the caller owns the sockets in it.
 
         Raises:
-            HandOverError: the old process has cancelled the upgrade.
+            HandOverError: the old process has cancelled the upgrade, or its release is too old.
         """
         hello = {
             "conversation": PROTOCOL_VERSION,
             "version": __version__,
             "identity": identity(settings),
             "admin": str(settings.admin.bind),
-            # The other keys say what this release can do; `_start_successor` reads them.
+            # The other keys say what this release can do. 0.10.0 reads all but "state_folder".
             **dict.fromkeys(ABILITIES, True),
             "named": True,  # The old process may name this one to systemd as the main process.
             "flows": True,
@@ -522,8 +510,11 @@ class NodeHandoff:
         await self._channel.send(FdMessage("hello", hello))
 
         sockets_message = await self._channel.expect("sockets")
+        # `OLDEST_RELEASE` is the first to send this part of its state.
+        if "moves" not in sockets_message.payload.get("state", ()):
+            sockets_message.close()
+            await self._refuse_old_process()
         self._will_be_made_main = sockets_message.payload.get("names", False)
-        self._could_merge_names = sockets_message.payload.get("room_names", False)
         if sockets_message.payload.get("earlier"):
             self.control_sockets = (await self._channel.expect("earlier")).sockets
             self._watched_message = await self._channel.expect("watched")
@@ -533,6 +524,16 @@ class NodeHandoff:
                 self._flows.append(await self._channel.expect("flows"))
         return sockets_message
 
+    async def _refuse_old_process(self) -> NoReturn:
+        """Make the previous process resume, before this one has touched the stores."""
+        fault = f"the running release is too old; {UPGRADE_PATH}"
+        with contextlib.suppress(HandOverError):
+            await self._channel.send(FdMessage("faults", [fault]))
+            # That process reads the fault only after it has sent everything, and then hangs up.
+            while True:
+                (await self._channel.receive()).close()
+        raise HandOverError(fault)
+
     def pass_to_serving(self, serving: Serving) -> None:
         """Give `serving`, which accepts no clients yet, the old processes and their UDP flows."""
         for sock in self.control_sockets:
@@ -540,8 +541,6 @@ class NodeHandoff:
         flows = self._flows
         self._flows = []
         adopt_flows(serving.plane, flows)
-        if not self._could_merge_names:
-            serving.postpone_merging_room_names()
 
     async def take_connections(
         self,

@@ -41,8 +41,7 @@ class AcmeChallenge(Action):
         if token:
             for thumbprint, digest in self.responses:
                 proof = b"%b.%b" % (token, thumbprint.encode())
-                # Releases up to 0.2.0.dev0 report no digest; then any token is answered.
-                if not digest or sha256(proof).digest() == digest:
+                if sha256(proof).digest() == digest:
                     return proof
         return b""
 

@@ -20,12 +20,8 @@ from meshlb.net.reactor import Reactor
 from meshlb.net.scheduler import Stage
 from meshlb.outcomes import GAVE_UP_AFTER_S, Reason
 
-SHED_CLIENT_LEFT, SHED_NO_CAPACITY, SHED_WAITED_TOO_LONG = SHED_REASONS = (
-    "left",
-    "no-room",
-    "waited-too-long",
-)
-"""The reasons why a client is shed. Only processes of 0.3.1 or earlier count the last one."""
+SHED_CLIENT_LEFT, SHED_NO_CAPACITY = SHED_REASONS = ("left", "no-room")
+"""The reasons why a client is shed."""
 
 
 class QueuedClient(Abortable, Protocol):

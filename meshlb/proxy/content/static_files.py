@@ -443,11 +443,7 @@ class FileServer:
     """A folder, and the threads that read it."""
 
     def __init__(self, folder: FileFolder, nursery: trio.Nursery) -> None:
-        """Run the threads in `nursery`.
-
-        Running nodes of releases up to 0.3.1 may import this module and call this, so the
-        parameters have to stay as they are.
-        """
+        """Run the threads in `nursery`."""
         self.folder = folder
         self._nursery = nursery
         self._throttle = LogThrottle(LOG_EVERY_S)

@@ -355,8 +355,7 @@ class ListenerContext:
         Args:
             key: the key of the tunnel's sticky session, if any.
             downstream, upstream: its ends towards the client and towards the backend.
-            credentials: what the client has presented. Releases up to 0.2.0.dev0 did not record it,
-                so it may be None.
+            credentials: what the client has presented; None if no access rule applies.
             packed_tally: the tunnel's record for the access log, if that process had one.
         """
         self.clients.tunnel_began()

@@ -542,7 +542,7 @@ class DataPlane:
         change.limit_plan.apply()
         self._factory.buffers.settings = change.settings.node.buffers
         for pool in changed_pools:
-            pool.merge_room_names(merges=self._factory.merges_room_names)
+            pool.merge_room_names(merges=True)
             pool.chooser.room_gate.is_fenced = self.are_rooms_fenced
         with Contained("rooms"):
             if close_room_gates(old_settings, old_pools, change, self.stick_table.now()):
@@ -708,21 +708,6 @@ class DataPlane:
         for tls in self._resources.tls.values():
             tls.use_secrets(cookie_secrets)
         self._resources.forget_destinations()
-
-    def merge_names(self, *, merges: bool) -> None:
-        """Choose whether equal names under different sticky rules are the same room.
-
-        For example, `/ws?pad=a` and `/p/a/txt` may share one pin.
-        """
-        self._factory.merges_room_names = merges
-        for pool in self.pools.values():
-            old_rules = pool.rules
-            pool.merge_room_names(merges=merges)
-            if pool.rules != old_rules and (merges or self.accepting.is_set()):
-                # The session keys of the pool's rooms have changed, so the rooms may move.
-                pool.chooser.room_gate.close(self.stick_table.now())
-        for listener in self.stream_listeners:
-            listener.context.cache.clear()
 
     def fence_rooms(self, *, is_fenced: bool) -> None:
         """Choose whether each request of a room has to ask the main process, which refuses it."""

@@ -3,10 +3,9 @@
 These are the routes of one `group`, and routes that are equal, if they have the same rate and
 burst. They need the same id for their limit, and the same key for each client.
 
-Nodes of different releases count together too, so ids and keys stay those of releases up to 0.9.0
-wherever these were right. `limit_identities` finds the others by comparing all routes of the
-configuration. For example, two routes that differ only in `files` had one id; the second now gets
-another.
+Nodes of different releases count together too, so ids and keys keep their first form wherever that
+is unambiguous. `limit_identities` finds the others by comparing all routes of the configuration.
+For example, two routes that differ only in `files` would have one id, so the second gets another.
 
 Spec: protocol/spec/broadcast.md, B18.
 """

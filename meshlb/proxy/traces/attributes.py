@@ -2,9 +2,6 @@
 
 Reads the same `AccessLine` as the access log. Spans leave the machine, and URLs may have session
 ids, so the values of all parameters are redacted.
-
-A running node of release 0.3.1 may import this module after a newer release has been installed. Its
-`AccessLine` lacks the newer attributes, which are therefore read with `getattr`.
 """
 
 import re
@@ -64,7 +61,7 @@ def attributes_of(line: AccessLine) -> Attributes:
         "url.path": _text(_path_parameter.sub(_redacted, path) if b";" in path else path),
         "url.query": _text(query and _query_parameter.sub(_redacted, query)),
         **_server_attributes(line),
-        "network.peer.address": _text(getattr(line, "peer", b"")),
+        "network.peer.address": _text(line.peer),
         "client.address": line.client,
         "network.protocol.version": line.protocol.removeprefix("HTTP/"),
         "user_agent.original": _text(line.user_agent or b""),
@@ -96,7 +93,7 @@ def _redacted(parameter: re.Match[bytes]) -> bytes:
 
 def _server_attributes(line: AccessLine) -> Attributes:
     """Return the host and port that the client has asked for, perhaps at a trusted proxy."""
-    forwarding_lines = getattr(line, "client_lines", b"")
+    forwarding_lines = line.client_lines
     # After several proxies, each field is a list. Its first item is from the outermost one.
     authority, forwarded_port = (
         (field_value(b"\n" + forwarding_lines, name) or b"").partition(b",")[0].strip()

@@ -9,7 +9,6 @@ is lost or reordered. TLS connections stay, since their keys are in this process
 The old process calls `pause` and `send_connections`, and `resume` if the upgrade fails. The new
 process calls `receive_connections`. They exchange these messages (`FdMessage`) over an `FdChannel`:
 
-    old process   keep             the BPF sockmaps that tunnels of releases up to 0.5.0 are in
     old process   load, load …     a batch of connections; each after the last has been confirmed
     new process   taken, taken …   the confirmation of a batch
     old process   done
@@ -43,15 +42,7 @@ from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.records import dataclass
-from meshlb.tunnel.compat.inherited_sockmaps import (
-    Sockmap,
-    adopt_sockmaps,
-    original_name,
-    packed_slot,
-    packed_sockmaps,
-)
-from meshlb.tunnel.registry import tunnel_renewal_interval_s
-from meshlb.tunnel.tunnel import SockmapSlot, Tunnel, TunnelParams, TunnelState
+from meshlb.tunnel.tunnel import Tunnel, TunnelParams, TunnelState
 from meshlb.tunnel.websocket_closing import WebSocketClosing
 from meshlb.upstream.backend import Backend
 
@@ -166,14 +157,9 @@ class HandoverBatch:
                 "admission": None if credentials is None else credentials.pack(),
                 # This is the tunnel's record for the access log.
                 "tally": None if tunnel.tally is None else tunnel.tally.pack(),
+                # 0.10.0 expects a fifth item, the socket's slot in a BPF sockmap.
                 "tunnel": [
-                    [
-                        end.backlog,
-                        end.at_eof,
-                        end.fin_forwarded,
-                        end.silent_s,
-                        packed_slot(end.slot),
-                    ]
+                    [end.backlog, end.at_eof, end.fin_forwarded, end.silent_s, None]
                     for end in both_ends
                 ],
             }
@@ -247,8 +233,7 @@ def _adopt_client(plane: DataPlane, state: PackedState, sock: socket) -> None:
             address_pair = _unpacked_address_pair(state["ends"], secure=state["secure"])
             expects_proxy_header = listener.settings.proxy_protocol
             # Drop the client if `proxy_protocol` has changed since it connected.
-            # Releases up to 0.2.0.dev0 do not send "is_announced".
-            if state.get("is_announced", expects_proxy_header) != expects_proxy_header:
+            if state["is_announced"] != expects_proxy_header:
                 break
             listener.protocol_choice.adopt(sock, state["client"], address_pair, state["begun"])
             return
@@ -262,41 +247,37 @@ def _adopt_tunnel(
     # listener is gone, any other one stands in for it.
     by_name = {listener.name: listener for listener in reversed(plane.stream_listeners)}
     listener = by_name.get(state["listener"]) or next(iter(by_name.values()), None)
-    downstream_state, upstream_state = map(
-        _unpacked_tunnel_end, (downstream, upstream), state["tunnel"]
-    )
-
-    # Releases up to 0.5.0 may omit a sockmap that they got twice; its sockets would lose bytes.
-    slot = downstream_state.slot or upstream_state.slot
-    lacks_sockmap = slot and slot.sockmap not in plane.tunnels.sockmaps
-    if lacks_sockmap:
-        # The kernel relay is the sockmap through which such a release has relayed the tunnel.
+    # 0.10.0 may have inherited sockets in a BPF sockmap, which lose bytes when they leave that.
+    is_in_sockmap = any(packed[4] for packed in state["tunnel"])
+    if is_in_sockmap:
         log.warning("tunnel reset: it arrived without the kernel relay that it was in")
-    if listener is None or lacks_sockmap:
+    if listener is None or is_in_sockmap:
         for sock in (downstream, upstream):  # A FIN would make the stream look complete.
             with sock, contextlib.suppress(OSError):
                 sock.setsockopt(SOL_SOCKET, SO_LINGER, RESET_ON_CLOSE)
         return
 
+    downstream_state, upstream_state = (
+        TunnelState(sock, *packed[:4])
+        for sock, packed in zip((downstream, upstream), state["tunnel"], strict=True)
+    )
     key = None if state["key"] is None else SessionKey(state["key"])
-    # Releases up to 0.9.0 renew pins too rarely, so their interval is not taken over.
-    renew_every_s = tunnel_renewal_interval_s(state["ttl_s"]) if key else state["renew_every_s"]
     params = TunnelParams(
         _backend_of_tunnel(plane, state),
         ttl_s=state["ttl_s"],
-        renew_every_s=renew_every_s,
+        renew_every_s=state["renew_every_s"],
         idle_s=state["idle_s"],
         is_websocket=state["is_websocket"],
         listener=listener.clients,
-        rule_label=state.get("rule", ""),  # Releases up to 0.5.1 do not record it.
+        rule_label=state["rule"],
     )
-    packed_credentials = state.get("admission")  # Releases up to 0.2.0.dev0 do not record it.
+    packed_credentials = state["admission"]
     # If the tunnel's listener was removed, its stand-in's access rules must not apply to it.
     credentials = None
     if packed_credentials and listener.name == state["listener"]:
         credentials = ClientCredentials.unpack(packed_credentials)
-    # This is the tunnel's record for the access log. Releases up to 0.3.2 send none.
-    tally = None if credentials is None else state.get("tally")
+    # This is the tunnel's record for the access log.
+    tally = None if credentials is None else state["tally"]
     listener.context.adopt_tunnel(params, key, downstream_state, upstream_state, credentials, tally)
 
 
@@ -320,19 +301,6 @@ def _backend_of_tunnel(plane: DataPlane, state: PackedState) -> Backend:
     retired.pool = state["pool"]
     retired.retire()
     return retired
-
-
-def _unpacked_tunnel_end(sock: socket, packed: Sequence[Any]) -> TunnelState:
-    """Return one end of a tunnel from the list that `HandoverBatch.add_tunnel` has packed."""
-    backlog, at_eof, fin_forwarded, silent_s, slot = packed
-    return TunnelState(
-        sock,
-        backlog,
-        at_eof,
-        fin_forwarded,
-        silent_s,
-        None if slot is None else SockmapSlot(original_name(slot[0]), *slot[1:]),
-    )
 
 
 def _packed_address(address: Address) -> list[str | int]:
@@ -385,7 +353,6 @@ async def send_connections(
     websocket_closing = WebSocketClosing()
     deadline = trio.current_time() + (min(timeout_s, MOVE_S_MAX) if lingers else timeout_s)
     try:
-        await sender.send_sockmaps()
         while True:
             while batch := next_batch(plane, sender.batch_size):
                 await sender.send(batch)
@@ -415,14 +382,6 @@ class _BatchSender:
         self.batch_size = min(max(per_channel, 1), MOVES_PER_MESSAGE_MAX)
         """The number of connections in a message, low enough that every new process gets some."""
         self.moved = 0
-
-    async def send_sockmaps(self) -> None:
-        sockmaps = dict(self._plane.tunnels.sockmaps)  # Their last tunnels may end meanwhile.
-        for channel in list(self._channels):
-            try:
-                await channel.send(packed_sockmaps(sockmaps))
-            except HandOverError as error:
-                self._drop_channel(channel, error)
 
     async def send(self, batch: HandoverBatch) -> None:
         """Send `batch` over the next channel. If that fails, its connections continue here."""
@@ -465,14 +424,13 @@ class _BatchSender:
 
 async def receive_connections(plane: DataPlane, channel: FdChannel) -> None:
     """Continue in `plane` with all connections that arrive. Close the channel at the end."""
-    sockmaps: list[Sockmap] = []  # This keeps them open until their tunnels have arrived.
     try:
         while (message := await channel.receive()).what != "done":
-            if message.what == "keep":
-                sockmaps += adopt_sockmaps(message, plane.tunnels.sockmaps)
-            elif message.what == "load":
+            if message.what == "load":
                 adopt_batch(plane, message.payload, message.sockets)
                 await channel.send(FdMessage("taken"))
+            else:
+                message.close()  # 0.10.0 begins with `keep`, which has its sockmaps.
     except HandOverError as error:
         log.warning("a process ended while handing over its connections", reason=str(error))
     finally:

@@ -134,7 +134,7 @@ class DelegatedPolicy(AccessPolicy):
         return bool(self._access_decision(credentials)[1])
 
     def pools_for(self, credentials: ClientCredentials) -> Sequence[str]:
-        """Return the pools that the new process has named; releases up to 0.6.1 name none."""
+        """Return the pools that the new process has named; none until it has answered."""
         access_decision = self._access_decision(credentials)
         return list(access_decision[2]) if len(access_decision) > 2 else ()
 

@@ -59,8 +59,6 @@ class ClientState:
             queue do again and again.
         blocked_s: how much of its timeout a blocking command had used when it was interrupted, so
             that the node's next process can continue it after a hot upgrade; otherwise 0.
-        may_have_lost_scripts: the client was taken over from a process of a release up to
-            0.2.0.dev0, which has not handed over its cached Lua scripts.
         is_connected: returns whether a reply can still reach the client.
         has_closed: returns whether the client has closed its side, though it may still read.
         has_abandoned: returns whether the client has left, and its request is too late to publish.
@@ -106,7 +104,6 @@ class ClientState:
         self.has_blocked = False
         self.may_block = True
         self.blocked_s = 0.0
-        self.may_have_lost_scripts = False
         self._set_defaults()
 
     def _set_defaults(self) -> None:

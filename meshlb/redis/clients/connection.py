@@ -63,7 +63,6 @@ from meshlb.redis.commands.blocking import NoReplyError
 from meshlb.redis.commands.dispatch import execute_and_encode, look_up_call, single_step_plan
 from meshlb.redis.commands.pubsub import drop_abandoned
 from meshlb.redis.commands.running import Call, may_run_without_task, run_without_task
-from meshlb.redis.commands.scripting import calls_unknown_script
 from meshlb.redis.keys.attempts import NeedsTask
 from meshlb.redis.keys.changes import (
     CombinedChange,
@@ -638,13 +637,6 @@ class Connection:
             return partial(_raise, error)  # `_serve` reports it, behind the earlier replies.
         if request is None:
             return None
-
-        if self.client.may_have_lost_scripts and calls_unknown_script(request):
-            # The script was lost in an upgrade. A client that has loaded it does not expect
-            # NOSCRIPT, least of all within a transaction. So disconnect the client: it loads its
-            # scripts again on a new connection.
-            self.tally.note_end(EndedBy.NODE)
-            return self._mark_leaving
 
         # A drain may wait until the client has released its locks, which are keys that it has set
         # with `SET … NX`. So note requests of that length, and during a drain all requests, since

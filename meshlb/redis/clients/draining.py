@@ -49,10 +49,6 @@ class DrainMode(IntEnum):
     """The client can reconnect to the same address, which this or another node will be serving."""
     HAND_OVER = auto()
     """The node's next process can take over the connection, in a hot upgrade."""
-    HAND_OVER_SUBSCRIPTIONS = auto()
-    """The next process can take over the client's subscriptions, too."""
-    HAND_OVER_ALL = auto()
-    """The next process can take over the client's transaction and the cached scripts, too."""
 
 
 class DrainProgress:

@@ -44,7 +44,6 @@ from meshlb.redis.clients.draining import DrainMode
 from meshlb.redis.clients.gate import PROTOCOL, REFUSALS, ClientGate
 from meshlb.redis.clients.liveness import KEEPALIVE_S, StallDetector
 from meshlb.redis.clients.port import RedisPort
-from meshlb.redis.commands.scripting import SCRIPTS
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol import resp
 from meshlb.redis.pubsub.hub import Hub
@@ -257,34 +256,16 @@ class RedisServer:
         await trio.lowlevel.checkpoint()
         self._hub.resume()
 
-    async def pause_for_upgrade(
-        self,
-        *,
-        can_hand_over: bool,
-        timeout_s: float,
-        with_subscriptions: bool = False,
-        with_all_state: bool = False,
-        with_messages: bool = False,
-    ) -> list[ParkedClient]:
+    async def pause_for_upgrade(self, *, timeout_s: float) -> list[ParkedClient]:
         """Stop accepting for a hot upgrade, and park or disconnect all clients.
 
         Args:
-            can_hand_over: whether the node's next process can take over connections.
             timeout_s: the time limit for each phase.
-            with_subscriptions: whether that process can take over their subscriptions, too.
-            with_all_state: whether it can take over transactions and scripts, too.
-            with_messages: whether it delivers the messages that this process keeps back.
 
         Returns:
             The parked connections. Send them to the next process, or give them back to `adopt`.
         """
-        if with_all_state:
-            mode = DrainMode.HAND_OVER_ALL
-        elif not can_hand_over or SCRIPTS:
-            # Cached scripts would be lost, which a client does not expect on an open connection.
-            mode = DrainMode.RECONNECT
-        else:
-            mode = DrainMode.HAND_OVER_SUBSCRIPTIONS if with_subscriptions else DrainMode.HAND_OVER
+        mode = DrainMode.HAND_OVER
 
         # Deal with stuck clients first, while all other clients are still being served.
         await self._cut_stuck_clients(mode, after_s=timeout_s)
@@ -293,19 +274,7 @@ class RedisServer:
 
         async with trio.open_nursery() as nursery:
             # Parked clients wait for the next process, so no stuck client may delay it for long.
-            # The modes are ordered: higher ones preserve more of a client's state.
-            if mode >= DrainMode.HAND_OVER:
-                nursery.start_soon(keep_running, COMPONENT, self._keep_cutting_stuck_clients, mode)
-            loses_messages = not (with_messages and self._hub.can_keep_back_all)
-            if mode >= DrainMode.HAND_OVER_SUBSCRIPTIONS and loses_messages:
-                # If a release up to 0.8.1 is involved, subscribers go last, so that they get all
-                # that is published until then.
-                non_subscribers = {
-                    connection
-                    for connection in self._connections
-                    if not connection.client.has_subscriptions
-                }
-                await self.drain_clients(mode, timeout_s=timeout_s, only=non_subscribers)
+            nursery.start_soon(keep_running, COMPONENT, self._keep_cutting_stuck_clients, mode)
             self._hub.pause()
             await self.drain_clients(mode, timeout_s=timeout_s)
             nursery.cancel_scope.cancel()

@@ -38,8 +38,7 @@ class ConnectionTally:
 
     def restore(self, state: dict[str, Any]) -> None:
         """Continue with the counts of the process that has handed the client over."""
-        tally = state.get("tally", (0.0, 0, 0, 0))  # Releases up to 0.3.2 do not send it.
-        age_s, self.sent_bytes, self.received_bytes, self.commands = tally
+        age_s, self.sent_bytes, self.received_bytes, self.commands = state["tally"]
         self._started_at -= age_s
 
     def log_line(self) -> ConnectionLine:

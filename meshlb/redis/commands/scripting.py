@@ -131,12 +131,6 @@ SCRIPTS: Final = ScriptCache()
 """The cache of scripts by their SHA-1 hashes, which all clients of this node share."""
 
 
-def calls_unknown_script(request: Request) -> bool:
-    """Return whether `request` calls a script by a hash that is not cached."""
-    is_evalsha = len(request) > 1 and request[0].upper() in (b"EVALSHA", b"EVALSHA_RO")
-    return is_evalsha and request[1] not in SCRIPTS
-
-
 class _Invocation(NamedTuple):
     """One call of a script by a client; `keys` and `arguments` are the script's KEYS and ARGV."""
 
@@ -585,6 +579,4 @@ async def _script_exists(client: ClientState, keyspace: Keyspace, arguments: Req
 @COMMANDS.task("SCRIPT|FLUSH", 0, 1)
 async def _script_flush(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     SCRIPTS.clear()
-    # The client now expects NOSCRIPT, so an unknown hash no longer means a loss in an upgrade.
-    client.may_have_lost_scripts = False
     return OK

@@ -298,8 +298,7 @@ class ChangeAttempt:
         keeps_content = value is not None and current is not None and value.data == current.data
         # A renewal stores no parts, for which a full store has no room. But a transaction stores
         # the old and the new value together, and may need the space that a split frees.
-        # `may_divide` says that the releases of all members can read parts.
-        may_split = self._parts.may_divide and (self._parts.is_in_transaction or not keeps_content)
+        may_split = self._parts.is_in_transaction or not keeps_content
         room_bytes = self._parts.inline_room_bytes(self.key, len(parts_before.names))
         if may_split and _needs_split(value, content, current, room_bytes):
             # A stream's new entries may move to chunks only in a transaction, which stores these

@@ -31,16 +31,10 @@ A version that this release does not know is refused, with an error that asks fo
 """
 
 LIST_VERSION: Final = 3
-"""The format version of lists without parts.
-
-Releases up to 0.1.0 report that they cannot read such a value, and leave it unchanged.
-"""
+"""The format version of lists without parts."""
 
 STREAM_WITH_GAPS_VERSION: Final = 3
-"""The format version of streams with deleted entries.
-
-Releases up to 0.2.0.dev0 cannot read such a value, and leave it unchanged.
-"""
+"""The format version of streams with deleted entries."""
 
 DIVIDED_VERSION: Final = 2
 """The format version of divided hashes, sets, sorted sets and lists, and of their parts."""
@@ -320,7 +314,6 @@ def _pack_stream(stream: EntryStream) -> list[Any]:
     tail = [[*entry.id, list(entry.fields)] for entry in stream.tail]
     deleted_ids = [half for entry_id in stream.deleted_ids for half in entry_id]
     packed = [stream.uid, *stream.last_id, stream.trimmed_count, chunks, tail]
-    # Releases up to 0.9.0 ignore the tags, and drop them when they change the stream.
     tags = [chunk.tag for chunk in stream.chunks]
     if any(tags):
         return [*packed, deleted_ids, tags]

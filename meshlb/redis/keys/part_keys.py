@@ -2,8 +2,8 @@
 
 A part of a hash, set or list has one stored key, with a hash of its owner and its random name. A
 chunk of a stream has up to two, in a hidden database. The *shared* key is derived from the chunk's
-position in the stream, so both sides of a partition may give it different entries. Releases up to
-0.9.0 know only that one. The *private* key also has the chunk's tag, and so only ever one content.
+position in the stream, so both sides of a partition may give it different entries. Some stored
+chunks have only that key. The *private* key also has the chunk's tag, and so only ever one content.
 
 Spec: protocol/spec/values.md, "Large keys".
 """

@@ -215,11 +215,6 @@ class Parts:
         self._stored_by_transaction: list[StoredParts] = []
 
     @property
-    def may_divide(self) -> bool:
-        """Whether all members of the cluster can read keys that are divided into parts."""
-        return self._values.may_divide
-
-    @property
     def is_in_transaction(self) -> bool:
         """Whether this instance belongs to a transaction."""
         return self._snapshot is not None

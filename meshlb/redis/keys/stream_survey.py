@@ -1,7 +1,7 @@
 """Visits all streams that have chunks, also those that no client uses at this node.
 
 The survey finds the streams that are large (see `stream_sizes`), and those that have dated chunks
-(see `compat.dated_chunks`). It reads only this node's own records.
+(see `dated_chunks`). It reads only this node's own records.
 """
 
 from contextlib import suppress
@@ -11,7 +11,7 @@ import trio
 
 from meshlb.core.consensus.value import SharedValues
 from meshlb.errors import ValuesError
-from meshlb.redis.compat.dated_chunks import undate_streams
+from meshlb.redis.keys.dated_chunks import undate_streams
 from meshlb.redis.keys.document import DocumentError, decode_stream
 from meshlb.redis.keys.part_keys import CHUNK_RANGE
 from meshlb.redis.keys.stream_sizes import StreamSizes

@@ -35,11 +35,6 @@ class ValueLayer(SharedValues, Generic[Wrapped]):
         """The limit on the size of one value."""
         return self._values.value_bytes_max
 
-    @property
-    def may_divide(self) -> bool:
-        """Whether all cluster members can read a key that is divided among several values."""
-        return self._values.may_divide
-
     def delete_hidden(self, key: bytes) -> None:
         """Permanently delete the value of `key` if it is hidden because it seems expired.
 

@@ -229,22 +229,14 @@ class Hub:
 
     # Called for other members ------------------------------------------------------------
 
-    def on_link_opened(
-        self, peer: NodeName, *, has_replay: bool, has_lost_channels: bool = False
-    ) -> None:
+    def on_link_opened(self, peer: NodeName) -> None:
         """Continue the exchange of messages with `peer`, which has just connected.
 
         Call `on_postings_missed` first.
-
-        Args:
-            has_replay: whether the peer's release sends and asks for missed messages.
-            has_lost_channels: whether it also understands the channels of lost messages.
         """
         self._keep_events_for(peer)  # The link may replace an open one.
-        self._sender.on_link_opened(
-            peer, has_replay=has_replay, has_lost_channels=has_lost_channels
-        )
-        self._receiver.on_link_opened(peer, has_replay=has_replay)
+        self._sender.on_link_opened(peer)
+        self._receiver.on_link_opened(peer)
         self.jobs.submit(self._request(peer))
 
     def on_link_closed(self, peer: NodeName, end: LinkEnd = LinkEnd.LOST) -> None:
@@ -376,11 +368,6 @@ class Hub:
 
     # Called in an upgrade ----------------------------------------------------------------
 
-    @property
-    def can_keep_back_all(self) -> bool:
-        """Whether `pause` loses nothing; peers of releases up to 0.8.1 send no message again."""
-        return not self._receiver.has_peers_without_replay
-
     def pause(self) -> None:
         """Keep further messages back, so that the subscribers can move to the next process."""
         self._receiver.is_paused = True
@@ -402,15 +389,14 @@ class Hub:
         }
 
     def restore(self, state: dict[str, Any] | None) -> None:
-        """Start paused, before any link has opened; releases up to 0.8.1 leave no `state`."""
+        """Start paused, before any link has opened; `state` is None after a start."""
         # Without a state, the subscribers may already have any message from before this moment.
         self._receiver.receiving_since = self.now()
         if state is not None:
             self._sender.restore(state["sender"])
             paused_at = self._sender.absent_since.get(THIS_NODE, -math.inf)
             self._receiver.restore(state["receiver"], paused_at=paused_at)
-            if "receiving_since" in state:  # Builds before 0.9.0 may lack it.
-                self._receiver.receiving_since = state["receiving_since"]
+            self._receiver.receiving_since = state["receiving_since"]
             self._event_demand.restore(state["event_demand"])
             # Releases up to 0.10.0 do not say when they have skipped an event.
             self._event_demand.skipped_by = state.get("event_skipped_by", self.now())

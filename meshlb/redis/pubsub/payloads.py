@@ -177,7 +177,7 @@ class LostChannels(NamedTuple):
 
 
 UNKNOWN_CHANNELS: Final = LostChannels(0, ())
-"""The report of a sender that does not know the channels, such as a release up to 0.9.0."""
+"""The report of a sender that does not know the channels."""
 
 
 class ReplayStart(NamedTuple):

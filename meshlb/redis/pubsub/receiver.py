@@ -238,8 +238,7 @@ class _Source:
 class _Link:
     """What lasts only as long as the link to a peer."""
 
-    source: _Source | None
-    """None for a peer of a release up to 0.8.1."""
+    source: _Source
     requested_at: float = -math.inf
     received_bytes: int = 0
     """How much has arrived since `ACKNOWLEDGE_EVERY_BYTES` was last reached."""
@@ -265,19 +264,17 @@ class PublicationReceiver:
         self._acknowledged_at = -math.inf
         self.is_paused = False
 
-    def on_link_opened(self, peer: NodeName, *, has_replay: bool) -> None:
-        """Note a new link; a peer that `has_replay` sends nothing on it before `request`."""
+    def on_link_opened(self, peer: NodeName) -> None:
+        """Note a new link; the peer sends nothing on it before `request`."""
         self.on_link_closed(peer)  # The new link may have replaced an open one.
-        source = None
-        if has_replay:  # Otherwise the position stays, as the peer's downgrade may yet fail.
-            source = self._sources.get(peer) or _Source(interrupted_at=self._now())
-            keep_newest(self._sources, peer, source, SOURCES_MAX)
+        source = self._sources.get(peer) or _Source(interrupted_at=self._now())
+        keep_newest(self._sources, peer, source, SOURCES_MAX)
         self._links[peer] = _Link(source)
 
     def on_link_closed(self, peer: NodeName, end: LinkEnd = LinkEnd.LOST) -> None:
         """Drop a publication of `peer` that has arrived only in part."""
         link = self._links.pop(peer, None)
-        if link is not None and link.source is not None:
+        if link is not None:
             link.source.interrupt(self._now(), end)
 
     @property
@@ -290,15 +287,10 @@ class PublicationReceiver:
         """The linked peers that have answered a `request`."""
         return {peer for peer, source in self._sources.items() if source.interrupted_at is None}
 
-    @property
-    def has_peers_without_replay(self) -> bool:
-        """Whether there is a link to a peer of a release up to 0.8.1."""
-        return any(link.source is None for link in self._links.values())
-
     def _is_waiting_for(self, peer: NodeName) -> bool:
         """Return whether `peer` has a link, and has yet to answer a `request` on it."""
         link = self._links.get(peer)
-        return bool(link and link.source and link.source.interrupted_at is not None)
+        return link is not None and link.source.interrupted_at is not None
 
     def is_request_overdue(self, peer: NodeName) -> bool:
         """Return whether to call `request` again; see `REQUEST_AGAIN_S`."""
@@ -343,8 +335,9 @@ class PublicationReceiver:
     def on_start(self, peer: NodeName, start: ReplayStart) -> list[Loss]:
         """Continue at the position in `start`; return what is lost before it."""
         link = self._links.get(peer)
-        if link is None or (source := link.source) is None or self.is_paused:
+        if link is None or self.is_paused:
             return []
+        source = link.source
         now = self._now()
         losses = []
         if source.interrupted_at is not None and (loss := source.restart(start, now)):
@@ -405,11 +398,7 @@ class PublicationReceiver:
             ValueError: the part is malformed.
         """
         link = self._links.get(peer)
-        if link is None:
-            return None
-        if link.source is None:  # The peer will not send it again, so even a paused node takes it.
-            return link.joiner.join(part)
-        if self.is_paused:
+        if link is None or self.is_paused:
             return None
         publication = link.joiner.join(part)
         link.received_bytes += len(part.data) + ENTRY_OVERHEAD_BYTES

@@ -151,10 +151,5 @@ class ReplayLog:
         self.dropped_at_s = state["dropped_at_s"]
         for encoded, time_s in zip(state["encoded"], state["published_at_s"], strict=True):
             self.append(encoded, time_s)
-        if "dropped_channels" in state:
-            self.dropped_channels.restore(state["dropped_channels"])
-            self._last_dropped = {LogLimit(limit): last for limit, last in state["last_dropped"]}
-        else:  # Releases up to 0.9.0 do not say what they have dropped, or why.
-            self.dropped_channels.forget_through(self.first - 1)
-            is_full = self.size_bytes > LOG_BYTES_MAX // 2
-            self._last_dropped = {LogLimit.SIZE if is_full else LogLimit.AGE: self.first - 1}
+        self.dropped_channels.restore(state["dropped_channels"])
+        self._last_dropped = {LogLimit(limit): last for limit, last in state["last_dropped"]}

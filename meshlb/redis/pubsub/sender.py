@@ -9,9 +9,6 @@ Each peer is in one of these states:
 A `ReplayRequest` takes a peer from absent to behind, and the end of the log from behind to current.
 A full link puts it behind again, so a slow peer needs no queue of its own.
 
-A peer of a release up to 0.8.1 has none of these states. It gets what is published while it has a
-link, and nothing is kept for it.
-
 Spec: protocol/spec/broadcast.md, B143 to B147, B149 and B151.
 """
 
@@ -123,10 +120,6 @@ class PublicationSender:
         self.absent_since: dict[NodeName, float] = {UNKNOWN_PEERS: self._began_at}
         self._behind: dict[NodeName, _Replay] = {}
         self._current: set[NodeName] = set()
-        self._without_replay: set[NodeName] = set()
-        """The linked peers of releases up to 0.8.1."""
-        self._with_lost_channels: set[NodeName] = set()
-        """The linked peers that are told the channels of their losses: releases after 0.9.0."""
         self._linked_at: dict[NodeName, float] = {}
         """When the link to each linked peer has opened."""
         self._has_met_all = False
@@ -142,11 +135,6 @@ class PublicationSender:
         encoded = encode_publication(publication)
         number = self._log.append(encoded, self._now() - self._began_at)
         part = part_of(encoded, number, 0)
-        if self._without_replay:
-            parts = [part_of(encoded, number, index) for index in range(part.parts)]
-            for peer in self._without_replay:
-                self._links.post(PUBLICATIONS, *parts, to=peer)
-
         if part.parts == 1:
             left_behind = self._links.offer(PUBLICATIONS, part, self._current)
         else:
@@ -160,21 +148,14 @@ class PublicationSender:
 
     # Peers -------------------------------------------------------------------------------
 
-    def on_link_opened(self, peer: NodeName, *, has_replay: bool, has_lost_channels: bool) -> None:
-        """Wait for the request of `peer`, unless its release makes none."""
+    def on_link_opened(self, peer: NodeName) -> None:
+        """Wait for the request of `peer`."""
         self.on_link_closed(peer)  # The new link may have replaced an open one.
         self._linked_at[peer] = self._now()
-        if has_lost_channels:
-            self._with_lost_channels.add(peer)
-        # If the peer was downgraded, it stays absent as well: the downgrade may yet fail.
-        if not has_replay:
-            self._without_replay.add(peer)
 
     def on_link_closed(self, peer: NodeName) -> None:
         """Keep from now on all that `peer` has not acknowledged."""
         self._linked_at.pop(peer, None)
-        self._with_lost_channels.discard(peer)
-        self._without_replay.discard(peer)
         self._current.discard(peer)
         self._behind.pop(peer, None)
         if peer in self._acknowledged:
@@ -227,8 +208,7 @@ class PublicationSender:
         """Return the last publication that the sender of `request` has, or has no use for."""
         position = request.position
         if position.log_id != self._log_id:
-            # The peer does not know this log. Its subscribers may have got earlier publications
-            # from a process of a release up to 0.8.1.
+            # The peer does not know this log, and has no use for the time before its start.
             started_at_s = self._started_at_s(request)
             return self._log.last_before(started_at_s) if started_at_s > 0 else 0
         if position.run_id != self._run_id:
@@ -274,7 +254,7 @@ class PublicationSender:
         now = self._now()
         received = replay.number - 1 - replay.lost
         lost_channels = UNKNOWN_CHANNELS
-        if replay.lost and peer in self._with_lost_channels:
+        if replay.lost:
             lost_channels = self._log.dropped_channels.after(received)
         start = ReplayStart(
             Position(self._log_id, self._run_id, replay.number - 1),
@@ -334,7 +314,6 @@ class PublicationSender:
         # A peer that has asked for nothing after a few seconds has no Redis port.
         linked_by = self._now() - KEEP_S_MIN
         met = {peer for peer, linked_at in self._linked_at.items() if linked_at < linked_by}
-        met |= self._without_replay
         met |= self._acknowledged.keys() - {UNKNOWN_PEERS, THIS_NODE}
         self._has_met_all = peer_count is not None and len(met) >= peer_count
 

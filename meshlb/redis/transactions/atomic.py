@@ -176,9 +176,7 @@ async def execute_pipelined(
         return
 
     same_key_runs = [[*run] for _, run in groupby(plans, lambda plan: plan.steps[0].key)]
-    # `may_divide` says that all members' releases can read a key that is spread over several
-    # values.
-    if len(same_key_runs) > 1 and keyspace.values.may_divide:
+    if len(same_key_runs) > 1:
         try:
             await send_replies(await _execute_combined(keyspace, plans))
             return

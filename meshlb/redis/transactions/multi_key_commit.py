@@ -59,8 +59,7 @@ from meshlb.wire.values import is_past
 INTENT_VERSION: Final = 16
 """The format version that marks a stored value as a write intent.
 
-It stands where an ordinary value has its format version, so releases up to 0.1.0 report that they
-cannot read it.
+It stands where an ordinary value has its format version.
 """
 
 _INTENT_PREFIX: Final = bytes([0x93, INTENT_VERSION])

@@ -38,10 +38,7 @@ An older subscription counts as older than any message, since messages are kept 
 """
 
 PASSWORD_KEY: Final = "password"
-"""The key in a handed-over client's state that holds the digest of the password that it gave.
-
-Releases up to 0.2.0.dev0 do not send it.
-"""
+"""The key in a handed-over client's state that holds the digest of the password that it gave."""
 
 _COMMAND_WORDS: Final = {
     id(command): name.encode().split(b"|") for name, command in COMMANDS.items()
@@ -63,15 +60,11 @@ def can_hand_over(client: ClientState, mode: DrainMode, pending_input: bytes = b
     """Return whether the next process can take over all of a client's present state.
 
     Args:
-        mode: says which kinds of state that process can take over; a higher mode allows more.
+        mode: says whether that process takes over clients.
         pending_input: the input that it would have to parse first.
     """
     transaction = client.transaction
     if not client.is_authenticated or mode < DrainMode.HAND_OVER:
-        return False
-    if client.has_subscriptions and mode < DrainMode.HAND_OVER_SUBSCRIPTIONS:
-        return False
-    if transaction.has_begun and mode < DrainMode.HAND_OVER_ALL:
         return False
 
     names = [name for names in _subscriptions(client).values() for name in names]
@@ -125,7 +118,7 @@ def state_of(client: ClientState, pending_input: bytes) -> dict[str, Any]:
         "waited_s": client.blocked_s,
         "subscriptions": _subscriptions(client),
         "subscription_ages": (now, _recent_ages_ms(client, now)),
-        "has_scripts": not client.may_have_lost_scripts,
+        "has_scripts": True,  # 0.10.0 otherwise disconnects a client that calls an unknown script.
         "multi": transaction.is_open,
         # A command was refused after MULTI, so EXEC will fail.
         "faulty": transaction.is_faulty,
@@ -140,17 +133,16 @@ def state_of(client: ClientState, pending_input: bytes) -> dict[str, Any]:
 def restore(client: ClientState, state: dict[str, Any]) -> bytes:
     """Restore a client's state from another process, and return the input to parse first.
 
-    Releases up to 0.2.0.dev0 send only a part of the state. If this process cannot serve the client
-    as the other one did, it sets `client.is_leaving`, which ends the connection.
+    If this process cannot serve the client as the other one did, it sets `client.is_leaving`, which
+    ends the connection.
     """
-    client.number = state.get("number", client.number)
+    client.number = state["number"]
     client.name = state["name"]
     client.dialect = DIALECTS[state["version"]]
     client.is_authenticated = True  # Only clients that have logged in are handed over.
     client.blocked_s = state["waited_s"]
     client.login_digest = state.get(PASSWORD_KEY, client.login_digest)
-    client.has_blocked = state.get("has_waited", False)
-    client.may_have_lost_scripts = not state.get("has_scripts", False)
+    client.has_blocked = state["has_waited"]
     if client.keyspace is not None:
         client.keyspace = client.keyspace.database(state["database"])
     _restore_transaction(client, state)
@@ -160,8 +152,8 @@ def restore(client: ClientState, state: dict[str, Any]) -> bytes:
 
 
 def _restore_subscriptions(client: ClientState, state: dict[str, Any]) -> None:
-    parked_at, ages_ms = state.get("subscription_ages", (0.0, {}))  # Releases up to 0.8.1 lack it.
-    for kind_name, texts in state.get("subscriptions", {}).items():
+    parked_at, ages_ms = state["subscription_ages"]
+    for kind_name, texts in state["subscriptions"].items():
         kind = SubscriptionKind[kind_name]
         if texts and client.subscribe_now(kind, texts) is None:
             # The memory limit is reached; the client must not wait for messages in vain.

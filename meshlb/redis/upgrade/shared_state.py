@@ -17,9 +17,7 @@ def state_of(counters: RedisCounters) -> dict[str, Any]:
         "started_at": counters.started_at,
         "connections": counters.connections,
         "commands": counters.commands,
-        # A running node of a release up to 0.3.1 imports this file from the newly installed
-        # release, and its own `RedisCounters` lacks this counter.
-        "rebalanced": getattr(counters, "rebalanced", 0),
+        "rebalanced": counters.rebalanced,
     }
 
 
@@ -29,4 +27,4 @@ def restore(counters: RedisCounters, state: dict[str, Any]) -> None:
     counters.started_at = state["started_at"]
     counters.connections = state["connections"]
     counters.commands = state["commands"]
-    counters.rebalanced = state.get("rebalanced", 0)  # Releases up to 0.3.2 lack it.
+    counters.rebalanced = state["rebalanced"]

@@ -189,8 +189,8 @@ class RunTranslator:
         self._sent_names: list[str] = []
         """The sender's names, in the order of its numbers.
 
-        Only those that records use get numbers on this node, because releases up to 0.4.1 send
-        every name that they have ever seen.
+        Only those that records use get numbers on this node, because the sender may
+        send unused ones too.
         """
         self._is_node_name: list[bool] = []
         """For each of the sender's names, whether it is a valid node name."""

@@ -62,7 +62,6 @@ from meshlb.hooks import LateBound, Notification
 from meshlb.model import BackendId, BackendName, PoolName, SessionKey
 from meshlb.net.containment import fatal
 from meshlb.store.background import BackgroundWriter
-from meshlb.store.compat.long_version_pins import rewritten_version_pins
 from meshlb.store.environment import INITIAL_MAP_BYTES, Environment
 from meshlb.store.integrity import Owner
 from meshlb.store.journal import JOURNAL_FILE, new_generation
@@ -76,6 +75,7 @@ from meshlb.store.pins.checkpoints import Checkpointer
 from meshlb.store.pins.database import PinDatabase, continue_after
 from meshlb.store.pins.expiry import SWEEP_PINS_MAX, SweepResult, SweepRounds
 from meshlb.store.pins.incoming_table import IncomingTable
+from meshlb.store.pins.long_version_pins import rewritten_version_pins
 from meshlb.store.pins.packing import (
     belongs_to,
     is_flagged_expired,
@@ -654,11 +654,7 @@ class LmdbPins:
     # The journal -------------------------------------------------------------------------
 
     def allow_journal(self) -> None:
-        """Start to use a journal.
-
-        Releases up to 0.4.1 cannot open a store with a journal, so call this only once none of them
-        may have to reopen it.
-        """
+        """Start to use a journal."""
         if self._journal.file is None:
             _log.warning("cannot open the journal of pins: each pin will write more to the disk")
         else:

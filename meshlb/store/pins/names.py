@@ -5,8 +5,7 @@ garbage-collected by mark and sweep: `begin_collection` makes every name a candi
 `mark` and any look-up in `numbers` keep it, and `end_collection` frees the other numbers. A new
 name gets the lowest free number.
 
-On disk there is a row for each number up to the highest in use, because releases up to 0.4.1 number
-the rows by their order.
+On disk there is a row for each number up to the highest in use.
 """
 
 from collections.abc import Callable, Iterable
@@ -25,7 +24,7 @@ It tells other processes to forget the names that they have cached.
 """
 
 _FREE: Final = "(free)"
-"""The placeholder for a free number; not empty, as releases up to 0.4.1 send all rows to peers."""
+"""The placeholder for a free number."""
 
 
 def name_row_key(number: int) -> bytes:

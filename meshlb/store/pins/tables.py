@@ -148,14 +148,13 @@ _NEEDS_JOURNAL_SUFFIX: Final = (
 )
 """A text that is appended to the stored set number while the store needs its journal.
 
-Releases up to 0.4.1, which know no journal, then cannot parse the number. They exit, and quote up
-to 200 characters of it. A new format number might make them set the store aside instead.
+A program that knows no journal then cannot parse the number, and exits with this text.
 """
 
 _NEEDS_BRIDGE_PREFIX: Final = b"!"
 """A prefix of the stored set number while the journal is in its second file, `journal.bridge`.
 
-It makes releases up to 0.5.0 exit too; they would read the first file, and silently lose pins.
+A program that would read only the first file then exits, instead of losing pins.
 """
 
 

@@ -24,8 +24,7 @@ that id are replayed.
 When the cluster's value replaces one that only this node had, the old record is given up: it is set
 aside in a second store under `GIVEN_UP_FOLDER`, for an operator to inspect.
 
-The values have a directory and an LMDB environment of their own, so that a release up to 0.1.0 that
-opens the data directory still finds its pins.
+The values have a directory and an LMDB environment of their own.
 
 Use a store from one thread only, except for `sync`, `open_journal` and the function that
 `begin_commit` returns.
@@ -112,7 +111,7 @@ SCANNED_BYTES_MAX: Final = 1024 * 1024
 
 _FORMAT: Final = b"1"
 _FORMAT_WITH_JOURNAL: Final = b"2"
-"""The format of a store with an open journal, which releases up to 0.2.0.dev0 cannot read."""
+"""The format of a store with an open journal."""
 # The keys of the table `meta`.
 _FORMAT_KEY: Final = b"format"
 _GENERATION_KEY: Final = b"journal"
@@ -380,9 +379,6 @@ class LmdbValues:
 
     def open_journal(self, *, is_flushed_late: bool = False) -> None:
         """Write durable commits to a journal from now on; any thread may call this.
-
-        Until the journal is closed, releases up to 0.2.0.dev0 report that they cannot read this
-        store. So a node does this once no such release might have to replace it.
 
         With `is_flushed_late`, commits are not flushed one by one, so a power cut may undo those
         since the last `sync`.

@@ -172,9 +172,6 @@ class ResponseReceiver(ABC):
     ) -> None:
         """Handle a response that will not come, or not completely, and release `upstream`.
 
-        Do not rename this method: a running node of a release up to 0.3.1 may load the current
-        `static_files`, which calls it by this name.
-
         Args:
             upstream: the connection, which is of no more use.
             error: the reason, which may be shown to the client.

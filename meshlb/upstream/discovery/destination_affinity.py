@@ -87,10 +87,7 @@ MARK_TTL_S: Final = {ABSENT: 2 * VARYING_HOLD_S, PRESENT: 30.0}
 """
 
 PIECES_WAIT_S_MAX: Final = 1.0
-"""How long a client waits for the pins that hold the remaining pieces of its pinned address.
-
-Releases up to 0.3.2 never send such pins.
-"""
+"""How long a client waits for the pins that hold the remaining pieces of its pinned address."""
 
 PIECES_POLL_S: Final = 0.02
 """How often the stick table is checked for those pins during the wait."""
@@ -416,8 +413,8 @@ class AddressChooser(EndpointChooser):
         recent_since = self._table_now() - STEADY_HOLD_S
         assert key is not None
         if decision.other_keys:
-            # The host is a parent proxy. Releases up to 0.3.2 choose its address by this other
-            # key, so hash the same key, and prefer the address that they may have pinned.
+            # The host is a parent proxy. All nodes choose its address by this other key, under
+            # which an address may also be stored.
             key = decision.other_keys[0][1]
             pin = self._look_up_pin(endpoint_key(key))
             legacy_pinned_ip = "" if pin is None else self._ip_matching_code(pin)

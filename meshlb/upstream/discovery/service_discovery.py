@@ -346,17 +346,6 @@ class Discoverer:
         self._find_host = find_host
         self._dns_discoveries: dict[PoolName, PoolDiscovery] = {}
         self._nursery: trio.Nursery | None = None
-        self._withholds_further_ports = False
-
-    def withhold_further_ports(self, *, has_older_member: bool) -> None:
-        """Begin no sessions at the further ports of SRV targets while a member lacks them.
-
-        Releases up to 0.9.1 know only a target's first port, and would move those sessions.
-        """
-        if has_older_member != self._withholds_further_ports:
-            self._withholds_further_ports = has_older_member
-            for discovery in self._dns_discoveries.values():
-                discovery.look_up_now.set()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Apply changes of pods, and host the tasks that poll DNS, until cancelled."""
@@ -722,9 +711,8 @@ class Discoverer:
                 continue
             # `close_backups` would move the sessions of a backup.
             is_backup = listed.name != name and not pool.settings.close_backups
-            weight = 0 if self._withholds_further_ports else listed.weight
             ports[name] = listed.model_copy(
-                update={"name": name, "weight": weight, "backup": listed.backup + is_backup}
+                update={"name": name, "backup": listed.backup + is_backup}
             )
         return ports
 

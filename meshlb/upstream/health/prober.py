@@ -199,10 +199,7 @@ class ProbeState(NamedTuple):
     stands_by: bool = False
     """Whether the target has passed the check for a healthy standby."""
     starts_for_s: float = 0.0
-    """How much longer the backend may take to come up without an alarm.
-
-    Releases up to 0.4.1 hand over neither this field nor `stands_by`.
-    """
+    """How much longer the backend may take to come up without an alarm."""
     asks_for_drain: bool = False
     lapses: Sequence[tuple[float, str]] = ()
     """The latest brief failures, each as (time, error message); see `BRIEF_FAILURES_MAX`."""

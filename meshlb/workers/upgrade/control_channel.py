@@ -7,7 +7,7 @@ and asks that for pins and access decisions; see `earlier_process`.
 The control channel is a Unix socket between the two, which may run different releases. A message is
 an `FdMessage`: a name (first column below) and a map (keys in the second column). A receiver
 ignores messages and keys that it does not know, so both may be added freely; any other change needs
-another `VERSION`. Numbers such as 0.2.0 are releases.
+another `VERSION`.
 
 From the earlier process:
 
@@ -18,21 +18,21 @@ From the earlier process:
                logins                 [listener, fingerprint, [pool, name, address]] … of clients
                                       with an NTLM-style login; see `LoginTerms`. A fingerprint
                                       is a digest of the listener's settings
-               waiting                pool/backend: queued requests; missing up to 0.2.0.dev0
-               websockets             how many of the tunnels are WebSockets; missing up to 0.2.0
-               tunnels                pool/backend: tunnels; missing up to 0.2.0
-               kinds                  kind: tunnels other than WebSockets; missing up to 0.3.2
+               waiting                pool/backend: queued requests
+               websockets             how many of the tunnels are WebSockets
+               tunnels                pool/backend: tunnels
+               kinds                  kind: tunnels other than WebSockets
     counted    counts                 by how much `WorkerCounters` have grown, at first from 0
     questions  questions              claims and look-ups of pins, see `pin_queries`
     sessions   keys, rule             [key, ttl_s] … of the pins that are in use, and the label of
-                                      their sticky rule; without `rule` up to 0.9.0
-    rooms      is_first, rows,        a `RoomReport` (connections of shared sessions); missing up
-               writing                to 0.5.1, and without `writing` up to 0.6.1
+                                      their sticky rule
+    rooms      is_first, rows,        a `RoomReport` (connections of shared sessions)
+               writing
     judge      admissions             [listener, packed `ClientCredentials`] … to be checked
                                       against the current access rules
     answer     number, is_busy        the answer to `long` or `leave`
-               lasting                address: tunnels and long requests; missing up to 0.7.1
-    bug        part, error, frames, times    see `logs.bugs`; missing up to 0.6.0
+               lasting                address: tunnels and long requests
+    bug        part, error, frames, times    see `logs.bugs`
 
 From the current process:
 
@@ -40,20 +40,20 @@ From the current process:
                                       is the first message, and says whether `questions` get answers
     pins       answers                the answers to `questions`, if the first `review` has
                                       promised them
-    verdicts   verdicts               [connection admitted, request admitted, its pools (absent up
-                                      to 0.6.1)] for each client in `judge`
+    verdicts   verdicts               [connection admitted, request admitted, its pools] for each
+                                      client in `judge`
     dismiss    logins                 those logins of `holding` that may send no further request
     long       number, hosts, for_s   asks whether a request at the addresses `hosts` lasts for
                                       `for_s` seconds; the `answer` repeats `number`
                counts                 if true, the `answer` also includes `lasting`
     leave      number, hosts, within_s    drain the connections at these addresses
-               cuts                   cut them instead; ignored up to 0.7.1
+               cuts                   cut them instead
     surplus    websockets, backends   close so many WebSockets to these backends, for a rebalance
                kind                   or tunnels of this kind, if `holding` has named it
     close      backend, upto          close tunnels to a drained backend, if their session key
                                       maps to a position (0 to 65,535) below `upto`
-               keys                   and those of these sessions; ignored up to 0.7.1
-    cut_off    backend, ips           reset all connections to it; ignored up to 0.3.2
+               keys                   and those of these sessions
+    cut_off    backend, ips           reset all connections to it
     close_rooms  places               end the connections of these rooms to these backends
     stop       within_s               end all connections gracefully, and exit
     next                              carries a socket: the channel to the next upgrade's process,

@@ -78,8 +78,7 @@ def pause(
 
     Args:
         plane: the data plane of this process.
-        control_socket: the socket to the next process; None if its release (up to 0.2.0.dev0)
-            offers none.
+        control_socket: the socket to the next process; None if that offers none.
         counters: returns what this process has counted since its start.
         nursery: runs the reports.
 

@@ -2,11 +2,11 @@
 
 The old process has closed its store, but its requests still have to look up pins (entries of the
 stick table) and to claim them (have the cluster agree on a proposal). These lists are a part of the
-`control_channel` protocol; "absent up to" names the last release that does not send a field:
+`control_channel` protocol:
 
     query      [number, verb, key, proposal or nil, epoch or nil]
     proposal   [pool, backend, rule, ttl_s, max_age_s or nil, moved_from, moved_from_epoch,
-                by_hash (absent up to 0.4.1), is_shared (absent up to 0.5.1)]
+                by_hash, is_shared]
     answer     [number, a pin, or the reason of a refusal, or nil]
     pin        [pool, backend, rule, epoch, rank, stamp_ms, claimer, expires_at, ends_at]
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import re
 import socket
 import subprocess
 from collections import Counter
@@ -15,14 +14,12 @@ import pytest
 from tests.descriptors import allow_descriptors
 from tests.fakes.certificates import Authority
 from tests.fakes.first_packets import mqtt_connect, rdp_request
-from tests.peers.config.pushed_cluster import PushedCluster
-from tests.peers.conftest import StartBackends, StartMesh, StartNode
+from tests.peers.conftest import StartMesh, StartNode
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend, python_backend, require
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASES, with_bytecode
-from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret, replace_in_file
+from tests.peers.harness.mesh import Node
 from tests.peers.harness.mosquitto import NEW_SESSION, SESSION_PRESENT, mosquitto
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.recipes import Recipe, two_servers
@@ -268,34 +265,6 @@ def test_devices_that_send_their_id_after_an_upgrade_are_pinned_by_it(
         lambda: node.metric("meshlb_connection_keys_total", outcome="found") == 4 + 8 + 8,
         "the keys of both processes are counted",
     )
-
-
-def test_the_rules_are_not_pushed_while_a_member_lacks_them(
-    start_backends: StartBackends, tmp_path: Path
-) -> None:
-    older = with_bytecode(RELEASES["0.8.1"])
-    cluster = PushedCluster(tmp_path, start_backends("plain", 1), old=older)
-    backend = 'backend = [{ name = "a", address = "127.0.0.1:1" }]'
-    pool = f'\n[pool.devices]\nsticky = [{{ by = "mqtt" }}, {{ by = "rdp" }}]\n{backend}\n'
-    faults = cluster.refused(cluster.text("s1") + pool)
-    for by in ("mqtt", "rdp"):
-        assert re.search(rf'lb-3: .*by = "{by}": .* upgrade the node first', faults)
-    assert not any("devices" in node.config.read_text() for node in cluster.nodes)
-
-
-def test_a_member_of_an_earlier_release_holds_the_pins_of_devices(
-    servers: list[Backend], tmp_path: Path
-) -> None:
-    plan = Plan(backends=servers, protocol="tcp", sticky=MQTT, secret=new_secret())
-    mesh = Mesh(tmp_path, plan)
-    first, second, older = mesh.nodes
-    older.cwd = with_bytecode(RELEASES["0.8.1"])
-    replace_in_file(older, ('"mqtt"', '"source-ip"'))
-    mesh.start()
-    packets = [mqtt_connect(f"meter-{number}") for number in range(CLIENTS)]
-    reached = {packet: server_for(first.port, packet) for packet in packets}
-    assert {packet: server_for(second.port, packet) for packet in reversed(packets)} == reached
-    wait_until(lambda: len(older.pins()) == CLIENTS, "the older member has all pins")
 
 
 @WITH_AND_WITHOUT_WORKERS

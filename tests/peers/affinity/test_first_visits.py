@@ -10,7 +10,7 @@ import pytest
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASED, compiled
+from tests.peers.harness.history import LATEST_RELEASE, RELEASES, compiled
 from tests.peers.harness.http import Connection, Response
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret, replace_in_file
 from tests.peers.harness.views import total, wait_equal
@@ -123,7 +123,7 @@ def test_the_released_program_follows_a_cookie_without_a_pin(
 ) -> None:
     mesh = Mesh(tmp_path, Plan(backends=start_backends("nginx", 3), secret=new_secret()), size=2)
     old, new = mesh.nodes
-    old.cwd = compiled(RELEASED)
+    old.cwd = compiled(RELEASES[LATEST_RELEASE])
     mesh.start()
     visits = dict(sorted(visit(new, 12).items(), key=lambda each: each[1]))
     assert come_back([old], visits) == {cookie: {backend} for cookie, backend in visits.items()}

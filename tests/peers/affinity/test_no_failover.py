@@ -4,15 +4,12 @@ import asyncio
 import json
 from collections.abc import Mapping
 from itertools import count
-from pathlib import Path
 
 import pytest
 
-from tests.peers.config.pushed_cluster import PushedCluster
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASES, with_bytecode
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Node, replace_in_file
 
@@ -226,14 +223,3 @@ def test_the_ttl_ends_a_pin_although_its_client_keeps_trying(
         lambda: REFUSED not in set().union(*map(site.answers, sessions)), "both pins have ended"
     )
     assert all(site.answers(session) <= {"s2", "s3"} for session in sessions)
-
-
-def test_a_push_is_refused_while_a_member_does_not_know_the_option(
-    tmp_path: Path, start_backends: StartBackends
-) -> None:
-    old_release = with_bytecode(RELEASES["0.8.1"])
-    cluster = PushedCluster(tmp_path, start_backends("nginx", 1), old=old_release)
-    errors = cluster.refused(cluster.text("s1").replace('"cookie"', '"cookie", failover = false'))
-    assert "lb-3: " in errors
-    assert "failover" in errors
-    assert "lb-2" not in errors

@@ -2,16 +2,13 @@
 
 import asyncio
 import re
-from pathlib import Path
 
 import pytest
 
 from tests.fakes.tokens import new_token
-from tests.peers.config.pushed_cluster import PushedCluster
-from tests.peers.conftest import StartBackends, StartMesh
+from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import REPOSITORY
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.recipes import code
@@ -44,18 +41,3 @@ def test_no_user_moves_with_a_new_token_after_an_upgrade_or_the_death_of_a_node(
     assert backends_at(third) == backends_at(second) == expected
     for text in (USERS[0], new_token(sub=USERS[0])):
         assert f"{expected[0]} (up)" in meshlb(third, "explain", text).stdout
-
-
-def test_a_push_is_refused_while_a_member_does_not_know_the_option(
-    start_backends: StartBackends, tmp_path: Path
-) -> None:
-    old = extract(RELEASES["0.8.1"], tmp_path / "old", "meshlb")
-    cluster = PushedCluster(tmp_path, start_backends("plain", 1), old=old)
-    text = cluster.text("s1").replace('{ by = "cookie" }', RULE)
-    refusal = cluster.refused(text)
-    assert re.search(r"lb-3.*jwt_claim", refusal, re.DOTALL), refusal
-    upgraded = cluster.nodes[-1]
-    upgraded.terminate()
-    upgraded.cwd = cluster.nodes[0].cwd
-    cluster.mesh.start_again([upgraded])
-    assert cluster.push(text).stdout.startswith("push 1: applied by lb-1, lb-2, lb-3")

@@ -36,7 +36,7 @@ from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.backends import Backend, start_redis
 from tests.peers.harness.child import PYTHON, wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASES, compiled
+from tests.peers.harness.history import LATEST_RELEASE, RELEASES, compiled
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, Plan, alive, new_secret
 from tests.peers.harness.operating import recent_events
@@ -167,13 +167,13 @@ def saved(file: tuple[str, ...]) -> tuple[int, list[tuple[str, str]]]:
     return pins, [(it.key[1:].decode(), unpack_content(it.content)[1].decode()) for it in values]
 
 
-def test_a_node_that_was_away_saves_all_sessions_or_refuses_also_next_to_0_5_1(
+def test_a_node_that_was_away_saves_all_sessions_or_refuses_also_next_to_the_last_release(
     start_backends: StartBackends, tmp_path: Path, file: tuple[str, ...]
 ) -> None:
     plan = Plan(backends=start_backends("plain", 1), sticky=[HEADER], redis_port=free_port())
     mesh = Mesh(tmp_path / "mesh", replace(plan, secret=new_secret()))
     asked, other, old = mesh.nodes
-    old.cwd = compiled(RELEASES["0.5.1"])
+    old.cwd = compiled(RELEASES[LATEST_RELEASE])
     mesh.start_voting()
     redis, values = client(plan.redis_port), {f"key{n}": f"{n}" for n in range(300)}
     redis.set("key0", "outdated")

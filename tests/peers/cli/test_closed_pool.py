@@ -7,7 +7,7 @@ import pytest
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASES, with_bytecode
+from tests.peers.harness.history import LATEST_RELEASE, RELEASES, with_bytecode
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Node, replace_in_file
 
@@ -68,7 +68,7 @@ def test_a_member_of_the_last_release_opens_the_pool_for_all(
     mesh = start_mesh(size=2, backends=backends)
     new, old = mesh.nodes
     assert old.terminate() == 0
-    old.cwd = with_bytecode(RELEASES["0.9.1"])
+    old.cwd = with_bytecode(RELEASES[LATEST_RELEASE])
     mesh.start_again([old])
 
     run(new, "maintenance", "--all")

@@ -14,8 +14,7 @@ from tests.peers.harness import socketio
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.commands import command, meshlb
-from tests.peers.harness.history import RELEASES, extract
-from tests.peers.harness.mesh import COOKIE, Mesh, Node, Plan, new_secret
+from tests.peers.harness.mesh import COOKIE, Mesh, Node
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import upgrade
 
@@ -124,19 +123,3 @@ def test_a_rollout_cuts_sockjs_and_passes(
 def test_the_option_needs_a_move(words: tuple[str, ...], advice: str) -> None:
     refused = command(*words, "--cut-after", "1s", "--admin", f"127.0.0.1:{free_port()}")
     assert (refused.returncode, advice in refused.stderr) == (2, True), refused
-
-
-def test_nothing_changes_while_a_member_is_too_old(servers: list[Backend], tmp_path: Path) -> None:
-    mesh = Mesh(tmp_path, Plan(backends=servers, secret=new_secret()), size=2)
-    new, old = mesh.nodes
-    old.cwd = extract(RELEASES["0.8.1"], tmp_path / "old", "meshlb")
-    mesh.start()
-    for words in (("drain", "s1", *MOVE), ROLLOUT):
-        refused = meshlb(new, *words, "--cut-after", "1s")
-        assert (refused.returncode, "older release: lb-2" in refused.stderr) == (1, True), refused
-    answer = new.ask(
-        "/v1/pools/app/backends/s1/move", method="POST", body={"to": 1, "streams": "cut"}
-    )
-    assert answer[1]["error"]["code"] == "node_too_old"
-    assert set(new.backend_states().values()) == {"up"}
-    assert meshlb(new, "drain", "s1", *MOVE).returncode == 0

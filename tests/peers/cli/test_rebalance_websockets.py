@@ -3,19 +3,17 @@
 import asyncio
 import json
 import ssl
-from itertools import cycle
 from pathlib import Path
 
 import pytest
 
 from tests.fakes.certificates import Authority
 from tests.peers.cli.crowd import CLIENTS, Crowd, crowd_at, rebalance
-from tests.peers.conftest import StartBackends, StartMesh
+from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASED, compiled
 from tests.peers.harness.lasting import LastingSite, clients_of, earlier
-from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret, replace_in_file
+from tests.peers.harness.mesh import Node, replace_in_file
 from tests.peers.harness.upgrades import upgrade
 
 COME_BACK = 1012
@@ -100,29 +98,6 @@ def test_it_ends_for_loyal_clients_a_stop_and_a_drain(start_mesh: StartMesh) -> 
     for body in ({"rate": 0}, {"rate": True}, {"force": "yes"}, {"dryrun": True}):
         assert full.ask("/v1/rebalance", method="POST", body=body)[0] == 400
     assert meshlb(full, "rebalance", "--stop", "--dry-run").returncode == 2
-
-
-def test_an_older_node_is_named_and_the_others_become_even(
-    start_backends: StartBackends, tmp_path: Path
-) -> None:
-    plan = Plan(backends=start_backends("echo", 2), secret=new_secret())
-    mesh = Mesh(tmp_path, plan)
-    older, *newer = mesh.nodes
-    older.cwd = compiled(RELEASED)
-    mesh.start()
-
-    async def story() -> None:
-        async with crowd_at(newer[:1], mesh) as crowd:
-            # By chance, most clients of a small round could go to the node that counts none of
-            # them, which looks as if they stayed away.
-            turns = cycle(mesh.nodes)
-            crowd.choose = lambda last: next(turns)
-            assert "this node's release cannot rebalance" in (await rebalance(older))[1]
-            code, said = await rebalance(newer[1])
-            assert (code, "lb-1 does not take part: its release" in said) == (0, True), said
-            await assert_even(crowd, newer)
-
-    asyncio.run(story())
 
 
 def test_a_client_of_http2_is_asked_for_a_new_connection(start_mesh: StartMesh, tmp_path: Path):

@@ -14,12 +14,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.peers.conftest import StartBackends, StartMesh
+from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import PATIENCE_S, PYTHON, Child, wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.deploying import KINDS, STICKY, UNJUDGED, User
-from tests.peers.harness.history import compiled
-from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
+from tests.peers.harness.deploying import KINDS, STICKY, User
+from tests.peers.harness.mesh import Mesh, Node
 from tests.peers.harness.recipes import Tables
 
 NAMES = ("s1", "s2", "s3")
@@ -314,21 +313,3 @@ def test_a_good_release_reaches_all_backends_and_a_bad_one_only_the_first(
             raise BaseExceptionGroup("stories have failed", errors)
 
     asyncio.run(tell())
-
-
-def test_a_node_of_0_3_2_stops_a_rollout_unless_it_is_ignored(
-    tmp_path: Path, start_backends: StartBackends
-) -> None:
-    plan = Plan(backends=start_backends("nginx", 2), secret=new_secret(), workers=0)
-    mesh = Mesh(tmp_path, plan, size=2)
-    old, new = mesh.nodes
-    old.cwd = compiled("46c256f7")
-    mesh.start()
-    deployed = tmp_path / "deployed"
-    words = ("rollout", "--deploy", f"echo >> {deployed}", "--drain=0s", "--move=0s", *UNJUDGED)
-    for node, code in ((new, 4), (old, 1)):
-        done = meshlb(node, *words)
-        assert "too old" in done.stderr
-        assert (done.returncode, deployed.exists()) == (code, False)
-    done = meshlb(new, *words, "--ignore", old.name)
-    assert (done.returncode, deployed.read_text()) == (0, "\n\n")

@@ -17,7 +17,7 @@ from tests.peers.conftest import StartBackends
 from tests.peers.harness import backends
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.clock import FakeClock
-from tests.peers.harness.history import RELEASES, compiled
+from tests.peers.harness.history import LATEST_RELEASE, RELEASES, compiled
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
@@ -40,7 +40,7 @@ def weight_of_s1(node: Node) -> int:
 @pytest.mark.parametrize(
     ("disk", "workers", "older"),
     [("old", 1, ()), ("empty", 0, ()), ("old", 0, (0,)), ("empty", 0, (1, 2))],
-    ids=["old-disk", "empty-disk", "first-is-0.9.0", "others-are-0.9.0"],
+    ids=["old-disk", "empty-disk", "first-is-older", "others-are-older"],
 )
 def test_the_node_that_starts_first_after_an_outage_makes_the_others_lose_nothing(
     tmp_path: Path, start_backends: StartBackends, disk: str, workers: int, older: tuple[int, ...]
@@ -56,7 +56,7 @@ def test_the_node_that_starts_first_after_an_outage_makes_the_others_lose_nothin
     for number, node in enumerate(mesh.nodes):
         clock.use(node)
         if number in older:
-            node.cwd = compiled(RELEASES["0.9.0"])
+            node.cwd = compiled(RELEASES[LATEST_RELEASE])
     mesh.start_voting()
     first, *others = mesh.nodes
     with mesh.redis(first) as redis:

@@ -7,12 +7,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-import pytest
-
 from tests.peers.conftest import StartBackends
-from tests.peers.harness.child import REPOSITORY, wait_until
+from tests.peers.harness.child import wait_until
 from tests.peers.harness.clock import FakeClock
-from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.http import Door, fetch
 from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Plan, new_secret
 from tests.peers.harness.ports import free_port
@@ -176,18 +173,18 @@ def test_a_single_node_keeps_its_clock_when_a_slow_one_joins_that_has_run_alone(
             assert redis.ttl("session") in range(36_001)
 
 
-def offset_cluster(tmp_path: Path, start_backends: StartBackends, program: Path) -> Mesh:
+def offset_cluster(tmp_path: Path, start_backends: StartBackends) -> Mesh:
     """Return a cluster with a session, which first booted with a date of 400 days ago."""
     plan = Plan(backends=start_backends("nginx", 1), secret=new_secret(), redis_port=free_port())
     mesh, clock = Mesh(tmp_path, plan), FakeClock(tmp_path / "clock", ahead_s=-9_600 * HOUR_S)
     for node in mesh.nodes:
         clock.use(node)
-        node.cwd = program
     mesh.start_voting()
     with mesh.redis(mesh.nodes[0]) as redis:
         redis.set("session", "cart", ex=36_000)
-    saved = [node.folder / "state/values/clock" for node in mesh.nodes]
-    wait_until(lambda: all(each.exists() for each in saved), "the clock is set")
+    for node in mesh.nodes:
+        with mesh.redis(node) as redis:
+            assert redis.get("session") == "cart"
     clock.set(0)
     for node in mesh.nodes:
         with mesh.redis(node) as redis:
@@ -202,26 +199,10 @@ def assert_lifetime_is_kept(mesh: Mesh) -> None:
             assert redis.ttl("session") in range(30_000, 36_010), node.name
 
 
-@pytest.mark.parametrize("release", ["0.3.2", "0.4.0"])
-def test_a_store_takes_the_time_of_an_earlier_release_and_then_needs_no_other_file(
-    tmp_path: Path, start_backends: StartBackends, release: str
-) -> None:
-    old, new = compiled(RELEASES[release]), REPOSITORY
-    mesh = offset_cluster(tmp_path, start_backends, old)
-    for programs in ([new] * 3, [new] * 3, [old, new, old], [old] * 3):
-        for node, program in zip(mesh.nodes, programs, strict=True):
-            assert node.terminate() == 0
-            if node.cwd == program == new:
-                (node.folder / "state/values/clock").unlink()
-            node.cwd = program
-        mesh.start()
-        assert_lifetime_is_kept(mesh)
-
-
 def test_a_backup_keeps_its_lifetimes_in_a_cluster_that_has_started_without_it(
     tmp_path: Path, start_backends: StartBackends
 ) -> None:
-    mesh = offset_cluster(tmp_path, start_backends, REPOSITORY)
+    mesh = offset_cluster(tmp_path, start_backends)
     copied, *others = mesh.nodes
     for node in mesh.nodes:
         assert node.terminate() == 0

@@ -8,7 +8,7 @@ from tests.peers.config.pushed_cluster import PushedCluster
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASES, extract
+from tests.peers.harness.history import LATEST_RELEASE, RELEASES, extract
 from tests.unit.config.samples import team_file, write_files
 
 
@@ -17,7 +17,7 @@ def test_included_routes_reach_all_nodes_or_none(
 ) -> None:
     backends = start_backends("plain", 1)
     cluster = PushedCluster(
-        tmp_path, backends, old=extract(RELEASES["0.3.2"], tmp_path / "old", "meshlb")
+        tmp_path, backends, old=extract(RELEASES[LATEST_RELEASE], tmp_path / "old", "meshlb")
     )
     first, _, third = cluster.nodes
     main = 'include = ["conf.d/*.toml"]\n' + cluster.text("s1")
@@ -29,8 +29,6 @@ def test_included_routes_reach_all_nodes_or_none(
         urls = [f"http://{node.place.address}:{node.port}/a" for node in cluster.nodes]
         return [httpx.get(url, trust_env=False).status_code == 401 for url in urls]
 
-    assert "which has no `include`: upgrade it first" in cluster.refused(main)
-    assert asks_for_login() == [False] * 3
     third.terminate()
     pushed = cluster.push(main)
     assert pushed.stdout.startswith("push 1: applied by lb-1, lb-2"), pushed.stderr

@@ -14,15 +14,11 @@ from tests.peers.config.pushed_cluster import PushedCluster, own_part
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASED, RELEASED_PUSHES, RELEASED_VALUES, extract
 from tests.peers.harness.machine import Machine
-from tests.peers.harness.mesh import START_PATIENCE_S, WORKERS, Mesh, Node, Plan, new_secret
+from tests.peers.harness.mesh import START_PATIENCE_S, WORKERS, Node
 from tests.peers.harness.network import Network
 from tests.peers.harness.package import built_package
 from tests.peers.harness.ports import free_port
-
-AN_OLD_RELEASE = r"(meshlb \S+|an earlier release of meshlb)"
-"""A member that has just joined has not said yet which."""
 
 
 @pytest.fixture
@@ -318,39 +314,3 @@ def test_the_file_of_one_node_is_none_for_all(start_mesh: StartMesh) -> None:
     pushed = meshlb(first, "push", str(first.folder / "new.toml"))
     assert pushed.stdout == "push 1: applied by lb-1, lb-2\n", pushed.stderr
     assert first.config.read_text() == second.config.read_text() == text
-
-
-@pytest.mark.parametrize("commit", [RELEASED, RELEASED_VALUES])
-def test_a_node_that_is_too_old_is_named(
-    commit: str, start_backends: StartBackends, tmp_path: Path
-) -> None:
-    mesh = Mesh(tmp_path, Plan(backends=start_backends("plain", 1), secret=new_secret()), size=2)
-    new, old = mesh.nodes
-    old.cwd = extract(commit, tmp_path / "before", "meshlb")
-    mesh.start()
-    pushed = meshlb(new, "push", str(new.config))
-    assert pushed.returncode == 1
-    assert re.search(
-        rf"lb-2: runs {AN_OLD_RELEASE}, which does not support `meshlb push`", pushed.stderr
-    ), pushed
-    assert old.is_ready
-
-
-def test_a_node_that_takes_no_files_is_named_and_goes_by_its_own(
-    start_backends: StartBackends, tmp_path: Path
-) -> None:
-    folder = tmp_path / "pushed"
-    folder.mkdir()
-    cluster = PushedCluster(
-        tmp_path, start_backends("plain", 1), old=extract(RELEASED_PUSHES, folder, "meshlb")
-    )
-    files = Authority(tmp_path).sign("site")
-    secure = cluster.text("s1", more='tls = { cert = "site.pem", key = "site.key" }')
-    told = cluster.refused(secure)
-    assert "cannot receive files with a push" in cluster.refused(secure, at=2)
-    assert re.search(rf"lb-3: runs {AN_OLD_RELEASE}, which cannot receive files with a push", told)
-    for node in cluster.nodes:
-        for file in (files.cert, files.key):
-            shutil.copy(file, node.folder)
-    assert cluster.push(secure, "--without-files").returncode == 0
-    assert cluster.push(cluster.text("s1"), at=2).returncode == 0

@@ -2,7 +2,6 @@
 
 import compileall
 import fcntl
-import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -12,44 +11,13 @@ import pytest
 from tests.peers.harness.c_part import add_module
 from tests.peers.harness.child import HISTORY, REPOSITORY
 
-RELEASED = "eaee650df22d4ede8992503892b715a143c6fee4"
-"""What people run; all that they have written for it goes on to work."""
+RELEASES = {"0.10.0": "f92d455a"}
+"""The commit of each release that this program works with."""
 
-
-RELEASED_VALUES = "34b1ba6"
-"""A later program that people run, the first with values."""
-
-RELEASED_PUSHES = "ed0e319f"
-"""Another one, the first that knows `meshlb push`."""
-
-RELEASES = {
-    "0.2.0": "cd577547",
-    "0.3.0": "8e8d9027",
-    "0.3.1": "ea03db08",
-    "0.3.2": "46c256f7",
-    "0.4.0": "f1ff7b82",
-    "0.4.1": "64a67b95",
-    "0.5.0": "f0e27dfb",
-    "0.5.1": "4cb3ef04",
-    "0.6.0": "d52689c0",
-    "0.6.1": "3ed66ea4",
-    "0.7.0": "d840cd79",
-    "0.7.1": "5a16c957",
-    "0.8.0": "0efa04cf",
-    "0.8.1": "f65fff6c",
-    "0.9.0": "106ea52d",
-    "0.9.1": "65f66b62",
-    "0.10.0": "f92d455a",
-}
-"""The commit of each release that has a number."""
+TOO_OLD = "65f66b62"
+"""The commit of 0.9.1, the last release that this program refuses."""
 
 LATEST_RELEASE = [*RELEASES][-1]
-
-needs_modern_build = pytest.mark.skipif(
-    not hasattr(os, "memfd_create"),
-    reason="this Python is built for old systems, which that earlier release does not support",
-)
-"""For the scripts of releases up to 0.9.1, and for the workers of the first releases."""
 
 
 def extract(commit: str, folder: Path, *paths: str) -> Path:

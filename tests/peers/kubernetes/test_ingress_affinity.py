@@ -7,7 +7,6 @@ import pytest
 import yaml
 
 from tests.peers.harness.child import wait_until
-from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.http import Response
 from tests.peers.harness.ingress_nodes import IngressNodes
 from tests.peers.harness.kubernetes import Cluster, Object
@@ -230,32 +229,3 @@ def test_only_the_end_of_its_pod_moves_a_session(nodes: IngressNodes, apps) -> N
         before = user.jar["route"]
         (now,) = set(user.pods(*"///"))
         assert (now != pod, user.jar["route"] != before) == (pod == gone,) * 2
-
-
-def test_sessions_keep_their_pods_next_to_0_3_2_and_after_it(cluster, apps) -> None:
-    nodes = IngressNodes(cluster, "mixed", size=2, workers=0)
-    old = nodes.nodes[0]
-    current, old.cwd = old.cwd, compiled(RELEASES["0.3.2"])
-    at_old, at_new = started(nodes, apps).entrances
-    sessions = []
-    for name in ("named", "other-cookie", "hash-named", "two", "split", "java"):
-        for number in range(USERS):
-            # 0.3.2 has a session for each path, and each of them has to stay.
-            is_old = number % 3 > 0
-            targets = ("/", "/b") if is_old and name != "split" else ("/",)
-            user = Browser(nodes, name, number)
-            sessions.append((user, targets, user.pods(*targets, via=at_old if is_old else at_new)))
-            Browser(nodes, name, USERS).get()
-    assert any(len(set(pods)) > 1 for _, _, pods in sessions[:USERS])
-
-    def come_back(*entrances: Entrance) -> None:
-        for entrance in entrances:
-            for user, targets, pods in reversed(sessions):
-                assert user.pods(*targets, via=entrance) == pods, user.user
-
-    come_back(at_new, at_old)
-    old.terminate()
-    old.cwd = current
-    nodes.start_again([old])
-    come_back(at_old, at_new)
-    nodes.kill()

@@ -17,7 +17,7 @@ from tests.peers.harness.backends import require
 from tests.peers.harness.child import PYTHON, REPOSITORY, wait_until
 from tests.peers.harness.controller_pods import ControllerPods, secret_of
 from tests.peers.harness.gateway_definitions import define_gateway_api
-from tests.peers.harness.history import RELEASES, extract, with_bytecode
+from tests.peers.harness.history import RELEASES, with_bytecode
 from tests.peers.harness.kubernetes import MANIFESTS, Cluster, Object, program
 from tests.peers.harness.mesh import new_secret
 from tests.peers.harness.prometheus import wait_for_scrapes
@@ -300,36 +300,6 @@ def test_helm_installs_upgrades_and_rolls_back_without_moving_a_session(cluster:
     pods.stop()
     assert rights(cluster, "edge:edge-meshlb", "edge") == set()
     assert [secret_of(cluster, name) for name in names] == secrets
-
-
-def test_the_file_of_the_chart_of_0_9_1_stays_as_it_is_until_its_last_pod_is_gone(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    released = extract(RELEASES["0.9.1"], tmp_path, "docker/chart") / "docker/chart"
-    create_restricted_namespace(cluster, "old")
-    upgrade = ("upgrade", "--install", "old", "-nold", "--set=gateway.enabled=false")
-
-    def files() -> list[Object]:
-        named = cluster.items("ConfigMap", "old", fieldSelector="metadata.name=old-meshlb")
-        return [each["data"] for each in named]
-
-    def pods() -> list[Object]:
-        return cluster.items("Pod", "old", labelSelector="app=old-meshlb")
-
-    cluster.helm(*upgrade, str(released))
-    wait_until(lambda: len(pods()) == 3, "the pods exist")
-    (before,) = files()
-    for typo in ("wokers = 2", "workres = 2"):
-        cluster.helm(*upgrade, CHART, "--reuse-values", f"--set=controller.extraToml.node={typo}")
-        assert files() == [before]
-    cluster.helm("rollback", "old", "1", "-nold")
-    assert files() == [before]
-
-    cluster.helm(*upgrade, CHART, PUBLIC, "--set=controller.replicaCount=0")
-    wait_until(lambda: not pods(), "the pods are gone")
-    cluster.helm(*upgrade, CHART, PUBLIC)
-    assert files() == []
-    cluster.helm("uninstall", "old", "-nold")
 
 
 def test_the_notes_of_the_chart_leave_a_healthy_cluster_after_scaling(cluster: Cluster) -> None:

@@ -13,9 +13,8 @@ import pytest
 from meshlb.monitoring.history_files import HistoryFile
 from tests.peers.conftest import StartMesh
 from tests.peers.harness import versions
-from tests.peers.harness.child import REPOSITORY, wait_until
-from tests.peers.harness.commands import command, meshlb
-from tests.peers.harness.history import RELEASES, with_bytecode
+from tests.peers.harness.child import wait_until
+from tests.peers.harness.commands import meshlb
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, Plan, new_secret, replace_in_file
 from tests.peers.harness.upgrades import upgraded
@@ -179,33 +178,3 @@ backend = [{{ name = "s1", address = "{address}" }}, {{ name = "s2", address = "
             send_from_each_address(node)
         wait_until(lambda: backends_of_pins(first) == {"s2": 20}, "all have moved")
         assert moves(second) == {("s1", "maintenance"): lost}
-
-
-def test_a_node_of_0_9_1_is_named_as_missing_and_shares_its_data_dir_with_this_release(
-    start_mesh: StartMesh,
-) -> None:
-    mesh = start_mesh(nginx=2, sticky=(HEADER,))
-    first, _, older = mesh.nodes
-    clients = [("/", {"X-Session": f"user-{number}"}) for number in range(20)]
-    lost = visit([older], clients)["s1"]
-    assert meshlb(older, "maintenance", "s1").returncode == 0
-    visit([older], clients)
-
-    def restart_as(program: Path) -> None:
-        assert older.terminate() == 0
-        older.cwd = program
-        mesh.start_again([older])
-
-    restart_as(with_bytecode(RELEASES["0.9.1"]))
-    assert "into maintenance" in str(older.ask("/v1/events")[1])
-    said = meshlb(first, "events", "--since", "1h")
-    assert (said.returncode, "lb-3 are missing: its release is too old" in said.stderr) == (4, True)
-    said = command("events", "--since", "1h", "--admin", f"http://127.0.0.1:{older.admin_port}")
-    assert (said.returncode, "lb-3 is too old" in said.stderr) == (1, True)
-    said = command("events", "--admin", f"http://127.0.0.1:{older.admin_port}")
-    assert (said.returncode, "into maintenance" in said.stdout) == (0, True)
-
-    restart_as(REPOSITORY)
-    said = meshlb(first, "events", "--since", "1h")
-    assert f"{lost} sessions left s1" in said.stdout
-    assert (said.returncode, "lb-3 lacks moves of sessions" in said.stderr) == (4, True)

@@ -18,13 +18,12 @@ import pytest
 from websockets.asyncio.client import ClientConnection, connect
 
 from meshlb.node.supervision.stand_in import PR_SET_CHILD_SUBREAPER
-from tests.peers.conftest import StartBackends, StartMesh, StartNode
+from tests.peers.conftest import StartMesh, StartNode
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import PYTHON, Child, wait_until
-from tests.peers.harness.history import RELEASED, extract
 from tests.peers.harness.lasting import STAYING, LastingSite, clients_of, earlier
 from tests.peers.harness.live import eventually
-from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
+from tests.peers.harness.mesh import Mesh, Node
 from tests.peers.harness.upgrades import is_there, node_is_ready, pid_of, upgraded
 
 COME_BACK = 1012
@@ -139,23 +138,6 @@ def test_the_old_process_stays_until_a_busy_service_manager_has_heard_of_the_new
     assert node.wait() == 0
     wait_until(lambda: manager.main, "the new process is named")
     assert manager.main == [(pid, os.getpid())]
-    assert says_goodbye(node, pid) == COME_BACK
-
-
-def test_after_a_released_program_the_main_process_is_one_of_the_service_manager_too(
-    start_backends: StartBackends, manager: ServiceManager, tmp_path: Path
-) -> None:
-    plan = Plan(backends=start_backends("echo", 1), secret=new_secret())
-    mesh = Mesh(tmp_path, plan, size=1)
-    (node,) = mesh.nodes
-    node.cwd = extract(RELEASED, tmp_path / "program", "meshlb")
-    watched_by(manager, mesh)
-    assert "redis" not in node.status()
-    os.rename(node.cwd / "meshlb", node.cwd / "released")
-    os.symlink(Path(__file__).parents[3] / "meshlb", node.cwd / "meshlb")
-    pid = asyncio.run(upgraded(node))
-    wait_until(lambda: manager.main[-1][0] == pid, "it is named")
-    assert {parent for _, parent in manager.main[1:]} == {os.getpid()}
     assert says_goodbye(node, pid) == COME_BACK
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.version import UPGRADE_PATH
 from tests.peers.addresses.floating_tier import FloatingTier
 from tests.peers.harness import backends
 from tests.peers.harness.child import REPOSITORY
@@ -109,6 +110,11 @@ def test_the_installer_keeps_a_release_whose_file_the_new_one_refuses(unpacked: 
     extract(RELEASES["0.10.0"], program.parent, "meshlb")
     sums = unpacked / "SHA256SUMS"
     sums.write_text(sums.read_text().partition("\n")[2])  # This makes it another release.
+
+    (old / "VERSION").write_text("0.9.1\n")
+    refused = run(*install)
+    assert (refused.returncode, UPGRADE_PATH in refused.stderr) == (1, True), refused
+    (old / "VERSION").write_text("0.10.0\n")
 
     refused = run(*install)
     assert (refused.returncode, "`proxy_protocol_from = [" in refused.stderr) == (1, True), refused

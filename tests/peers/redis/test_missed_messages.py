@@ -18,7 +18,7 @@ from meshlb.redis.pubsub.receiver import EXIT_NOTICE_S_MAX
 from tests.peers.harness import backends, socketio
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, Child, wait_until
-from tests.peers.harness.history import RELEASES, compiled, needs_modern_build
+from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.mesh import Mesh, Node, Plan, alive, new_secret
 from tests.peers.harness.network import Network
 from tests.peers.harness.upgrades import upgrade
@@ -528,7 +528,6 @@ def test_a_subscription_to_events_that_was_made_in_a_cut_ends_if_it_has_missed_o
     still_hear([news], here)
 
 
-@needs_modern_build
 def test_next_to_a_node_of_0_10_0_only_an_end_in_a_cut_disconnects_subscribers(
     network: Network, tmp_path: Path
 ) -> None:
@@ -569,14 +568,13 @@ def test_a_killed_node_disconnects_no_subscriber_of_another(mesh: Mesh) -> None:
     ] == [0, 0]
 
 
-@needs_modern_build
 def test_nodes_of_two_releases_exchange_messages_and_repeat_none_in_the_upgrade(
     network: Network, tmp_path: Path
 ) -> None:
     mesh = mesh_on(network, tmp_path)
     package = tmp_path / "program" / "meshlb"
     package.parent.mkdir()
-    package.symlink_to(compiled(RELEASES["0.8.1"]) / "meshlb")
+    package.symlink_to(compiled(RELEASES["0.10.0"]) / "meshlb")
     for node in mesh.nodes[1:]:
         node.cwd = package.parent
     mesh.start_voting()
@@ -597,5 +595,5 @@ def test_nodes_of_two_releases_exchange_messages_and_repeat_none_in_the_upgrade(
         assert len(set(subscriber.got)) == len(subscriber.got) > 0
     for publisher in publishers:
         publisher.join()
-    with all_hear_all(mesh):  # Only the new release passes this.
+    with all_hear_all(mesh):
         upgrade(mesh.nodes[1])

@@ -1,6 +1,5 @@
 """What Redis clients store at one node, while nodes die, are cut off and come back."""
 
-import os
 import shutil
 import signal
 from collections.abc import Callable
@@ -8,16 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Thread
 
-import lmdb
 import pytest
-from redis import Redis, RedisError, ResponseError
+from redis import Redis, RedisError
 from redis.exceptions import BusyLoadingError, OutOfMemoryError
 
 from tests.peers.conftest import StartMesh
-from tests.peers.harness.child import REPOSITORY, wait_until
+from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.disk import HangingDisk, SmallDisk
-from tests.peers.harness.history import RELEASED_VALUES, RELEASES, compiled
 from tests.peers.harness.mesh import Mesh, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.writers import Writers
@@ -269,69 +266,3 @@ def test_who_waits_gets_an_item_that_lives_for_a_moment_only(mesh: Mesh) -> None
             release.pexpire("signal", 1).execute()
             assert waiting.result(), name
             wait_until(lambda: not there.exists("signal"), "it has expired")
-
-
-def test_an_upgraded_node_ends_the_deletions_that_older_ones_keep_for_a_dead_voter(
-    tmp_path: Path,
-) -> None:
-    room = 'max_total = "1MiB"\nmax_value = "128KiB"'
-    plan = Plan(tables=lambda _: "", redis_port=free_port(), secret=new_secret(), redis=room)
-    mesh = Mesh(tmp_path, plan)
-    upgraded, _, dead = mesh.nodes
-    released = compiled(RELEASES["0.4.1"])
-    for node in mesh.nodes:
-        node.cwd = released
-    mesh.start_voting()
-    for key in ("deleted", "stays"):
-        mesh.redis(dead).set(key, "old")
-    dead.kill()
-    redis = mesh.redis(upgraded)
-    redis.delete("deleted")
-    with ThreadPoolExecutor(16) as clients:
-        assert all(clients.map(lambda number: redis.set(f"{number:0400}", 1, px=300), range(2_300)))
-
-    def kept() -> int:
-        """Return the number of records in the tables, without the changes in the journal."""
-        with lmdb.open(
-            str(upgraded.folder / "state/values"), readonly=True, lock=False, max_dbs=2
-        ) as tables:
-            records = tables.open_db(b"records", create=False)
-            with tables.begin() as transaction:
-                return transaction.stat(records)["entries"]
-
-    def is_cleared() -> bool:
-        mesh.redis(upgraded).set("fills the journal", os.urandom(100_000))
-        return kept() < 10
-
-    assert upgraded.terminate() == 0
-    assert kept() > 2_200
-    upgraded.cwd = REPOSITORY
-    upgraded.start()
-    wait_until(lambda: "missed too many deletions" in upgraded.output(), "the voter is outdated")
-    wait_until(is_cleared, "the deletions are forgotten")
-    mesh.start_again([dead])
-    wait_until(lambda: dead.output().count("voters changed") >= 3, "it has its vote again")
-    mesh.wait_for_votes()
-    upgraded.kill()
-    assert [mesh.redis(dead).get(key) for key in ("deleted", "stays")] == [None, "old"]
-
-
-def test_a_node_that_knows_no_lists_leaves_them_alone(mesh: Mesh) -> None:
-    old = mesh.nodes[0]
-    assert old.terminate() == 0
-    old.cwd = compiled(RELEASED_VALUES)
-    mesh.start_again([old])
-    mesh.wait_for_votes()
-    there, here, _ = (mesh.redis(node) for node in mesh.nodes)
-    here.rpush("jobs", "a", "b")
-    for ask in (
-        lambda: there.get("jobs"),
-        lambda: there.delete("jobs"),
-        lambda: there.type("jobs"),
-    ):
-        with pytest.raises(ResponseError, match="later release"):
-            ask()
-    assert old.terminate() == 0
-    old.cwd = REPOSITORY
-    mesh.start_again([old])
-    assert mesh.redis(old).lrange("jobs", 0, -1) == ["a", "b"]

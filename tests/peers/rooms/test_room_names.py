@@ -1,11 +1,7 @@
 """A room is its name, at real nodes: after a response has created it, and next to release 0.6.0."""
 
 import asyncio
-import os
-import signal
-import subprocess
 from contextlib import ExitStack
-from dataclasses import replace
 
 import httpx
 import pytest
@@ -13,12 +9,11 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 from tests.peers.harness import backends
-from tests.peers.harness.child import PATIENCE_S, PYTHON, REPOSITORY, wait_until
+from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASES, compiled
-from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
+from tests.peers.harness.mesh import Node
 from tests.peers.harness.ports import free_port
-from tests.peers.harness.upgrades import pid_of, upgraded
+from tests.peers.harness.upgrades import upgraded
 
 QUERY = '{ by = "query", name = "pad", shared = true }'
 PATH = '{ by = "url-path", regex = "^/p/([^/]+)", shared = true }'
@@ -61,62 +56,6 @@ def switch(node: Node, program) -> None:
     (node.cwd / "meshlb").unlink()
     (node.cwd / "meshlb").symlink_to(program / "meshlb")
     asyncio.run(upgraded(node))
-
-
-def test_names_merge_with_the_last_upgrade_and_keep_their_backends(
-    tmp_path, start_backends, home, join
-):
-    servers = start_backends("echo", 3)
-    plan = Plan(backends=servers, sticky=[QUERY, PATH], secret=new_secret())
-    mesh, release = Mesh(tmp_path, plan, size=2), compiled(RELEASES["0.6.0"])
-    old, new = mesh.nodes
-    new.write_config(replace(plan, workers=1), mesh.nodes)
-    old.cwd = tmp_path / "site"
-    old.cwd.mkdir()
-    (old.cwd / "meshlb").symlink_to(release / "meshlb")
-    mesh.start()
-    homes = {n: home(mesh.nodes[n % 2], f"/p/{n}") for n in NAMES}
-    for node in mesh.nodes:
-        assert {n: home(node, f"/p/{n}") for n in reversed(NAMES)} == homes
-    pairs = ((n, join(old, f"/?pad={n}"), join(old, f"/p/{n}")) for n in range(100, 130))
-    name, editor, astray = next(each for each in pairs if each[1].backend != each[2].backend)
-    also_astray = join(new, f"/p/{name}")
-    assert also_astray.backend == astray.backend
-    asyncio.run(upgraded(new))
-    backup = [str(tmp_path / "backup"), "--key-file", str(tmp_path / "key")]
-    admin = "--admin", f"http://127.0.0.1:{old.admin_port}"
-    subprocess.run([PYTHON, "-m", "meshlb", "backup", *backup, *admin], cwd=release, check=True)
-    assert_open(also_astray)
-
-    switch(old, REPOSITORY)
-    assert_closed(astray)
-    assert_closed(also_astray)
-    returned = [join(node, f"/p/{name}") for node in mesh.nodes]
-    assert {each.backend for each in returned} == {editor.backend}
-    assert new.ask("/v1/explain?pool=app&key=0")[1]["backend"] == homes[0]
-    assert {n: home(new, f"/?pad={n}") for n in reversed(NAMES)} == homes
-    for each in (editor, *returned):
-        assert_open(each)
-
-    switch(old, release)
-    for each in returned:
-        assert_closed(each)
-    assert home(old, f"/p/{name}") == home(new, f"/p/{name}")
-    assert_open(editor)
-
-    unmerged = join(new, f"/p/{name}")
-    os.kill(pid_of(old), signal.SIGKILL)  # A member behind a partition is dead too.
-    wait_until(lambda: new.members()[old.name] == "dead", "the older node is dead")
-    assert home(new, f"/p/{name}") == unmerged.backend
-    assert_open(unmerged)
-    forgetting = meshlb(new, "forget", old.name, "--yes")
-    assert forgetting.returncode == 0, forgetting.stderr
-    assert_closed(unmerged)
-
-    (tmp_path / "restored").mkdir()
-    (restored := Mesh(tmp_path / "restored", plan, size=1)).start()
-    assert meshlb(restored.nodes[0], "restore", *backup).returncode == 0
-    assert {n: home(restored.nodes[0], f"/?pad={n}") for n in reversed(NAMES)} == homes
 
 
 def test_created_rooms_are_found_below_a_prefix_and_in_a_pool_with_the_same_sessions(

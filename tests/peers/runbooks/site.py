@@ -22,7 +22,7 @@ from tests.peers.harness.network import Host, Network
 from tests.peers.harness.package import built_package, later_version
 from tests.peers.runbooks.traffic import Credentials, Traffic
 
-EARLIER, THIS, LATER = "0.9.0", "0.9.1", "0.10.0"
+EARLIER, THIS, LATER = "0.10.0", "0.11.0", "0.12.0"
 """The releases that the pages name. The first is the real one; the others are this checkout."""
 
 LIBRARIES = "libraries.tar"

@@ -29,7 +29,6 @@ def test_a_node_with_damaged_files_takes_all_from_its_peers(start_mesh: StartMes
         wait_until(lambda: hit.backend_states()["s1"] == "draining", "it knows of the drain")
         wait_until(lambda: hit.pins() == first.pins() != {}, "it has the pin")
         wait_until((folder / "members").exists, "it has saved the members")
-        wait_until((folder / "values/clock").exists, "it has saved the time")
         with mesh.redis(hit) as redis:
             assert redis.get("session") == "cart"
 

@@ -17,13 +17,12 @@ from redis import Redis
 from tests.peers.conftest import StartBackends, StartMesh, StartNode
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASED, RELEASES, extract, needs_modern_build
+from tests.peers.harness.history import LATEST_RELEASE, RELEASES, extract
 from tests.peers.harness.http import fetch
 from tests.peers.harness.live import eventually, live, more
-from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, new_secret, replace_in_file
+from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret, replace_in_file
 from tests.peers.harness.operating import workers
 from tests.peers.harness.ports import free_port
-from tests.peers.harness.sessions import ask_anybody, keys
 from tests.peers.harness.upgrades import (
     all_moved,
     is_there,
@@ -99,11 +98,10 @@ def test_workers_hand_over_to_as_many_as_the_new_program_has(start_mesh: StartMe
     asyncio.run(scenario())
 
 
-@needs_modern_build
 def test_a_released_program_hands_over_to_this_one(
     start_backends: StartBackends, tmp_path: Path
 ) -> None:
-    program = extract(RELEASED, tmp_path / "program", "meshlb")
+    program = extract(RELEASES[LATEST_RELEASE], tmp_path / "program", "meshlb")
     plan = Plan(backends=start_backends("mirror", 2), secret=new_secret(), workers=2)
     mesh = Mesh(tmp_path, plan, size=1)
     (node,) = mesh.nodes
@@ -117,9 +115,9 @@ def test_a_released_program_hands_over_to_this_one(
             shutil.copytree(REPOSITORY / "meshlb", program / "new")
             (program / "meshlb").rename(program / "released")  # it may still write there
             (program / "new").rename(program / "meshlb")  # whole: a worker may just start from it
-            assert "values" not in node.status(), "it is the released program"
+            assert node.status()["version"] == LATEST_RELEASE
             await upgraded(node)
-            assert "values" in node.status()
+            assert node.status()["version"] != LATEST_RELEASE
             await all_moved(node, going)
             before = going.sent_bytes()
             await eventually(lambda: going.sent_bytes() > before, "tunnels go on")
@@ -127,48 +125,8 @@ def test_a_released_program_hands_over_to_this_one(
             assert pins.items() <= node.pins().items()
 
     asyncio.run(scenario())
-    assert node.wait() == 0
-
-
-def test_going_back_to_a_release_without_a_journal_loses_no_pin(
-    start_backends: StartBackends, tmp_path: Path
-) -> None:
-    earlier = extract(RELEASES["0.4.1"], tmp_path / "earlier", "meshlb")
-    program = shutil.copytree(REPOSITORY / "meshlb", tmp_path / "program" / "meshlb")
-    plan = Plan(
-        backends=start_backends("nginx", 3),
-        sticky=[HEADER],
-        secret=new_secret(),
-        workers=1,
-        on_unusable_store="empty",
-    )
-    mesh = Mesh(tmp_path, plan, size=1)
-    (node,) = mesh.nodes
-    journal, expected = node.folder / "state" / "journal", {}
-
-    def pin_in_journal() -> bool:
-        before = journal.read_bytes()
-        expected.update(asyncio.run(ask_anybody([node.port], keys(f"at-{len(expected)}", 10))))
-        return journal.read_bytes().count(0) < before.count(0) - 400
-
-    def start_and_pin() -> None:
-        node.cwd = program.parent
-        mesh.start()
-        wait_until(pin_in_journal, "pins go to the journal")
-
-    start_and_pin()
-    node.kill()
-    node.cwd = earlier
-    node.start()
-    assert node.wait() == 1
-    assert "a newer meshlb has left pins in the file `journal`" in node.output()
-    start_and_pin()
-    program.rename(tmp_path / "newer")
-    (earlier / "meshlb").rename(program)
-    asyncio.run(upgraded(node))
-    assert (node.status()["version"], node.status()["pins"]) == ("0.4.1", len(expected))
-    assert asyncio.run(ask_anybody([node.port], list(reversed(expected)))) == expected
-    assert not list(journal.parent.rglob("*.unusable"))
+    os.kill(int(node.status()["pid"]), signal.SIGTERM)
+    assert node.wait() == 0, "the released process has stood in until now"
 
 
 def test_redis_clients_are_never_refused_and_go_on_with_the_new_process(

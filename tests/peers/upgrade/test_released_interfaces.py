@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from meshlb.config import parse, reference
+from meshlb.config import parse
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import PYTHON, REPOSITORY, wait_until
 from tests.peers.harness.commands import outputs
-from tests.peers.harness.history import RELEASED, compiled
+from tests.peers.harness.history import LATEST_RELEASE, RELEASES, compiled
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.sessions import ask_anybody
 
@@ -24,17 +24,8 @@ OTHER_DEFAULTS = {
     ("`[cluster]`", "`mode`"),  # `available` lost confirmed writes in a partition.
     ("`[node]`", "`data_dir`"),  # A temporary directory lost confirmed writes in a restart.
     ("`[node]`", "`on_unusable_store`"),  # `stop` kept a node down that its peers could repair.
-    ("`[node]`", "`kernel_relay`"),  # `auto` could deliver bytes twice.
-    ("`[[listener]]`", "`pool`"),  # Is no longer required: routes may have all of them.
-    ("`[[listener.sni]]`", "`pool`"),  # Is no longer required: there may be a `split`.
-    ("`[[pool.NAME.sticky]]`", "`same_site`"),  # `lax` lost logins that end with a form.
 }
 
-REWORDED = {
-    "as `bind`.": "the same as `bind`.",
-    "the system's.": "the system's CAs.",
-}
-"""Defaults that are the same as in the release, in other words."""
 
 JUDGE = """
 import json, sys
@@ -69,7 +60,7 @@ print(json.dumps(said))
 
 @pytest.fixture
 def released() -> Path:
-    return compiled(RELEASED)
+    return compiled(RELEASES[LATEST_RELEASE])
 
 
 @pytest.fixture
@@ -88,7 +79,7 @@ def nodes(released: Path, start_backends: StartBackends, tmp_path: Path) -> tupl
 
 def test_configurations_of_the_released_manual_are_good(released: Path) -> None:
     pages = [released / "README.md", *(released / "docs").rglob("*.md")]
-    texts = [text for page in pages for text in blocks(page)]
+    texts = [text for each in pages for text in blocks(each)]
     texts.append((released / "docker" / "node.toml").read_text())
     said = subprocess.run(
         [PYTHON, "-c", JUDGE],
@@ -109,12 +100,11 @@ def blocks(page: Path) -> list[str]:
 
 
 def test_options_take_what_the_released_ones_take(released: Path) -> None:
-    before = options_of_files((released / "docs" / "configuration.md").read_text())
-    now = options_of_files(reference.render())
+    before, now = (options_of_files(page(it, "configuration.md")) for it in (released, REPOSITORY))
     assert len(before) >= 69
     for place, (allowed, default) in before.items():
         assert set(re.findall(r'"[^"]+"', allowed)) <= set(re.findall(r'"[^"]+"', now[place][0]))
-        assert REWORDED.get(default, default) == now[place][1] or place in OTHER_DEFAULTS, place
+        assert default == now[place][1] or place in OTHER_DEFAULTS, place
 
 
 def options_of_files(text: str) -> dict[tuple[str, str], tuple[str, str]]:
@@ -151,15 +141,15 @@ def test_nodes_go_over_to_this_program_with_their_configuration_and_their_pins(
 
 
 def test_commands_and_their_options_are_all_there(released: Path) -> None:
-    commands = set(re.findall(r"^\| `meshlb (\w+)", steering(released), re.MULTILINE))
+    commands = set(re.findall(r"^### meshlb (\w+)", page(released, "commands.md"), re.MULTILINE))
     assert len(commands) >= 15
     before, now = (options(folder, commands) for folder in (released, REPOSITORY))
     for command in commands:
         assert before[command] <= now[command], command
 
 
-def steering(folder: Path) -> str:
-    return (folder / "docs" / "steering.md").read_text()
+def page(folder: Path, name: str) -> str:
+    return (folder / "docs" / name).read_text()
 
 
 def options(folder: Path, commands: set[str]) -> dict[str, set[str]]:
@@ -203,8 +193,7 @@ def test_the_released_commands_steer_a_node_of_this_program(
 
 def test_metrics_have_the_names_kinds_and_labels_of_the_released_ones(released: Path) -> None:
     """By the manuals, which tests/manual holds to the code: some show once something fails."""
-    manual = REPOSITORY / "docs" / "monitoring" / "metrics.md"
-    before, now = metrics(steering(released)), metrics(manual.read_text())
+    before, now = (metrics(page(each, "monitoring/metrics.md")) for each in (released, REPOSITORY))
     assert len(before) >= 30
     for name, (kind, labels) in before.items():
         assert now[name][0] == kind, name
@@ -226,10 +215,15 @@ def test_answers_and_log_lines_have_all_that_the_released_ones_have(
     released: Path, nodes: tuple[Node, Node]
 ) -> None:
     old, new = nodes
-    paths = re.findall(r"^\| GET \| `(/v1/\w+)`", steering(released), re.MULTILINE)
+    paths = re.findall(r"^\| GET \| `(/v1/\w+)`", page(released, "admin-api.md"), re.MULTILINE)
     assert len(paths) >= 7
-    for path in paths:
-        query = f"?pool=app&key={next(iter(old.pins()))}" if path == "/v1/explain" else ""
+    queries = {
+        "/v1/explain": f"?pool=app&key={next(iter(old.pins()))}",
+        "/v1/routes": "?url=http://localhost/",
+    }
+    # These two answer only after `meshlb invite` and `meshlb rebalance`.
+    for path in sorted({*paths} - {"/v1/invitation", "/v1/rebalance"}):
+        query = queries.get(path, "")
         status, before = old.ask(path + query)
         assert status == 200
         # Some of it comes with the first comparison of tables.

@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 import urllib.request
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,6 @@ from tests.peers.harness.history import (
     RELEASES,
     compiled,
     extract,
-    needs_modern_build,
 )
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
@@ -84,33 +84,24 @@ def fetch(url: str) -> bytes:
         return bytes(response.read())
 
 
-@pytest.mark.parametrize(
-    "release",
-    [pytest.param(it, marks=needs_modern_build if it[:4] == "0.3." else ()) for it in RELEASES],
-)
+@pytest.mark.parametrize("installer", [install, unpack], ids=["pip", "dpkg"])
 def test_this_release_is_installed_over_an_earlier_one_and_back(
-    release: str, start_backends: StartBackends, tmp_path: Path
+    installer: Callable[[Path, Path], None], start_backends: StartBackends, tmp_path: Path
 ) -> None:
-    earlier, backends = compiled(RELEASES[release]), start_backends("mirror", 1)
-    # 0.3.1 is the last to import late.
-    is_recent = release not in ("0.2.0", "0.3.0", "0.3.2")
-    plan = Plan(
-        backends=backends, secret=new_secret(), redis_port=free_port(), workers=int(is_recent)
-    )
+    earlier, backends = compiled(RELEASES[LATEST_RELEASE]), start_backends("mirror", 1)
+    plan = Plan(backends=backends, secret=new_secret(), redis_port=free_port(), workers=1)
     mesh, node = started(plan, earlier, tmp_path)
     with mesh.redis(node) as redis:
         redis.set("session", "cart")
-        (unpack if is_recent else install)(REPOSITORY, node.cwd)
-        if release.startswith("0.3."):  # The modules of 0.2.0 have moved.
-            assert fetch(add_site_with_tls(node)) == b"page"
-            assert redis.eval(SCRIPT, 1, "session") == "cart"
-            assert node.ask("/")[0] == 200
+        installer(REPOSITORY, node.cwd)
+        assert fetch(add_site_with_tls(node)) == b"page"
+        assert redis.eval(SCRIPT, 1, "session") == "cart"
         asyncio.run(upgraded(node))
-        assert node.status()["version"] != release
+        assert node.status()["version"] != LATEST_RELEASE
         assert redis.get("session") == "cart"
-        (install if is_recent else unpack)(earlier, node.cwd)
+        installer(earlier, node.cwd)
         asyncio.run(upgraded(node))
-        assert node.status()["version"] == release
+        assert node.status()["version"] == LATEST_RELEASE
     with mesh.redis(node) as redis:
         assert redis.get("session") == "cart"
     assert "Traceback" not in node.output()
@@ -160,27 +151,7 @@ def test_a_node_needs_none_of_its_files_once_it_is_ready(
         assert redis.eval(SCRIPT, 1, "session") == "cart"
 
 
-@pytest.mark.parametrize(
-    "release",
-    [
-        "0.3.0",
-        "0.3.1",
-        "0.4.0",
-        "0.4.1",
-        "0.5.0",
-        "0.5.1",
-        "0.6.0",
-        "0.6.1",
-        "0.7.0",
-        "0.7.1",
-        "0.8.0",
-        "0.8.1",
-        "0.9.0",
-        "0.9.1",
-        LATEST_RELEASE,
-        "this",
-    ],
-)
+@pytest.mark.parametrize("release", [LATEST_RELEASE, "this"])
 def test_a_witness_is_upgraded_by_its_first_request(
     release: str, start_backends: StartBackends, tmp_path: Path
 ) -> None:

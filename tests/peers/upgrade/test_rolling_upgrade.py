@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASES, extract
+from tests.peers.harness.history import LATEST_RELEASE, RELEASES, extract
 from tests.peers.harness.mesh import START_PATIENCE_S, Mesh, Plan, new_secret, replace_in_file
 
 TABLES = """
@@ -15,11 +15,10 @@ name = "web"
 bind = "127.0.0.1:{0.port}"
 routes = [{{ answer = {{ status = 200 }} }}]
 """
-NEWER = '[webhook]\nurl = "http://127.0.0.1:{0.port}/"\nformat = "slack"\nheartbeat = "1d"\n'
 
 
 def test_one_node_upgrades_all_and_takes_them_back(tmp_path: Path) -> None:
-    old = extract(RELEASES["0.4.1"], tmp_path / "old", "meshlb")
+    old = extract(RELEASES[LATEST_RELEASE], tmp_path / "old", "meshlb")
     mesh = Mesh(tmp_path, Plan(secret=new_secret(), witness="lb-3", tables=TABLES.format))
     first, second, witness = mesh.nodes
     installed = tmp_path / "installed" / "meshlb"
@@ -55,20 +54,19 @@ def test_one_node_upgrades_all_and_takes_them_back(tmp_path: Path) -> None:
     main.write_text(program)
 
     text = second.config.read_text()
-    second.config.write_text(text + NEWER.format(second))
+    second.config.write_text(text.replace("[node]", "[node]\nephemeral = false"))
     installed.rename(tmp_path / "new")
     (old / "meshlb").rename(installed)
-    for words in (("--check-for", "0.4.1"), ("--all",)):
+    for words in (("--check-for", LATEST_RELEASE), ("--all",)):
         said = upgrade(*words, status=1)
-        assert said.count(str(second.config)) == 2, said
-        for line, option in enumerate(("format", "heartbeat"), text.count("\n") + 3):
-            assert f"line {line}: webhook.{option}" in said
-    assert "0.4.1" not in {node.status()["version"] for node in mesh.nodes}
+        assert "line 3: node.ephemeral" in said
+    assert LATEST_RELEASE not in {node.status()["version"] for node in mesh.nodes}
     second.config.write_text(text)
     upgrade("--all", status=0)
-    assert {node.status()["version"] for node in mesh.nodes} == {"0.4.1"}
+    assert {node.status()["version"] for node in mesh.nodes} == {LATEST_RELEASE}
 
     shutil.rmtree(installed)
     (tmp_path / "new").rename(installed)
-    assert "left out lb-2, lb-3" in upgrade("--all", status=4)
-    assert first.status()["version"] != "0.4.1"
+    assert upgrade("--all", status=0).endswith("done: upgraded lb-1, lb-2, lb-3\n")
+    assert LATEST_RELEASE not in {node.status()["version"] for node in mesh.nodes}
+    assert "downgrade all nodes to 0.10.0 first" in upgrade("--check-for", "0.9.1", status=1)

@@ -3,19 +3,15 @@
 import asyncio
 import re
 import socket
-import tomllib
 from pathlib import Path
 
 import pytest
 
-from meshlb.config.releases import unknown_options
-from tests.peers.config.pushed_cluster import PushedCluster
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import PATIENCE_S
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.ports import free_port
@@ -113,25 +109,3 @@ def test_sessions_leave_a_dead_backend_that_is_not_checked(
     asyncio.run(upgraded(first))
     assert first.backend_states() == {"s1": "up", "s2": "up"}
     assert [backend_at(first)] == [*servers]
-
-
-NEW_OPTIONS = {
-    "pool.new.health = false": "health = false\nbackend = [{ %s }]",
-    "pool.new.health.proxy_protocol": 'health.proxy_protocol = "v2"\nbackend = [{ %s }]',
-    "pool.new.backend[0].health.proxy_protocol": 'backend = [{ %s, health.proxy_protocol = "v2" }]',
-    "pool.new.proxy_tlvs": 'proxy_protocol = "v2"\nproxy_tlvs = ["ssl"]\nbackend = [{ %s }]',
-}
-
-
-def test_a_push_is_refused_while_a_member_does_not_know_an_option(
-    start_backends: StartBackends, tmp_path: Path
-) -> None:
-    old = extract(RELEASES["0.9.1"], tmp_path / "old", "meshlb")
-    cluster = PushedCluster(tmp_path, start_backends("plain", 1), old=old)
-    for option, lines in NEW_OPTIONS.items():
-        pool = lines % f'name = "n1", address = "127.0.0.1:{free_port()}"'
-        text = f"{cluster.text('s1')}\n[pool.new]\n{pool}\n"
-        refusal = cluster.refused(text)
-        assert re.search(rf"lb-3.*{re.escape(option)}", refusal, re.DOTALL), refusal
-        (named,) = unknown_options("0.9.1", tomllib.loads(text), tmp_path)
-        assert named.startswith(f"{option}: meshlb 0.9.1 does not have this")

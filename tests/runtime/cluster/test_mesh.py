@@ -182,7 +182,6 @@ async def test_an_order_for_which_a_member_has_no_room_is_an_error() -> None:
     [
         (Membership, "voters", frozenset({"solo", "off"})),
         (Mesh, "is_quorate", False),
-        (Mesh, "members_lacking", lambda *_: ["older"]),
     ],
 )
 async def test_no_order_ends_while_a_member_cannot_vouch(monkeypatch, owner, fact, value) -> None:

@@ -27,15 +27,6 @@ AT_S1 = Proposal(bytes(16), "app", "s1", KeySource.PATH, 600.0, None, is_shared=
 AT_S2 = replace(AT_S1, backend="s2")
 
 
-async def test_rooms_wait_at_a_process_that_merges_their_names_as_it_starts(tmp_path):
-    rules = ROOMS.replace("[", '[{ by = "query", name = "pad", shared = true }, ')
-    async with scripted(tmp_path, "s1", sticky=rules, may_listen=False) as rig:
-        gate, now = rig.plane.pools["app"].chooser.room_gate, rig.plane.stick_table.now()
-        for merges, waits in ((True, False), (False, False), (True, True)):
-            rig.plane.merge_names(merges=merges)
-            assert gate.needs_confirmation(AT_S1.key, rig.table.pin(AT_S1, 0), now) == waits
-
-
 @pytest.mark.parametrize("has_crashed", [False, True])
 async def test_a_room_waits_unless_its_old_server_has_crashed_or_gets_it_back(
     tmp_path, has_crashed, monkeypatch

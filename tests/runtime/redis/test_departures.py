@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager, closing
 from functools import partial
 from hashlib import sha1
 from socket import socket
+from unittest.mock import patch
 
 import msgpack
 import pytest
@@ -21,7 +22,7 @@ from meshlb.redis.commands.scripting import SCRIPTS
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.transactions.transaction import Transaction
 from meshlb.redis.upgrade import shared_state
-from meshlb.redis.upgrade.client_handover import STATE_BYTES_MAX, ParkedClient
+from meshlb.redis.upgrade.client_handover import STATE_BYTES_MAX
 from tests.fakes.peer_links import NoLinks
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.cluster.kit import PATIENCE_S, until
@@ -39,6 +40,12 @@ def _no_scripts() -> None:
     SCRIPTS.clear()
 
 
+async def reconnect_all(server: RedisServer, *, timeout_s: float) -> None:
+    """Pause as for an upgrade, with clients that cannot be handed over, like those with TLS."""
+    with patch("meshlb.redis.clients.connection_drain.can_hand_over", return_value=False):
+        await server.pause_for_upgrade(timeout_s=timeout_s)
+
+
 @asynccontextmanager
 async def leaving(*, for_good: bool) -> AsyncIterator[tuple[Address, Leave]]:
     """Where a server is, and what has all its clients go."""
@@ -46,11 +53,7 @@ async def leaving(*, for_good: bool) -> AsyncIterator[tuple[Address, Leave]]:
     hub = Hub(NoLinks())
     with bind_tcp(FREE) as sock, closing(reactor):
         server = RedisServer(hub, ValuesInMemory(), reactor=reactor, password=None)
-        leave = (
-            partial(server.close, sock)
-            if for_good
-            else partial(server.pause_for_upgrade, can_hand_over=False)
-        )
+        leave = partial(server.close, sock) if for_good else partial(reconnect_all, server)
         async with running_tasks(reactor.run), trio.open_nursery() as clients:
             await clients.start(server.run, sock)
             yield address_of(sock), partial(leave, timeout_s=TIMEOUT_S)
@@ -154,66 +157,6 @@ async def test_a_late_client_waits_for_the_next_process_and_is_refused_without_o
                     assert nobody_answers.cancelled_caught
 
 
-@pytest.mark.parametrize(
-    ("begun", "reply"),
-    [
-        ("", b""),
-        ("MULTI|INCR n", b"*1\r\n:1\r\n"),
-        ("BLPOP jobs 0", b""),
-        ("SUBSCRIBE news", None),
-        ("XREAD BLOCK 0 STREAMS s $", None),
-    ],
-)
-async def test_another_process_goes_on_with_clients_that_notice_nothing(
-    begun: str, reply: bytes | None
-) -> None:
-    """`reply` ends what was begun; None: the client has to connect anew."""
-    SCRIPTS.clear()  # With those of other tests, no client would move to such a process.
-    values, reactor = ValuesInMemory(), Reactor()
-    hub = Hub(NoLinks())
-    with bind_tcp(FREE) as sock, closing(reactor):
-        old, new = (RedisServer(hub, values, reactor=reactor, password=None) for _ in range(2))
-        async with running_tasks(reactor.run) as nursery:
-            await nursery.start(old.run, sock)
-            async with connected(address_of(sock)) as client:
-                await client.ask("SELECT", "3")
-                await client.ask("CLIENT", "SETNAME", "shop")
-                for text in filter(None, begun.split("|")):
-                    await client.stream.send_all(requests(text))
-                    if "0" not in text:
-                        await client.stream.receive_some()
-                parked: list[ParkedClient] = []
-
-                async def rest() -> None:
-                    parked.extend(
-                        await old.pause_for_upgrade(can_hand_over=True, timeout_s=TIMEOUT_S)
-                    )
-
-                async with trio.open_nursery() as resting:
-                    resting.start_soon(rest)
-                    if reply:
-                        await client.stream.send_all(requests("EXEC"))
-                        assert await client.read_until(reply) == reply
-                old.stop()
-                if reply is None:
-                    assert (await client.read_to_the_end(), parked) == (b"", [])
-                else:
-                    await client.stream.send_all(requests("CLIENT GETNAME"))
-                    new.adopt(parked)
-                    await nursery.start(new.run, sock)
-                    async with connected(address_of(sock)) as other:
-                        await other.ask("SELECT", "3")
-                        await other.ask("RPUSH", "jobs", "a")
-                    if "BLPOP" in begun:
-                        await client.read_until(b"$4\r\njobs\r\n$1\r\na\r\n")
-                    assert await client.read_until(b"shop\r\n") == b"$4\r\nshop\r\n"
-                    assert await client.ask("LLEN", "jobs") == b":%d\r\n" % ("BLPOP" not in begun)
-            new.stop()
-
-
-RELEASED_STATE = {"name", "version", "database", "begun", "waited_s", "subscriptions", "password"}
-"""What releases pass on of a client that do not pass on scripts."""
-
 SCRIPT = "return 7"
 HASH = sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
 
@@ -231,25 +174,15 @@ class Upgrades:
         hub = Hub(NoLinks())
         return RedisServer(hub, self._values, reactor=self._reactor, password=None)
 
-    async def upgrade(
-        self, *, from_release: bool = False, to_release: bool = False, timeout_s: float = TIMEOUT_S
-    ) -> None:
+    async def upgrade(self, *, timeout_s: float = TIMEOUT_S) -> None:
         old, self.server = self.server, self._new_server()
-        parked = await old.pause_for_upgrade(
-            can_hand_over=True,
-            with_subscriptions=True,
-            with_all_state=not to_release,
-            timeout_s=timeout_s,
-        )
+        parked = await old.pause_for_upgrade(timeout_s=timeout_s)
         old.stop()
         shared, states = msgpack.unpackb(
             msgpack.packb([shared_state.state_of(old.counters), [c.state for c in parked]])
         )
         SCRIPTS.clear()
-        if from_release:
-            states = [{key: state[key] for key in RELEASED_STATE} for state in states]
-        else:
-            shared_state.restore(self.server.counters, shared)
+        shared_state.restore(self.server.counters, shared)
         self.server.adopt(zip((each.sock for each in parked), states, strict=True))
         await self._nursery.start(self.server.run, self._sock)
 
@@ -331,30 +264,6 @@ async def test_scripts_and_client_ids_outlast_upgrades() -> None:
             assert (await client.ask("EVALSHA", "0" * 40, "0")).startswith(b"-NOSCRIPT")
 
 
-@pytest.mark.parametrize("upgrades_again", [False, True])
-async def test_a_client_whose_script_an_earlier_release_has_lost_is_disconnected_when_it_calls_it(
-    upgrades_again: bool,
-) -> None:
-    async with upgrades() as (node, client):
-        await client.ask("SCRIPT", "LOAD", SCRIPT)
-        await node.upgrade(from_release=True)
-        if upgrades_again:
-            await node.upgrade()
-        await client.stream.send_all(requests("MULTI", "INCR n", f"EVALSHA {HASH} 0", "EXEC"))
-        assert await client.read_to_the_end() == b"+OK\r\n+QUEUED\r\n"
-        async with connected(node.address) as other:
-            assert await other.ask("EXISTS", "n") == b":0\r\n"
-            assert (await other.ask("EVALSHA", HASH, "0")).startswith(b"-NOSCRIPT")
-
-
-async def test_clients_are_disconnected_if_the_next_process_cannot_take_over_scripts() -> None:
-    async with upgrades() as (node, client):
-        await node.upgrade(to_release=True)
-        await client.ask("SCRIPT", "LOAD", SCRIPT)
-        await node.upgrade(to_release=True)
-        assert await client.read_to_the_end() == b""
-
-
 async def test_a_client_with_too_much_state_is_disconnected_in_an_upgrade() -> None:
     async with upgrades() as (node, client):
         await client.ask("CLIENT", "SETNAME", "x" * (STATE_BYTES_MAX + 1))
@@ -405,7 +314,7 @@ async def test_a_client_that_never_sends_the_rest_of_a_large_request_is_disconne
 def test_all_state_of_a_client_is_either_passed_on_or_known_to_be_rebuilt() -> None:
     """If this fails, add the new attribute to `client_handover`, or explain it here."""
     passed_on = {"number", "name", "dialect", "keyspace", "_subscriptions", "transaction"}
-    passed_on |= {"is_authenticated", "login_digest", "may_have_lost_scripts"}
+    passed_on |= {"is_authenticated", "login_digest"}
     passed_on |= {"has_blocked", "blocked_s"}
     of_the_server = {
         "hub",

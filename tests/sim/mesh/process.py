@@ -238,7 +238,6 @@ class Process:
             on_behind=ignore,
             on_ahead=ignore,
             wall_ms=lambda: int(1_000 * self.table_now()),
-            may_divide=lambda: True,
         )
         values.on_voters.subscribe(self.dispatcher.on_voters_changed)
         self.dispatcher.consensus.bind(values.consensus)

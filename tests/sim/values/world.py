@@ -176,7 +176,6 @@ class Host:
             on_behind=partial(setattr, self.disk, "is_behind"),
             on_ahead=ignore,
             wall_ms=world.wall_ms,
-            may_divide=lambda: True,
         )
         values.host = self
         values.on_voters.subscribe(lambda voters: world.after(world.delay_s, world.update_members))

@@ -459,7 +459,6 @@ async def test_a_member_that_misses_the_override_of_one_partner_is_waited_for(
     override = AsyncMock(side_effect=[Receipt((), ("lb-2",), ()), Receipt(("lb-2",), (), ())])
     parts.mesh = Mock(
         keys=None,
-        members_lacking=lambda feature: (),
         set_backend_states=override,
         set_pool_state=override,
         override_setting=override,

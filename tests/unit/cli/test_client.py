@@ -176,7 +176,7 @@ def answered(*pieces: bytes, path: str = "") -> tuple[object, bytes]:
         thread.start()
         try:
             address = f"http://me:p%40ss@127.0.0.1:{server.getsockname()[1]}{path}"
-            found = AdminClient(address, token=None).get("/v1/pools", pool="a b")
+            found = AdminClient(address, token=None).get("/v1/status", pool="a b")
         except NodeRefusedError as error:
             found = error.format_message()
         thread.join()
@@ -190,7 +190,7 @@ def test_a_proxy_before_the_node_may_answer_in_any_form(form: str) -> None:
     for cut in range(1, len(answer), 3):
         found, asked = answered(answer[:cut], answer[cut:], path="/lb-1/")
         assert found == {"a": 1}, cut
-    assert asked.startswith(b"GET /lb-1/v1/pools?pool=a+b HTTP/1.1\r\n")
+    assert asked.startswith(b"GET /lb-1/v1/status?pool=a+b HTTP/1.1\r\n")
     assert b"Authorization: Basic bWU6cEBzcw==\r\n" in asked
 
 
@@ -213,11 +213,11 @@ def test_a_refusal_that_comes_before_the_whole_file_was_sent_is_shown() -> None:
     refusal = json.dumps({"error": {"code": "too-long", "message": "the file is too long"}})
 
     def refuse(listening: socket.socket) -> None:
-        sock, _ = listening.accept()
-        with sock:
-            sock.recv(1_000)
-            head = f"HTTP/1.1 413 No\r\nContent-Length: {len(refusal)}\r\n\r\n"
-            sock.sendall((head + refusal).encode())
+        for _ in ("the check of the release", "the push"):
+            with listening.accept()[0] as sock:
+                sock.recv(1_000)
+                head = f"HTTP/1.1 413 No\r\nContent-Length: {len(refusal)}\r\n\r\n"
+                sock.sendall((head + refusal).encode())
 
     with socket.create_server(("127.0.0.1", 0)) as listening:
         thread = threading.Thread(target=refuse, args=(listening,))

@@ -14,7 +14,6 @@ from meshlb.cluster.rebalancing import (
     KIND_PROGRESS,
     NOT_SERVED,
     PROGRESS,
-    RELEASE_TOO_OLD,
     REPORT,
     NodeLoad,
     RebalanceError,
@@ -22,7 +21,6 @@ from meshlb.cluster.rebalancing import (
 )
 from meshlb.config.schema.cluster import RebalanceSettings
 from meshlb.core.load.rebalancing import RATE_MAX, ConnectionKind
-from meshlb.wire.versions import OUR_VERSIONS, Feature
 from tests.fakes.mesh import FakeMesh, a_member
 
 HOUR_S = 3_600
@@ -136,16 +134,6 @@ async def test_nothing_is_closed_while_a_node_is_not_ready(
     assert [*forced.left_out] == ["a"]
 
 
-async def test_an_older_node_is_left_out_and_named(autojump_clock, cluster: Cluster) -> None:
-    view, cluster["c"].is_cut_off = cluster["a"].view, True
-    view[2] = replace(
-        view[2], versions=replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.REBALANCE)
-    )
-    assert (await cluster["a"].rebalancer.begin(rate=None)).left_out == {"c": RELEASE_TOO_OLD}
-    await trio.sleep(300)
-    assert (cluster["a"].rebalancer.progress.state, cluster["c"].closed) == ("even", 0)
-
-
 async def test_tunnels_are_named_but_closed_only_on_request(autojump_clock, cluster) -> None:
     switch_auto(cluster, auto=True)
     await trio.sleep(HOUR_S / 6)
@@ -167,15 +155,11 @@ async def test_a_rebalance_of_tunnels_does_not_replace_the_automatic_one(autojum
     assert cluster["a"].websockets > 250
 
 
-@pytest.mark.parametrize("reason", [RELEASE_TOO_OLD, NOT_SERVED])
-async def test_a_node_without_a_kind_is_left_out_of_its_rebalance(autojump_clock, cluster, reason):
+async def test_a_node_without_a_kind_is_left_out_of_its_rebalance(autojump_clock, cluster):
     cluster["c"].kinds, cluster["b"].doors = {}, cycle("ab")
-    if reason == RELEASE_TOO_OLD:
-        view, features = cluster["a"].view, OUR_VERSIONS.features & ~Feature.REBALANCE_KINDS
-        view[2] = replace(view[2], versions=replace(OUR_VERSIONS, features=features))
     begun = await cluster["a"].rebalancer.begin(rate=None, kind=ConnectionKind.TCP)
     await trio.sleep(120)
-    assert (begun.left_out, states(cluster)) == ({"c": reason}, {"even"})
+    assert (begun.left_out, states(cluster)) == ({"c": NOT_SERVED}, {"even"})
 
 
 async def test_a_report_with_a_negative_count_is_no_answer(autojump_clock, cluster) -> None:

@@ -111,9 +111,8 @@ def test_udp_flows_and_parents_share_no_keys() -> None:
 
 
 def test_values_that_an_earlier_release_lacks_are_named() -> None:
-    app = {"balance": "least-sessions", "sticky": [{"by": "path"}, {"by": "url-path"}]}
-    faults = unknown_options("0.5.1", {"pool": {"app": app}}, Path())
-    assert [each.split()[0] for each in faults] == ["pool.app.balance", "pool.app.sticky[1].by"]
+    (fault,) = unknown_options("0.10.0", {"cluster": {"mode": "safe"}})
+    assert fault.startswith('cluster.mode = "safe": meshlb 0.10.0 does not have this value')
 
 
 TCP = 'protocol = "tcp"\npool = "a"'

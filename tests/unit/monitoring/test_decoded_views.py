@@ -3,8 +3,6 @@
 import json
 from dataclasses import asdict
 
-import pytest
-
 from meshlb.model import BackendState
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.views import BackendView, ConfigView, EventView, MemberView, StatusView
@@ -23,13 +21,10 @@ def test_fields_that_an_older_node_lacks_are_empty_or_have_their_defaults() -> N
     assert (status.splits, status.listeners, status.cluster, status.reason) == ((), {}, None, "")
 
 
-def test_a_view_tells_an_absent_field_from_an_empty_one_and_keeps_later_fields() -> None:
+def test_a_view_keeps_later_fields() -> None:
     status = decode(StatusView, {"findings": [], "later": 1})
-    assert (status.lacks("findings"), status.lacks("muted")) == (False, True)
     assert status.json == {"findings": [], "later": 1}
     assert "json" not in asdict(status)
-    with pytest.raises(AssertionError, match="mutet"):
-        status.lacks("mutet")
 
 
 def test_a_state_of_a_later_release_and_a_null_in_an_event_are_kept() -> None:

@@ -287,17 +287,6 @@ async def test_a_script_with_several_keys_may_read_all_of_a_key_with_many_parts(
     assert await client.ask("EVAL", script, 2, "s", "other") == b":500\r\n"
 
 
-async def test_while_a_member_cannot_read_them_no_key_is_divided() -> None:
-    values = ValuesInMemory()
-    values.may_divide = False
-    client = RedisClient(values)
-    await client.ask("SADD", "s", *range(5_000))
-    assert list(values.stored) == [b"\0s"]
-    values.may_divide = True
-    await client.ask("SADD", "s", "one more")
-    assert parts_in(values) > 1
-
-
 class Counting(ValuesInMemory):
     """Counts how often the members have to agree."""
 

@@ -159,12 +159,11 @@ WRITERS = {
     "cluster/addresses/lease_grants.py": 1,
     "cluster/addresses/permanent_addresses.py": 1,
     "cluster/addresses/site_reports.py": 1,
-    "cluster/compat/clock_file.py": 1,
     "cluster/backends/overrides.py": 1,
     "kubernetes/saved_copy.py": 2,
     "node/config/common_file.py": 1,
     "store/files.py": 6,
-    "store/integrity.py": 2,
+    "store/integrity.py": 3,
     "store/state_folders.py": 1,  # Only a state folder has `origin`, which each start rewrites.
     "store/values/encrypted_values.py": 1,
     "store/values/value_key.py": 1,

@@ -34,6 +34,7 @@ from meshlb.workers.upgrade.earlier_process import pause
 from meshlb.workers.upgrade.warm_up import DUMMY_SETTINGS
 from meshlb.workers.worker_process import WorkerSpawner
 from tests.fakes.pins import DictStore
+from tests.runtime.proxy.rig import eventually
 from tests.tasks import running_tasks
 
 
@@ -78,8 +79,13 @@ async def test_a_handover_without_a_receiver_is_reported() -> None:
     async with serving() as plane:
         here, there = socket.socketpair()
         there.close()
-        handover.pause(plane)
-        fault = await run_command(plane, SendConnections(1, 1.0), [FdChannel(here)])
+        (door,) = plane.sockets.values()
+        await eventually(lambda: door.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) == 1)
+        async with await trio.open_tcp_stream(*door.getsockname()) as client:
+            await client.send_all(b"GET")
+            await eventually(lambda: not handover.is_empty(plane))
+            handover.pause(plane)
+            fault = await run_command(plane, SendConnections(1, 1.0), [FdChannel(here)])
         assert fault.startswith("no process is left to take over the connections")
 
 

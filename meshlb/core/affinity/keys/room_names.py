@@ -5,9 +5,7 @@ that editors open `/ws?pad=a`, and exports ask for `/p/a/txt`. Each URL has a ru
 the same pin. So the keys of all shared rules are merged: a name is hashed as if the first of these
 rules had found it. A pool with only one such rule therefore keeps its keys.
 
-Releases up to 0.6.1 have separate keys for each rule, so nothing is merged while the cluster has
-such a node. When merging starts or stops, `KeyRule.label` changes, which closes the connections
-that have the other key. The room then gets its new pin at the backend of its earlier one.
+A room whose stored pin has the key of a single rule gets its new pin at the backend of that pin.
 
 Spec: protocol/spec/sealing.md, "Names of rooms".
 """
@@ -67,7 +65,7 @@ class RoomNames:
     def applied_to(self, rule: KeyRule, *, merges: bool) -> KeyRule:
         """Return `rule` as it is to be used: with the merged form if `merges`, else with its own.
 
-        `merges` is whether all nodes of the cluster support merged keys.
+        `merges` is False for the key that the rule has by itself.
         """
         if not rule.names_rooms or _form_of(rule) == self._merged_form:
             return rule

@@ -1,1 +1,1 @@
-"""No ordinary event may go worse than in an earlier release; `make sick RELEASE=0.7.0`."""
+"""No ordinary event may go worse than in an earlier release; `make sick RELEASE=0.10.0`."""

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from structlog.testing import capture_logs
 
 from meshlb.model import POSITIONS, BackendName, PoolName
 from meshlb.net.fd_passing import FdChannel, FdMessage
@@ -32,10 +33,12 @@ async def running(directory: Path) -> AsyncIterator[tuple[EarlierProcesses, Data
             yield earlier, rig.plane
 
 
-async def greeted(earlier: EarlierProcesses, *, age_s: float = 0.0) -> FdChannel:
+async def greeted(
+    earlier: EarlierProcesses, *, age_s: float = 0.0, version: str = "0.10.0"
+) -> FdChannel:
     channel, there = FdChannel.pair()
     earlier.adopt(there)
-    await channel.send(FdMessage("hello", {"pid": 7, "version": "0.2.0", "age_s": age_s}))
+    await channel.send(FdMessage("hello", {"pid": 7, "version": version, "age_s": age_s}))
     await channel.expect("review")
     return channel
 
@@ -62,6 +65,17 @@ async def test_reports_count_until_one_is_malformed_and_unknown_parts_are_ignore
             9,
         )
         channel.close()
+
+
+async def test_a_process_of_too_old_a_release_is_stopped_and_logged(tmp_path):
+    async with running(tmp_path) as (earlier, _):
+        with capture_logs() as logs:
+            kept, old = await greeted(earlier), await greeted(earlier, version="0.9.1")
+            await old.expect("stop")
+        assert [each.is_stopping for each in earlier.all] == [False, True]
+        assert [line["reason"] for line in logs] == ["its release is too old"]
+        for channel in (kept, old):
+            channel.close()
 
 
 @pytest.mark.skipif(not allow_descriptors(4 * PROCESSES_MAX), reason="`ulimit -Hn` is too low")

@@ -108,6 +108,7 @@ async def refusal(folder: Path, program: str, *changes: tuple[str, str]) -> Upgr
         ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", "ended with status -9"),
         (hello(conversation=99, version="9", identity={}), "does not know how to take over"),
         (hello(conversation=PROTOCOL_VERSION, version="9", identity={}), "a different node"),
+        (hello(conversation=PROTOCOL_VERSION, version="0.9.1"), "to 0.10.0 first"),
         (HELLO.format(message='FdMessage("ready")'), "does not know how to take over"),
         (HELLO.format(message='FdMessage("faults", ["a", "b"])'), "rejects the configuration"),
     ],
@@ -142,7 +143,7 @@ async def test_a_heritage_is_claimed_by_who_the_new_process_is(
         "it is for this process, and for none that it starts"
     )
     mine = settings(tmp_path)
-    payload = {"listeners": [], "cluster": 0, "directory": "/where/it/is"}
+    payload = {"listeners": [], "cluster": 0, "directory": "/where/it/is", "state": {"moves": []}}
     await channel.send(FdMessage("sockets", payload))
     inherited = await heritage.request_sockets(mine)
     assert inherited.what == "sockets"

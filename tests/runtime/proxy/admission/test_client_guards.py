@@ -22,7 +22,6 @@ from meshlb.core.protocols.http2.frames import PREFACE
 from meshlb.net.reactor import HANG_UPS_PER_BATCH_MAX
 from meshlb.net.scheduler import Stage
 from meshlb.proxy.admission.access_policy import GRACE_S, ClientCredentials
-from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import decide_access
 from tests.runtime.proxy.fast_path.traffic import WEBSOCKET, switching
 from tests.runtime.proxy.http2_client import Http2Client, opened_websocket
@@ -474,28 +473,6 @@ async def test_an_earlier_process_learns_that_a_former_forward_proxy_refuses_its
     async with scripted(tmp_path) as rig:
         *admits, pools = decide_access(rig.plane, "web", credentials, pytest.fail)
         assert (admits, list(pools)) == ([True, False], [])
-
-
-async def test_connections_from_a_release_without_admissions_stay_open(tmp_path):
-    """It does not say what clients have shown."""
-    async with scripted(tmp_path, listener=TO_APP) as rig:
-        client, backend = await tunnel(rig)
-        idle = await rig.client()
-        await eventually(lambda: rig.tally.connections == 1)
-        async with successor_of(rig) as successor:
-            load_ = handover.next_batch(rig.plane)
-            for state in load_.states:
-                state.pop("admission", None)
-                state.pop("is_announced", None)
-            sockets = [sock.dup() for sock in load_.sockets]
-            for sock in sockets:
-                sock.setblocking(False)
-            handover.adopt_batch(successor.plane, load_.states, sockets)
-            load_.on_confirmed()
-            assert await goes_on(client, backend)
-            await idle.say(get())
-            again = await rig.accept_request()
-            await again.answer(idle)
 
 
 async def test_an_idle_client_in_plain_text_does_not_go_on_where_tls_is_needed(tmp_path, site):

@@ -3,7 +3,6 @@
 import errno
 import socket
 import struct
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,6 @@ import trio
 
 from meshlb.config.advice import warnings, weak_udp_health_checks
 from meshlb.config.loader import parse
-from meshlb.config.releases import unknown_options
 from meshlb.model import Address
 from meshlb.monitoring.rules.transparency import transparency_findings
 from meshlb.net.addresses.interfaces import NET_RAW, has_capability
@@ -226,7 +224,7 @@ async def test_a_flow_gets_its_source_back_once_the_raw_socket_opens(monkeypatch
         pytest.fail("the backend still sees the node's address")
 
 
-def test_a_check_by_tcp_is_reported_for_a_transparent_pool_and_for_an_older_release():
+def test_a_check_by_tcp_is_reported_for_a_transparent_pool():
     text = (
         '[[listener]]\nname = "logs"\nbind = "0.0.0.0:514"\npool = "app"\nprotocol = "udp"\n'
         '[pool.app]\nhealth.protocol = "tcp"\n'
@@ -234,7 +232,3 @@ def test_a_check_by_tcp_is_reported_for_a_transparent_pool_and_for_an_older_rele
     )
     (warning,) = weak_udp_health_checks(parse(text + TRANSPARENT, directory=Path("/nowhere")))
     assert "closed UDP port" in warning
-    (fault,) = unknown_options("0.7.1", tomllib.loads(text), Path())
-    assert fault.startswith("pool.app.health.protocol")
-    text += '[[listener]]\npool = "app"\nprotocol = "tcp"'
-    assert not list(unknown_options("0.7.1", tomllib.loads(text), Path()))

@@ -1,11 +1,7 @@
 """`from` and `not_from` of an HTTP listener, which judge each request before any route."""
 
-import tomllib
-from pathlib import Path
-
 import pytest
 
-from meshlb.config.releases import unknown_options
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.upgrade.staying_connections import decide_access
@@ -173,11 +169,3 @@ async def test_an_earlier_process_ends_the_idle_connection_of_a_refused_client(
     idle = ClientCredentials(b"127.0.0.1", False, False, None)
     async with scripted(tmp_path, listener=listener) as rig:
         assert decide_access(rig.plane, "web", idle, pytest.fail)[0] == may_stay
-
-
-@pytest.mark.parametrize("rule", [DENIES_US, ADMITS_OTHERS, "refuse_status = 503"])
-def test_a_check_for_an_earlier_release_names_the_rules_of_http_listeners(rule):
-    (fault,) = unknown_options("0.9.1", tomllib.loads(f"[[listener]]\n{rule}"), Path())
-    assert fault.startswith(f"listener[0].{rule.split()[0]}: meshlb 0.9.1 does not have")
-    tcp = tomllib.loads(f'[[listener]]\nprotocol = "tcp"\n{DENIES_US}')
-    assert not list(unknown_options("0.9.1", tcp, Path()))

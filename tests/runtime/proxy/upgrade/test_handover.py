@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 import trio
+from structlog.testing import capture_logs
 
 from meshlb.net.fd_passing import FdChannel
 from meshlb.proxy.upgrade import handover
@@ -71,6 +72,20 @@ async def test_an_exchange_ends_where_it_began_and_its_client_moves_then(rig: Ri
         await eventually(lambda: move(rig, successor) == 1)
         again = await rig.accept_request()
         await again.answer(client, b"new")
+
+
+async def test_a_tunnel_that_arrives_in_a_sockmap_is_reset_and_logged(rig: Rig):
+    client, _ = await tunnel(rig)
+    async with successor_of(rig) as successor:
+        batch = handover.next_batch(rig.plane)
+        batch.states[0]["tunnel"][0][4] = ["relay", 0, 0]
+        copies = [sock.dup() for sock in batch.sockets]
+        batch.on_confirmed()
+        with capture_logs() as logs:
+            handover.adopt_batch(successor.plane, batch.states, copies)
+        with pytest.raises(trio.BrokenResourceError):
+            await client.stream.receive_some()
+        assert [line["event"].partition(":")[0] for line in logs] == ["tunnel reset"]
 
 
 async def test_newcomers_wait_for_the_successor(rig: Rig):

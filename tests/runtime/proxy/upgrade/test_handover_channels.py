@@ -79,8 +79,7 @@ async def test_connections_move_by_another_channel_if_one_is_broken(tmp_path, mo
 
         async def hang_up() -> None:
             taker = FdChannel(broken)
-            for what in ("keep", "load"):
-                (await taker.expect(what)).close()
+            (await taker.expect("load")).close()
             taker.close()
 
         async with trio.open_nursery() as nursery:

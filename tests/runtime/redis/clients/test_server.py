@@ -117,11 +117,7 @@ async def test_the_end_of_a_rotation_cuts_only_the_old_password_also_after_an_up
                 for each in (server_, successor):
                     each.use_password("new", server.password_digest("old"))
                 assert await fresh.ask("AUTH", "new") == b"+OK\r\n"
-                successor.adopt(
-                    await server_.pause_for_upgrade(
-                        can_hand_over=True, with_all_state=True, timeout_s=60
-                    )
-                )
+                successor.adopt(await server_.pause_for_upgrade(timeout_s=60))
                 server_.stop()
                 await nursery.start(successor.run, sock)
                 assert await stale.ask("PING") == b"+PONG\r\n"
@@ -139,11 +135,7 @@ async def test_clients_stay_when_a_reload_or_an_upgrade_removes_the_password() -
             await nursery.start(server_.run, sock)
             async with connected(address_of(sock)) as client:
                 assert await client.ask("AUTH", "old") == b"+OK\r\n"
-                successor.adopt(
-                    await server_.pause_for_upgrade(
-                        can_hand_over=True, with_all_state=True, timeout_s=60
-                    )
-                )
+                successor.adopt(await server_.pause_for_upgrade(timeout_s=60))
                 server_.stop()
                 await nursery.start(successor.run, sock)
                 assert await client.ask("PING") == b"+PONG\r\n"

@@ -25,7 +25,7 @@ async def remainder(
 
     async def ask(backend):
         own = IDLE._replace(state=other.state)
-        return ClusterUse({"a": own, "b": other}, {}, ())
+        return ClusterUse({"a": own, "b": other}, {})
 
     pin = Pin(
         "app", "s1", rule.kind.recorded_as, 0, Rank.QUORATE, 0, "a", expires_at=NOW - expired_s
@@ -36,7 +36,6 @@ async def remainder(
     mesh = SimpleNamespace(
         overrides=SimpleNamespace(latest=lambda *_: order),
         clock=SimpleNamespace(now=lambda: NOW),
-        members_lacking=lambda _: [],
     )
     store = SimpleNamespace(search=lambda *_: ([(bytes(16), pin)], None))
     chooser = SimpleNamespace(old_proxy=SimpleNamespace(cookie=old))

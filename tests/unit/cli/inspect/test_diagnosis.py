@@ -169,7 +169,6 @@ def test_a_missing_compiled_part_is_reported_with_install_instructions(monkeypat
 
 @pytest.mark.skipif(not native.is_compiled(), reason="needs the compiled part")
 def test_a_node_that_does_not_use_the_installed_compiled_part_is_reported():
-    assert not troubles(diagnosis.check_c_extension(decode(StatusView, {"version": "0.2.0"})))
     assert not troubles(diagnosis.check_c_extension(decode(StatusView, {"compiled": True})))
     (trouble,) = troubles(diagnosis.check_c_extension(decode(StatusView, {"compiled": False})))
     assert "the node does not use the compiled part" in trouble

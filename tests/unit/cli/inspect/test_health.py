@@ -1,11 +1,9 @@
 """Findings and recent events in the terminal."""
 
 import socket
-from dataclasses import asdict
 
 import pytest
 
-from meshlb.cli.client import AdminClient
 from meshlb.cli.inspect import health
 from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.findings.finding import Finding, Incident, Wording
@@ -30,17 +28,6 @@ def test_a_finding_cannot_control_the_terminal() -> None:
         not in health.summary_line(found).plain
         + health.finding_rows(found, decode(StatusView, {}))["rejected"].plain
     )
-
-
-def test_the_findings_of_an_older_node_are_worked_out_from_its_answers(
-    admin: str, node: FakeNode
-) -> None:
-    node.backends_down = {"app": ("s1",)}
-    status = asdict(node.status())
-    sent = [each["text"] for each in status.pop("findings")]
-    assert len(sent) == 2
-    found = health.active_findings(AdminClient(admin, token=None), decode(StatusView, status))
-    assert [each.text for each in found] == sent
 
 
 @pytest.mark.parametrize("at", ["lb-1", "lb-2"])

@@ -139,8 +139,8 @@ def test_explain_says_which_route_a_url_takes(ask: Invoke) -> None:
         assert result.exit_code == 0, result.stderr
         return result.stdout.strip()
 
-    assert said("https://shop.example/x").startswith("listener web, route /x → pool other\n")
-    assert said("https://shop.example/").startswith("listener web, any host and path → pool app\n")
+    assert said("https://shop.example/x") == "listener web, route /x → pool other"
+    assert said("https://shop.example/") == "listener web, any host and path → pool app"
     moved = "listener web, route old.example → 308, to https://new.example/"
     assert said("https://old.example/") == moved
     assert said("https://shop.example/admin") == "listener web, route /admin → 403, refused"

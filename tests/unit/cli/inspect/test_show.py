@@ -65,9 +65,9 @@ def test_nothing_is_cut_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_a_limited_backend_shows_the_connections_of_all_nodes() -> None:
     backend = {"name": "s1", "state": "up", "address": "10.0.0.1:80", "weight": 1, "pins": 0}
-    backend |= {"connections": 12, "connections_elsewhere": 18, "reason": ""}
-    for waiting, shown in ((0, "30 of 30"), (1_000, "30 of 30, 1,007 waiting")):
-        backend |= {"waiting": waiting, "waiting_elsewhere": 7 if waiting else 0}
+    backend |= {"reason": ""}
+    for waiting, shown in ((0, "30 of 30"), (1_007, "30 of 30, 1,007 waiting")):
+        backend |= {"cluster": {"connections": 30, "waiting": waiting}}
         wide = Console(width=200, file=StringIO())
         wide.print(
             show.pool_table(
@@ -85,7 +85,6 @@ def test_pools_say_whose_figures_they_show(capsys: pytest.CaptureFixture[str]) -
     for differences, cells, note in (
         ({}, "37 0 5", "figures are of all 2 nodes, states as a sees them"),
         ({"missing": {"c": "it is dead"}}, "37+ 0+ 5", "+ c is not counted: it is dead"),
-        ({"older": ["b"]}, "37 0+ 5", "which connections are tunnels: b"),
     ):
         show.pools(
             [decode(PoolView, {"name": "app", "backends": [backend]})],

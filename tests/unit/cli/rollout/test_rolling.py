@@ -5,21 +5,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshlb.cli.compat.legacy_views import with_legacy_flags
-from meshlb.cli.rollout.cluster import is_failing
 from meshlb.cli.rollout.rolling import RollingDeployment
 from meshlb.cli.rollout.steering import PoolSteering
 from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
-from meshlb.upstream.health.panic import PANIC_PREFIX
 from meshlb.views import BackendView, PoolView, RemainderView
 
 
 def test_backends_that_only_a_panic_keeps_up_come_before_the_healthy_one():
-    reasons = {"s1": "", "s2": PANIC_PREFIX, "s3": PANIC_PREFIX}
     known = {
-        name: with_legacy_flags(decode(BackendView, {"state": "up", "order": None, "reason": why}))
-        for name, why in reasons.items()
+        name: decode(BackendView, {"state": "up", "order": None, "in_panic": name != "s1"})
+        for name in ("s1", "s2", "s3")
     }
     steering = SimpleNamespace(
         pool="shop",
@@ -33,12 +29,6 @@ def test_backends_that_only_a_panic_keeps_up_come_before_the_healthy_one():
     assert RollingDeployment(steering, None, None, journal, None, ()).plan() == ["s2", "s3", "s1"]
 
 
-def test_a_reason_is_read_only_if_the_node_is_too_old_to_report_a_panic():
-    backend = {"state": "up", "reason": PANIC_PREFIX}
-    assert is_failing(with_legacy_flags(decode(BackendView, backend)))
-    assert not is_failing(with_legacy_flags(decode(BackendView, backend | {"in_panic": False})))
-
-
 @pytest.mark.parametrize(("has_rooms", "target"), [(False, "full"), (True, "idle")])
 def test_only_rooms_avoid_an_updated_backend_that_is_at_max_connections(has_rooms, target):
     loads = {"old": 5, "full": 10, "idle": 0}
@@ -49,13 +39,13 @@ def test_only_rooms_avoid_an_updated_backend_that_is_at_max_connections(has_room
     assert list(steering._fit_max_connections({"full": 1}, "old", ("full", "idle"))) == [target]
 
 
-@pytest.mark.parametrize(("cut_after_s", "expected"), [(None, [None]), (0, ["keep", "cut"])])
+@pytest.mark.parametrize(("cut_after_s", "expected"), [(None, ["end"]), (0, ["keep", "cut"])])
 def test_a_failed_release_loses_its_streams_with_or_without_a_cut(cut_after_s, expected):
     backends = {
         "bad": decode(BackendView, {"name": "bad", "order": {"state": "maintenance", "at": "now"}}),
         "good": decode(BackendView, {"name": "good", "state": "up", "weight": 1}),
     }
-    remainder = decode(RemainderView, {"in_flight": 1, "unable_to_cut": []})
+    remainder = decode(RemainderView, {"in_flight": 1})
     cluster = Mock(backends=lambda _: backends, remainder=lambda *_: remainder)
     cluster.send.return_value = {"moved": 0}
     journal = SimpleNamespace(progress=RolloutProgress(held={"bad": ["now"]}))

@@ -74,7 +74,10 @@ def test_the_node_is_asked_regularly_while_clients_may_come_back(pauses: list[fl
 def test_many_pins_move_in_steps_that_each_have_a_time_limit(pauses: list[float]) -> None:
     node = Draining(pins=2 * MOVE_STEP_PINS_MAX)
     node.wait.until_empty(timeout_s=0, move_s=0, finish_s=0)
-    assert node.moves[0] == {"body": {"from": 0.0, "to": 0.5}, "timeout_s": MOVE_STEP_TIMEOUT_S}
+    assert node.moves[0] == {
+        "body": {"from": 0.0, "to": 0.5, "streams": "end"},
+        "timeout_s": MOVE_STEP_TIMEOUT_S,
+    }
 
 
 def test_requests_are_cut_only_after_their_time_and_then_repeatedly(pauses: list[float]) -> None:
@@ -84,15 +87,10 @@ def test_requests_are_cut_only_after_their_time_and_then_repeatedly(pauses: list
     assert sum(pauses) == pytest.approx(30 + 2)
 
 
-def test_cutting_is_refused_if_the_asked_node_is_too_old_to_say_who_can() -> None:
-    with pytest.raises(NodeRefusedError, match="older release: this node"):
-        Draining(cut_after_s=30)
-
-
 def test_without_the_option_no_request_is_cut_and_the_advice_names_it(pauses, capsys) -> None:
     node = Draining(in_flight=1, order="maintenance")
     assert node.wait.until_empty(timeout_s=0, move_s=0, finish_s=2) == 3
-    assert not any("streams" in move["body"] for move in node.moves)
+    assert {move["body"]["streams"] for move in node.moves} == {"end"}
     assert "--cut-after" in capsys.readouterr().err
 
 
@@ -103,6 +101,8 @@ def test_an_upgrade_gives_up_on_a_new_process_that_falls_silent(
     statuses = [{"pid": 2, "ready": True, "version": "1", "upgrade": {"failed_at": None}}] * answers
 
     def ask(path: str) -> Any:
+        if path == "/v1/members":
+            return {"members": []}
         if not statuses:
             raise NodeRefusedError("no answer")
         return statuses.pop()

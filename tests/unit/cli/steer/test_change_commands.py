@@ -147,7 +147,7 @@ FAULTS = ("listener[0].pool: no such pool", "node.name: a → b; this needs a re
             "reload",
             "pool.a: added\npool.b: removed",
         ),
-        ({}, "upgrade", "upgraded: process 4712, meshlb 0.1.0"),
+        ({}, "upgrade", "upgraded: process 4712, meshlb 0.10.0"),
         (
             {"faults": FAULTS},
             "reload",

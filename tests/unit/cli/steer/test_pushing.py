@@ -40,10 +40,6 @@ def test_files_that_it_names_go_with_it(ask: Invoke, node: FakeNode, tmp_path: P
     assert node.brought == {"site.pem": b"pem"}
     assert ask("push", "--without-files", str(file)).exit_code == 0
     assert node.brought == {}
-    node.features = ("broadcast",)
-    refused = ask("push", str(file))
-    assert refused.exit_code == 1
-    assert "cannot receive files with a push: upgrade it first, or copy site.pem" in refused.stderr
 
 
 def test_each_fault_is_a_line(ask: Invoke, node: FakeNode, file: str) -> None:

@@ -12,9 +12,6 @@ import pytest
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.steer.own_upgrade import upgrade_node
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
-from meshlb.core.affinity.keys.session_key import CookieOptions, KeyRule
-from meshlb.model import StickyBy
-from meshlb.node.compat.downgrade_warnings import downgrade_warnings
 from meshlb.views import MemberUpgradeView
 
 
@@ -30,7 +27,7 @@ class Api:
     def __init__(self, **outcomes: dict[str, Any]) -> None:
         views = (MemberUpgradeView(name=name, pid=1, version="1", installed="2") for name in "abcd")
         self.members = {each.name: asdict(each) for each in views}
-        self.members["a"] |= {"is_self": True, "features": ["upgrades"]}
+        self.members["a"] |= {"is_self": True}
         self.outcomes, self.ordered = outcomes, ""
 
     def get(self, path: str) -> Any:
@@ -96,43 +93,11 @@ def test_a_certificate_without_the_bound_address_does_not_hide_a_failed_upgrade(
     client = Mock()
     client.send.return_value = {"pid": 2, "admin": "10.0.0.1:9901"}
     client.for_new_bind_address().get.side_effect = NodeRefusedError("mismatch", code="tls_failed")
-    client.get.side_effect = [
+    client.get.side_effect = [{"members": []}] + [
         {"pid": 1, "upgrade": {"failed_at": at, "reason": "no memory"}} for at in (None, None, "1")
     ]
     with pytest.raises(NodeRefusedError, match="no memory"):
         upgrade_node(client)
-
-
-def losses_after_400_s(release: str, *unfinished: str, **rule: Any) -> list[str]:
-    keys = Mock(retired_at_s=3_600, clock_ms=lambda: 4_000_000)
-    rules = [KeyRule(by=StickyBy.COOKIE, name="LB", **rule)] if rule else []
-    return [*downgrade_warnings(release, keys, rules, unfinished)]
-
-
-def test_going_back_warns_until_old_cookies_have_expired_and_rotations_are_finished() -> None:
-    api = Api()
-    for name in "bc":
-        api.members[name]["warnings"] = losses_after_400_s("0.4.1", "token ci", ttl_s=1_440)
-    idle, connected, token = RollingUpgrade(api, as_json=False).check_downgrade("0.4.1")["warnings"]
-    assert idle.endswith("wait until 1970-01-01 01:31 UTC")
-    assert connected.endswith("restart each node once")
-    assert token.endswith("`meshlb keys rotate token ci --finish`")
-    assert not losses_after_400_s("0.4.1", ttl_s=1_440, max_age_s=399)
-    assert not losses_after_400_s("0.4.1")
-    assert not losses_after_400_s("0.5.0", "ca", ttl_s=1_440)
-
-
-def test_going_back_warns_of_sessions_that_outlast_their_ttl() -> None:
-    (connected,) = losses_after_400_s("0.4.1", ttl_s=319)
-    assert "WebSocket" in connected
-    assert (
-        "never expire"
-        in losses_after_400_s("0.4.1", ttl_s=60, cookie=CookieOptions(outlives_pin=True))[0]
-    )
-    idle, _ = losses_after_400_s(
-        "0.4.1", ttl_s=60, cookie=CookieOptions(outlives_pin=True), max_age_s=7_200
-    )
-    assert idle.endswith("wait until 1970-01-01 03:01 UTC")
 
 
 @pytest.mark.parametrize(

@@ -191,18 +191,14 @@ async def test_a_new_stream_gets_the_full_state_even_if_there_is_no_load(
     assert scene.told == [[], []]
 
 
-async def test_silence_means_no_load_only_from_an_older_member_and_after_a_while(
+async def test_the_load_of_a_silent_member_is_unknown(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
     scene = LoadReporter()
     nursery.start_soon(scene.loads.run)
     scene.hear("b", says())
     await trio.sleep(REPEAT_EVERY_S)
-    assert scene.loads.knows("b", reports_none=True)
-    assert not scene.loads.knows("c", reports_none=False)
-    await trio.sleep(REPEAT_EVERY_S)
-    assert scene.loads.knows("c", reports_none=False)
-    assert not scene.loads.knows("c", reports_none=True)
+    assert (scene.loads.knows("b"), scene.loads.knows("c")) == (True, False)
 
 
 def test_a_backend_that_is_gone_is_forgotten_once_all_have_heard_of_its_end() -> None:

@@ -22,7 +22,7 @@ from meshlb.node.upkeep import SAVE_AGES_EVERY_S, age_overrides
 from meshlb.store.files import NO_CLUSTER, overrides_file
 from meshlb.wire.codec import decode, encode
 from meshlb.wire.messages import BackendOverride
-from meshlb.wire.versions import OUR_VERSIONS, Dialect
+from meshlb.wire.versions import OUR_VERSIONS
 from tests.fakes.collaborators import Targets, bare_overrides
 
 DAY_S = 86_400
@@ -69,10 +69,6 @@ class Member:
                 name=other.name, dialect=OUR_VERSIONS.negotiate(OUR_VERSIONS), send=send
             )
         )
-
-    def meet_older(self, table: list[BackendOverride]) -> None:
-        self.gossip.send_all(SimpleNamespace(name="old", dialect=Dialect(2), send=lambda *_: None))
-        self.gossip.receive("old", table)
 
     def order(self, *backends: str, state: BackendState = DRAINING) -> list[BackendOverride]:
         return self.known.make("app", backends, state, wall_ms=next(ticks))
@@ -124,21 +120,6 @@ def test_a_damaged_file_of_ages_loses_no_override(tmp_path) -> None:
     Member("s1", folder=tmp_path).drain("s1")
     (tmp_path / "override-ages").write_bytes(bytes(100))
     assert Member(folder=tmp_path).names() == {"s1"}
-
-
-def test_dead_entries_of_an_older_node_displace_nothing_and_are_not_handed_down() -> None:
-    node, newcomer = Member("s1", "absent"), Member()
-    node.known.make("app", ["s1", "absent"], DRAINING, wall_ms=0)
-    node.has("s1")
-    wait(60, node)
-    for _ in range(7):
-        node.meet_older(DEAD)
-        if not newcomer.peers:
-            node.meet(newcomer)
-            assert newcomer.names() == {"s1", "absent"}
-            node.has("s1", "absent")
-        wait(DAY_S, node, newcomer)
-    assert node.names() == newcomer.names() == {"s1", "absent"}
 
 
 def test_a_backend_that_returns_at_the_last_moment_is_drained_at_all_nodes() -> None:
@@ -203,19 +184,12 @@ async def test_the_origin_learns_which_members_have_no_room(autojump_clock) -> N
     node, full = Member("s1", "vm-0"), Member("s1", *PAST)
     full.order(*PAST)
     node.meet(full)
-    node.meet_older(DEAD)
     for backend, state, lacking in (
-        ("s1", DRAINING, {full.name, "old"}),
+        ("s1", DRAINING, {full.name}),
         ("s1", UP, set()),
         ("vm-0", DRAINING, set()),
     ):
         assert (await node.gossip.broadcast(*node.order(backend, state=state)))[1] == lacking
-
-
-async def test_an_older_member_with_room_is_not_blamed() -> None:
-    node = Member("s1")
-    node.meet_older(DEAD[1:])
-    assert (await node.gossip.broadcast(*node.order("s1")))[1] == set()
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from meshlb.cluster.backends.survey import (
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import POSITIONS, BackendName, MemberState, PoolName, StreamAction
 from meshlb.wire.topics import Topic, pack
-from meshlb.wire.versions import OUR_VERSIONS, WITNESS_VERSIONS, Feature
+from meshlb.wire.versions import WITNESS_VERSIONS, Feature
 from tests.fakes.mesh import FakeMesh, a_member
 from tests.tasks import running_tasks
 
@@ -49,7 +49,7 @@ class Asker(FakeMesh):
 
 async def test_each_node_reports_its_own_use() -> None:
     mesh = Asker(b=BackendUse("up", False, tunnels=7))
-    assert await mesh.survey.ask(S1) == ({"a": OWN, "b": mesh.answers["b"]}, {}, ())
+    assert await mesh.survey.ask(S1) == ({"a": OWN, "b": mesh.answers["b"]}, {})
     mesh.hear("b", QUERY_TOPIC, msgpack.packb([9, *S1]))
     assert mesh.told == [(REPORT_TOPIC, REPORT_TOPIC.pack(BackendReport(9, OWN)), "b")]
 
@@ -61,14 +61,10 @@ async def test_a_node_without_an_answer_is_named_and_not_counted() -> None:
         a_member("dead", MemberState.DEAD),
         a_member("left", MemberState.LEFT),
         replace(a_member("witness"), versions=WITNESS_VERSIONS),
-        replace(
-            a_member("old"),
-            versions=replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.DRAIN),
-        ),
     ]
     found = await mesh.survey.ask(S1)
-    assert (found.answers, found.older) == ({"a": OWN}, ("old",))
-    assert found.missing.keys() == {"silent", "upgrading", "unmet", "dead", "old"}
+    assert found.answers == {"a": OWN}
+    assert found.missing.keys() == {"silent", "upgrading", "unmet", "dead"}
 
 
 async def test_an_answer_to_an_earlier_question_is_not_used() -> None:
@@ -135,3 +131,11 @@ async def test_a_node_works_once_on_each_question_and_on_a_limited_number() -> N
         await wait_all_tasks_blocked()
     assert sorted(checked) == [*range(QUERIES_MAX)]
     assert len(mesh.told) == QUERIES_MAX
+
+
+def test_members_that_lack_a_feature_are_named_and_dead_ones_on_request() -> None:
+    mesh, feature = Asker("b"), Feature(1 << 40)  # No release has this bit yet.
+    mesh.view += [a_member("dead", MemberState.DEAD), a_member("left", MemberState.LEFT)]
+    assert mesh.members_lacking(Feature.EVENTS, or_dead=True) == []
+    assert mesh.members_lacking(feature) == ["a", "b"]
+    assert mesh.members_lacking(feature, or_dead=True) == ["a", "b", "dead"]

@@ -53,7 +53,6 @@ class Member:
             on_behind=ignore,
             on_ahead=ignore,
             wall_ms=lambda: NOW_MS,
-            may_divide=lambda: True,
         )
 
     def send(self, peer: NodeName, message: Any) -> None:

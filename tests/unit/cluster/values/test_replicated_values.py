@@ -85,7 +85,6 @@ async def with_values(
         on_behind=ignore,
         on_ahead=ignore,
         wall_ms=lambda: 1_000,
-        may_divide=lambda: True,
     )
     async with running_tasks(reactor.run, loop.run, values.run):
         try:
@@ -330,7 +329,6 @@ async def test_listing_keys_is_refused_until_the_node_has_them_all(tmp_path: Pat
         on_behind=ignore,
         on_ahead=ignore,
         wall_ms=lambda: 1_000,
-        may_divide=lambda: True,
     )
     with pytest.raises(ValuesError, match="does not have all keys yet") as found:
         values.keys(None, 10)

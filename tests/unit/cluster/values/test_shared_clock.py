@@ -1,29 +1,25 @@
 """Members that use one clock, whatever their wall clocks show."""
 
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 import pytest
 import trio
 
-from meshlb.cluster.compat.clock_file import migrated_time
 from meshlb.cluster.values.shared_clock import (
-    LEGACY_CLOCK_TOPIC,
     STARTUP_WAIT_S_MAX,
     TIME_TOPIC,
     SharedClock,
 )
 from meshlb.core.clock.cluster_clock import READING_MAX, ClockPeers
-from meshlb.core.clock.expiries import EXPIRY_MS_MAX, with_shifted_expiry
-from meshlb.core.compat.legacy_clock import LEGACY_TRUSTED_AFTER_S
+from meshlb.core.clock.expiries import EXPIRY_MS_MAX, SavedClock, with_shifted_expiry
 from meshlb.model import NodeName
-from meshlb.wire.topics import Topic
+from meshlb.store.values.clock_file import migrated_time
+from meshlb.wire.topics import PayloadCodec
 from meshlb.wire.values import Value
 from tests.fakes.mesh import FakeMesh
 from tests.tasks import running_tasks
-
-T = TypeVar("T")
 
 VOTERS = [*map(NodeName, "abc")]
 NOW_MS, FAST_MS = 1_000_000, 9_000_000
@@ -40,19 +36,14 @@ class Member(FakeMesh):
             self,  # type: ignore[arg-type]  # alike
             lambda: wall_ms,
             peers=lambda: ClockPeers(VOTERS, dict.fromkeys(VOTERS, True)),
-            file=folder / name,
             stored=migrated_time(folder / name, 0),
             **{"has_values": lambda: False, "changes": lambda: 0} | options,
         )
 
     def greet(self, other: "Member") -> None:
         self.opened(other.name)
-        for topic, payload, _ in self.told[-2:]:
+        for topic, payload, _ in self.told[-1:]:
             other.hear(self.name, topic, payload)
-
-    def says(self, topic: Topic[T]) -> T:
-        self.opened(NodeName("other"))
-        return topic.unpack([payload for each, payload, _ in self.told if each is topic][-1])
 
 
 async def test_a_joining_member_adopts_the_clusters_clock(
@@ -76,34 +67,15 @@ async def test_a_node_waits_for_clock_agreement_up_to_a_timeout(
     assert member.clock.frame.is_guess
 
 
-@pytest.mark.parametrize(("age_s", "clock_ms"), [(1.0, NOW_MS), (LEGACY_TRUSTED_AFTER_S, FAST_MS)])
-async def test_the_clock_of_an_earlier_release_is_one_vote_until_it_has_run_for_a_while(
-    autojump_clock: trio.testing.MockClock, tmp_path: Path, age_s: float, clock_ms: int
-) -> None:
-    member = Member("a", NOW_MS, tmp_path)
-    assert member.says(LEGACY_CLOCK_TOPIC).age_s < 0, "the earlier release would adopt a guess"
-    member.hear("c", LEGACY_CLOCK_TOPIC, msgpack.packb([2**52, age_s, FAST_MS]))
-    Member("b", NOW_MS, tmp_path).greet(member)
-    said = member.says(LEGACY_CLOCK_TOPIC)
-    assert (said.clock_ms, said.age_s > age_s) == (clock_ms, True)
-    restarted = Member("a", 5, tmp_path)
-    restarted.hear("c", LEGACY_CLOCK_TOPIC, LEGACY_CLOCK_TOPIC.pack(said))
-    assert restarted.says(LEGACY_CLOCK_TOPIC) == said
-
-
 @pytest.mark.parametrize("damage", [None, b"", b"\x93\x01", bytes(20)])
 async def test_the_time_continues_from_its_file_unless_that_is_damaged(
     autojump_clock: trio.testing.MockClock, tmp_path: Path, damage: bytes | None
 ) -> None:
-    member = Member("a", NOW_MS, tmp_path)
-    Member("b", NOW_MS, tmp_path).greet(member)
-    with trio.move_on_after(0):
-        await member.clock.run()
-    if damage is not None:
-        (tmp_path / "a").write_bytes(damage)
-    assert Member("a", 5, tmp_path).says(LEGACY_CLOCK_TOPIC).clock_ms == (
-        NOW_MS if damage is None else 5
-    )
+    saved = PayloadCodec(SavedClock).pack(SavedClock(1, NOW_MS, NOW_MS))
+    (tmp_path / "a").write_bytes(saved if damage is None else damage)
+    stored = migrated_time(tmp_path / "a", 5)
+    assert stored.known.last_ms == (NOW_MS if damage is None else 0)
+    assert stored.certain_ms == (NOW_MS if damage is None else 5)
 
 
 @pytest.mark.parametrize(
@@ -114,20 +86,14 @@ async def test_a_malformed_clock_message_changes_nothing(
     autojump_clock: trio.testing.MockClock, tmp_path: Path, said: object
 ) -> None:
     member = Member("a", NOW_MS, tmp_path)
-    for topic in (LEGACY_CLOCK_TOPIC, TIME_TOPIC):
-        member.hear("b", topic, msgpack.packb(said))
+    member.hear("b", TIME_TOPIC, msgpack.packb(said))
     assert (member.clock.frame.is_guess, member.clock.now_ms()) == (True, NOW_MS)
 
 
 @pytest.mark.parametrize(("changes_per_s", "saves"), [(0, 2), (1, 8)])
 async def test_the_time_is_saved_less_often_only_while_no_value_changes(
-    autojump_clock, tmp_path, monkeypatch, changes_per_s, saves
+    autojump_clock, tmp_path, changes_per_s, saves
 ) -> None:
-    async def skip(*_: object) -> None:
-        """Write no file, because the test's clock would jump while a thread does."""
-
-    monkeypatch.setattr(f"{SharedClock.__module__}.in_own_thread", skip)
-
     def changes() -> int:
         return int(changes_per_s * trio.current_time())
 

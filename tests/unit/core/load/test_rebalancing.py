@@ -24,12 +24,12 @@ def anywhere(rng: Random, came_from: str, names: list[str]) -> str:
 
 
 def play(
-    start: list[int], choose: Choice, *, seed: int = 0, rate: int = 50, outsiders: int = 0
+    start: list[int], choose: Choice, *, seed: int = 0, rate: int = 50
 ) -> tuple[Rebalance, list[int], list[int]]:
     """Return an ended rebalance, the counts, and the closes of each step; a return takes 1-5 s."""
     rng, counts = Random(seed), {f"n{number}": count for number, count in enumerate(start)}
-    rebalance = Rebalance(dict(counts), rate=rate, outsiders=outsiders, now=0.0)
-    doors, away, closes = [*counts, *["outsider"] * outsiders], [], []
+    rebalance = Rebalance(dict(counts), rate=rate, now=0.0)
+    doors, away, closes = [*counts], [], []
     while rebalance.ending is None:
         assert len(closes) < 50_000, "the rebalance does not end"
         now = STEP_S * len(closes)
@@ -45,13 +45,12 @@ def play(
     return rebalance, list(counts.values()), closes
 
 
-@pytest.mark.parametrize("outsiders", [0, 1])
 @pytest.mark.parametrize(
     "start", [[0, 437, 463], [300, 0], [9, 0, 0], [0, *[40] * 11], [0, *[10] * 23], [900, 50, 50]]
 )
-def test_clients_that_choose_at_random_end_up_even(start: list[int], outsiders: int) -> None:
+def test_clients_that_choose_at_random_end_up_even(start: list[int]) -> None:
     for seed in range(10):
-        rebalance, counts, _ = play(start, anywhere, seed=seed, outsiders=outsiders)
+        rebalance, counts, _ = play(start, anywhere, seed=seed)
         mean = sum(counts) / len(counts)
         assert rebalance.ending == ("even", "")
         assert max(abs(count - mean) for count in counts) <= max(1, mean / 10)
@@ -98,7 +97,7 @@ def test_clients_that_do_not_spread_end_it(choose: Choice, reason: str, closed_m
 
 def test_it_ends_if_no_websocket_can_be_closed() -> None:
     counts = {"a": 0, "b": 100}
-    rebalance = Rebalance(counts, rate=50, outsiders=0, now=0.0)
+    rebalance = Rebalance(counts, rate=50, now=0.0)
     for step in range(100):
         rebalance.step(counts, closed=0, now=step * STEP_S)
     assert "b found no WebSocket to close" in rebalance.ending.reason

@@ -23,7 +23,7 @@ from meshlb.monitoring.rules.fitness import SICK
 from meshlb.views import MemberView
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.topics import PayloadCodec, pack
-from meshlb.wire.versions import OUR_VERSIONS, Feature
+from meshlb.wire.versions import OUR_VERSIONS
 from tests.fakes.mesh import FakeMesh, a_member
 
 
@@ -35,7 +35,7 @@ def period(requests: int, time_s: float = 0.001) -> Period:
 
 class Node(FakeMesh):
     membership = SimpleNamespace(voters=frozenset())
-    proxies, members_lacking = Mesh.proxies, Mesh.members_lacking
+    proxies = Mesh.proxies
 
     def post(self, topic, said, *, to=None):
         super().post(topic, said, to=to)
@@ -72,11 +72,10 @@ async def test_nodes_that_are_not_counted_are_named(
     node = first_of(nursery, a=[], busy=busy, faulty=faulty)
     node.view += [
         replace(a_member("silent"), versions=OUR_VERSIONS),
-        replace(a_member("old"), versions=replace(OUR_VERSIONS, features=Feature.CONFIRM)),
         a_member("dead", MemberState.DEAD),
     ]
     nodes = (await node.traffic.view()).nodes
-    assert (nodes.counted, nodes.older) == (("a", "busy"), ("old",))
+    assert nodes.counted == ("a", "busy")
     assert nodes.missing.keys() == {"dead", "silent", "faulty"}
 
 

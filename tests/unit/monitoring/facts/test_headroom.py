@@ -10,10 +10,10 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 import trio
 
-from meshlb.monitoring.compat.legacy_findings import legacy_ids
 from meshlb.monitoring.facts.machine_limits import measure
 from meshlb.monitoring.facts.reached_limits import ReachedLimits, ephemeral_port_usages
 from meshlb.monitoring.findings.finding import id_of
+from meshlb.monitoring.findings.legacy_ids import legacy_ids
 from meshlb.monitoring.rules.outlook import (
     ResourceUsage,
     disk_usages,

@@ -1,9 +1,9 @@
 """Many dead backends of a pool are one incident for messages and mutes."""
 
 from meshlb.cluster.backends.mute_overrides import Mute
-from meshlb.monitoring.compat.legacy_findings import open_legacy_ids, without_legacy_posted
 from meshlb.monitoring.findings.dead_backends import with_summaries
 from meshlb.monitoring.findings.finding import ERROR, Finding, Wording
+from meshlb.monitoring.findings.legacy_ids import open_legacy_ids, without_legacy_posted
 from meshlb.monitoring.findings.mutes import with_mutes
 from meshlb.monitoring.messages.webhook_messages import start_notice
 from meshlb.monitoring.rules.backends import BACKEND_DOWN

@@ -14,10 +14,10 @@ from meshlb.cluster.backends.mute_overrides import Mute
 from meshlb.config.certificates.dates import EXPIRY_WARNING_PERIOD, Lifetime
 from meshlb.config.certificates.trust import Expiry
 from meshlb.model import MemberState
-from meshlb.monitoring.compat.legacy_findings import legacy_ids, with_muted_legacy_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding, Wording, id_of
 from meshlb.monitoring.findings.finding_reports import STALE_S
 from meshlb.monitoring.findings.incidents import Incidents
+from meshlb.monitoring.findings.legacy_ids import legacy_ids
 from meshlb.monitoring.findings.merging import merged
 from meshlb.monitoring.findings.mutes import with_mutes
 from meshlb.monitoring.messages.webhook_messages import start_notice
@@ -140,7 +140,8 @@ def test_an_incident_goes_on_after_an_upgrade_and_after_a_restart() -> None:
 
 
 def test_a_finding_is_dated_from_its_earliest_known_time_until_it_ends() -> None:
-    node = WatchedNode(Incidents({"Member b is dead": "2020"}))
+    (finding,) = WatchedNode().has(member("dead"))
+    node = WatchedNode(Incidents({finding.id: "2020"}))
     assert node.has(member("dead"))[0].since == "2020"
     node.has({})
     assert node.has(member("dead"))[0].since == "2025-12-31T23:59:51.000+00:00"
@@ -203,9 +204,7 @@ def test_a_mute_of_release_0_4_holds_until_things_get_worse(
     assert (first.id == target, legacy_ids(found)[first.id]) == (is_kept, target)
     mutes = [Mute(target, 0, 9, covers_errors=first.severity == ERROR)]
     assert all(each.is_muted for each in with_mutes(found, mutes))
-    shared = with_muted_legacy_ids(found, [target])
-    assert [(each.id, each.text) for each in shared] == [(target, text)]
-    assert all(it.is_muted for it in with_mutes(merged({"a": found, "b": shared}, "a"), mutes))
+    assert all(it.is_muted for it in with_mutes(merged({"a": found, "b": found}, "a"), mutes))
     assert worse is None or not all(it.is_muted for it in with_mutes(node.has(worse), mutes))
 
 

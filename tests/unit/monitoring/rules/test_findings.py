@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from meshlb.cli.compat.legacy_status import findings_from_legacy_status
 from meshlb.logs.bugs import Bug
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.merging import PER_KIND_MAX, limited_per_kind
@@ -14,7 +13,7 @@ from meshlb.monitoring.rules.all_rules import RuleResults, evaluate_rules
 from meshlb.monitoring.rules.evidence import BackendSnapshot
 from meshlb.monitoring.rules.internal_errors import RETENTION_S, bug_findings
 from meshlb.monitoring.rules.members import clock_findings
-from tests.fakes.evidence import evidence_from
+from tests.fakes.evidence import evidence_from, unserved_findings
 from tests.fakes.node import FakeNode
 
 HEALTHY = asdict(FakeNode().status())
@@ -26,7 +25,7 @@ DOWN_SPLIT = {"name": "a+b", "routes": ["web"], "pools": DOWN_POOLS}
 
 def reported(status: dict[str, Any], **evidence: Any) -> list[Finding]:
     """Return what is reported at once if these fields of a healthy node's status change."""
-    evidence = {"members": (), "unserved": list(findings_from_legacy_status(status)), **evidence}
+    evidence = {"members": (), "unserved": unserved_findings(status), **evidence}
     findings = evaluate_rules(evidence_from(HEALTHY | status, now=NOW, **evidence))
     return [each for each in findings if not each.after_s]
 

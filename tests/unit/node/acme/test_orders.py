@@ -313,8 +313,8 @@ async def test_challenges_for_unknown_certificates_or_names_are_ignored(tmp_path
     member.issuing.receive(NodeName("lb-2"), ExpectedChallenge(b"stranger", "a", {}))
     member.issuing.receive(NodeName("lb-2"), ExpectedChallenge(ident, "a", {"other.test": b"x"}))
     assert member.shown == IssuedCertificates()
-    member.issuing.receive(NodeName("lb-2"), ExpectedChallenge(ident, "a", {}))
-    assert member.shown.answers == {"shop.test": (ChallengeResponse("a", b""),)}
+    member.issuing.receive(NodeName("lb-2"), ExpectedChallenge(ident, "a", {"shop.test": b"x"}))
+    assert member.shown.answers == {"shop.test": (ChallengeResponse("a", b"x"),)}
 
 
 def test_the_authority_asks_by_http_where_port_80_is_served() -> None:
@@ -521,25 +521,6 @@ async def test_a_changed_contact_is_sent_to_the_ca_once(clock: MockClock, tmp_pa
         await until(lambda: authority.signed_in == 1)
         await trio.sleep(300)
     assert authority.signed_in == 1
-
-
-async def test_an_order_of_an_earlier_release_is_answered_for_any_token(
-    clock: MockClock, tmp_path: Path
-) -> None:
-    authority = Played()
-    first, second = meet(tmp_path, authority, size=2)
-    (ident,) = wanted_certificates(settings())
-    order = Issuance(order="https://ca/9", thumbprint="a", holder="lb-1", held_until_ms=2**50)
-    wanted = first.issuing.tables[ident]
-    await first.issuing._values.change(wanted.key, lambda _: (Value(pack(order), 2**50), None))
-    second.issuing.receive(NodeName("lb-1"), ExpectedChallenge(ident, "a", {}))
-    assert second.shown.answers == {"shop.test": (ChallengeResponse("a", b""),)}
-    async with running_tasks(second.issuing.run):
-        await trio.sleep(30)
-        assert second.shown.answers == {"shop.test": (ChallengeResponse("a", b""),)}
-        done = Value(pack(replace(order, order="")), 2**50)
-        await first.issuing._values.change(wanted.key, lambda _: (done, None))
-        await until(lambda: second.shown.answers == {})
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,6 @@ OLD, NEW, MAC = "10.0.0.101", "10.0.0.102", "02:00:00:00:00:09"
         (AddressUse(member_macs=(MAC,), permanent=()), []),
         (AddressUse(in_force=(NEW,)), []),  # An interrupted push has upgraded that node.
         (AddressUse(permanent=(NEW,)), [AddressConflict(NEW, member="b", is_permanent=True)]),
-        (AddressUse(member_macs=(MAC,)), [AddressConflict(NEW, MAC, "b")]),  # Release 0.8.0.
     ],
 )
 async def test_only_a_member_that_can_spare_a_new_address_may_have_it(
@@ -26,7 +25,7 @@ async def test_only_a_member_that_can_spare_a_new_address_may_have_it(
 ):
     async def ask(_, question, *, timeout_s):
         assert question == (NEW,)
-        return InquiryResult({"a": AddressUse(users=((NEW, MAC),)), "b": other}, {}, ())
+        return InquiryResult({"a": AddressUse(users=((NEW, MAC),)), "b": other}, {})
 
     monkeypatch.setattr(Inquiry, "ask", ask)
     check = NewAddressCheck(FakeMesh("a", "b"), [OLD])

@@ -26,13 +26,12 @@ from meshlb.store.disk_queue import DiskQueue
 from meshlb.views import PushView
 from meshlb.wire.seal import cluster_label
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import NO_FEATURES, OUR_VERSIONS, Feature, Versions
+from meshlb.wire.versions import OUR_VERSIONS
 from tests.fakes.collaborators import NO_ROTATIONS
 from tests.fakes.mesh import a_member
 from tests.unit.config.samples import MINIMAL
 
 NAMES = [NodeName(f"lb-{number}") for number in (1, 2, 3)]
-VERSIONS_WITHOUT_PUSH = Versions(2, 2, NO_FEATURES)
 NEW_FILE = MINIMAL.replace("s1", "s2").encode()
 LABEL = cluster_label("shop")
 
@@ -67,7 +66,7 @@ class Member:
             backup_folder=folder,
         )
         self.common.rotator.bind(NO_ROTATIONS)
-        programs = SimpleNamespace(of={NodeName("lb-3"): "0.1.0"}.get)
+        programs = SimpleNamespace(of={NodeName("lb-3"): "0.10.0"}.get)
         new_addresses = NewAddressCheck(self, ())  # type: ignore[arg-type]  # likewise
         self.pushing = ConfigPusher(self.common, self, programs, new_addresses)  # type: ignore[arg-type]  # likewise
 
@@ -105,15 +104,12 @@ class Member:
         return [
             replace(
                 a_member(name, state),
-                versions=VERSIONS_WITHOUT_PUSH if name in self.cluster.old else OUR_VERSIONS,
+                versions=OUR_VERSIONS,
             )
             for name, state in states.items()
         ]
 
     members = proxies
-
-    def members_lacking(self, feature: Feature) -> list[NodeName]:
-        return [each.name for each in self.proxies() if feature not in each.versions.features]
 
     def live_peers(self) -> list[NodeName]:
         return self.cluster.live
@@ -150,7 +146,6 @@ class Cluster:
     def __init__(self, folder: Path) -> None:
         self.live = [*NAMES]
         self.value: Value | None = None
-        self.old: set[NodeName] = set()
         """The members whose release is too old to accept a push."""
         self.members: dict[NodeName, Member] = {}
         for name in NAMES:

@@ -293,7 +293,7 @@ async def test_a_node_that_gets_the_code_late_applies_the_push_from_after_the_th
     assert forget_untrusted_pushes(AgreedFile(1, file._replace(packed=b"other")), NEW).file is None
 
 
-async def test_a_push_names_members_that_are_unreachable_or_too_old(
+async def test_a_push_names_members_that_are_unreachable(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first = cluster.members[NAMES[0]]
@@ -303,8 +303,7 @@ async def test_a_push_names_members_that_are_unreachable_or_too_old(
         await first.push()
     assert caught.value.faults == (
         "lb-3: does not answer; see `meshlb members`",
-        "lb-4: runs an earlier release of meshlb, which does not support `meshlb push`;"
-        " upgrade it first",
+        "lb-4: does not answer; see `meshlb members`",
     )
     assert cluster.all_use(MINIMAL.encode())
 
@@ -775,33 +774,6 @@ async def test_a_forced_push_also_undoes_an_edit_at_a_member_that_is_away(
     assert place.read_bytes() == (ALI + BEA if is_forced else BEA)
 
 
-async def test_a_push_with_files_names_members_that_are_too_old_for_them(
-    mock_clock: MockClock, cluster: Cluster
-) -> None:
-    first = cluster.members[NAMES[0]]
-    cluster.old = {NAMES[2]}
-    with pytest.raises(AdminError) as caught:
-        await first.push(WITH_USERS, attachments={"lists/users": ALI})
-    (fault,) = caught.value.faults
-    assert fault.startswith("lb-3: runs meshlb 0.1.0, which cannot receive files with a push")
-    assert "copy lists/users to each node and push --without-files" in fault
-    assert users_at(cluster) == [None] * 3
-    await first.push()
-    assert cluster.all_use(NEW_FILE)
-
-
-async def test_a_rule_by_certificate_is_not_pushed_to_members_that_are_too_old_for_it(
-    mock_clock: MockClock, cluster: Cluster
-) -> None:
-    cluster.old = {NAMES[2]}
-    backend = 'backend = [{ name = "a", address = "127.0.0.1:1" }]'
-    rule = f'\n[pool.agents]\nsticky = [{{ by = "certificate" }}]\n{backend}\n'
-    with pytest.raises(AdminError) as caught:
-        await cluster.members[NAMES[0]].push(NEW_FILE + rule.encode())
-    (fault,) = caught.value.faults
-    assert fault.startswith("lb-3: runs meshlb 0.1.0, which has no sticky rule")
-
-
 @pytest.mark.parametrize("name", ["../users", "{elsewhere}/users", "own.toml"])
 async def test_a_push_cannot_write_outside_the_folder_or_over_the_own_file(
     mock_clock: MockClock, cluster: Cluster, name: str, tmp_path_factory: pytest.TempPathFactory
@@ -822,13 +794,6 @@ async def test_remembered_proposals_are_bounded(mock_clock: MockClock, cluster: 
     await trio.sleep(1)
     assert len(first.common._replies) == common_file.REPLIES_MAX
     assert cluster.all_use(MINIMAL.encode())
-
-
-async def test_remembered_members_are_bounded(mock_clock: MockClock, cluster: Cluster) -> None:
-    first = cluster.members[NAMES[0]]
-    for number in range(common_file.REPORTERS_MAX + 5):
-        first.hear(NodeName(f"x{number}"), common_file.RUNNING_CONFIG, RunningConfig())
-    assert 0 < len(first.common.ever_reported) <= common_file.REPORTERS_MAX
 
 
 async def test_a_proposal_is_dropped_once_its_time_is_over(
@@ -1071,12 +1036,6 @@ async def test_a_member_whose_stream_has_closed_is_not_said_to_use_another_file(
     await first.push()
     first.closed(third.name)  # It was killed, and nobody has declared it dead yet.
     assert first.pushing.differing_members() == {}
-    cluster.old.add(third.name)
-    assert first.pushing.differing_members() == {}
-    first.common.ever_reported.remove(
-        third.name
-    )  # A release without pushes never reports its file.
-    assert [*first.pushing.differing_members()] == [third.name]
 
 
 async def test_equal_files_that_a_tool_wrote_after_a_push_are_no_finding(

@@ -216,7 +216,6 @@ def node_with_rotations(config: Path, *labels: str) -> Any:
         broadcasts=silence,
         best_effort=silence,
         keys=None,
-        members_lacking=lambda feature: ["lb-3"],
         file=SimpleNamespace(path=config),
         settings=load(config),
         credentials=NodeSecrets.read(load(config)),
@@ -283,7 +282,7 @@ async def test_no_rotation_is_followed_while_a_thief_may_be_a_member(config: Pat
     assert contents(config) != before
 
 
-async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_stops_one(
+async def test_a_forgotten_or_failed_rotation_is_a_finding(
     config: Path,
 ) -> None:
     node = node_with_rotations(config, "ca", "token")
@@ -296,13 +295,9 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_s
     *_, forgotten, failed = config_change_findings(evidence_from({"config": shown}, ()))
     assert forgotten.text == "`meshlb keys rotate ca` is not finished"
     assert "token is read-only" in failed.detail
-    with pytest.raises(AdminError) as refusal:
-        await rotator.rotate("ca", finish=True)
-    assert refusal.value.faults == ("lb-3: its release cannot do this; upgrade it first",)
 
     refusals = [AdminError(409, "stolen", "the lockdown has begun meanwhile")]
     node.keys = SimpleNamespace(is_locked_down=False, refuse_in_lockdown=Mock(side_effect=refusals))
-    node.members_lacking = lambda feature: []
     with pytest.raises(AdminError, match="meanwhile"):
         await rotator.rotate("redis-password", finish=False)
 

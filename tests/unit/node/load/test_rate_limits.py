@@ -15,7 +15,7 @@ from meshlb.core.membership.members import Member
 from meshlb.model import BootId, MemberState, NodeName
 from meshlb.node.load.rate_limits import ADMITTED, RESERVE_SHARE_S, TOTALS, ClusterLimits
 from meshlb.wire.messages import Payload
-from meshlb.wire.versions import OUR_VERSIONS, WITNESS_VERSIONS, Feature
+from meshlb.wire.versions import OUR_VERSIONS, WITNESS_VERSIONS
 
 
 class Node:
@@ -32,13 +32,10 @@ class Node:
         self.best_effort = SimpleNamespace(post=self.post, watch=self.watch)
         self.broadcasts = SimpleNamespace(handle=lambda *pair: self.handlers.update([pair]))
         self.name, self.boots = NodeName("n0"), [1, 1, 1]
-        self.witness = self.older = ""
+        self.witness = ""
         self.handlers, self.topics = {}, []
         self.sharing = ClusterLimits(self, self)  # type: ignore[arg-type]  # all that it asks
         self.hear = self.handlers[ADMITTED]
-
-    def members_lacking(self, feature: Feature) -> list[NodeName]:
-        return [each.name for each in self.members() if feature not in each.versions.features]
 
     def post(self, topic: object, *said: Payload, to: str | None = None) -> None:
         self.posted += said
@@ -52,8 +49,7 @@ class Node:
             Member(NodeName(f"n{n}"), NO_PORT, BootId(self.boots[n]), 0, said, True, "", 0)
             for n, said in enumerate(MemberState[state.upper()] for state in self.states)
         ]
-        older = replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.TOTALS)
-        versions = {self.witness: WITNESS_VERSIONS, self.older: older}
+        versions = {self.witness: WITNESS_VERSIONS}
         return [replace(m, versions=versions.get(m.name, OUR_VERSIONS)) for m in listed]
 
     def share_limits(self, *, part: float, nodes: int, owed_s: float, offset: int) -> None:
@@ -151,10 +147,10 @@ async def test_admitted_requests_are_broadcast_to_the_other_nodes() -> None:
     assert not other.limit.admit(b"c", 1.0)
 
 
-def connected(name: str, *, older: str = "") -> Node:
+def connected(name: str) -> Node:
     """Return a node that has joined with five requests of a client, as after a failed upgrade."""
     node = Node()
-    node.name, node.older = NodeName(name), older
+    node.name = NodeName(name)
     assert all(node.limit.admit(b"c", 1.0) for _ in range(5))
     for peer in {"n0", "n1", "n2"} - {name}:
         node.opened(peer)
@@ -166,22 +162,18 @@ def requests_left(node: Node) -> int:
     return sum(node.limit.admit(b"c", 1.0) for _ in range(9))
 
 
-@pytest.mark.parametrize(("older", "topic"), [("", TOTALS), ("n2", ADMITTED)])
-def test_exactly_one_node_sends_its_counts_to_a_restarted_member(older, topic) -> None:
-    first, second = nodes = [connected(name, older=older) for name in ("n0", "n1")]
+def test_exactly_one_node_sends_its_counts_to_a_restarted_member() -> None:
+    first, second = nodes = [connected(name) for name in ("n0", "n1")]
     for node in nodes * 2:
         node.boots[2] = 2
         node.sharing.send_totals_to_new_members(1.0)
     assert [msgpack.unpackb(payload) for payload in first.posted] == [[b"a route ", {b"c": 5}]]
-    assert (first.topics, second.topics) == ([("n2", topic)], [])
+    assert (first.topics, second.topics) == ([("n2", TOTALS)], [])
 
 
-@pytest.mark.parametrize(
-    ("later_s", "older", "informed"),
-    [(0.1, "", ["n0", "n1"]), (60.0, "", ["n0"]), (0.1, "n0", ["n0"]), (0.1, "n1", ["n0"])],
-)
-def test_two_members_that_restart_together_get_the_counts(later_s, older, informed) -> None:
-    node = connected("n2", older=older)
+@pytest.mark.parametrize(("later_s", "informed"), [(0.1, ["n0", "n1"]), (60.0, ["n0"])])
+def test_two_members_that_restart_together_get_the_counts(later_s, informed) -> None:
+    node = connected("n2")
     node.boots[0], node.states[1] = 2, "dead"
     node.sharing.send_totals_to_new_members(1.0)
     node.boots[1], node.states[1] = 2, "alive"
@@ -231,12 +223,10 @@ async def test_requests_that_are_reported_after_the_totals_count_once() -> None:
     assert requests_left(newcomer) == 1
 
 
-@pytest.mark.parametrize(("older", "left"), [("", 3), ("n1", 8)])
-def test_counts_are_inherited_unless_an_older_node_may_add_them_again(older, left) -> None:
+def test_counts_are_inherited_in_an_upgrade() -> None:
     node = Node()
-    node.older = older
     node.sharing.inherit(connected("n0").bucket_levels(is_exact=True))
-    assert requests_left(node) == left
+    assert requests_left(node) == 3
 
 
 def test_a_malformed_broadcast_changes_nothing() -> None:

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from meshlb.node.redis.redis_gate import RedisGate
-from meshlb.node.redis.redis_service import ABILITIES, RedisService, disconnect_subscribers
+from meshlb.node.redis.redis_service import RedisService, disconnect_subscribers
 from meshlb.redis.time_slices import STEPS_PER_SLICE
 from meshlb.redis.upgrade.client_handover import ParkedClient
 
@@ -17,7 +17,7 @@ async def test_a_disabled_redis_service_has_no_clients_and_no_status() -> None:
     redis.open()
     with trio.fail_after(60):
         await redis.run()
-    assert not await redis.pause_for_upgrade(ABILITIES, timeout_s=0.0)
+    assert not await redis.pause_for_upgrade(timeout_s=0.0)
     await redis.close(timeout_s=0.0)
     await redis.leave_addresses(["10.0.0.1"], timeout_s=0.0)
     assert (redis.clients, redis.subscriptions, redis.counters.published) == (0, 0, 0)

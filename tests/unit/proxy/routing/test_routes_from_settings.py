@@ -81,7 +81,6 @@ def test_routes_with_the_same_path_are_chosen_by_their_conditions(client, method
         ("/.well-known/acme-challenge/to-ken_1", "Shop.Example:80", b"to-ken_1.print"),
         ("/.well-known/acme-challenge/to-ken_1", "[2001:db8::1]", b"to-ken_1.print"),
         ("/.well-known/acme-challenge/to-ken_2", "shop.example", b""),
-        ("/.well-known/acme-challenge/any", "early.example", b"any.print"),
         ("/.well-known/acme-challenge/a<b", "shop.example", b""),
         ("/.well-known/acme-challenge/a/b", "shop.example", b""),
         ("/.well-known/acme-challenge/", "shop.example", b""),
@@ -96,7 +95,6 @@ def test_an_acme_challenge_is_answered_regardless_of_other_routes(target, host, 
         ChallengeResponse("print", sha256(b"to-ken_1.print").digest()),
     ]
     known = dict.fromkeys(("shop.example", "2001:db8::1"), answers)
-    known["early.example"] = [ChallengeResponse("print", b"")]
     text = CONDITIONS.replace("refuse = 500", 'redirect = "https://{host}"')
     routes = routes_of(text, known)
     request = ask(target, host)

@@ -8,7 +8,6 @@ from meshlb.redis.commands.clients import EXCERPT_BYTES_MAX
 from meshlb.redis.commands.pubsub import MESSAGE_BYTES_MAX, NAME_BYTES_MAX
 from meshlb.redis.commands.types import strings
 from meshlb.redis.commands.types.elements import CURSOR_MAX, DRAWN_MAX, PATTERN_BYTES_MAX
-from meshlb.redis.keys.document import ELEMENTS_MAX
 from meshlb.redis.keys.stream import ID_HALF_MAX
 from meshlb.redis.protocol.numbers import FLOAT_BYTES_MAX, INTEGER_MAX
 from meshlb.redis.scripts.limits import OUTPUT_BYTES_MAX
@@ -16,7 +15,6 @@ from meshlb.redis.time_slices import STEPS_PER_SLICE
 from meshlb.redis.transactions.transaction import WATCHED_MAX
 from meshlb.redis.upgrade.client_handover import STATE_BYTES_MAX, DrainMode, can_hand_over
 from tests.fakes.redis_client import RedisClient, nobody
-from tests.fakes.values import ValuesInMemory
 from tests.memory import allocating_below
 
 BEYOND_THE_LIMIT = {
@@ -94,17 +92,9 @@ async def test_drawing_too_many_elements_is_refused() -> None:
 async def test_a_client_with_very_many_words_in_its_transaction_is_not_handed_over() -> None:
     client = RedisClient()
     await client.ask("MULTI")
-    assert can_hand_over(client.client, DrainMode.HAND_OVER_ALL)
+    assert can_hand_over(client.client, DrainMode.HAND_OVER)
     await client.ask("RPUSH", "k", *["a"] * (STATE_BYTES_MAX // 2))
-    assert not can_hand_over(client.client, DrainMode.HAND_OVER_ALL)
-
-
-async def test_a_collection_that_cannot_be_divided_names_its_own_limit() -> None:
-    values = ValuesInMemory()
-    values.may_divide = False
-    client = RedisClient(values)
-    assert b"at most" in await client.ask("RPUSH", "k", *["a"] * (ELEMENTS_MAX + 1))
-    assert client.client.counters.beyond_limits == {RedisLimit.UNDIVIDED_ELEMENTS: 1}
+    assert not can_hand_over(client.client, DrainMode.HAND_OVER)
 
 
 PIECE = f"('x'):rep({OUTPUT_BYTES_MAX // 32})"

@@ -47,7 +47,7 @@ class SlowPeer:
         self.round_trips = 0
         self.disconnected: list[RedisClient] = []
         self.hub = Hub(NoLinks(), round_trip=self._round_trip)
-        self.hub.on_link_opened(PEER, has_replay=True)
+        self.hub.on_link_opened(PEER)
         self.hub.on_replay_request(PEER, ReplayRequest(NO_POSITION, 0))
         trio.lowlevel.spawn_system_task(self.hub.jobs.run)
 

@@ -154,7 +154,7 @@ async def test_a_scripts_publication_goes_to_peers_whose_subscribers_are_not_kno
     links, clock = Mock(), Mock(return_value=0.0)
     links.offer.return_value = ()
     hub = Hub(links, now=clock)
-    hub.on_link_opened("peer", has_replay=True)
+    hub.on_link_opened("peer")
     hub.on_replay_request("peer", ReplayRequest(NO_POSITION, 0))
     clock.return_value = 2 * KEEP_S_MAX  # A node keeps more in its first minute.
     hub.upkeep(is_in_majority=True)

@@ -49,8 +49,8 @@ class Pair:
         self.under_way: deque[Callable[[], None]] | None = deque()
         self.a, self.b = Hub(Links(self, A)), Hub(Links(self, B))
         self.a.jobs, self.b.jobs = ImmediateJobs(), ImmediateJobs()
-        self.a.on_link_opened(B, has_replay=True)
-        self.b.on_link_opened(A, has_replay=True)
+        self.a.on_link_opened(B)
+        self.b.on_link_opened(A)
         while self.under_way:
             self.under_way.popleft()()
         self.under_way = None

@@ -2,8 +2,6 @@ import hashlib
 import os
 import resource
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -15,7 +13,7 @@ from meshlb.core.pins.digest import live_hash
 from meshlb.errors import StoreError, UnusableStoreError
 from meshlb.model import SessionKey
 from meshlb.store import LmdbPins
-from meshlb.store.journal import BRIDGE_FILE, JOURNAL_FILE, journal_file_of
+from meshlb.store.journal import JOURNAL_FILE
 from meshlb.store.pins.lmdb_pins import UNUSED_NAMES_MAX
 from meshlb.store.pins.pin_journal import (
     BATCH_PINS_MIN,
@@ -26,7 +24,6 @@ from meshlb.store.pins.pin_journal import (
 from meshlb.store.pins.stored_contact import CONTACT_SAVE_INTERVAL_S
 from tests.fakes.pin_journal import begin_journal, killed
 from tests.fakes.pins import NOW, a_key, a_pin
-from tests.peers.harness.history import RELEASES, extract
 from tests.unit.store.faults import open_files
 
 
@@ -203,46 +200,6 @@ def test_a_step_of_the_clock_moves_the_pins_in_the_journal(store, tmp_path) -> N
     with closing(LmdbPins(killed(store, tmp_path / "killed"))) as again:
         again.shift_to_wall_clock(NOW + 5_000)
         assert again.get(a_key()) == a_pin(expires_at=NOW + 5_100)
-
-
-EARLIER = """
-import pathlib, sys
-from meshlb.store import Owner, open_pins
-store = open_pins(pathlib.Path(sys.argv[1]), Owner("", "a"), on_unusable="empty")
-print(len(store), len(store.scan(None, 100)))
-store.close()
-"""
-
-
-def test_an_earlier_release_refuses_a_journal_and_sets_nothing_aside(store, tmp_path) -> None:
-    commit_each(store, range(10))
-    folder = killed(store, tmp_path / "killed")
-    source = extract(RELEASES["0.4.1"], tmp_path / "before", "meshlb")
-    command = [sys.executable, "-c", EARLIER, str(folder)]
-    refused = subprocess.run(command, check=False, cwd=source, capture_output=True, text=True)
-    assert "Start and stop that version once" in refused.stderr
-    assert "come back from the other nodes" in refused.stderr
-    assert not list(folder.glob("*.unusable"))
-    assert pins_in(folder) == 10
-    assert subprocess.check_output(command, cwd=source, text=True) == "10 10\n"
-
-
-def test_a_release_without_the_bridge_refuses_it_but_reads_the_journal(store, tmp_path) -> None:
-    commit_each(store, range(10))
-    store.checkpoint_next_slice(5)
-    while journal_file_of(store._journal.batch.generation) != BRIDGE_FILE:
-        store.sweep(NOW)
-    commit_each(store, range(10, 11))
-    folder = killed(store, tmp_path / "bridge")
-    source = extract(RELEASES["0.5.0"], tmp_path / "before", "meshlb")
-    command = [sys.executable, "-c", EARLIER]
-    refused = subprocess.run([*command, folder], check=False, cwd=source, capture_output=True)
-    assert b"invalid literal for int() with base 10: b'!'" in refused.stderr
-    assert pins_in(folder) == 11
-    assert subprocess.check_output([*command, folder], cwd=source) == b"11 11\n"
-    commit_each(store, range(11, 20))
-    folder = killed(store, tmp_path / "journal")
-    assert subprocess.check_output([*command, folder], cwd=source) == b"20 20\n"
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,6 @@ from meshlb.store.values.lmdb_values import (
 from meshlb.wire.seal import Keyring
 from tests.examples import examples
 from tests.fakes.records import KEYRING, a_record
-from tests.peers.harness.history import RELEASED_PUSHES, extract
 from tests.unit.store.faults import failing, open_files
 
 
@@ -250,36 +249,6 @@ def test_it_is_a_sorted_dict_that_knows_its_size_and_survives_a_kill(
         assert store.key_count == len(live)
         assert store.size_bytes == sum(len(key) + len(value.data) for key, value in live.items())
     store.close()
-
-
-@pytest.mark.parametrize("is_closed", [True, False])
-def test_an_earlier_release_opens_a_closed_store_and_explains_an_unclosed_one(
-    is_closed: bool, tmp_path: Path
-) -> None:
-    store = with_journal(tmp_path / "store")
-    for data in (b"1", b"2"):
-        store.put(b"alice", a_record(data))
-        store.commit()
-    if is_closed:
-        store.close()
-    source = extract(RELEASED_PUSHES, tmp_path / "before", "meshlb")
-    program = f"""
-from pathlib import Path
-from meshlb.store.values import LmdbValues
-from meshlb.wire.seal import Keyring
-store = LmdbValues(Path({str(tmp_path / "copy")!r}), Keyring({KEYRING.secrets!r}))
-print(store.get(b"alice").value.data)
-store.close()
-"""
-    shutil.copytree(tmp_path / "store", tmp_path / "copy", ignore_dangling_symlinks=True)
-    told = subprocess.run(
-        [sys.executable, "-c", program], check=False, cwd=source, capture_output=True, text=True
-    )
-    if is_closed:
-        assert told.stdout == "b'2'\n", told.stderr
-    else:
-        assert "format 2 and this program reads 1: run the version that wrote it" in told.stderr
-        store.close()
 
 
 def test_a_failed_write_is_an_error_and_succeeds_later(

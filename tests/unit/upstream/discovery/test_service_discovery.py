@@ -592,12 +592,10 @@ async def test_each_port_of_a_target_is_a_backend_and_keeps_its_sessions(
     assert second.is_retired
 
 
-@pytest.mark.parametrize("has_older_member", [False, True])
 async def test_a_port_keeps_its_old_name_through_a_restart_and_a_new_address(
-    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery, has_older_member: bool
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     scene.services = [pod(0), pod(0, port=81)]
-    scene.discoverer.withhold_further_ports(has_older_member=has_older_member)
     await scene.begin(nursery)
     scene.services = [pod(0, port=81)]
     await trio.sleep(scene.ttl_s)
@@ -628,23 +626,6 @@ async def test_a_name_without_a_service_gives_only_the_first_port_of_a_target(
     scene.services = [pod(0), pod(0, port=9_090)]
     await scene.begin(nursery)
     assert scene.open == ["app-0"]
-
-
-async def test_a_further_port_gets_no_new_sessions_while_there_is_an_older_member(
-    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
-) -> None:
-    scene.services = [pod(0), pod(0, port=81), ServiceAddress("other.test", 80, "10.0.1.0")]
-    scene.ttl_s = service_discovery.TTL_S_MAX
-    await scene.begin(nursery)
-    everybody = ["app-0", "app-0.app.test-81", "other.test-80"]
-    scene.discoverer.withhold_further_ports(has_older_member=True)
-    for pause_s in (2 * service_discovery.TTL_S_MIN, 10 * service_discovery.LEAVING_S):
-        await trio.sleep(pause_s)
-        assert (scene.open, scene.held) == (["app-0", "other.test-80"], everybody)
-
-    scene.discoverer.withhold_further_ports(has_older_member=False)
-    await trio.sleep(2 * service_discovery.TTL_S_MIN)
-    assert scene.open == everybody
 
 
 async def test_a_node_that_starts_later_finds_a_port_by_its_old_name(

@@ -3,7 +3,6 @@
 import pytest
 import trio
 
-from meshlb.core.consensus.value import VALUE_BYTES_MAX
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
 
@@ -45,29 +44,17 @@ async def test_blocking_commands_do_not_block_in_a_transaction() -> None:
     [
         ["LMOVE", "l", "text", "LEFT", "LEFT"],
         ["EVAL", "redis.pcall('rpoplpush', KEYS[1], KEYS[2])", 2, "l", "text"],
-        ["LMOVE", "l", "full", "LEFT", "LEFT"],
     ],
 )
 async def test_an_item_that_cannot_arrive_stays_where_it_is(words: list[str | int]) -> None:
     values = ValuesInMemory()
-    values.may_divide = False  # So there is too little room for another item.
     client = RedisClient(values)
     await client.ask("SET", "text", "x")
-    await client.ask("RPUSH", "full", bytes(VALUE_BYTES_MAX - 50))
     await client.ask("RPUSH", "l", bytes(100))
     for request in (["MULTI"], words):
         await client.ask(*request)
     await client.ask("EXEC")
     assert await client.ask("LLEN", "l") == b":1\r\n"
-
-
-async def test_while_a_member_cannot_read_parts_a_list_has_room_for_one_value() -> None:
-    values = ValuesInMemory()
-    values.may_divide = False
-    client = RedisClient(values)
-    assert await client.ask("RPUSH", "l", *range(65_536)) == b":65536\r\n"
-    assert b"at most 65536 elements" in await client.ask("RPUSH", "l", "one more")
-    assert b"at most 1048576 bytes" in await client.ask("RPUSH", "m", *[bytes(1_000)] * 1_100)
 
 
 async def test_an_item_in_the_middle_of_a_long_list_is_replaced() -> None:

@@ -1,6 +1,6 @@
 """The file next to the values in which releases 0.3.2 and 0.4.0 keep the time.
 
-It is read only for a store that has no time of its own, and written to allow a downgrade.
+It is read only for a store that has no time of its own, which then saves that time itself.
 """
 
 from contextlib import suppress
@@ -12,34 +12,13 @@ import structlog
 from meshlb.core.clock.expiries import SavedClock, StoredTime
 from meshlb.errors import StoreError
 from meshlb.store.damaged_files import set_file_aside
-from meshlb.store.files import read_private, write_private
+from meshlb.store.files import read_private
 from meshlb.wire.topics import PayloadCodec
 
 CLOCK_FILE: Final = "clock"
 _CODEC: Final = PayloadCodec(SavedClock)
 
 _log = structlog.get_logger("meshlb.values")
-
-
-class ClockFile:
-    """Writes the file; `is_failing` says that the last write has failed."""
-
-    def __init__(self, path: Path, *, is_durable: bool) -> None:
-        self._path = path
-        self._is_durable = is_durable
-        self.is_failing = False
-
-    def write(self, saved_clock: SavedClock) -> None:
-        """Write the time; flush it only if it has an offset from the wall clocks."""
-        is_durable = self._is_durable and saved_clock.offset_ms != 0
-        try:
-            write_private(self._path, _CODEC.pack(saved_clock), is_durable=is_durable)
-        except StoreError as error:
-            if not self.is_failing:
-                _log.warning("cannot save the cluster's time", reason=str(error))
-            self.is_failing = True
-        else:
-            self.is_failing = False
 
 
 def migrated_time(file: Path, written_ms: int) -> StoredTime:

@@ -1,4 +1,4 @@
-"""Keeps mutes and webhook messages working in a cluster with releases up to 0.4.1.
+"""Matches the mutes, alerts and events that releases up to 0.4.1 have stored with their findings.
 
 A finding is a reported problem, and mutes and alerts refer to it by its id. Those releases compute
 that id, here called the legacy id, by hashing the finding's text. An existing mute or a posted
@@ -7,7 +7,7 @@ decide by a finding's text.
 """
 
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from meshlb.core.monitoring.webhook_outbox import Notice
 from meshlb.monitoring.findings.dead_backends import is_single_backend_down
@@ -28,35 +28,6 @@ def legacy_ids(findings: Sequence[Finding]) -> dict[str, str]:
     """
     texts = _legacy_texts(findings)
     return {finding.id: id_of(finding.kind, texts[finding.id]) for finding in findings}
-
-
-def with_muted_legacy_ids(
-    findings: Sequence[Finding], mute_targets: Collection[str]
-) -> list[Finding]:
-    """Return the findings to send to peers; those muted by a legacy id get that id and its text.
-
-    Otherwise a member up to 0.4.1 would not match them with the mute, and would post them.
-
-    Args:
-        mute_targets: the kinds and ids that are muted.
-    """
-    if not mute_targets:
-        return list(findings)
-
-    texts = _legacy_texts(findings)
-    by_id = dict[str, Finding]()
-    for finding in findings:
-        text = texts[finding.id]
-        legacy_id = id_of(finding.kind, text)
-        if legacy_id != finding.id and legacy_id in mute_targets:
-            # The dead backends of a pool share one legacy id, so they collapse into one finding,
-            # which names no single backend.
-            about = {key: name for key, name in finding.about.items() if key != "backend"}
-            legacy = finding.reworded(text, finding.detail).with_incident(id=legacy_id)
-            by_id.setdefault(legacy_id, legacy._replace(about=about))
-        else:
-            by_id[finding.id] = finding
-    return list(by_id.values())
 
 
 def without_legacy_posted(
@@ -104,7 +75,7 @@ def _legacy_texts(findings: Sequence[Finding]) -> dict[str, str]:
 
     def text_of(finding: Finding) -> str:
         if is_single_backend_down(finding):
-            return backends_down_text(finding.about["pool"], down_by_pool[finding.about["pool"]])
+            return _backends_down_text(finding.about["pool"], down_by_pool[finding.about["pool"]])
         if _is_single_silent_address(finding):
             return _NO_ANSWER_PREFIX + ", ".join(silent_addresses)
         return _LEGACY_TEXTS.get(finding.text, finding.text)
@@ -117,7 +88,7 @@ def _is_single_silent_address(finding: Finding) -> bool:
     return finding.text.startswith(_NO_ANSWER_PREFIX) and ", " not in finding.text
 
 
-def backends_down_text(pool: str, names: Sequence[str]) -> str:
+def _backends_down_text(pool: str, names: Sequence[str]) -> str:
     """Return the text of their finding about the dead backends of a pool."""
     if len(names) == 1:
         return f"Backend {names[0]} of pool {pool} is down"

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from meshlb.core.consensus.value import CHUNK_EXPIRY_MS, Value
-from meshlb.redis.compat.dated_chunks import VOTERS_POLL_S, undate_streams
+from meshlb.redis.keys.dated_chunks import VOTERS_POLL_S, undate_streams
 from meshlb.redis.keys.document import Document, decode_stream, encode
 from meshlb.redis.keys.stream import EntryStream
 from tests.fakes.redis_client import RedisClient
