@@ -1,4 +1,4 @@
-"""Exits with 2 if the file in `sys.argv[1]` lacks a required line, or has a wrong marked one.
+"""Exits with 2 if the file in `sys.argv[1]` lacks a required line, or has a wrong one.
 
 `preinst` runs before any file of the package is unpacked. So `build` puts this script into it, with
 the source of the two modules of rules in place of their imports. The installed release reads and

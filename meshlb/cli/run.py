@@ -240,7 +240,7 @@ def _startup_faults(document: "Document", directory: Path) -> Iterator[str]:
     for _, path in file_options("cluster.tls.cert"):
         yield from cluster_certificate_faults(path, utc_now())
 
-    tables = "listener.*", "redis", "pubsub"
+    tables = "listener.*", "redis"
     created_at_start = {path for _, path in file_options("node.data_dir")}
     for option_text, path in (
         log for table in tables for log in file_options(f"{table}.access_log")

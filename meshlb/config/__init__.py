@@ -14,13 +14,13 @@ distributes a configuration to all nodes of the cluster.
 """
 
 from meshlb.config.loader import load, parse
-from meshlb.config.schema import AdminSettings, PubsubSettings, Settings
+from meshlb.config.schema import AdminSettings, RedisSettings, Settings
 from meshlb.config.values.kinds import DnsSeed, UnixPath
 
 __all__ = [
     "AdminSettings",
     "DnsSeed",
-    "PubsubSettings",
+    "RedisSettings",
     "Settings",
     "UnixPath",
     "load",

@@ -171,7 +171,7 @@ def _forbidden_tls_1_2(settings: Settings) -> Iterator[str]:
 
 def _lowered_security_level(settings: Settings) -> Iterator[str]:
     """Warn if the node serves TLS while the machine's OpenSSL policy accepts weak keys."""
-    servers = (*settings.listeners, settings.admin, settings.redis_or_pubsub)
+    servers = (*settings.listeners, settings.admin, settings.redis)
     if any(server is not None and server.tls is not None for server in servers):
         from meshlb.config.certificates.tls_policy import SAFE_SECURITY_LEVEL, security_level
 
@@ -621,7 +621,7 @@ def _secret_files(settings: Settings, config_path: Path) -> Iterator[Path]:
     yield from (token.token_file for token in settings.admin.tokens)
     if settings.kubernetes is not None and settings.kubernetes.token_file is not None:
         yield settings.kubernetes.token_file
-    redis = settings.redis_or_pubsub
+    redis = settings.redis
     if redis is not None and redis.password_file is not None:
         yield redis.password_file
     for tls in filter(None, (settings.admin.tls, redis.tls if redis else None)):

@@ -31,7 +31,7 @@ PER_NODE_TLS_OPTIONS: Final = (
 )
 """The options that name a machine's own certificates and keys, wherever they are set."""
 
-REDIS_TLS_OPTIONS: Final = ("redis.tls.cert", "redis.tls.key", "pubsub.tls.cert", "pubsub.tls.key")
+REDIS_TLS_OPTIONS: Final = ("redis.tls.cert", "redis.tls.key")
 """The options that name the Redis port's certificate and key.
 
 All machines share these files, unless the options are set in a node's `own_file`, which has the

@@ -36,7 +36,7 @@ class Checkout:
         # table gets another port, so that no two of them collide.
         is_ipv6 = any("[" in str(seed) for _, seed in paths.find(document, "cluster.join.*"))
         host = "[2001:db8::1]" if is_ipv6 else "192.0.2.1"
-        patterns = "cluster", "redis", "pubsub", "dns", "listener.*", "pool.*.backend.*"
+        patterns = "cluster", "redis", "dns", "listener.*", "pool.*.backend.*"
         tables = (found for pattern in patterns for found in paths.find(document, pattern))
         for port, (option_path, table) in enumerate(tables, 30_000):
             if isinstance(table, dict):

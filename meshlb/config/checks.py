@@ -19,11 +19,8 @@ from typing import Any, Final
 from meshlb.config import paths
 from meshlb.config.faults.wording import nearest, show_value
 from meshlb.config.paths import OptionPath
-from meshlb.config.schema import ADMIN_ADDRESS, ListenerSettings, RouteSettings, Settings
+from meshlb.config.schema import ADMIN_ADDRESS, RouteSettings, Settings
 from meshlb.config.schema.declarations import (
-    ALL_PROTOCOLS,
-    Declaration,
-    OnOtherProtocols,
     declarations,
 )
 from meshlb.config.schema.probes import status_ranges
@@ -38,7 +35,7 @@ SECRETS_MAX: Final = 8
 """The most cluster secrets that can be configured; the wire format's keyring holds no more."""
 
 BIND_OPTIONS: Final = (
-    *("cluster.bind", "admin.bind", "redis.bind", "pubsub.bind"),
+    *("cluster.bind", "admin.bind", "redis.bind"),
     *("dns.bind.*", "listener.*.bind"),
 )
 """The options with the addresses at which a node listens."""
@@ -708,7 +705,6 @@ def _exposed_ports_need_credentials(document: Document) -> Iterator[str]:
     for table_name, credential_option, reason in (
         ("admin", "token_file", "is neither loopback nor a Unix socket"),
         ("redis", "password_file", "is not loopback"),
-        ("pubsub", "password_file", "is not loopback"),
     ):
         table = _as_table(document.get(table_name))
         if table_name != "admin":
@@ -726,12 +722,6 @@ def _check_admin_tokens(document: Document) -> Iterator[str]:
     admin = _as_table(document.get("admin"))
     if admin.get("tokens") and "token_file" not in admin:
         yield "admin.token_file: required together with `tokens`"
-
-
-def _redis_has_one_table(document: Document) -> Iterator[str]:
-    """Check that only one of `[redis]` and `[pubsub]` configures the Redis port."""
-    if "redis" in document and "pubsub" in document:
-        yield "pubsub: cannot be combined with [redis]; move its options there, and remove [pubsub]"
 
 
 def _check_dns(document: Document) -> Iterator[str]:
@@ -809,40 +799,16 @@ def _transports(document: Document, option_path: OptionPath) -> str:
     """Return the transports that an option binds: "t" for TCP, "u" for UDP, "tu" for both."""
     if option_path[0] in ("cluster", "dns"):
         return "tu"
-    if option_path[0] in ("admin", "redis", "pubsub"):
+    if option_path[0] in ("admin", "redis"):
         return "t"
     listener = _as_table(document["listener"][option_path[1]])
     return "u" if listener.get("protocol") == "udp" else "t"
 
 
-def _options_fit_the_protocol(document: Document) -> Iterator[str]:
-    """Check that each listener has only options that its `protocol` allows."""
+def _listeners_admit_somebody(document: Document) -> Iterator[str]:
+    """Refuse an empty `from` of a listener."""
     for option_path, listener in paths.find(document, "listener.*"):
-        listener = _as_table(listener)
-        protocol = listener["protocol"] if listener.get("protocol") in ALL_PROTOCOLS else "http"
-        for option, declared in declarations(ListenerSettings).items():
-            if option in listener and (
-                fault := _protocol_fault(declared, protocol, listener[option])
-            ):
-                yield f"{paths.show(option_path, option)}: {fault}"
-        yield from _refuse_empty_lists(option_path, listener, ("from",))
-
-
-def _protocol_fault(declared: Declaration, protocol: str, value: object) -> str:
-    """Return why a listener for `protocol` refuses an option; empty if it accepts it."""
-    # `not_forward` is the reason why a forward proxy cannot have the option, if there is one.
-    if protocol == "forward" and declared.not_forward:
-        return f"not allowed on a forward proxy: {declared.not_forward}"
-    # `elsewhere` says how the option is treated with a protocol that it is not meant for.
-    is_refused = declared.elsewhere is OnOtherProtocols.REFUSED or (
-        declared.elsewhere is OnOtherProtocols.REFUSED_IF_ENABLED and value
-    )
-    if protocol in declared.protocols or not is_refused:
-        return ""
-    if {*ALL_PROTOCOLS} - {*declared.protocols} == {"udp"}:
-        return f"not supported for UDP; {declared.advice}"
-    first, *others = (f'"{name}"' for name in declared.protocols)
-    return f"only for {' or '.join([f'`protocol = {first}`', *others])}; {declared.advice}"
+        yield from _refuse_empty_lists(option_path, _as_table(listener), ("from",))
 
 
 def _check_forward_proxies(document: Document) -> Iterator[str]:
@@ -1170,7 +1136,7 @@ def _witness_has_no_clients(document: Document) -> Iterator[str]:
     """Check that a witness, which is a member that only votes, has no ports for clients."""
     if _as_table(document.get("cluster")).get("witness") is not True:
         return
-    for option_path in ("listener", "redis", "pubsub", "dns", "cluster.addresses"):
+    for option_path in ("listener", "redis", "dns", "cluster.addresses"):
         if any(value for _, value in paths.find(document, option_path)):
             yield (
                 f"{option_path}: remove it, because a node with `cluster.witness` serves no clients"
@@ -1185,7 +1151,6 @@ CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (
     _check_admin_tokens,
     _something_listens,
     _names_are_unique,
-    _redis_has_one_table,
     _check_dns,
     _addresses_are_unique,
     _check_floating_addresses,
@@ -1194,7 +1159,7 @@ CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (
     _check_splits,
     _check_pool_or_split,
     _check_status_pages,
-    _options_fit_the_protocol,
+    _listeners_admit_somebody,
     _check_forward_proxies,
     _check_pools_of_udp_listeners,
     _pools_have_backends,

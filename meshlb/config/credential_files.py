@@ -104,7 +104,7 @@ class CredentialFile:
 def credential_paths(settings: Settings) -> Iterator[tuple[str, Path]]:
     """Yield (label, file) for each credential; the admin and Redis ports may each have a CA."""
     admin = settings.admin
-    redis = settings.redis_or_pubsub
+    redis = settings.redis
     if admin.token_file is not None:
         yield TOKEN, admin.token_file
     yield from ((f"{TOKEN} {token.name}", token.token_file) for token in admin.tokens)

@@ -173,7 +173,7 @@ def _names_command(text: str) -> bool:
 
 
 def _access_log_files(settings: Settings) -> Iterator[Path]:
-    for table in (*settings.listeners, settings.redis_or_pubsub):
+    for table in (*settings.listeners, settings.redis):
         if table is not None and isinstance(table.access_log, Path):
             yield _real_path(table.access_log)
 

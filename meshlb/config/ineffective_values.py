@@ -13,7 +13,6 @@ from meshlb.config import paths
 from meshlb.config.paths import OptionPath
 from meshlb.config.schema import HeaderSettings, ListenerSettings, RouteSettings, Settings
 from meshlb.config.schema.cors import ANY_ORIGIN
-from meshlb.config.schema.declarations import OnOtherProtocols, declarations, keys_in_use
 from meshlb.config.schema.route import UnlessSettings
 from meshlb.core.affinity.keys.key_kinds import KeyCarrier
 from meshlb.core.protocols.http.placeholders import IN_FIELDS, LOGIN_URL_PLACEHOLDERS, USER
@@ -72,8 +71,6 @@ def _under_path(option_path: OptionPath, *groups: Mistakes) -> Mistakes:
 
 
 def _mistakes_in_settings(settings: Settings) -> Mistakes:
-    if settings.node.kernel_relay != "off":
-        yield ("node", "kernel_relay"), 'has no effect, as the kernel relay was removed; set "off"'
     for option_path, table in settings.access_log_tables.items():
         set_options = table.model_fields_set
         for option in ("access_log_format", "access_log_only"):
@@ -121,14 +118,6 @@ def _mistakes_in_listener(listener: ListenerSettings) -> Mistakes:
     yield from _under_path(("headers",), _mistakes_in_headers(listener.headers))
     if "refuse_status" in listener.model_fields_set and not (listener.from_ or listener.not_from):
         yield ("refuse_status",), "has no effect without `from` or `not_from` in the listener"
-    for option in sorted(keys_in_use(listener)):
-        declared = declarations(ListenerSettings)[option]
-        # `elsewhere` says how the option is treated with a protocol that it is not meant for.
-        if (
-            declared.elsewhere is OnOtherProtocols.WARNING
-            and listener.protocol not in declared.protocols
-        ):
-            yield (option,), f'has no effect with `protocol = "{listener.protocol}"`; remove it'
     if listener.tracing and re.search(r":4317/?\Z", listener.tracing.endpoint or ""):
         advice = "port 4317 usually takes gRPC, but spans are sent by HTTP; use port 4318"
         yield ("tracing", "endpoint"), advice

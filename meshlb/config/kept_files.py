@@ -26,7 +26,7 @@ _SNAPSHOT_OPTIONS: Final = TLS_FILE_OPTIONS | {
 """The options whose files are kept in memory."""
 
 DATA_PLANE_SECTIONS: Final = ("listeners", "pools")
-NODE_SECTIONS: Final = (*DATA_PLANE_SECTIONS, "admin", "cluster", "pubsub", "redis")
+NODE_SECTIONS: Final = (*DATA_PLANE_SECTIONS, "admin", "cluster", "redis")
 """The sections of the settings whose files are read together with the configuration.
 
 Other sections read their files when they need them.

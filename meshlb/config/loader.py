@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 TLS_OPTIONS: Final = (
     "admin.tls",
     "redis.tls",
-    "pubsub.tls",
     "cluster.tls",
     "listener.*.tls",
     "listener.*.sni",
@@ -463,7 +462,6 @@ FILE_READERS: Final[Mapping[str, Callable[[Path], object]]] = {
     "admin.tokens.*.token_file": read_token,
     "kubernetes.token_file": read_token,
     "redis.password_file": read_token,
-    "pubsub.password_file": read_token,
     "listener.*.tls.acme.account_key_file": read_token,
     "listener.*.users_file": read_users,
     "listener.*.routes.*.users_file": read_users,

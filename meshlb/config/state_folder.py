@@ -52,7 +52,7 @@ class Origin:
         """Return the origin of the node that reads `settings` from `config`."""
         source = _absolute_with_links(config)
         if source.startswith(_DESCRIPTOR_PATHS):
-            tables = (*settings.listeners, settings.redis_or_pubsub)
+            tables = (*settings.listeners, settings.redis)
             source = " ".join(sorted(str(table.bind) for table in tables if table is not None))
         cluster = settings.cluster.name if settings.cluster else ""
         redis = str(settings.redis.bind) if settings.redis and settings.redis.sessions else ""

@@ -29,7 +29,7 @@ PER_NODE_OPTIONS: Final = {
     "kubernetes": ("api", "token_file", "ca_file", "status_addresses"),
     "listener": ("bind", "access_log", "max_connections"),
     "pool": ("resolvers",),
-    **dict.fromkeys(("redis", "pubsub"), ("bind", "tls", "access_log")),
+    "redis": ("bind", "tls", "access_log"),
 }
 """The options in which nodes may differ, by the key of their table; "" is the top level."""
 

@@ -129,7 +129,7 @@ class IngressController:
         self._settings = settings.kubernetes
         # A backend that an object names by address or DNS name must not have the port of the admin
         # API, or that for Redis clients.
-        binds = (settings.admin.bind, settings.redis_or_pubsub and settings.redis_or_pubsub.bind)
+        binds = (settings.admin.bind, settings.redis and settings.redis.bind)
         own_ports = [bind.port for bind in binds if isinstance(bind, Address)]
         default_certificate = self._settings.default_certificate
         self._translator = IngressTranslator(

@@ -239,7 +239,7 @@ def _preload_modules(settings: Settings) -> None:
     cluster = settings.cluster
     if cluster is not None:
         import meshlb.node.values
-    if settings.redis_or_pubsub is not None:
+    if settings.redis is not None:
         import meshlb.node.redis.pubsub_wiring
         import meshlb.redis.clients.server
     if cluster is not None and not cluster.witness:

@@ -269,7 +269,7 @@ class Node:
         reloader.succeeded, reloader.failed = self.parts.state.reloads
         reloader.on_credentials.subscribe(self._on_credentials_changed)
         reloader.last_failure = self.parts.reload_failure
-        self.redis.apply_settings(self.settings.redis_or_pubsub, reloader.credentials)
+        self.redis.apply_settings(self.settings.redis, reloader.credentials)
         return reloader
 
     def _wire_sessions(self) -> None:
@@ -419,7 +419,7 @@ class Node:
         )
 
     def _on_credentials_changed(self, settings: Settings) -> None:
-        self.redis.apply_settings(settings.redis_or_pubsub, self.reloader.credentials)
+        self.redis.apply_settings(settings.redis, self.reloader.credentials)
         if self.config_pusher is not None:
             # Update the digests of the file's tables and of the Redis password, which the nodes
             # compare.
@@ -436,7 +436,7 @@ class Node:
             Duty.REDIS, lambda: self.redis.is_serving and not self.addresses.is_away
         )
         service = RedisService(
-            self.settings.redis_or_pubsub,
+            self.settings.redis,
             self.mesh,
             port,
             shared_values,

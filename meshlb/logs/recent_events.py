@@ -40,7 +40,6 @@ ROUTINE_EVENTS: Final = frozenset(
         "backend refuses connections; it may be restarting",
         "cannot connect to a backend",
         "connections handed over",
-        "kernel relay unavailable: WebSockets and TCP work, but cost more CPU",
         "link to a peer closed",
         "node ready",
         "this node is in sync with the cluster",

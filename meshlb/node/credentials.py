@@ -130,7 +130,7 @@ def _admin_tls(settings: Settings) -> "AdminTls | None":
 
 
 def _redis_tls(settings: Settings) -> "RedisTls | None":
-    if settings.redis_or_pubsub is None or settings.redis_or_pubsub.tls is None:
+    if settings.redis is None or settings.redis.tls is None:
         return None
     from meshlb.redis.clients.tls import RedisTls
 

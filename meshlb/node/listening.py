@@ -196,8 +196,8 @@ class ListeningSockets:
                     old_sockets.take_dns(address, SOCK_STREAM)
                     or old_sockets.bind(address, SOCK_STREAM)
                 )
-            if settings.redis_or_pubsub is not None:
-                address = settings.redis_or_pubsub.bind
+            if settings.redis is not None:
+                address = settings.redis.bind
                 self.redis = old_sockets.take_if_bound_to(
                     address, old_sockets.redis
                 ) or old_sockets.bind(address, SOCK_STREAM)

@@ -105,7 +105,6 @@ def running(
         tables=lambda node: _tables(node, equipment.certificate, ports),
         secret=SECRET,
         workers=0,
-        own=dict.fromkeys(("lb-1", "lb-2", "lb-3"), 'kernel_relay = "off"'),
     )
     nodes = Mesh(folder, plan).nodes
     nodes[0].start_by(

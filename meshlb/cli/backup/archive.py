@@ -145,15 +145,22 @@ def verify(file: IO[bytes], key: bytes) -> Counter[str]:
 
 
 def read_config_files(file: IO[bytes], key: bytes) -> "InvitationFiles | None":
-    """Return the node's configuration files, or None if the backup has none."""
+    """Return the node's configuration files, migrated to this release; None if there are none."""
     # The frames with the files directly follow the first frame.
     frames = islice(read_frames(file, key), 1, None)
     parts = [part for _, part in takewhile(lambda frame: frame[0] == Section.FILES, frames)]
     if not parts:
         return None
-    from meshlb.admin.commands.invitations import unpack_files  # It is slow to import.
+    # These are slow to import.
+    from meshlb.admin.commands.invitations import unpack_files
+    from meshlb.config.stored_files import migrated_files
 
-    return unpack_files(b"".join(parts))
+    files = unpack_files(b"".join(parts))
+    contents = {name: content for name, (_, content) in files.content.items()}
+    migrated = migrated_files(contents, main=files.config)
+    return files._replace(
+        content={name: (mode, migrated[name]) for name, (mode, _) in files.content.items()}
+    )
 
 
 def find_earlier_backup(path: Path) -> str | None:

@@ -282,10 +282,7 @@ def _required_folders(config_document: dict[str, Any], folder: Path) -> list[str
                         yield path
 
     log_folders = {
-        log.parent
-        for log in configured_paths(
-            "redis.access_log", "pubsub.access_log", "listener.*.access_log"
-        )
+        log.parent for log in configured_paths("redis.access_log", "listener.*.access_log")
     }
     present = {folder, Path("/dev"), Path("/var/log/meshlb"), *configured_paths("node.data_dir")}
     return sorted(map(str, log_folders.union(configured_paths("node.buffers.directory")) - present))

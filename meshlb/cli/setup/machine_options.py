@@ -19,7 +19,7 @@ from meshlb.cli.exit_codes import echo
 from meshlb.cli.setup.config_editing import Renumbering, with_options
 from meshlb.config import includes, paths
 
-OPTIONS_TO_REVIEW: Final = ("node.zone", "admin.tls.names", "redis.tls.names", "pubsub.tls.names")
+OPTIONS_TO_REVIEW: Final = ("node.zone", "admin.tls.names", "redis.tls.names")
 """Options whose values may or may not fit the new machine too; only the operator knows."""
 
 LOCAL_PREFIXES: Final = ("unix:", "127.", "[::1]:", "localhost:")

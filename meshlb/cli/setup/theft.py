@@ -43,8 +43,8 @@ RELOAD_TIMEOUT_S: Final = 150.0
 
 CREDENTIAL_OPTIONS: Final = (
     *("node.data_dir", "cluster.secrets_file", "admin.token_file", "admin.tokens.token_file"),
-    *("redis.password_file", "pubsub.password_file"),
-    *(f"{port}.tls.issuer_file" for port in ("admin", "redis", "pubsub")),
+    "redis.password_file",
+    *(f"{port}.tls.issuer_file" for port in ("admin", "redis")),
 )
 """The options that may safely name credential files. Any other option might expose its file."""
 

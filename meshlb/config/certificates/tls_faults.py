@@ -65,7 +65,7 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
     for option_path, listener in paths.find(document, "listener.*"):
         if isinstance(listener, Mapping):
             yield from _listener_faults(option_path, listener, directory)
-    for name in ("admin", "redis", "pubsub"):
+    for name in ("admin", "redis"):
         for option_path, table in paths.find(document, f"{name}.tls"):
             if isinstance(table, Mapping):
                 yield from _admin_or_redis_faults(option_path, table, directory)
@@ -100,7 +100,7 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
 
 def _machine_policy_faults(document: Document) -> Iterator[str]:
     """Yield an error for each `tls` table for which `openssl.cnf` allows no usable cipher."""
-    for section in ("cluster", "admin", "redis", "pubsub", "listener.*", "pool.*"):
+    for section in ("cluster", "admin", "redis", "listener.*", "pool.*"):
         for option_path, table in paths.find(document, f"{section}.tls"):
             if isinstance(table, Mapping):
                 # Connections between members always use TLS 1.3.

@@ -36,7 +36,7 @@ _SITE_RESTRICTIONS: Final = {
 }
 """The table of each option that restricts access to a site."""
 
-_OTHER_PORTS: Final = ("admin", "cluster", "dns", "pubsub", "redis")
+_OTHER_PORTS: Final = ("admin", "cluster", "dns", "redis")
 """The tables that open a port, other than listeners."""
 
 _PORT_RESTRICTIONS: Final = ("bind", "from", "not_from", "password_file", "token_file")

@@ -160,15 +160,17 @@ def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
         *(
             f"{paths.show(inner_path)}: {advice}"
             for error in details
-            if error["type"] == "extra_forbidden"
+            if error["type"] == "extra_forbidden" and not _is_reported(error, found)
             for inner_path, advice in placement.for_keys_inside(error["loc"], error["input"])
         ),
     ]
 
 
 def _is_reported(error: ErrorDetails, found: list[str]) -> bool:
-    """Return whether `error` is a missing option about which `found` has better advice."""
+    """Return whether `error` is a missing or removed option about which `found` has advice."""
     location = error["loc"]
+    if error["type"] == "extra_forbidden":
+        return any(message.startswith(f"{paths.show(location)}: removed;") for message in found)
     return error["type"] == "missing" and any(
         message.startswith(f"{paths.show(location[:-1])}: has no `{location[-1]}`")
         for message in found

@@ -29,7 +29,7 @@ from meshlb.config.schema.pool import (
     HealthSettings,
     PoolSettings,
 )
-from meshlb.config.schema.redis import PubsubSettings, RedisSettings
+from meshlb.config.schema.redis import RedisSettings
 from meshlb.config.schema.route import HeaderSettings, LimitSettings, RouteSettings
 from meshlb.config.schema.sites import NO_SITES, Sites
 from meshlb.config.schema.table import LABEL, Table
@@ -63,7 +63,6 @@ __all__ = [
     "ListenerSettings",
     "PoolSettings",
     "PoolTlsSettings",
-    "PubsubSettings",
     "RedisSettings",
     "RouteSettings",
     "Settings",
@@ -113,7 +112,6 @@ class Settings(Table):
     listeners: tuple[ListenerSettings, ...] = Field(default=(), alias="listener")
     pools: Pools = Field(default_factory=lambda: MappingProxyType({}), alias="pool")
     redis: RedisSettings | None = None
-    pubsub: PubsubSettings | None = None
     # These two are not options, so no file can set them.
     _sites: Sites | None = PrivateAttr(default=None)
     _inclusion: Inclusion | None = PrivateAttr(default=None)
@@ -183,17 +181,11 @@ class Settings(Table):
         return groups
 
     @property
-    def redis_or_pubsub(self) -> RedisSettings | PubsubSettings | None:
-        """The table `[redis]`, or else `[pubsub]`; None if the node serves no Redis clients."""
-        return self.redis or self.pubsub
-
-    @property
-    def access_log_tables(self) -> dict[tuple[str | int, ...], ListenerSettings | PubsubSettings]:
+    def access_log_tables(self) -> dict[tuple[str | int, ...], ListenerSettings | RedisSettings]:
         """The tables that may have an `access_log`, by option path, such as `("listener", 0)`."""
-        redis_tables = {"redis": self.redis, "pubsub": self.pubsub}
         return {
             **{("listener", index): listener for index, listener in enumerate(self.listeners)},
-            **{(name,): table for name, table in redis_tables.items() if table is not None},
+            **({} if self.redis is None else {("redis",): self.redis}),
         }
 
     @property
@@ -216,8 +208,8 @@ def binds_of(settings: Settings) -> Iterator[tuple[Address, SocketKind]]:
         for bind in settings.dns.bind:
             yield bind, SOCK_STREAM
             yield bind, SOCK_DGRAM
-    if settings.redis_or_pubsub is not None:
-        yield settings.redis_or_pubsub.bind, SOCK_STREAM
+    if settings.redis is not None:
+        yield settings.redis.bind, SOCK_STREAM
     if isinstance(settings.admin.bind, Address):  # Otherwise it is a Unix socket.
         yield settings.admin.bind, SOCK_STREAM
     for listener in settings.listeners:

@@ -1,10 +1,9 @@
 """Attaches metadata to the options of routes, listeners and pools, such as their protocols.
 
 The schema defines such an option with `condition`, `filter_`, `action` or `option_for` in place of
-pydantic's `Field`. For example, this option is only for HTTP listeners, and causes a warning on
-others:
+pydantic's `Field`. For example, this option is only for HTTP listeners, and others refuse it:
 
-    compress: bool = option_for(HTTP, default=False, elsewhere=OnOtherProtocols.WARNING)
+    compress: bool = option_for(HTTP, default=False)
 
 Validation, warnings, the reference manual, the admin API, the importers for other proxies' files
 and the compiler of routes for the C fast path all read these declarations, so none of them needs
@@ -13,7 +12,7 @@ must not know any option by name.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from enum import Enum, StrEnum, auto
+from enum import StrEnum, auto
 from functools import cache
 from typing import Any, Final, TypedDict, Unpack
 
@@ -49,33 +48,18 @@ class Role(StrEnum):
     """The option decides who responds, such as a pool or the node itself; see `proxy/actions/`."""
 
 
-class OnOtherProtocols(Enum):
-    """What happens if an option is set on a listener whose protocol it does not apply to.
-
-    A new option is always declared as `REFUSED`. The more lenient values exist so that files which
-    release 0.3.2 accepts stay valid.
-    """
-
-    REFUSED = auto()
-    REFUSED_IF_ENABLED = auto()
-    """The option is refused unless its value is `false` or an empty list."""
-    WARNING = auto()
-    IGNORED = auto()
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Declaration:
     """The metadata of an option; its allowed values are in the field's annotation instead.
 
     Attributes:
-        protocols: the listener protocols for which the option has an effect.
+        protocols: the listener protocols for which the option has an effect. Other listeners refuse
+            it. A pool's option is ignored, as listeners of several protocols may share a pool.
         role: the option's part in a route; None for an option of a listener or a pool.
         is_detail: whether it only adjusts another option, as `redirect_status` does `redirect`.
         requires: a route with this option must also have at least one of these keys.
         in_python: whether the C fast path lacks this feature, so that Python has to handle all
             requests that the option applies to.
-        elsewhere: what happens if a listener with another protocol sets the option. A pool's
-            option is ignored in that case, because listeners of several protocols may share a pool.
         advice: the end of the error message, if the option is refused for the listener's protocol.
         not_forward: if not empty, a forward proxy always refuses the option, with this reason.
     """
@@ -85,7 +69,6 @@ class Declaration:
     is_detail: bool = False
     requires: tuple[str, ...] = ()
     in_python: bool = False
-    elsewhere: OnOtherProtocols = OnOtherProtocols.REFUSED
     advice: str = "remove it"
     not_forward: str = ""
 
@@ -109,7 +92,6 @@ class _RouteArguments(_Arguments, total=False):
 
 
 class _ProtocolArguments(_Arguments, total=False):
-    elsewhere: OnOtherProtocols
     advice: str
     not_forward: str
 

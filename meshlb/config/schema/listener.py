@@ -18,7 +18,6 @@ from meshlb.config.schema.declarations import (
     TCP,
     UDP,
     DeclaredTable,
-    OnOtherProtocols,
     option_for,
 )
 from meshlb.config.schema.forward_access import AccessSettings, RequestLimitSettings
@@ -175,27 +174,20 @@ class ListenerSettings(DeclaredTable):
     routes: tuple[RouteSettings, ...] = option_for(
         HTTP,
         default=(),
-        elsewhere=OnOtherProtocols.REFUSED_IF_ENABLED,
         not_forward="clients name their destination themselves",
     )
     """Rules that choose a pool by host and path."""
 
-    first_route_wins: Annotated[bool, FLAG] = option_for(
-        HTTP, default=False, elsewhere=OnOtherProtocols.IGNORED
-    )
+    first_route_wins: Annotated[bool, FLAG] = option_for(HTTP, default=False)
     """Use the first of the `routes` that matches a request, in the order of the file, as HAProxy
     and Caddy do. By default the most specific route wins, whatever the order."""
 
-    ingress: Annotated[bool, FLAG] = option_for(
-        HTTP, default=False, elsewhere=OnOtherProtocols.REFUSED_IF_ENABLED
-    )
+    ingress: Annotated[bool, FLAG] = option_for(HTTP, default=False)
     """Serve the [Ingress objects](kubernetes.md) of `kubernetes.ingress_class`. With `tls`, which
     may be empty, clients get the certificates from their Secrets. The listener's own `routes` come
     first, and require `first_route_wins`. Its `pool` gets the requests that no Ingress matches."""
 
-    compress: Annotated[bool, FLAG] = option_for(
-        HTTP, default=False, elsewhere=OnOtherProtocols.WARNING
-    )
+    compress: Annotated[bool, FLAG] = option_for(HTTP, default=False)
     """Compress text and similar responses with `zstd` or `gzip`, unless the backend has compressed
     them. Streamed responses are still passed on piece by piece. `zstd` needs the Python package
     `zstandard`, and `isal` makes `gzip` three times as fast. The Debian package and the image
@@ -212,7 +204,6 @@ class ListenerSettings(DeclaredTable):
     headers: HeaderSettings = option_for(
         HTTP,
         default_factory=HeaderSettings,
-        elsewhere=OnOtherProtocols.WARNING,
         not_forward="it passes headers on unchanged",
     )
     """Changes to the headers of all requests and responses of this listener."""
@@ -220,7 +211,6 @@ class ListenerSettings(DeclaredTable):
     http2: Annotated[bool, FLAG] = option_for(
         HTTP,
         default=False,
-        elsewhere=OnOtherProtocols.WARNING,
         not_forward="its clients speak HTTP/1.1",
     )
     """Accept HTTP/2, including WebSockets and gRPC. With TLS it is used for clients that offer
@@ -279,9 +269,7 @@ class ListenerSettings(DeclaredTable):
     tls: TlsSettings | None = option_for(HTTP + TCP + FORWARD)
     """The certificates to present to clients. Without them the listener does not use TLS."""
 
-    sni: tuple[SniSettings, ...] = option_for(
-        HTTP + TCP, default=(), elsewhere=OnOtherProtocols.REFUSED_IF_ENABLED
-    )
+    sni: tuple[SniSettings, ...] = option_for(HTTP + TCP, default=())
     """Rules that choose a pool by the server name (SNI) when TLS is passed through to the
     backends."""
 
@@ -304,9 +292,7 @@ class ListenerSettings(DeclaredTable):
     limit: ConnectionLimitSettings | None = option_for(ALL_PROTOCOLS)
     """A rate limit on each client's new connections or UDP flows. By default there is none."""
 
-    proxy_protocol: Annotated[bool, FLAG] = option_for(
-        HTTP + TCP + FORWARD, default=False, elsewhere=OnOtherProtocols.REFUSED_IF_ENABLED
-    )
+    proxy_protocol: Annotated[bool, FLAG] = option_for(HTTP + TCP + FORWARD, default=False)
     """Require a PROXY protocol header, version 1 or 2, at the start of every connection, and close
     connections without one. The client address in the header is used for stickiness and
     `X-Forwarded-For`. If the header has none (`LOCAL`, `UNKNOWN`), the connection's source address
@@ -324,7 +310,6 @@ class ListenerSettings(DeclaredTable):
     trusted_proxies: NetworkList = option_for(
         HTTP,
         default=(),
-        elsewhere=OnOtherProtocols.WARNING,
         not_forward="it ignores `X-Forwarded-For`",
     )
     """The proxies whose `X-Forwarded-*` and `Forwarded` headers are trusted, both for the client's
@@ -363,9 +348,7 @@ class ListenerSettings(DeclaredTable):
     removed](security.md#headers-that-clients-cannot-send). The proxies must drop a client's copy.
     """
 
-    abort_on_close: Annotated[bool, FLAG] = option_for(
-        HTTP + FORWARD, default=True, elsewhere=OnOtherProtocols.IGNORED
-    )
+    abort_on_close: Annotated[bool, FLAG] = option_for(HTTP + FORWARD, default=True)
     """Abort a request, and tell the backend at once, when the client closes its side of the
     connection. Usually that means that the user has closed the page. Set `false` for clients that
     half-close after the request and then wait for the response, such as `nc -N`."""
@@ -441,7 +424,7 @@ class ListenerSettings(DeclaredTable):
     """How long to wait for clients."""
 
     max_head_bytes: Annotated[int, size("1KiB", "1MiB")] = option_for(
-        HTTP + FORWARD, default=32 << 10, alias="max_head", elsewhere=OnOtherProtocols.IGNORED
+        HTTP + FORWARD, default=32 << 10, alias="max_head"
     )
     """The size limit for the request line and all headers together. A request that exceeds it, or
     has more than 100 headers, gets 431."""

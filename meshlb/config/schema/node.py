@@ -128,11 +128,6 @@ class NodeSettings(Table):
     it is replaced at once. UDP is always served by the main process. A change needs an upgrade or a
     restart; a reload is not enough."""
 
-    kernel_relay: Literal["auto", "off", "required"] = "off"
-    """This option has no effect; `"auto"` and `"required"` give a warning. In releases up to 0.5.0
-    the default is `"auto"`, and their kernel relay can deliver a tunnel's bytes twice. Keep `"off"`
-    in the file as long as such a release may read it."""
-
     shutdown_timeout_s: Annotated[float, duration("0s", "1h")] = Field(
         default=10.0, alias="shutdown_timeout"
     )

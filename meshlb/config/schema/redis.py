@@ -1,4 +1,4 @@
-"""The tables `[redis]` and `[pubsub]`: the node's server for Redis clients."""
+"""The table `[redis]`: the node's server for Redis clients."""
 
 from pathlib import Path
 from typing import Annotated, Literal
@@ -15,8 +15,8 @@ from meshlb.core.consensus.value import VALUE_BYTES_MAX
 from meshlb.model import Address
 
 
-class PubsubSettings(Table):
-    """The former name of `[redis]`. It offers only [publish and subscribe](pubsub.md)."""
+class RedisSettings(Table):
+    """The Redis-compatible [session store](sessions.md). Without this table it is off."""
 
     bind: Annotated[Address, ip_port(0)]
     """The address on which the node accepts Redis clients. Without `tls`, choose loopback or a
@@ -48,10 +48,6 @@ class PubsubSettings(Table):
 
     access_log_only: LogFilterSettings | None = None
     """Which connections are logged. By default every connection is logged."""
-
-
-class RedisSettings(PubsubSettings):
-    """The Redis-compatible [session store](sessions.md). Without this table it is off."""
 
     sessions: Annotated[bool, FLAG] = True
     """Let clients store values, which the cluster replicates. With `false` they can only publish

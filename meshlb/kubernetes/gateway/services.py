@@ -157,7 +157,7 @@ class GatewayServices:
 
         first_port, last_port = map(int, self._settings.gateway_ports.split("-"))
         self._chooser = PortChooser(range(first_port, last_port + 1))
-        servers = (settings.admin, settings.redis_or_pubsub, settings.cluster, *settings.listeners)
+        servers = (settings.admin, settings.redis, settings.cluster, *settings.listeners)
         binds = chain(
             (server.bind for server in servers if server), settings.dns.bind if settings.dns else ()
         )

@@ -21,6 +21,7 @@ import hmac
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
@@ -52,6 +53,7 @@ from meshlb.node.config.push_effects import EFFECTS, PushEffects, effects_of
 from meshlb.node.config.pushed_files import attachment_writes, missed_attachment_writes
 from meshlb.node.config.pushed_includes import edited_since, include_changes_for, is_edited_after
 from meshlb.node.config.reloading import COMPONENT, PartlyAppliedError, Reloader, as_config_errors
+from meshlb.node.config.stored_push import migrated_push
 from meshlb.store.files import ClusterFile
 from meshlb.wire.seal import ClusterLabel
 from meshlb.wire.topics import PayloadCodec, Topic
@@ -317,7 +319,7 @@ class PushParticipant:
 
     def _own_table_digests(self) -> Digests:
         """Return a digest for each TOML table, and for the Redis password if Redis is in use."""
-        if not self.file.table_digests.keys() & {"redis", "pubsub"}:
+        if "redis" not in self.file.table_digests:
             return self.file.table_digests
         password = (self._reloader.credentials.redis_password or "").encode()
         fingerprint = hmac.digest(password, b"meshlb redis password", "sha256")[:4]
@@ -854,6 +856,8 @@ class PushParticipant:
 
         try:
             with as_config_errors():
+                file = await _in_thread(migrated_push, file)
+                agreed = replace(agreed, file=file)
                 path = self.file.path
                 number = agreed.number
                 find_include_changes = partial(

@@ -446,9 +446,7 @@ class Reloader(SicknessPolicy):
         log.info("configuration reloaded", changes=changes)
         # Create new access logs now, as their readers expect the file before its first line.
         with suppress(ConfigError):
-            await in_own_thread(
-                access_log.check_log_files, settings.listeners, settings.redis_or_pubsub
-            )
+            await in_own_thread(access_log.check_log_files, settings.listeners, settings.redis)
         await in_own_thread(log_setting_warnings, settings)
         await self._read_certificate_dates()
 

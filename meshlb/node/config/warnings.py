@@ -192,8 +192,3 @@ def log_setting_warnings(settings: Settings) -> None:
         *ignored_variables(settings.listeners),
     ):
         log.warning("a setting is valid, but probably a mistake", warning=warning)
-    if settings.node.kernel_relay != "off":
-        log.info(
-            "kernel relay unavailable: WebSockets and TCP work, but cost more CPU",
-            reason="this release has no kernel relay",
-        )

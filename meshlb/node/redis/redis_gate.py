@@ -5,7 +5,7 @@ These features are implemented in the package `proxy`, which the package `redis`
 
 import trio
 
-from meshlb.config import PubsubSettings
+from meshlb.config import RedisSettings
 from meshlb.core.load.rate_limits import Limits
 from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.net.connection_rate import connection_limit_for_port, key_of_address
@@ -30,7 +30,7 @@ class RedisGate:
         self.remote_clients = 0
         """How many allowed clients have connected other than through the loopback."""
 
-    def apply(self, settings: PubsubSettings) -> None:
+    def apply(self, settings: RedisSettings) -> None:
         """Use these settings from now on."""
         self._has_address_rules = bool(settings.from_ or settings.not_from)
         self._networks = RouteConditions(

@@ -14,7 +14,7 @@ import structlog
 import trio
 
 from meshlb.cluster.mesh import Mesh
-from meshlb.config import PubsubSettings
+from meshlb.config import RedisSettings
 from meshlb.core.consensus.value import SharedValues
 from meshlb.core.fitness.checks import Duty
 from meshlb.counters import PubsubCounters
@@ -67,7 +67,7 @@ class RedisService:
 
     def __init__(
         self,
-        settings: PubsubSettings | None,
+        settings: RedisSettings | None,
         mesh: Mesh,
         port: socket | None,
         values: SharedValues | None,
@@ -176,7 +176,7 @@ class RedisService:
                     setattr(self.counters, name, getattr(self.counters, name) + count)
         self._may_accept.set()
 
-    def apply_settings(self, settings: PubsubSettings | None, secrets: NodeSecrets) -> None:
+    def apply_settings(self, settings: RedisSettings | None, secrets: NodeSecrets) -> None:
         """Apply the settings and the secrets, also to connected clients."""
         if (server := self._server) is not None and settings is not None:
             # If a bug interrupts the change, the server repeats it before it admits a client.

@@ -243,7 +243,7 @@ class DataPlane:
         Only one process of the node checks this.
         """
         if self._role.validates_settings:
-            check_log_files(settings.listeners, settings.redis_or_pubsub, creates=create_logs)
+            check_log_files(settings.listeners, settings.redis, creates=create_logs)
             check_directory(settings.node.buffers)
 
     def _create_runtime_parts(self, known_backends: Mapping[str, Any] | None) -> None:

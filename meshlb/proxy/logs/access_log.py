@@ -23,7 +23,7 @@ from typing import Any, Final
 import structlog
 import trio
 
-from meshlb.config.schema import ListenerSettings, PubsubSettings
+from meshlb.config.schema import ListenerSettings, RedisSettings
 from meshlb.config.values.log_destinations import STDERR, STDOUT, LogDestination, Syslog
 from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
@@ -243,7 +243,7 @@ async def _write_batch(access_log: AccessLog, lock: trio.Lock) -> None:
 
 def check_log_files(
     listeners: Iterable[ListenerSettings],
-    redis: PubsubSettings | None = None,
+    redis: RedisSettings | None = None,
     *,
     creates: bool = True,
 ) -> None:

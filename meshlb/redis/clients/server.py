@@ -121,7 +121,7 @@ log = structlog.get_logger("meshlb.redis")
 
 
 class RedisServer:
-    """The Redis server of a node whose configuration has a `[redis]` or `[pubsub]` table.
+    """The Redis server of a node whose configuration has a `[redis]` table.
 
     Attributes:
         counters: the numbers of clients, connections and commands.

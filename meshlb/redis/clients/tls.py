@@ -161,11 +161,10 @@ class RedisTls:
     @classmethod
     def read(cls, settings: Settings) -> Self:
         """Load the files that the settings name; raise `ValueError` if one cannot be used."""
-        port = settings.redis_or_pubsub
-        name = "pubsub" if settings.redis is None else "redis"
+        port = settings.redis
         assert port is not None
         assert port.tls is not None
-        server = port_tls(settings, port.tls, name=name, bind=port.bind)
+        server = port_tls(settings, port.tls, name="redis", bind=port.bind)
         return cls(server, allows_plain=port.tls.allow_plain)
 
     async def accept(

@@ -207,7 +207,7 @@ fall = 2
         if plan.redis_port is not None:
             return f'[redis]\nbind = "{self.redis_host}:{plan.redis_port}"\n{plan.redis}'
         if plan.pubsub_port is not None:
-            return f'[pubsub]\nbind = "{self.redis_host}:{plan.pubsub_port}"'
+            return f'[redis]\nbind = "{self.redis_host}:{plan.pubsub_port}"\nsessions = false'
         return ""
 
     def ask(

@@ -103,7 +103,7 @@ def test_the_rate_of_connections_is_limited_across_nodes_and_an_upgrade(
 ) -> None:
     mesh = start_mesh(size=2, echo=1, pubsub_port=port, workers=2)
     for node in mesh.nodes:
-        replace_in_file(node, ("[pubsub]", '[pubsub]\nlimit = { connections = 4, per = "1d" }'))
+        replace_in_file(node, ("[redis]", '[redis]\nlimit = { connections = 4, per = "1d" }'))
         assert node.ask("/v1/reload", method="POST")[0] == 200
     first, second = mesh.nodes
     clients = [connect(first, 1) for _ in range(4)]

@@ -27,6 +27,9 @@ OTHER_DEFAULTS = {
 }
 
 
+REMOVED = re.compile(r"`\[pubsub|`node\.kernel_relay`|^\[pubsub", re.MULTILINE)
+"""Matches the tables and options that the release has, and that UPGRADING.md says to remove."""
+
 JUDGE = """
 import json, sys
 from pathlib import Path
@@ -79,7 +82,7 @@ def nodes(released: Path, start_backends: StartBackends, tmp_path: Path) -> tupl
 
 def test_configurations_of_the_released_manual_are_good(released: Path) -> None:
     pages = [released / "README.md", *(released / "docs").rglob("*.md")]
-    texts = [text for each in pages for text in blocks(each)]
+    texts = [text for each in pages for text in blocks(each) if not REMOVED.search(text)]
     texts.append((released / "docker" / "node.toml").read_text())
     said = subprocess.run(
         [PYTHON, "-c", JUDGE],
@@ -103,6 +106,8 @@ def test_options_take_what_the_released_ones_take(released: Path) -> None:
     before, now = (options_of_files(page(it, "configuration.md")) for it in (released, REPOSITORY))
     assert len(before) >= 69
     for place, (allowed, default) in before.items():
+        if any(map(REMOVED.search, place)):
+            continue
         assert set(re.findall(r'"[^"]+"', allowed)) <= set(re.findall(r'"[^"]+"', now[place][0]))
         assert default == now[place][1] or place in OTHER_DEFAULTS, place
 

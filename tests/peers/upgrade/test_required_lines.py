@@ -14,6 +14,7 @@ from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.mesh import START_PATIENCE_S, Mesh, Node, Plan, new_secret, replace_in_file
 from tests.peers.harness.upgrades import upgraded
+from tests.unit.config.samples import ONCE_TOLERATED
 
 BALANCER, STRANGER = "127.0.0.2", "127.0.0.3"
 TABLES = """
@@ -105,12 +106,18 @@ def test_the_package_refuses_the_marked_lines_that_the_node_would(tmp_path: Path
         script = script.replace(f"from meshlb.config.{module} import {name}\n", source)
     pool = '[pool.app]\nbackend = [{ name = "a", address = "127.0.0.1:9" }]\n'
     start = f'{pool}[[listener]]\nname = "web"\nbind = "127.0.0.1:80"\npool = "app"\n'
+    udp = start.replace("[pool.app]", "[pool.app]\nhealth = false") + 'protocol = "udp"'
     header = '#0.11: client_header = "Forwarded"\n'
     texts = {
         **{f"{start}#0.11: {line}": is_right for line, is_right in MARKED_LINES.items()},
         f"[node]\n#0.11: ephemeral = true\n{start}": True,
         f"{start}[listener.timeouts]\n{header}": False,
         f'{start}protocol = "tcp"\n{header}': False,
+        f'[node]\nkernel_relay = "off"\n{start}': False,
+        f'[pubsub]\nbind = "127.0.0.1:6379"\n{start}': False,
+        f'[redis]\nbind = "127.0.0.1:6379"\nsessions = false\n{start}': True,
+        udp: True,
+        **{f"{udp}\n{line}": False for line in ONCE_TOLERATED},
     }
     config = tmp_path / "node.toml"
     for text, is_right in texts.items():

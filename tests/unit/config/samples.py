@@ -165,3 +165,19 @@ def write_files(folder: Path, main: str = MAIN_FILE, **teams: str) -> Path:
         (folder / "conf.d" / f"{name}.toml").write_text(text)
     (folder / "node.toml").write_text(main)
     return folder / "node.toml"
+
+
+ONCE_TOLERATED = (
+    "abort_on_close = true",
+    "compress = true",
+    "first_route_wins = true",
+    "headers = {}",
+    "http2 = true",
+    "ingress = false",
+    'max_head = "8KiB"',
+    "proxy_protocol = false",
+    "routes = []",
+    "sni = []",
+    'trusted_proxies = ["10.0.0.0/8"]',
+)
+"""Lines that 0.10.0 accepts in a UDP listener, although they have no effect there."""

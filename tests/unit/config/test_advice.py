@@ -100,7 +100,7 @@ tls = {{ cert = "lb-1.pem", key = "lb-1.key", ca = "authority.pem" }}
 name = "lb-1"
 [admin]
 token_file = "token"
-[pubsub]
+[redis]
 bind = "127.0.0.1:6379"
 password_file = "password"
 [[listener]]

@@ -226,14 +226,12 @@ TABLES = """
 [admin]; bind = "10.0.0.1:7900"
     admin.token_file: required, because `bind` = "10.0.0.1:7900" is neither loopback nor a Unix
     socket
-[pubsub]; bind = "10.0.0.1:6379"
-    pubsub.password_file: required, because `bind` = "10.0.0.1:6379" is not loopback
-[pubsub]; bind = "127.0.0.1:8080"
-    listener[0].bind = "127.0.0.1:8080": pubsub.bind is already bound to "127.0.0.1:8080"
+[redis]; bind = "127.0.0.1:8080"
+    listener[0].bind = "127.0.0.1:8080": redis.bind is already bound to "127.0.0.1:8080"
 [redis]; bind = "10.0.0.1:6379"
     redis.password_file: required, because `bind` = "10.0.0.1:6379" is not loopback
-[redis]; bind = "127.0.0.1:1"; [pubsub]; bind = "127.0.0.1:2"
-    pubsub: cannot be combined with [redis]; move its options there, and remove [pubsub]
+[pubsub]; bind = "127.0.0.1:2"
+    pubsub: removed; rename this table to [redis], and add `sessions = false`
 [[pool.app.sticky]]; by = "cookie"; [[pool.app.sticky]]; by = "cookie"
     pool.app.sticky[1]: is never used: pool.app.sticky[0] has the same `by` and `name`
 [pool.b]; discover = "k8s:shop/app:80"; resolvers = ["10.0.0.2:53"]
@@ -315,16 +313,7 @@ def test_an_admin_api_that_strangers_cannot_reach_needs_no_token(bind: str) -> N
 
 
 def test_publish_and_subscribe_on_loopback_needs_no_password() -> None:
-    parse(f'{MINIMAL}[pubsub]\nbind = "127.0.0.1:6379"\n', directory=Path("/"))
-
-
-def test_both_names_of_the_table_lead_to_the_same_clients() -> None:
-    for table in ("redis", "pubsub"):
-        text = f'{MINIMAL}[{table}]\nbind = "127.0.0.1:6379"\n'
-        clients = parse(text, directory=Path("/")).redis_or_pubsub
-        assert clients is not None
-        assert str(clients.bind) == "127.0.0.1:6379"
-    assert parse(MINIMAL, directory=Path("/")).redis_or_pubsub is None
+    parse(f'{MINIMAL}[redis]\nbind = "127.0.0.1:6379"\n', directory=Path("/"))
 
 
 def test_tcp_and_udp_have_ports_of_their_own() -> None:

@@ -28,7 +28,6 @@ HANDLED: dict[str, Collection[str]] = {
     "client_verify": {"required", "optional"},
     "flush": {"always", "second"},
     "hash_by": {"path", "target"},
-    "kernel_relay": {"auto", "off", "required"},
     "login_host": {"host", "forwarded"},
     "mode": {"safe", "available", "strict"},
     "on_sickness": {"hand-over", "report"},

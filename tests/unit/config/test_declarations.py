@@ -4,7 +4,7 @@ from typing import get_args
 
 import pytest
 
-from meshlb.config import checks, reference
+from meshlb.config import reference, required_lines
 from meshlb.config.schema import ListenerSettings, PoolSettings, RouteSettings
 from meshlb.config.schema.declarations import (
     ALL_PROTOCOLS,
@@ -69,21 +69,20 @@ def test_a_route_that_needs_python_does_not_slow_down_its_listener():
 
 
 @pytest.mark.parametrize(
-    ("protocol", "option", "value", "is_refused"),
+    ("protocol", "option", "value"),
     [
-        ("http", "allow", [], True),
-        ("udp", "proxy_protocol", True, True),
-        ("udp", "proxy_protocol", False, False),
-        ("tcp", "routes", [], False),
-        ("forward", "routes", [], True),
-        ("tcp", "http2", True, False),
-        ("forward", "http2", False, True),
-        ("tcp", "max_head", "1KiB", False),
+        ("http", "allow", []),
+        ("udp", "proxy_protocol", True),
+        ("tcp", "routes", []),
+        ("forward", "routes", []),
+        ("tcp", "http2", True),
+        ("forward", "http2", False),
+        ("tcp", "max_head", "1KiB"),
     ],
 )
-def test_an_option_of_another_protocol_is_refused_as_in_0_3_2(protocol, option, value, is_refused):
-    faults = checks.faults({"listener": [{"protocol": protocol, option: value}]})
-    assert any(each.startswith(f"listener[0].{option}:") for each in faults) is is_refused
+def test_an_option_of_another_protocol_is_refused(protocol, option, value):
+    faults = required_lines.faults({"listener": [{"protocol": protocol, option: value}]})
+    assert any(each.startswith(f"listener[0].{option}:") for each in faults)
 
 
 def test_the_reference_shows_the_declarations_of_options_and_of_tables():

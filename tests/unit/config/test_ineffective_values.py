@@ -76,7 +76,6 @@ def test_a_value_of_a_route_that_cannot_work_is_named(place, options, wrong, rig
 @pytest.mark.parametrize(
     ("place", "options", "wrong", "right"),
     [
-        ("compress", "compress = true\nprotocol = '%s'", "tcp", "http"),
         ("access_log_only", "access_log_only = {}\n%s", "", "access_log = 'stdout'"),
         ("tracing.endpoint", "tracing.endpoint = 'http://a:%s'", "4317", "4318"),
         ("headers.set_request.A", "headers.set_request.A = '%s'", "{user}", "{host}"),
@@ -91,8 +90,3 @@ def test_a_sticky_name_that_is_never_found_is_named(by, name):
     assert places("", f"sticky = [{{ by = '{by}', name = '{name}' }}]") == [
         "pool.app.sticky[0].name"
     ]
-
-
-@pytest.mark.parametrize(("value", "count"), [("auto", 1), ("required", 1), ("off", 0)])
-def test_asking_for_the_kernel_relay_gives_a_warning(value: str, count: int) -> None:
-    assert places("", f"[node]\nkernel_relay = '{value}'") == ["node.kernel_relay"] * count

@@ -116,9 +116,7 @@ class Cluster:
             config_map="shop/config",
         )
         node = SimpleNamespace(name="node", bind=None)
-        settings = SimpleNamespace(
-            kubernetes=own, admin=node, node=node, redis_or_pubsub=None, pools={}
-        )
+        settings = SimpleNamespace(kubernetes=own, admin=node, node=node, redis=None, pools={})
         self.mirror = Mirror(self, None)
         self.controller = IngressController(self.mirror, settings, self._folder)
         async with running_tasks(self.mirror.run) as nursery:

@@ -12,7 +12,7 @@ from tests.unit.config.samples import faults_of
         ("[node]\nname = 7", 'write name = "7", in quotes'),
         ("[node]\nname = true", 'write name = "true", in quotes'),
         ("[node]\nworkers = '2'", "write workers = 2"),
-        ("[node]\nkernel_relay = 'Off'", 'write kernel_relay = "off"'),
+        ("[node]\non_unusable_store = 'Stop'", 'write on_unusable_store = "stop"'),
         ("[node]\nshutdown_timeout = 10", 'write shutdown_timeout = "10s", in quotes'),
         ("[node]\nshutdown_timeout = '10'", 'write shutdown_timeout = "10s"'),
         ("[node]\nshutdown_timeout = '2 min'", 'write shutdown_timeout = "2m"'),

@@ -37,9 +37,7 @@ class PolicyServer(GatewayServer):
             ingress_class="nginx", gateway_controller=OWN, gateway=str(NAME)
         ).model_copy(update={"namespaces": self.namespaces})
         node = SimpleNamespace(name="node", bind=None)
-        settings = SimpleNamespace(
-            kubernetes=own, admin=node, node=node, redis_or_pubsub=None, pools={}
-        )
+        settings = SimpleNamespace(kubernetes=own, admin=node, node=node, redis=None, pools={})
         mirror = Mirror(self, self.folder / "copy")
         self._controller = IngressController(mirror, settings, self.folder)
         async with running_tasks(mirror.run) as nursery:
