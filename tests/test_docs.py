@@ -227,7 +227,7 @@ QUOTING = sorted(
     for pattern in ("README.md", "docs/**/*.md", "docs/monitoring/*.yml", "docker/*.yaml")
     for page in TESTS.parent.glob(pattern)
     # These quote the files of other proxies, or the log of an old release.
-    if page.name not in ("coming-from.md", "common-jobs.md", "renamed-log-events.md")
+    if page.name not in ("coming-from.md", "common-jobs.md")
 )
 NOT_A_MESSAGE = re.compile(
     r"[=/{\[(]"  # settings, paths and code
@@ -323,9 +323,7 @@ def test_every_link_of_a_page_leads_somewhere(page: Path) -> None:
 
 
 MANUAL = sorted([*DOCS.glob("*.md"), *DOCS.glob("monitoring/*.md")])
-RENAMED_EVENTS = DOCS / "renamed-log-events.md"
 OTHER_CHANGES = DOCS / "where-to-change.md"
-"""An appendix of UPGRADING.md."""
 
 
 def test_no_two_headings_of_a_page_have_the_same_anchor() -> None:
@@ -342,7 +340,7 @@ def test_the_index_leads_to_every_page_of_the_manual() -> None:
     index = DOCS / "README.md"
     listed = {DOCS / target for target, _ in LINK.findall(index.read_text(encoding="utf-8"))}
     pages = {*MANUAL, *DOCS.glob("reference/*.md")}
-    missing = pages - listed - {index, DOCS / "steering.md", RENAMED_EVENTS}
+    missing = pages - listed - {index}
     assert sorted(page.name for page in missing) == [], "give them a row in docs/README.md"
 
 
@@ -370,10 +368,10 @@ def test_the_manual_has_no_caveats_about_older_releases() -> None:
     found = [
         f"{page.relative_to(TESTS.parent)}: {words}"
         for page in (*MANUAL, PROTOCOL / "guarantees.md")
-        if page not in (RENAMED_EVENTS, OTHER_CHANGES)
+        if page != OTHER_CHANGES
         for words in mentions_of_releases(page.read_text(encoding="utf-8"))
     ]
-    assert found == [], 'move them to "Older releases" in UPGRADING.md'
+    assert found == [], "move them to UPGRADING.md"
 
 
 def test_every_page_that_the_alerts_or_the_packages_name_is_there() -> None:

@@ -44,7 +44,6 @@ NOT_SEARCHED = (
     "UPGRADING",
     "docs/architecture",
     "docs/life-of-a-request",
-    "docs/renamed-log-events",
     "docs/where-to-change",
 )
 """Pages of the index that would crowd the answers for users out of the search results."""

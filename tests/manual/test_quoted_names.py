@@ -14,7 +14,7 @@ EVENTS = (ROOT / "tests" / "log_events.txt").read_text("utf-8").splitlines()
 PAGES = [
     *(ROOT / name for name in ("README.md", "CHANGELOG.md", "UPGRADING.md")),
     *ROOT.glob("protocol/*.md"),
-    *(page for page in DOCS.rglob("*.md") if page.name != "renamed-log-events.md"),
+    *DOCS.rglob("*.md"),
 ]
 
 SPEAKS_OF_THE_LOG = re.compile(r"\b(?<!access )logs?\b")
