@@ -17,7 +17,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
@@ -41,11 +41,7 @@ from meshlb.config.certificates.loading import (
     subject_of,
 )
 from meshlb.config.certificates.tls_policy import allowed_params, trial_context
-
-# A running node of a release up to 0.3.1 may import this module from a newer installation, and the
-# `paths` that it has already loaded lacks `OptionPath`.
-if TYPE_CHECKING:
-    from meshlb.config.paths import OptionPath
+from meshlb.config.paths import OptionPath
 
 ACME_NAMES_MAX: Final = 100
 """The most names in one certificate; Let's Encrypt accepts no more."""
@@ -69,7 +65,7 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
     for option_path, listener in paths.find(document, "listener.*"):
         if isinstance(listener, Mapping):
             yield from _listener_faults(option_path, listener, directory)
-    for name in ("admin", "redis", "pubsub"):
+    for name in ("admin", "redis"):
         for option_path, table in paths.find(document, f"{name}.tls"):
             if isinstance(table, Mapping):
                 yield from _admin_or_redis_faults(option_path, table, directory)
@@ -104,7 +100,7 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
 
 def _machine_policy_faults(document: Document) -> Iterator[str]:
     """Yield an error for each `tls` table for which `openssl.cnf` allows no usable cipher."""
-    for section in ("cluster", "admin", "redis", "pubsub", "listener.*", "pool.*"):
+    for section in ("cluster", "admin", "redis", "listener.*", "pool.*"):
         for option_path, table in paths.find(document, f"{section}.tls"):
             if isinstance(table, Mapping):
                 # Connections between members always use TLS 1.3.

@@ -21,6 +21,7 @@ import hmac
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
@@ -28,11 +29,11 @@ from typing import Final, NamedTuple, Protocol
 import structlog
 import trio
 
-from meshlb.bounded import cache_key, keep_newest
+from meshlb.bounded import keep_newest
 from meshlb.cluster.asking import truncate_errors
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.secrets import LOCKED_DOWN_MESSAGE
-from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues
+from meshlb.cluster.values.replicated_values import ReplicatedValues
 from meshlb.config import Settings
 from meshlb.config.dns_command import check_push
 from meshlb.config.drafts import DraftPath, Drafts, FileChange
@@ -40,7 +41,7 @@ from meshlb.config.file import ConfigFile, why_not_written
 from meshlb.config.loader import load
 from meshlb.core.configuration import common_file
 from meshlb.core.configuration.common_file import AgreedFile, PushedFile
-from meshlb.core.consensus.value import Value
+from meshlb.core.consensus.value import OWN_KEYS, Value
 from meshlb.core.majorities import majority_of
 from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
@@ -52,6 +53,7 @@ from meshlb.node.config.push_effects import EFFECTS, PushEffects, effects_of
 from meshlb.node.config.pushed_files import attachment_writes, missed_attachment_writes
 from meshlb.node.config.pushed_includes import edited_since, include_changes_for, is_edited_after
 from meshlb.node.config.reloading import COMPONENT, PartlyAppliedError, Reloader, as_config_errors
+from meshlb.node.config.stored_push import migrated_push
 from meshlb.store.files import ClusterFile
 from meshlb.wire.seal import ClusterLabel
 from meshlb.wire.topics import PayloadCodec, Topic
@@ -89,10 +91,6 @@ present."""
 REPLIES_MAX: Final = 16
 """The number of proposals whose outcome at this node is remembered."""
 
-REPORTERS_MAX: Final = 1_024
-"""The most members in `PushParticipant.ever_reported`. Beyond it all are forgotten, and a member
-that does not report from then on is assumed to run a release up to 0.1.0.
-"""
 
 NEEDS_UPGRADE_MESSAGE: Final = (
     "the file is saved, and takes effect after `meshlb upgrade` on that node"
@@ -216,10 +214,8 @@ class PushParticipant:
         file: the configuration file of this node.
         agreed: the last committed push and any pending proposal, as this node last read them.
         peer_configs: the configurations that other live members have reported.
-        peer_token_fingerprints: the fingerprints of their admin tokens; releases up to 0.4.0 report
-            none.
+        peer_token_fingerprints: the fingerprints of their admin tokens.
         tables: compares the TOML tables of all members' configurations.
-        ever_reported: the members that have ever reported their configuration.
         on_reply: called with a node and its reply to a proposal.
         on_effects: called before `on_reply`, with what the proposal would change at that node.
         on_running_config: called when a node, this one included, switches to another file.
@@ -290,7 +286,6 @@ class PushParticipant:
         self.peer_configs: dict[NodeName, RunningConfig] = {}
         self.peer_token_fingerprints: dict[NodeName, bytes] = {}
         self.tables = TableComparison(mesh, self._own_table_digests())
-        self.ever_reported: set[NodeName] = set()
         self.on_reply: Notification[NodeName, ProposalReply] = Notification()
         self.on_effects: Notification[NodeName, PushEffects] = Notification()
         self.on_running_config: Notification[()] = Notification()
@@ -324,7 +319,7 @@ class PushParticipant:
 
     def _own_table_digests(self) -> Digests:
         """Return a digest for each TOML table, and for the Redis password if Redis is in use."""
-        if not self.file.table_digests.keys() & {"redis", "pubsub"}:
+        if "redis" not in self.file.table_digests:
             return self.file.table_digests
         password = (self._reloader.credentials.redis_password or "").encode()
         fingerprint = hmac.digest(password, b"meshlb redis password", "sha256")[:4]
@@ -484,7 +479,6 @@ class PushParticipant:
 
     def _receive_running(self, sender: NodeName, running: RunningConfig) -> None:
         self.peer_configs[sender] = running
-        cache_key(self.ever_reported, sender, REPORTERS_MAX)  # Add to a bounded set.
         self.on_running_config.notify()
         if running.number > self._handled_push[0]:
             self.wake()  # This node has missed a push.
@@ -862,6 +856,8 @@ class PushParticipant:
 
         try:
             with as_config_errors():
+                file = await _in_thread(migrated_push, file)
+                agreed = replace(agreed, file=file)
                 path = self.file.path
                 number = agreed.number
                 find_include_changes = partial(
