@@ -16,9 +16,9 @@ NATIVE_FILES := $(shell find meshlb/proxy/native -name '*.[ch]')
 ANALYSED_FILES := $(filter %.c,$(NATIVE_FILES)) tests/native/hooks.c
 C_FILES := $(NATIVE_FILES) tests/native/hooks.c tests/gate/lockstep.c $(wildcard tests/bench/*.[ch])
 
-# The system's Python, as users have it; `make PYTHON=/path/to/python` overrides it.
-PYTHON ?= $(shell for candidate in /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do \
-	$$candidate -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
+# `make PYTHON=/path/to/python` overrides it.
+PYTHON ?= $(shell for candidate in python3.15 python3; do \
+	$$candidate -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null \
 		&& { command -v $$candidate; break; }; done)
 
 # How long the demo runs: until Ctrl-C in a terminal, half a minute in a pipe or in CI.
@@ -90,7 +90,7 @@ $(SAMPLE_STAMP): $(RUNTIME_STAMP) Makefile
 
 # Two installations at once halve the wait: pip spends it on one core.
 $(RUNTIME_STAMP): requirements-dev.lock pyproject.toml setup.py $(NATIVE_FILES) $(wildcard $(INSTALLING))
-	@test -n "$(PYTHON)" || { echo "meshlb needs Python 3.11 or newer; none was found" >&2; exit 1; }
+	@test -n "$(PYTHON)" || { echo "meshlb needs Python 3.15 or newer; none was found" >&2; exit 1; }
 	@test -x $(BIN)/pip || "$(PYTHON)" -c 'import ensurepip, venv' 2>/dev/null \
 		|| { echo "$(PYTHON) cannot make virtual environments: it lacks ensurepip." >&2; \
 		     echo "On Debian or Ubuntu: apt-get install python3-venv" >&2; exit 1; }

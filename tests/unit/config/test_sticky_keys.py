@@ -118,7 +118,7 @@ def test_values_that_an_earlier_release_lacks_are_named() -> None:
 def test_a_max_age_that_an_earlier_release_accepts_only_with_a_ttl_is_named() -> None:
     lifetimes = [{"max_age": "10m"}, {"max_age": "20m"}, {"max_age": "10m", "ttl": "5m"}, {}]
     rules = [{"by": "app-cookie", "name": "sid", **each} for each in lifetimes]
-    [fault] = unknown_options("0.10.0", {"pool": {"app": {"sticky": rules}}}, Path())
+    [fault] = unknown_options("0.10.0", {"pool": {"app": {"sticky": rules}}})
     assert fault.startswith("pool.app.sticky[0].max_age: ")
     assert fault.endswith('add ttl = "10m"')
 
