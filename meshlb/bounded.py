@@ -18,12 +18,9 @@ is used up.
 
 import math
 from collections.abc import Callable
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final
 
 from meshlb.cache_budget import GRANT_BYTES, budget
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 MEMO_KEY_BYTES_MAX: Final = 2 << 10
 """The longest key that a `Memo` stores. Longer ones are rare, and take a lot of memory."""
@@ -51,7 +48,7 @@ UNUSED_S: Final = 120.0
 """The idle time after which records that are expensive to get again are evicted."""
 
 
-def cache(table: dict[K, V], key: K, value: V, keys_max: int) -> V:
+def cache[K, V](table: dict[K, V], key: K, value: V, keys_max: int) -> V:
     """Store `value` and return it; a full `table` is emptied first."""
     if len(table) >= keys_max:
         table.clear()
@@ -59,7 +56,7 @@ def cache(table: dict[K, V], key: K, value: V, keys_max: int) -> V:
     return value
 
 
-def cache_key(keys: set[K], key: K, keys_max: int) -> None:
+def cache_key[K](keys: set[K], key: K, keys_max: int) -> None:
     """Add `key` to a set; a full set is emptied first."""
     if len(keys) >= keys_max:
         keys.clear()
@@ -75,7 +72,7 @@ def empty_if_over(table: dict[Any, Any] | set[Any], keys_max: int) -> None:
         table.clear()
 
 
-def keep_newest(table: dict[K, V], key: K, value: V, keys_max: int) -> None:
+def keep_newest[K, V](table: dict[K, V], key: K, value: V, keys_max: int) -> None:
     """Store `value` as the newest entry; a full `table` first evicts its oldest one."""
     table.pop(key, None)
     if len(table) >= keys_max:
@@ -83,7 +80,7 @@ def keep_newest(table: dict[K, V], key: K, value: V, keys_max: int) -> None:
     table[key] = value
 
 
-class _ClearedCache(dict[K, V]):
+class _ClearedCache[K, V](dict[K, V]):
     """A cache that drops all its entries at once, when full or old.
 
     `size_bytes` is its estimated memory, and `quota_bytes` what `budget` has granted to it. The
@@ -121,7 +118,7 @@ class _ClearedCache(dict[K, V]):
         self.forget()
 
 
-class BriefCache(_ClearedCache[K, V]):
+class BriefCache[K, V](_ClearedCache[K, V]):
     """A short-lived cache of small entries. Read it with `get`, and write it only with `keep`."""
 
     __slots__ = ()
@@ -136,7 +133,7 @@ class BriefCache(_ClearedCache[K, V]):
         return value
 
 
-class Memo(_ClearedCache[bytes, V]):
+class Memo[V](_ClearedCache[bytes, V]):
     """A short-lived cache with bytes as keys. Read it with `get`; write it only with `keep`."""
 
     __slots__ = ()
@@ -159,7 +156,7 @@ class Memo(_ClearedCache[bytes, V]):
         self[key] = value
 
 
-class HostMemo(Memo[V]):
+class HostMemo[V](Memo[V]):
     """A `Memo` with host names as keys, whose entries live much longer.
 
     Hosts outlast clients, and among thousands of hosts most are requested rarely.
@@ -170,7 +167,7 @@ class HostMemo(Memo[V]):
     lifetime_s = HOST_LIFETIME_S
 
 
-class RecentCache(Generic[K, V]):
+class RecentCache[K, V]:
     """An approximate LRU cache with two generations, of a total size of at most `size_max`.
 
     When the current generation is half of that size, it becomes the previous one, and the one

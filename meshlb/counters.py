@@ -266,7 +266,7 @@ class WorkerCounters:
     messages_dropped: int = 0
     """Stick-table updates that were not sent to the main process, because too many were waiting."""
 
-    def retire(self, ended: "WorkerCounters") -> None:
+    def retire(self, ended: WorkerCounters) -> None:
         """Add the counters of a worker that has ended, after resetting its gauges to 0."""
         ended.tunnels = ended.websockets = ended.idle_upstreams = 0
         ended.tunnels_at.clear()
@@ -285,7 +285,7 @@ class WorkerCounters:
         return _pack(self)
 
     @classmethod
-    def unpack(cls, packed: object) -> "WorkerCounters":
+    def unpack(cls, packed: object) -> WorkerCounters:
         """Return the counters that a worker has reported.
 
         Raises:
@@ -299,7 +299,7 @@ class WorkerCounters:
         return counters
 
     @classmethod
-    def unpack_known(cls, packed: object) -> "WorkerCounters":
+    def unpack_known(cls, packed: object) -> WorkerCounters:
         """Return the counters that a process of any release has packed.
 
         Counters that the other release lacks, or packs in another form, are 0.

@@ -5,13 +5,9 @@
 """
 
 from collections.abc import Callable
-from typing import Generic, TypeVar, TypeVarTuple
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 
-class LateBound(Generic[T]):
+class LateBound[T]:
     """A collaborator that is created after its user. To use it before `bind` is a bug.
 
     A user that really runs without it names a `stand_in`, which serves until `bind`.
@@ -32,7 +28,7 @@ class LateBound(Generic[T]):
         return self._collaborator
 
 
-class Notification(Generic[*Ts]):
+class Notification[*Ts]:
     """Tells one subscriber of an event. A new subscriber replaces the previous one.
 
     So a part that outlives a membership never calls into the parts of an earlier one.

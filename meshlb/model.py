@@ -89,7 +89,7 @@ class Address:
         """Whether a socket bound here is reached at all addresses of its IP version."""
         return self.host in ("0.0.0.0", "::")
 
-    def meets(self, other: "Address") -> bool:
+    def meets(self, other: Address) -> bool:
         """Return whether sockets bound to the two addresses could get the same client.
 
         IPv4 and IPv6 never overlap, since all sockets of this program have IPV6_V6ONLY.

@@ -4,13 +4,12 @@ The fast path is the C code that handles ordinary traffic. Any layer may import 
 """
 
 import os
+from annotationlib import Format, ForwardRef, get_annotations
 from functools import cache
 from importlib.machinery import ExtensionFileLoader
 from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from types import ModuleType, UnionType
-from typing import Any, TypeVar, Union, cast, get_args, get_origin
-
-T = TypeVar("T")
+from typing import Any, TypeAliasType, cast, get_args, get_origin
 
 HOW_TO_COMPILE = (
     "install a C compiler and Python's headers (Debian: `apt install gcc python3-dev`), reinstall"
@@ -37,7 +36,7 @@ def is_installed() -> bool:
     return find_spec("meshlb.proxy._fast_path") is not None
 
 
-def c_struct(cls: type[T]) -> type[T]:
+def c_struct[T](cls: type[T]) -> type[T]:
     """Decorate a class so that the C code can access its attributes as the fields of a struct.
 
     The struct has the name of the class, and is defined in `proxy/native/structs`. The class is
@@ -75,7 +74,7 @@ def _structs() -> ModuleType | None:
     # Name the loader explicitly: the path has no suffix if an installation has replaced the file,
     # and the node loads it from the snapshot that it keeps of its own program.
     loader = ExtensionFileLoader("meshlb.proxy._structs", library.origin)
-    spec = spec_from_file_location(loader.name, loader.path, loader=loader)
+    spec = spec_from_file_location(loader.name, loader.path, loader=loader)  # type: ignore[arg-type]  # typeshed wants `load_module`
     assert spec is not None
     try:
         return module_from_spec(spec)
@@ -103,7 +102,7 @@ def check_type(cls: type[Any], name: str, expected: str) -> None:
     The C code calls this when it is imported. Checking the annotation is enough, because the type
     checker ensures that the Python code stores nothing else.
     """
-    declared = (getattr(base, "__annotations__", {}) for base in cls.__mro__)
+    declared = (get_annotations(base, format=Format.FORWARDREF) for base in cls.__mro__)
     annotation = next((by_name[name] for by_name in declared if name in by_name), None)
     if annotation is None or not _fits(annotation, expected.split(" | ")):
         raise TypeError(
@@ -116,9 +115,12 @@ def _fits(annotation: Any, names: list[str]) -> bool:
     """Return whether each value that `annotation` allows is an instance of a class in `names`."""
     if "object" in names:
         return True
-    if isinstance(annotation, str):  # A quoted annotation, whose classes cannot be imported there.
-        return all(option.partition("[")[0] in names for option in annotation.split(" | "))
-    if get_origin(annotation) in (Union, UnionType):
+    if isinstance(annotation, ForwardRef):  # Its classes cannot be imported there.
+        options = annotation.__forward_arg__.split(" | ")
+        return all(option.partition("[")[0] in names for option in options)
+    if isinstance(annotation, TypeAliasType):
+        return _fits(annotation.__value__, names)
+    if isinstance(annotation, UnionType):
         return all(_fits(option, names) for option in get_args(annotation))
 
     # Reduce `list[int]` to `list`, and a `NewType` to its base type.

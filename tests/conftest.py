@@ -209,7 +209,7 @@ def headline(error: BaseException) -> str:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     """Collect what a test has left open here: found later, it would blame another test."""
     yield
     if item.stash.get(HAS_FAILED, False):

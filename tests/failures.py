@@ -2,15 +2,13 @@
 
 import dataclasses
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 SHOWN_MAX = 120
 """Characters of a value in the first line; pytest prints more below it."""
 
 
-def the_only(what: str, found: Iterable[T]) -> T:
+def the_only[T](what: str, found: Iterable[T]) -> T:
     """Return the single item of `found`, which `what` describes."""
     __tracebackhide__ = True
     items = list(found)

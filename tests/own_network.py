@@ -55,7 +55,7 @@ def isolated_python(*, may_download: bool) -> str | None:
     command = ["unshare", "--net", *user, "sh", "-ec", SET_UP, "-", *plain]
     try:
         subprocess.run([*command, "true"], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
     os.environ.setdefault(MACHINE, f"/proc/{os.getpid()}/ns/net")
     return shlex.join([*command, sys.executable])

@@ -85,7 +85,7 @@ class Call:
         """Return the JSON object that the request carries."""
         try:
             body = json.loads(await self.read_body(bytes_max))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise bad_request("the body is not valid JSON") from None
         if not isinstance(body, dict):
             raise bad_request("the body is not a JSON object")

@@ -26,7 +26,7 @@ def caller() -> str:
             return _describe_user(_UCRED.unpack(ucred)[1])
         client_address = sock.getpeername()[:2]
         uid = user_of(client_address, sock.getsockname()[:2])
-    except (LookupError, OSError):  # This task has no connection, or its client has gone.
+    except LookupError, OSError:  # This task has no connection, or its client has gone.
         return "an unknown caller"
     return f"address {client_address[0]}" if uid is None else _describe_user(uid)
 

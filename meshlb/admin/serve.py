@@ -67,7 +67,7 @@ class _AdminConnection:
         app: ASGIApp,
         unauthenticated: Strangers,
         token: Callable[[], str | None],
-        cancel_scope: "own_time.Timeout",
+        cancel_scope: own_time.Timeout,
     ) -> None:
         self._stream = stream
         self._app = app
@@ -83,7 +83,7 @@ class _AdminConnection:
         self.cancel_scope = cancel_scope
         self._update_limits()
 
-    async def handshake(self, tls: "AdminTls | None") -> "TlsStream | trio.SocketStream | None":
+    async def handshake(self, tls: AdminTls | None) -> TlsStream | trio.SocketStream | None:
         """Do the TLS handshake, if any, and return the stream for HTTP; None if it has failed."""
         if tls is not None:
             # Entries are keyed by their callbacks, so `partial` makes a second, distinct one.
@@ -91,11 +91,11 @@ class _AdminConnection:
             self._update_limits()
             try:
                 self._tls_stream = await tls.accept(self._stream.socket)
-            except (OSError, trio.ClosedResourceError):
+            except OSError, trio.ClosedResourceError:
                 return None
         return self._tls_stream or self._stream
 
-    def with_tls_rules(self, current_tls: "Callable[[], AdminTls | None]", app: ASGIApp) -> ASGIApp:
+    def with_tls_rules(self, current_tls: Callable[[], AdminTls | None], app: ASGIApp) -> ASGIApp:
         """Wrap `app` so that it refuses requests that the current TLS settings forbid."""
 
         async def checked_app(scope: Scope, receive: Receive, send: Send) -> None:
@@ -179,7 +179,7 @@ async def serve(
     settings: AdminSettings,
     app: ASGIApp,
     *,
-    tls: "Callable[[], AdminTls | None]" = lambda: None,
+    tls: Callable[[], AdminTls | None] = lambda: None,
     door: AdminSocket,
     token: Callable[[], str | None],
     named_tokens: Callable[[], Sequence[AdminToken]] = tuple,

@@ -121,7 +121,7 @@ class _DefaultAddressConnection(HTTPConnection):
             try:
                 self.sock.connect(path)
                 return
-            except (FileNotFoundError, ConnectionRefusedError, PermissionError):
+            except FileNotFoundError, ConnectionRefusedError, PermissionError:
                 self.sock.close()
         super().connect()
 
@@ -305,7 +305,7 @@ class AdminClient:
                     self.is_change_incomplete |= bool(response.get("behind"))
                 return ApiResponse(response if self._skips_escaping else legible_json(response))
             code, message, *faults = map(legible, _parse_error_response(response))
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             message = f"not a meshlb admin API (status {status})"
             raise NodeRefusedError(f"{self.address}: {message}") from None
 
@@ -421,7 +421,7 @@ def _is_loopback(host: str) -> bool:
 def _is_socket(path: str) -> bool:
     try:
         return stat.S_ISSOCK(os.stat(path).st_mode)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -87,7 +87,7 @@ def run_and_exit(command: Callable[[], object]) -> NoReturn:
     except click.ClickException as error:
         print_error(error.format_message())
         sys.exit(error.exit_code)
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         sys.exit(INTERRUPTED_EXIT_CODE)
     except BrokenPipeError:
         _discard_stdout()  # The reader of our output, such as `head`, has seen enough.

@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import click
@@ -22,8 +22,6 @@ from meshlb.net.admin_port import own_socket
 from meshlb.text.saved_files import text_of
 
 DEFAULT_ADMIN: Final = f"http://{own_socket.DEFAULT_ADMIN_ADDRESS}"
-
-R = TypeVar("R")
 
 
 def secret_argument(ctx: object, param: object, value: str | None) -> str | None:
@@ -74,7 +72,9 @@ pool_option = click.option(
 )
 
 
-def duration_option(*names: str, help_text: str) -> Callable[[Callable[..., R]], Callable[..., R]]:
+def duration_option[R](
+    *names: str, help_text: str
+) -> Callable[[Callable[..., R]], Callable[..., R]]:
     """Add an option for a duration such as `5m`, which the command receives in seconds."""
 
     def to_seconds(ctx: click.Context, param: click.Parameter, text: str | None) -> float | None:
@@ -90,12 +90,12 @@ def duration_option(*names: str, help_text: str) -> Callable[[Callable[..., R]],
     return click.option(*names, metavar="DURATION", callback=to_seconds, help=help_text)
 
 
-def admin_options(function: Callable[..., R]) -> Callable[..., R]:
+def admin_options[R](function: Callable[..., R]) -> Callable[..., R]:
     """Add `--admin`, `--token-file` and `--json`; the command gets a `client` and `as_json`."""
     return _with_admin_options(function, is_repeatable=False)
 
 
-def multi_admin_options(function: Callable[..., R]) -> Callable[..., R]:
+def multi_admin_options[R](function: Callable[..., R]) -> Callable[..., R]:
     """Like `admin_options`, but `--admin` may be repeated; the command gets `clients`."""
     return _with_admin_options(function, is_repeatable=True)
 
@@ -151,7 +151,7 @@ def with_local_node_certificate(tls: ClientTls) -> ClientTls:
     return tls._replace(cert=cert, key=key)
 
 
-def _tls_option(name: str, help_text: str) -> Callable[[Callable[..., R]], Callable[..., R]]:
+def _tls_option[R](name: str, help_text: str) -> Callable[[Callable[..., R]], Callable[..., R]]:
     return click.option(
         f"--admin-{name}",
         metavar="PATH",
@@ -162,7 +162,7 @@ def _tls_option(name: str, help_text: str) -> Callable[[Callable[..., R]], Calla
     )
 
 
-def _with_admin_options(function: Callable[..., R], *, is_repeatable: bool) -> Callable[..., R]:
+def _with_admin_options[R](function: Callable[..., R], *, is_repeatable: bool) -> Callable[..., R]:
     """Wrap a command, so that it gets `client` or `clients` in place of the raw options."""
 
     @click.option(

@@ -189,7 +189,7 @@ def _serve(
 
     ignores_sighup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN  # As under nohup(1).
 
-    def on_ready(parts: "AdminParts") -> None:
+    def on_ready(parts: AdminParts) -> None:
         # SIGHUP normally reloads. This node has no file, so it stops when its terminal closes.
         signal.signal(
             signal.SIGHUP,
@@ -208,7 +208,7 @@ def _serve(
     run_node(settings, file, on_ready)
 
 
-def _prepare_state_folder(settings: "Settings", config: Path) -> None:
+def _prepare_state_folder(settings: Settings, config: Path) -> None:
     """Wait until the previous proxy at this address has left its folder, and end its drains."""
     from meshlb.config.state_folder import Origin, existing_folder
     from meshlb.store.files import OVERRIDES_FILE
@@ -225,7 +225,7 @@ def _prepare_state_folder(settings: "Settings", config: Path) -> None:
 
 
 def _welcome_lines(
-    monitor: "Monitor",
+    monitor: Monitor,
     listen_at: ListenAddress,
     admin_port: int,
     origins: Sequence[OriginServer],

@@ -78,7 +78,7 @@ def run(config: Path, log_level: str, log_format: str) -> None:
 
 
 def run_node(
-    settings: "Settings", file: "ConfigFile", ready: "Callable[[AdminParts], None] | None" = None
+    settings: Settings, file: ConfigFile, ready: Callable[[AdminParts], None] | None = None
 ) -> None:
     """Run a node in this process until it stops; call `ready` once it serves clients.
 
@@ -163,7 +163,7 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
     click.echo(f"{config}: good")
 
 
-def _state_folder_warnings(settings: "Settings", config: Path) -> Iterator[str]:
+def _state_folder_warnings(settings: Settings, config: Path) -> Iterator[str]:
     """Yield a warning if the node would refuse to start for lack of a state folder.
 
     It is not an error, because the node may run as another user than this command.
@@ -182,7 +182,7 @@ def _state_folder_warnings(settings: "Settings", config: Path) -> Iterator[str]:
         )
 
 
-def address_warnings(settings: "Settings") -> Iterator[tuple[str, str]]:
+def address_warnings(settings: Settings) -> Iterator[tuple[str, str]]:
     """Yield (warning, remedy) for each floating (virtual) IP that this machine cannot hold."""
     if settings.cluster is None or not settings.cluster.addresses:
         return
@@ -222,7 +222,7 @@ def address_warnings(settings: "Settings") -> Iterator[tuple[str, str]]:
             )
 
 
-def _startup_faults(document: "Document", directory: Path) -> Iterator[str]:
+def _startup_faults(document: Document, directory: Path) -> Iterator[str]:
     """Yield the faults that loading the file does not find, but that would stop a node's start.
 
     This creates no file as a test, because that file would belong to the user of this command.

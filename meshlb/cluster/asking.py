@@ -11,7 +11,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import trio
 
@@ -21,6 +21,7 @@ from meshlb.net import own_time
 from meshlb.net.containment import Contained
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import PayloadCodec, Topic
+from meshlb.wire.versions import Feature
 
 ANSWER_S_MAX: Final = 1.0
 """How long a node may take to answer a broadcast; then it is missing from the result."""
@@ -40,11 +41,6 @@ REPEAT_S: Final = 0.25
 
 POLL_S: Final = 0.01
 """How often `Inquiry.ask` checks whether all answers have arrived."""
-
-Q = TypeVar("Q")
-"""The type of a query."""
-A = TypeVar("A")
-"""The type of an answer."""
 
 
 def new_query_id() -> int:
@@ -73,7 +69,7 @@ def truncate_errors(
     return tuple(fitting)
 
 
-class Survey(Generic[A]):
+class Survey[A]:
     """Collects the answers to this node's pending queries of one kind."""
 
     def __init__(self) -> None:
@@ -95,7 +91,7 @@ class Survey(Generic[A]):
         """
         return self.pending.get(key, {})
 
-    async def ask(
+    async def ask[Q](
         self, mesh: Mesh, topic: Topic[Q], make_query: Callable[[int], Q]
     ) -> dict[NodeName, A]:
         """Broadcast a query, and return the answers by node; `make_query` builds it from its id.
@@ -149,7 +145,7 @@ def unreachable_nodes(mesh: Mesh) -> dict[NodeName, str]:
     return unseen | {m.name: reasons[m.state] for m in mesh.proxies() if m.state in reasons}
 
 
-class InquiryResult(NamedTuple, Generic[A]):
+class InquiryResult[A](NamedTuple):
     """The outcome of `Inquiry.ask`."""
 
     answers: dict[NodeName, A]
@@ -157,7 +153,7 @@ class InquiryResult(NamedTuple, Generic[A]):
     """The nodes that have not answered or are out of contact, with the reasons."""
 
 
-class Inquiry(Generic[Q, A]):
+class Inquiry[Q, A]:
     """One kind of query, which each node answers by running an async check when it is asked."""
 
     def __init__(
@@ -168,6 +164,7 @@ class Inquiry(Generic[Q, A]):
         answer: type[A],
         check: Callable[[Q], Awaitable[A]],
         *,
+        feature: Feature | None = None,
         with_witnesses: bool = False,
         in_lockdown: bool = False,
         refusal: Callable[[], A] | None = None,
@@ -178,6 +175,7 @@ class Inquiry(Generic[Q, A]):
             name: the prefix of the names of the two topics on the wire.
             query, answer: the types of the two messages.
             check: computes this node's answer to a query.
+            feature: what a member's release must have to be asked, if not every release answers.
             with_witnesses: whether to also ask members that only vote, and serve no clients.
             in_lockdown: whether the inquiry is allowed while stolen secrets are being replaced.
             refusal: builds this node's answer during such a lockdown, in which it also asks
@@ -185,6 +183,7 @@ class Inquiry(Generic[Q, A]):
         """
         assert in_lockdown == (refusal is None), f"{name}: give either `in_lockdown` or `refusal`"
         self._refusal = refusal
+        self._feature = feature
         self._with_witnesses = with_witnesses
         self._mesh = mesh
         self._check = check
@@ -223,7 +222,7 @@ class Inquiry(Generic[Q, A]):
     ) -> InquiryResult[A]:
         """Ask all nodes, including this one, and wait up to `timeout_s` for their answers.
 
-        A node is not asked if it is suspect or dead, or is in `ignored`.
+        A node is not asked if it is suspect or dead, lacks the feature, or is in `ignored`.
 
         Raises:
             UnsendableError: the query is too large, and no node was asked.
@@ -232,11 +231,12 @@ class Inquiry(Generic[Q, A]):
         message = query_id, self._query_codec.pack(query)
         self._query_topic.pack_checked(message)
         mesh = self._mesh
+        too_old = () if self._feature is None else tuple(mesh.members_lacking(self._feature))
 
         def unanswered() -> set[NodeName]:
             candidates = mesh.members() if self._with_witnesses else mesh.proxies()
             alive = {m.name for m in candidates if m.state is MemberState.ALIVE}
-            return alive.difference(answers)
+            return alive.difference(answers, too_old)
 
         async def send_repeatedly() -> None:
             while self._lockdown_answer() is None:

@@ -25,16 +25,13 @@ import enum
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final
 
 import trio
 
 from meshlb.net.alarms import Alarm
 from meshlb.net.containment import fatal
 from meshlb.net.reactor import Reactor
-
-E = TypeVar("E")
-"""The type of a machine's effects: its messages to peers and its answers to clients."""
 
 
 class Commit(enum.Enum):
@@ -50,7 +47,7 @@ class Commit(enum.Enum):
 DONE, FLUSHING, FAILED = Commit
 
 
-class Machine(ABC, Generic[E]):
+class Machine[E](ABC):
     """A state machine together with its store and its peer connections, as the loop sees it."""
 
     busy_batch_delay_s: ClassVar = 0.0
@@ -82,10 +79,10 @@ class Machine(ABC, Generic[E]):
     def send_to_peers(self, effects: Sequence[E], now: float) -> Sequence[E]:
         """Send the messages among `effects` to peers; return the effects that answer clients."""
 
-    def answer_clients(self, answers: Sequence[E]) -> None:
+    def answer_clients(self, answers: Sequence[E]) -> None:  # noqa: B027 (optional)
         """Pass `answers`, which `send_to_peers` has returned, to the waiting clients."""
 
-    def end_round(self, now: float) -> None:
+    def end_round(self, now: float) -> None:  # noqa: B027 (optional)
         """Do any work that follows a round; not called if `decide` has skipped the round."""
 
     @abstractmethod
@@ -93,7 +90,7 @@ class Machine(ABC, Generic[E]):
         """Return when a round is due even without events, on the machine's clock; or infinity."""
 
 
-class MachineRunner(Generic[E]):
+class MachineRunner[E]:
     """Schedules the rounds of one machine, and holds back its effects until they are committed.
 
     Attributes:
@@ -103,7 +100,7 @@ class MachineRunner(Generic[E]):
             loop's clock; a machine may set it. A round for a deadline is not delayed.
     """
 
-    def __init__(self, loop: "MemberLoop", machine: Machine[E], ahead_s: float) -> None:
+    def __init__(self, loop: MemberLoop, machine: Machine[E], ahead_s: float) -> None:
         self._loop = loop
         self.machine = machine
         self._clock_offset_s = ahead_s
@@ -233,7 +230,7 @@ class MemberLoop(ABC):
         """Return whether further events are likely to have arrived already."""
         return False
 
-    def add(self, machine: Machine[E], *, ahead_s: float = 0.0) -> MachineRunner[E]:
+    def add[E](self, machine: Machine[E], *, ahead_s: float = 0.0) -> MachineRunner[E]:
         """Start running `machine`, whose clock is `ahead_s` ahead of the loop's."""
         runner = MachineRunner(self, machine, ahead_s)
         self._runners.append(runner)

@@ -28,7 +28,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -93,8 +93,6 @@ from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, Override
 from meshlb.wire.seal import DatagramOpener, DatagramSealer, cluster_label
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature, versions_to_announce
-
-T = TypeVar("T")
 
 BOOT_ID_BYTES: Final = 8
 
@@ -372,7 +370,7 @@ class Mesh(TombstoneKeeper):
 
     # Commands of the node ----------------------------------------------------------------
 
-    def seal_datagram(self, topic: Topic[T], content: T) -> bytes:
+    def seal_datagram[T](self, topic: Topic[T], content: T) -> bytes:
         """Return a best-effort broadcast as an encrypted datagram, without sending it.
 
         It is meant to be sent soon by other code, such as the clean-up after this process is
@@ -446,7 +444,7 @@ class Mesh(TombstoneKeeper):
         overrides = self.overrides.make(pool, backends, state, wall_ms=stamp_ms, is_whole_pool=True)
         return merge_receipts([*receipts, await self._apply_and_replicate(overrides)])
 
-    async def override_setting(
+    async def override_setting[T](
         self, setting: Setting[T], scope: str, name: str, value: T | None
     ) -> Receipt:
         """Override a setting, cluster-wide; a `value` of None resets it.

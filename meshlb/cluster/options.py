@@ -41,7 +41,7 @@ class ClusterOptions:
     """The certificates for streams to other members; None if these do not use TLS."""
 
     @classmethod
-    def of(cls, settings: ClusterSettings) -> "ClusterOptions":
+    def of(cls, settings: ClusterSettings) -> ClusterOptions:
         """Return the options given by `settings`.
 
         Raises:

@@ -9,7 +9,7 @@ Spec: protocol/spec/broadcast.md, "Topics".
 
 import enum
 from collections.abc import Callable, Collection, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import trio
 
@@ -21,9 +21,6 @@ from meshlb.wire.topics import Topic
 BACKENDS_MAX: Final = 4_096
 """The number of backends remembered for each member; further ones are ignored."""
 
-P = TypeVar("P")
-"""The type of a topic's messages."""
-R = TypeVar("R")
 """The type of a stored report."""
 
 
@@ -34,10 +31,10 @@ class Until(enum.Flag):
     DISCONNECTED = enum.auto()
 
 
-class Reports(Generic[R]):
+class Reports[R]:
     """The latest report of each other member."""
 
-    def __init__(
+    def __init__[P](
         self,
         mesh: Mesh,
         topic: Topic[P],
@@ -100,7 +97,7 @@ class Reports(Generic[R]):
             self._on_expired(member, report)
 
 
-class BackendReports(Reports[dict[BackendId, R]]):
+class BackendReports[R](Reports[dict[BackendId, R]]):
     """Reports that have a row for each backend, and arrive in parts."""
 
     def patch(

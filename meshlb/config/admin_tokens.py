@@ -14,7 +14,7 @@ class AdminRole(StrEnum):
     """May also change where traffic goes, for example by draining a backend."""
     EVERYTHING = auto()
 
-    def includes(self, other: "AdminRole") -> bool:
+    def includes(self, other: AdminRole) -> bool:
         """Return whether this role may do all that `other` may."""
         roles = list(AdminRole)
         return roles.index(self) >= roles.index(other)

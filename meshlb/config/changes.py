@@ -183,7 +183,7 @@ class SitesChange:
     listeners: Mapping[str, ListenerSettings | None]
 
     @classmethod
-    def between(cls, old: Settings, new: Settings) -> "SitesChange | None":
+    def between(cls, old: Settings, new: Settings) -> SitesChange | None:
         """Return the change; None if the file, or a file that it names, may have changed."""
         old_sites = old.sites
         new_sites = new.sites

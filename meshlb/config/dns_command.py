@@ -160,7 +160,7 @@ def _exists_without_command(own_file: Path) -> bool:
     path = _real_path(own_file)
     try:
         text = text_of(path, path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return not (path.name.endswith(TEMPORARY_SUFFIXES) or _names_command(text))
 

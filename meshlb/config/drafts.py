@@ -46,7 +46,7 @@ class NewFile(NamedTuple):
     """The user and group ids. For this and for `mode`, None means the system's default."""
 
     @classmethod
-    def in_place_of(cls, path: Path, content: bytes, *, mode: int | None = None) -> "NewFile":
+    def in_place_of(cls, path: Path, content: bytes, *, mode: int | None = None) -> NewFile:
         """Return a `NewFile` with the mode and owner of `path`.
 
         If `path` does not exist, the new file gets `mode` and the default owner.

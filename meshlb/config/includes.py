@@ -70,7 +70,7 @@ def _expand(folder: Path, start: str, parts: list[str]) -> Iterator[str]:
     part, *later_parts = parts
     try:
         names = [part] if later_parts and "*" not in part else names_in_folder(folder / start)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         # A missing folder counts as empty, since neither Git nor a push creates an empty one.
         return
     except OSError as error:
@@ -92,7 +92,7 @@ def parse_or_empty(content: bytes) -> dict[str, Any]:
     """Parse a TOML file; return an empty document if it is malformed, which the loader reports."""
     try:
         return tomllib.loads(unmarked(text_of(Path(), content)))
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         return {}
 
 

@@ -61,7 +61,7 @@ def load(
     *,
     guard_foreign_paths: bool = False,
     extra_check: ExtraCheck | None = None,
-    checkout: "Checkout | None" = None,
+    checkout: Checkout | None = None,
 ) -> Settings:
     """Return the settings in the file at `path`; relative paths in it start at its directory.
 
@@ -233,7 +233,7 @@ def _merge_own_file(
     document: dict[str, Any],
     directory: Path,
     open_file: OpenFile,
-    checkout: "Checkout | None" = None,
+    checkout: Checkout | None = None,
 ) -> OwnFile | None:
     """Merge the file that `node.own_file` names into `document`, and return that file.
 
@@ -273,7 +273,7 @@ def _validate(
     document: dict[str, Any],
     directory: Path,
     extra_check: ExtraCheck | None = None,
-    checkout: "Checkout | None" = None,
+    checkout: Checkout | None = None,
 ) -> Settings:
     """Return the settings in a merged document, or raise `ConfigError` with all of its faults."""
     for name in ("node", "admin"):
@@ -448,7 +448,7 @@ def _repeated_tokens(document: dict[str, Any], directory: Path) -> Iterator[str]
             option = paths.show(option_path)
             try:
                 first_option = option_by_token.setdefault(read_token(directory / raw), option)
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 continue  # Other checks report this.
             if first_option != option:
                 yield (

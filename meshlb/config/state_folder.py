@@ -48,7 +48,7 @@ class Origin:
     """The address at which the node stores Redis data, or empty; the folder's name ignores it."""
 
     @classmethod
-    def of(cls, settings: Settings, config: Path) -> "Origin":
+    def of(cls, settings: Settings, config: Path) -> Origin:
         """Return the origin of the node that reads `settings` from `config`."""
         source = _absolute_with_links(config)
         if source.startswith(_DESCRIPTOR_PATHS):

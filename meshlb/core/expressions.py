@@ -155,7 +155,7 @@ def _has_binding() -> bool:
     try:
         program = _compile_with_binding(b"b(c)", re2.Options())
         return program.search(b"abc", 0, 3) == [(1, 3), (2, 3)]
-    except (ImportError, AttributeError, TypeError):
+    except ImportError, AttributeError, TypeError:
         return False
 
 
@@ -236,7 +236,7 @@ class Expression:
         """Whether the text may name a capital letter, be it by an escape."""
         return _CAPITAL.search(self._text) is not None
 
-    def in_any_case(self) -> "Expression":
+    def in_any_case(self) -> Expression:
         """Return this expression, ignoring case except where it is about case.
 
         That is after `(?-i)`, and in a class with capitals: `[A-Z]` must not match every letter.

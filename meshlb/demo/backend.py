@@ -179,9 +179,9 @@ async def _receive_loop(
                 await outbox.send({"type": "basket", "session": _as_message(session)})
             else:
                 room.post(visitor, str(request["text"])[:TEXT_CHARACTERS_MAX])
-        except (WebSocketDisconnect, trio.ClosedResourceError):
+        except WebSocketDisconnect, trio.ClosedResourceError:
             return
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             await socket.close(1003)  # The close code for "unsupported data".
             return
 

@@ -150,7 +150,7 @@ class DemoClient:
         try:
             response = await self._shared.http.get(url, headers=self._session.header_fields)
             about = response.json()
-        except (httpx.HTTPError, ValueError):
+        except httpx.HTTPError, ValueError:
             return  # That node may be down, which breaks no guarantee.
 
         self._session.jar.update(response.headers.get_list("set-cookie"), time.time())

@@ -22,7 +22,7 @@ PAUSE_BEFORE_FAILURE_S: Final = 2.0
 """How long the nodes run undisturbed before a machine is cut off."""
 
 
-def start(folder: Path, output: int) -> "subprocess.Popen[bytes]":
+def start(folder: Path, output: int) -> subprocess.Popen[bytes]:
     """Start this module as a subprocess that writes to the descriptor `output`, and close that.
 
     Call this in the main thread: the kernel kills the subprocess when the calling thread ends.

@@ -129,7 +129,7 @@ class MeshWatch:
             members = (await ask("/v1/members"))["members"]
             pools = (await ask("/v1/pools"))["pools"]
             status = await ask("/v1/status")
-        except (httpx.HTTPError, ValueError):
+        except httpx.HTTPError, ValueError:
             return NodeSnapshot()
         return NodeSnapshot(
             status=status,

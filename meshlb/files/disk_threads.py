@@ -1,15 +1,11 @@
 """Lets a task wait for a disk without using up the threads that trio shares among all tasks."""
 
 from collections.abc import Callable
-from typing import TypeVar, TypeVarTuple
 
 import trio
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
-
-async def in_own_thread(
+async def in_own_thread[*Ts, T](
     job: Callable[[*Ts], T],
     *arguments: *Ts,
     limiter: trio.CapacityLimiter | None = None,

@@ -45,7 +45,7 @@ def pack_by_folder(table: dict[str, tuple[float, int]]) -> dict[str, bytes]:
     return {folder: marshal.dumps(names) for folder, names in folders.items()}
 
 
-def _look_up(packed: dict[str, bytes], path: str) -> "tuple[Any, int] | None":
+def _look_up(packed: dict[str, bytes], path: str) -> tuple[Any, int] | None:
     """Return the pair that a table from `pack_by_folder` has for `path`, or None."""
     folder, _, name = path.rpartition("/")
     return marshal.loads(packed[folder]).get(name) if folder in packed else None
@@ -116,9 +116,9 @@ class ProgramSnapshot:
                     loader = ExtensionFileLoader(
                         name, _loadable_path(path, self.extension_fds[path])
                     )
-                    return spec_from_file_location(name, loader.path, loader=loader)
+                    return spec_from_file_location(name, loader.path, loader=loader)  # type: ignore[arg-type]  # typeshed wants `load_module`
             if _look_up(self.source_stats, path := f"{base_path}.py"):
-                return spec_from_file_location(name, path, loader=_SnapshotLoader(name, path, self))
+                return spec_from_file_location(name, path, loader=_SnapshotLoader(name, path, self))  # type: ignore[arg-type]  # as above
 
         # A folder without `__init__` is a namespace package.
         if stem not in self.folders:

@@ -20,7 +20,7 @@ def memory_file(size_bytes: int = 0) -> int:
     """
     try:
         descriptor = os.memfd_create("meshlb")
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         folder = SHARED_MEMORY if os.access(SHARED_MEMORY, os.W_OK) else None
         with tempfile.TemporaryFile(dir=folder) as file:
             if size_bytes:

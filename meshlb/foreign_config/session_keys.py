@@ -110,18 +110,18 @@ class ForeignKey:
             return self.name.lower() not in _SESSION_ID_PARAMETERS
         return self.by == "url-path" or (self.by == "header" and self.is_decoded)
 
-    def with_note(self, note: str) -> "ForeignKey":
+    def with_note(self, note: str) -> ForeignKey:
         """Return the key with `note`; an existing `NOT STICKY` note takes precedence."""
         return self if self.note.startswith(NOT_STICKY) else replace(self, note=note)
 
-    def ignoring_case(self) -> "ForeignKey":
+    def ignoring_case(self) -> ForeignKey:
         """Return the key for a value that the old proxy compares without regard to case."""
         if self.by == "target":  # No sticky rule reads the whole URL.
             return self.with_note(WHOLE_VALUE_ADVICE)
         # The rule `certificate` reads the client's TLS certificate.
         return replace(self, ignore_case=self.by != "certificate")
 
-    def narrowed_by_regex(self, regex: str) -> "ForeignKey":
+    def narrowed_by_regex(self, regex: str) -> ForeignKey:
         """Return the key for the first group of `regex`, which replaces the key's own `regex`.
 
         If a sticky rule cannot apply the expression, the key stays as it is, but gets a note.
@@ -143,7 +143,7 @@ class ForeignKey:
             return self.with_note(WHOLE_VALUE_ADVICE)
         return replace(key, regex=regex)
 
-    def narrowed_to_group(self, pattern: str, group: str) -> "ForeignKey":
+    def narrowed_to_group(self, pattern: str, group: str) -> ForeignKey:
         """Return the key for one group of the PCRE `pattern`; `group` is its number or name."""
         openings = [
             token for token in _REGEX_TOKEN.finditer(pattern) if token[0] == "(" or token["name"]

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import httpx
 import trio
@@ -27,7 +27,6 @@ from meshlb.model import Address
 
 Object = Mapping[str, Any]
 """A Kubernetes object, or a part of one, as parsed JSON."""
-Item = TypeVar("Item")
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
@@ -101,7 +100,7 @@ class Api:
         if client is not None:
             await client.aclose()
 
-    async def list(
+    async def list[Item](
         self, path: str, query: Mapping[str, str], transform: Callable[[Object], Item]
     ) -> tuple[Sequence[Item], str]:
         """List a collection page by page; return its objects and its `resourceVersion`.

@@ -47,7 +47,7 @@ class IngressCertificates:
         obj: Object,
         files: SecretFiles,
         get_secret: Callable[[Name], Object | None],
-    ) -> "IngressCertificates":
+    ) -> IngressCertificates:
         """Write the TLS Secrets of the Ingress `obj` to files, and index these by host.
 
         `get_secret` returns a Secret, or None if it does not exist.

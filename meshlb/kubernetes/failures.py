@@ -37,7 +37,7 @@ class StepAttempt:
         held_back_sites: the result of that call, once the step has failed.
     """
 
-    failed: dict[StepId, "StepAttempt"]
+    failed: dict[StepId, StepAttempt]
     step: StepId
     retry: Callable[[], object]
     affected_sites: Callable[[], set[str]]

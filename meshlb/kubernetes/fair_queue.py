@@ -4,9 +4,7 @@ Thus a change in one namespace does not wait for thousands of changes in another
 """
 
 from collections.abc import Callable, Hashable
-from typing import Any, TypeVar
-
-T = TypeVar("T", bound=Hashable)
+from typing import Any
 
 Step = Callable[[Any], float]
 """A function that works on one subject, such as a host, and returns its rough cost in routes."""
@@ -24,7 +22,7 @@ class FairQueue:
     def __bool__(self) -> bool:
         return bool(self._queues)
 
-    def add(self, namespace: str, step: Callable[[T], float], subject: T) -> None:
+    def add[T: Hashable](self, namespace: str, step: Callable[[T], float], subject: T) -> None:
         """Queue `step(subject)`, unless it is already queued."""
         self._queues.setdefault(namespace, {}).setdefault(step, {})[subject] = None
 

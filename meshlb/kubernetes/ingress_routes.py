@@ -204,7 +204,7 @@ class IngressRoutes:
     pools: Mapping[PoolName, PoolSettings] = field(default_factory=dict)
     gateways: Mapping[Name, Gateway] = field(default_factory=dict)
 
-    def changed_since(self, last_good: "IngressRoutes") -> set[str]:
+    def changed_since(self, last_good: IngressRoutes) -> set[str]:
         """Return the keys of the sites that differ from those in `last_good`, or whose pools do."""
         changed_pools = diff_by_identity(last_good.pools, self.pools).keys()
         return {
@@ -215,8 +215,8 @@ class IngressRoutes:
         }
 
     def holding_back(
-        self, keys: Collection[str], last_good: "IngressRoutes", restricted: Collection[str]
-    ) -> "IngressRoutes":
+        self, keys: Collection[str], last_good: IngressRoutes, restricted: Collection[str]
+    ) -> IngressRoutes:
         """Return these routes, but with the sites `keys` as they were in `last_good`.
 
         A site answers 503 instead if it is in `restricted`, which has the sites that may have got a

@@ -43,7 +43,7 @@ class Name(NamedTuple):
         return f"{self.namespace}/{self.name}"
 
     @classmethod
-    def of(cls, manifest: Object) -> "Name":
+    def of(cls, manifest: Object) -> Name:
         """Return the name of an object as the API server sends it."""
         return cls(manifest["metadata"].get("namespace", ""), manifest["metadata"]["name"])
 

@@ -1,16 +1,11 @@
 """Dependency tracking for incremental translation, such as which Ingresses use which Secrets."""
 
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
-from typing import Generic, TypeVar
 
 from meshlb.config.schema.sites import apply_diff
 
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V", bound=Hashable)
-T = TypeVar("T")
 
-
-class Relation(Generic[K, V]):
+class Relation[K: Hashable, V: Hashable]:
     """A many-to-many relation between keys and values, indexed in both directions.
 
     Attributes:
@@ -40,7 +35,7 @@ class Relation(Generic[K, V]):
         return (key for value in values for key in self.keys_by_value.get(value, ()))
 
 
-def updated(old: Mapping[K, T], updates: Mapping[K, T | None]) -> Mapping[K, T]:
+def updated[K: Hashable, T](old: Mapping[K, T], updates: Mapping[K, T | None]) -> Mapping[K, T]:
     """Return a copy of `old` with `updates` applied, where None deletes a key.
 
     A value that equals its update keeps its identity. If nothing changes, `old` itself is returned.

@@ -10,7 +10,7 @@ refuses one object, or a webhook that hangs for one namespace, holds up no other
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from http import HTTPStatus
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import structlog
 import trio
@@ -26,8 +26,6 @@ from meshlb.kubernetes.kinds import GATEWAY_KINDS, INGRESSES, SERVICES, Name
 from meshlb.kubernetes.mirror import Mirror, summarize_faults
 from meshlb.net.containment import Contained
 from meshlb.records import dataclass
-
-K = TypeVar("K")
 
 MESSAGE_BYTES_MAX: Final = 1_000
 """The longest message of an Event; newer parts of the API accept 1 KiB."""
@@ -276,7 +274,7 @@ def _faults_in(findings: IngressFindings) -> Iterator[tuple[ObjectId, str, str, 
         yield object_id, summary.uids[object_id], reason, message
 
 
-def _reasons_and_messages(
+def _reasons_and_messages[K](
     rejected: Mapping[K, str], notes: Mapping[K, list[str]]
 ) -> Iterator[tuple[K, str, str]]:
     """Yield (object, the Event's `reason`, its message) for each rejection and list of notes."""

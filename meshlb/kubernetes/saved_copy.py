@@ -141,7 +141,7 @@ class SavedCopy:
                 return saved.get("id", ""), objects, float(saved["heard_at"])
         except OSError:
             pass
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             # Do not move the damaged file aside: a Secret in it would then outlive its deletion.
             _log.warning("ignoring a damaged copy of Kubernetes objects", path=str(path))
         return None

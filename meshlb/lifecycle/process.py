@@ -81,7 +81,7 @@ async def run(
     settings: Settings,
     config: ConfigFile,
     *,
-    on_ready: "Callable[[AdminParts], None] | None" = None,
+    on_ready: Callable[[AdminParts], None] | None = None,
 ) -> None:
     """Run a node until it is told to stop, or another process takes over.
 
@@ -134,7 +134,7 @@ async def _run(
     settings: Settings,
     config: ConfigFile,
     *,
-    on_ready: "Callable[[AdminParts], None] | None",
+    on_ready: Callable[[AdminParts], None] | None,
     handoff: NodeHandoff | None,
 ) -> None:
     """Open what lasts as long as the process, run the node, and then wind down."""

@@ -54,7 +54,7 @@ WITNESS_CHECK_EVERY_S: Final = 10.0
 log = structlog.get_logger()
 
 
-async def serve_operators(node: Node, on_ready: "Callable[[AdminParts], None] | None") -> None:
+async def serve_operators(node: Node, on_ready: Callable[[AdminParts], None] | None) -> None:
     """Monitor the node and serve its admin API until cancelled.
 
     `on_ready` is called once both clients and the API are served.
@@ -129,7 +129,7 @@ class _AdminApi:
             task_status=task_status,
         )
 
-    async def _handle_request(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
+    async def _handle_request(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request to the API; until that is built, answer only health probes."""
         if self.is_built.is_set():
             await self._app(scope, receive, send)
@@ -154,7 +154,7 @@ async def _wait_until_needed(witness: Node) -> None:
             return
 
 
-def _member_parts(node: Node) -> "MemberParts":
+def _member_parts(node: Node) -> MemberParts:
     from meshlb.monitoring.facts.member_parts import MemberParts
 
     return MemberParts(
@@ -168,7 +168,7 @@ def _member_parts(node: Node) -> "MemberParts":
     )
 
 
-async def _start_monitoring(node: Node, nursery: trio.Nursery) -> "Monitor":
+async def _start_monitoring(node: Node, nursery: trio.Nursery) -> Monitor:
     await _import_in_thread(MONITORING_MODULES)
     freeze_gc()
     from meshlb.lifecycle.monitoring_wiring import build_monitor
@@ -179,7 +179,7 @@ async def _start_monitoring(node: Node, nursery: trio.Nursery) -> "Monitor":
     return monitor
 
 
-def _admin_parts(node: Node, monitor: "Monitor") -> "AdminParts":
+def _admin_parts(node: Node, monitor: Monitor) -> AdminParts:
     from meshlb.admin.commands.backup import BackupParts
     from meshlb.admin.parts import AdminParts
 

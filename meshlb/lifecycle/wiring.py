@@ -106,7 +106,7 @@ ADDRESSES_FRACTION_MAX = 0.7
 class ProcessParts:
     """The parts of this process that outlive a `Node`, which a failed upgrade replaces."""
 
-    serve_operators: "Callable[[Node], Awaitable[None]]"
+    serve_operators: Callable[[Node], Awaitable[None]]
     """The task that runs the monitoring and serves the admin API."""
     handoff: NodeHandoff | None
     """The handover from the previous process. None if no upgrade has started this process, and also
@@ -126,7 +126,7 @@ class ProcessParts:
     kubernetes: NodeKubernetes
     serving: Serving | None = None
     """The part that serves clients; the first `Node` creates it, and later ones find it paused."""
-    redis_clients: "Sequence[ParkedClient]" = ()
+    redis_clients: Sequence[ParkedClient] = ()
     """The Redis clients that wait for the next `Node`, in this process or in a new one."""
     started_at: float = field(default_factory=time.monotonic)
     """When the process started, in monotonic seconds; `uptime_s` is counted from here."""
@@ -340,7 +340,7 @@ class Node:
         slow_start.peers.bind(shared)
         slow_start.on_change.subscribe(shared.send_changes)
 
-    def _open_values(self) -> "NodeValues | None":
+    def _open_values(self) -> NodeValues | None:
         """Return the replicated values; None if there is neither a cluster nor Redis data."""
         redis_settings = self.settings.redis
         if self.settings.cluster is None and (
@@ -362,7 +362,7 @@ class Node:
             on_unusable=self.parts.directory.on_unusable,
         )
 
-    def _new_certificates(self, values: "NodeValues | None") -> NodeCertificates:
+    def _new_certificates(self, values: NodeValues | None) -> NodeCertificates:
         certificates = NodeCertificates(
             self.parts.directory.path,
             self.mesh,
@@ -374,7 +374,7 @@ class Node:
         certificates.use_settings(self.settings)
         return certificates
 
-    def _new_config_pusher(self, values: "NodeValues | None") -> "ConfigPusher | None":
+    def _new_config_pusher(self, values: NodeValues | None) -> ConfigPusher | None:
         """Return what applies pushed configuration; None on a witness, or without a cluster."""
         cluster = self.settings.cluster
         if cluster is None or cluster.witness or values is None:
@@ -395,7 +395,7 @@ class Node:
         new_addresses = NewAddressCheck(self.mesh, self.addresses.addresses)
         return ConfigPusher(pushed_config, self.mesh, self.releases, new_addresses)
 
-    def _new_rotator(self, values: "NodeValues | None") -> "CredentialRotator | None":
+    def _new_rotator(self, values: NodeValues | None) -> CredentialRotator | None:
         if self.config_pusher is None or values is None:
             return None
         from meshlb.node.config.rotations import CredentialRotator

@@ -41,7 +41,7 @@ class MoveSum(NamedTuple):
         """The pool, the backend and the reason."""
         return self.pool, self.backend, self.reason
 
-    def plus(self, other: "MoveSum") -> "MoveSum":
+    def plus(self, other: MoveSum) -> MoveSum:
         """Return the sum of this one and another with the same cause."""
         return self._replace(
             first_at=min(self.first_at, other.first_at),

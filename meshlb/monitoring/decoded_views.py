@@ -14,19 +14,17 @@ from dataclasses import MISSING, fields, is_dataclass
 from enum import EnumType
 from functools import cache
 from types import UnionType
-from typing import Any, TypeVar, cast, get_args, get_origin
+from typing import Any, cast, get_args, get_origin
 
 from meshlb.views import KeepsJson
 
-V = TypeVar("V")
 
-
-def decode(view: type[V], json_object: Mapping[str, Any]) -> V:
+def decode[V](view: type[V], json_object: Mapping[str, Any]) -> V:
     """Return a JSON object as an instance of `view`."""
     return cast("V", _decoder(view)(json_object))
 
 
-def decode_each(view: type[V], json_array: Iterable[Mapping[str, Any]]) -> list[V]:
+def decode_each[V](view: type[V], json_array: Iterable[Mapping[str, Any]]) -> list[V]:
     """Return the objects of a JSON array as instances of `view`."""
     return [decode(view, json_object) for json_object in json_array]
 

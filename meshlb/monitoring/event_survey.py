@@ -107,7 +107,7 @@ class EventSurvey:
             try:
                 packed = zlib.decompressobj().decompress(content, REPORT_BYTES_MAX)
                 reports[name] = _REPORT_CODEC.unpack(packed)
-            except (ValueError, zlib.error):
+            except ValueError, zlib.error:
                 unreadable[name] = "its answer cannot be read"
             await trio.lowlevel.checkpoint()
         missing = self._reasons_for_silence() | unreadable

@@ -404,7 +404,7 @@ def _without_replays(events: Iterable[LoggedEvent]) -> Iterator[LoggedEvent]:
     for entry in events:
         try:
             set_at = datetime.fromisoformat(entry.fields["at"]).timestamp()
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             # Without a time in `at`, the event is not about an override.
             yield entry
             continue

@@ -153,7 +153,7 @@ def restore_moves(
     starts = [entry for entry in events.all() if entry.event == "node started"]
     try:
         moves.inherit(handed_over or HistoryFile(data_dir / MOVES_FILE).load())
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # The file is missing or damaged. Releases up to 0.9.1 keep events, but count no moves.
         lacks_moves = bool(starts)
     else:

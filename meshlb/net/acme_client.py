@@ -16,7 +16,7 @@ import time
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import requests
 import structlog
@@ -61,7 +61,6 @@ SHORT_LIVED_PROFILE: Final = "shortlived"
 """The profile of certificates that live for some days: the only one for which Let's Encrypt accepts
 IP addresses."""
 
-T = TypeVar("T")
 
 _log = structlog.get_logger("meshlb.certificates")
 
@@ -298,7 +297,7 @@ class AuthorityClient:
         except messages.Error as problem:
             if _error_type(problem) in ("rateLimited", "badNonce"):
                 raise
-        except (errors.ConflictError, errors.ClientError):
+        except errors.ConflictError, errors.ClientError:
             pass
         return None
 
@@ -431,7 +430,7 @@ class AuthorityClient:
             lambda: self._network.post(url, message, new_nonce_url=nonce_url)
         )
 
-    def _retry_bad_nonce(self, send: Callable[[], T]) -> T:
+    def _retry_bad_nonce[T](self, send: Callable[[], T]) -> T:
         """Send a request, and retry while the authority rejects its nonce."""
         for _ in range(NONCE_ATTEMPTS_MAX - 1):
             try:
@@ -496,7 +495,7 @@ def certificate_id(chain: bytes) -> str:
     try:
         certificate = x509.load_pem_x509_certificates(chain)[0]
         issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
-    except (ValueError, x509.ExtensionNotFound):
+    except ValueError, x509.ExtensionNotFound:
         return ""
     serial = certificate.serial_number
     # The serial number is encoded as in DER: with a leading zero byte if its top bit is set.
@@ -512,7 +511,7 @@ def parse_retry_after(retry_after: str | None, now: float) -> float | None:
         return float(retry_after)
     try:
         return max(0.0, unix_time_of(retry_after) - now)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

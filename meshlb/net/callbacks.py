@@ -2,19 +2,17 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import trio
 
-T = TypeVar("T")
-
-CallbackOperation: TypeAlias = Callable[[Callable[[T | Exception], None]], None]
+type CallbackOperation[T] = Callable[[Callable[[T | Exception], None]], None]
 """A function that starts an operation. It takes a callback, to which it passes the result or an
 exception.
 """
 
 
-async def await_callbacks(operations: Sequence[CallbackOperation[T]]) -> list[T | Exception]:
+async def await_callbacks[T](operations: Sequence[CallbackOperation[T]]) -> list[T | Exception]:
     """Start all `operations`, and return their results or exceptions, in the same order.
 
     Each operation has to call its callback once, and may do so before it returns.
@@ -37,7 +35,7 @@ async def await_callbacks(operations: Sequence[CallbackOperation[T]]) -> list[T 
     return results
 
 
-async def answer_of(operation: CallbackOperation[T]) -> T:
+async def answer_of[T](operation: CallbackOperation[T]) -> T:
     """Start `operation`, and return the result that it passes to its callback.
 
     The operation has to call the callback once, and may do so before it returns.

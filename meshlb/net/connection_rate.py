@@ -27,7 +27,7 @@ def key_of_address(client: bytes) -> bytes:
     try:
         # This takes a tenth of the time of `ip_address`, so no cache is needed.
         packed = socket.inet_pton(AF_INET6 if b":" in client else AF_INET, client.decode())
-    except (OSError, ValueError):  # It may be a valid address with a zone, such as `%eth0`.
+    except OSError, ValueError:  # It may be a valid address with a zone, such as `%eth0`.
         address = parse_address(client)
         if address is None:
             return client[:KEY_BYTES_MAX]

@@ -28,7 +28,7 @@ the commits of the stores. Where other code calls their functions, these are mar
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial, wraps
-from typing import Any, Final, ParamSpec, Protocol, Self, TypeVar, TypeVarTuple
+from typing import Any, Final, Protocol, Self
 
 import trio
 
@@ -40,10 +40,6 @@ PAUSE_S_MAX: Final = 30.0
 task has run for `PAUSE_S_MAX`.
 """
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
-
 
 class FatalError(BaseException):
     """Ends the process, because continuing after its `__cause__` could break a guarantee.
@@ -52,7 +48,7 @@ class FatalError(BaseException):
     """
 
 
-def fatal(part: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def fatal[**P, T](part: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Return a decorator that turns each exception of a function into a `FatalError`.
 
     It is for functions that must not be left half done. `part` names their subsystem.
@@ -100,7 +96,9 @@ def abort_callback_owner(callback: object) -> None:
         report_bug("callbacks")
 
 
-def call_each(part: str, callbacks: Iterable[Callable[[*Ts], object]], *arguments: *Ts) -> None:
+def call_each[*Ts](
+    part: str, callbacks: Iterable[Callable[[*Ts], object]], *arguments: *Ts
+) -> None:
     """Call all `callbacks`, even if some of them raise."""
     for callback in callbacks:
         try:
@@ -142,7 +140,7 @@ async def run_once(part: str, job: Callable[..., Awaitable[object]], *arguments:
         await job(*arguments)
 
 
-async def run_or_abort(
+async def run_or_abort[*Ts](
     owner: Abortable, job: Callable[[*Ts], Awaitable[object]], *arguments: *Ts
 ) -> None:
     """Await `job`; its exception is reported as a bug, and ends `owner`."""

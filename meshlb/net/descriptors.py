@@ -110,7 +110,7 @@ def raise_limit() -> None:
     soft, new_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, new_limit))
-    except (OSError, ValueError):  # ValueError: the system call fails with EPERM.
+    except OSError, ValueError:  # ValueError: the system call fails with EPERM.
         new_limit = soft
     if new_limit != resource.RLIM_INFINITY and new_limit < DESCRIPTORS_MIN:
         raise DescriptorError(

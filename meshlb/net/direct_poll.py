@@ -158,7 +158,7 @@ def _find_trio_internals() -> _TrioInternals | None:
             runner.deadlines.next_deadline,
             runner.waiting_for_idle,
         )
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None
 
 

@@ -105,7 +105,7 @@ class FdChannel:
         except (OSError, trio.ClosedResourceError) as error:
             raise HandOverError(f"the other process is gone: {error}") from error
 
-    async def _send_all(self, content: bytes, fds: "array.array[int]") -> None:
+    async def _send_all(self, content: bytes, fds: array.array[int]) -> None:
         ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, fds)] if fds else []
         unsent = memoryview(content)
         while unsent:

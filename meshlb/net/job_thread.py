@@ -11,7 +11,7 @@ again.
 import os
 from collections import deque
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import trio
 
@@ -21,10 +21,8 @@ from meshlb.net.reactor import Reactor
 TRY_AGAIN_S: Final = 1.0
 """The pause before another attempt to start the thread, if the system had none to spare."""
 
-T = TypeVar("T")
 
-
-class JobThread(Generic[T]):
+class JobThread[T]:
     """Runs jobs in a thread, one after the other, for as long as a task is in `run`.
 
     Attributes:
@@ -105,7 +103,7 @@ class JobThread(Generic[T]):
             on_result(result)
 
 
-class CommitThread(JobThread[T]):
+class CommitThread[T](JobThread[T]):
     """The thread for the disk commits of a store. An exception in it ends the process."""
 
     @fatal("the commits of the stores")

@@ -88,7 +88,7 @@ class _CpuReading(NamedTuple):
     at: float
     cpu_s: float
 
-    def busy_since(self, earlier: "_CpuReading") -> float:
+    def busy_since(self, earlier: _CpuReading) -> float:
         """Return the part of a core that the process has used since the `earlier` reading."""
         # A late reading can be followed by the next one almost at once, hence the lower bound.
         elapsed_s = max(self.at - earlier.at, EVICT_AGAIN_S)

@@ -34,7 +34,7 @@ import math
 import select
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, cast
 
 import trio
 
@@ -94,7 +94,6 @@ SLOW_ALARMS_S: Final = 0.25
 """If alarms have run for longer than this, trio's tasks get up to this long. On a starved machine
 alarms are always due again, so tasks would otherwise advance only one step per batch."""
 
-A = TypeVar("A", bound=Abortable)
 
 Handler = Callable[[int], None]
 """A function that is called with the event mask of a descriptor.
@@ -385,7 +384,9 @@ class Reactor:
         if self._sleep_scope is not None:
             self._sleep_scope.cancel()
 
-    def for_each_in_batches(self, subjects: Iterable[A], action: Callable[[A], None]) -> None:
+    def for_each_in_batches[A: Abortable](
+        self, subjects: Iterable[A], action: Callable[[A], None]
+    ) -> None:
         """Call `action` for each of `subjects`, without stalling the process if there are many.
 
         The first `HANG_UPS_PER_BATCH_MAX` calls are made at once, the others by the `scheduler`

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from enum import IntEnum
 from time import perf_counter
-from typing import Final, Protocol, TypeVar, cast
+from typing import Final, Protocol, cast
 
 import trio
 
@@ -47,7 +47,6 @@ long.
 HANG_UPS_MAX: Final = 128
 """The most disconnects of queued clients that are handled in a round."""
 
-T = TypeVar("T")
 Step = Callable[[], None]
 """A piece of work. If it raises, the object that it is a method of is aborted."""
 
@@ -150,7 +149,7 @@ class Scheduler:
             self._reactor.call_after_batch(self._run_round)
             self.is_idle, self._busy_since = False, trio.current_time()
 
-    async def run(self, work: Callable[[], T], stage: Stage) -> T:
+    async def run[T](self, work: Callable[[], T], stage: Stage) -> T:
         """Call `work` now or in a later round, and return its result.
 
         It is not called after a cancellation. The task's time-outs from `own_time`, which are meant

@@ -82,7 +82,7 @@ class SocketChannel(Protocol):
         ...
 
 
-def close_in_batches(streams: "Sequence[ReactorStream]") -> None:
+def close_in_batches(streams: Sequence[ReactorStream]) -> None:
     """Close streams of one reactor: the first few at once, the others after later batches."""
     if streams:
         streams[0]._reactor.for_each_in_batches(streams, lambda stream: stream.close())
@@ -214,7 +214,7 @@ class ReactorStream:
         self._interest = interest
         self._reactor.register(self.fd, self.handler, interest)
 
-    def take_over(self, other: "ReactorStream") -> None:
+    def take_over(self, other: ReactorStream) -> None:
         """Take the registration, socket and backlog of `other`, which must not be used again."""
         self._interest = other._interest
         self.backlog = other.backlog

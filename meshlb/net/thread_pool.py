@@ -3,7 +3,7 @@
 import socket
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -14,8 +14,6 @@ from meshlb.net.reactor import Reactor
 
 IDLE_CHECK_S: Final = 10.0
 """How often each thread is checked; it ends if it has no job then."""
-
-T = TypeVar("T")
 
 
 class _PooledThread(JobThread[object]):
@@ -37,7 +35,7 @@ class JobThreadPool:
         self._waiting: dict[Callable[[Any], None], Callable[[], object]] = {}
         """The jobs that have no thread yet, by their callbacks, oldest first."""
 
-    def submit(self, job: Callable[[], T], on_result: Callable[[T | Exception], None]) -> None:
+    def submit[T](self, job: Callable[[], T], on_result: Callable[[T | Exception], None]) -> None:
         """Run `job` in a thread; the reactor calls `on_result` with what it returns or raises.
 
         The callback also identifies the job, for `withdraw`. If the callback raises, the object
@@ -107,7 +105,7 @@ class JobThreadPool:
             job = partial(_result_or_error, self._waiting.pop(on_result))
             thread.submit(job, partial(self._deliver, thread, on_result))
 
-    def _deliver(
+    def _deliver[T](
         self, thread: JobThread[object], on_result: Callable[[T], None], result: T
     ) -> None:
         self._give_next_job(thread)
@@ -117,7 +115,7 @@ class JobThreadPool:
             abort_callback_owner(on_result)
 
 
-def _result_or_error(job: Callable[[], T]) -> T | Exception:
+def _result_or_error[T](job: Callable[[], T]) -> T | Exception:
     try:
         return job()
     except Exception as error:

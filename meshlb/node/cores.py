@@ -31,5 +31,5 @@ def _quotas(proc: Path, cgroups: Path) -> Iterator[float]:
                 period = (group / "cpu.cfs_period_us").read_text()
             if quota != "max" and int(quota) > 0:  # "No limit" is "max", or -1 in version 1.
                 yield int(quota) / int(period)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue  # The root group has no quota.

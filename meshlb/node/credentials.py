@@ -41,9 +41,9 @@ class NodeSecrets:
     """The password for Redis clients; None if they need none."""
     named_tokens: tuple[AdminToken, ...] = ()
     """The admin tokens that have a name, and the old tokens whose rotation is not finished."""
-    admin_tls: "AdminTls | None" = field(default=None, repr=False)
+    admin_tls: AdminTls | None = field(default=None, repr=False)
     """The admin API's certificate and its checks of client certificates; None if it has no TLS."""
-    redis_tls: "RedisTls | None" = field(default=None, repr=False)
+    redis_tls: RedisTls | None = field(default=None, repr=False)
     """The TLS settings of the Redis port, if it has any."""
     old_password_digest: bytes | None = field(default=None, repr=False)
     """The SHA-256 of the previous Redis password, which works until its rotation is finished."""
@@ -121,7 +121,7 @@ class NodeSecrets:
         )
 
 
-def _admin_tls(settings: Settings) -> "AdminTls | None":
+def _admin_tls(settings: Settings) -> AdminTls | None:
     if settings.admin.tls is None:
         return None
     from meshlb.net.admin_port.tls import AdminTls  # Slow to import, and many nodes never need it.
@@ -129,7 +129,7 @@ def _admin_tls(settings: Settings) -> "AdminTls | None":
     return AdminTls.read(settings)
 
 
-def _redis_tls(settings: Settings) -> "RedisTls | None":
+def _redis_tls(settings: Settings) -> RedisTls | None:
     if settings.redis is None or settings.redis.tls is None:
         return None
     from meshlb.redis.clients.tls import RedisTls

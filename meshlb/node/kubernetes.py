@@ -74,7 +74,7 @@ class NodeKubernetes:
 
                 self._gateway_services = services.GatewayServices(mirror, settings)
 
-    def _open_pods(self) -> "ServicePods":
+    def _open_pods(self) -> ServicePods:
         """Create `mirror` and the index of pods on first use, and let `run` begin to watch."""
         if self._pods is None:
             from meshlb.kubernetes.api import Api
@@ -99,7 +99,7 @@ class NodeKubernetes:
             nursery.start_soon(keep_running, "Kubernetes watches", pods.mirror.run)
             await keep_running("Kubernetes pods", self._follow_pods, pods)
 
-    async def _follow_pods(self, pods: "ServicePods") -> None:
+    async def _follow_pods(self, pods: ServicePods) -> None:
         while True:
             self._changed_services = self._changed_services or await pods.changed()
             self._on_pods_changed.notify(self._changed_services)

@@ -234,7 +234,7 @@ class ListeningSockets:
                 sock.close()
 
 
-def _bind_cluster_ports(address: Address, old_sockets: "_InheritedSockets") -> Sequence[socket]:
+def _bind_cluster_ports(address: Address, old_sockets: _InheritedSockets) -> Sequence[socket]:
     """Bind the cluster's UDP and TCP socket, sharing the port with old sockets that overlap."""
     if old_sockets.overlapping(address):
         return [old_sockets.bind(address, kind) for kind in (SOCK_DGRAM, SOCK_STREAM)]

@@ -55,7 +55,7 @@ class Readiness(ServingFacts):
     serving: Serving
     addresses: FloatingAddresses
     """The floating addresses; their `is_away` says that an operator has drained the node."""
-    voting: "NodeValues | None"
+    voting: NodeValues | None
     """This node's part in the voting on replicated data, such as Redis keys; None if none."""
     kubernetes: NodeKubernetes
     absent: AbsentAddresses

@@ -55,7 +55,7 @@ def _last_write_ms(folder: Path) -> int:
     """Return when a file in `folder` was last written, by the wall clock then; 0 if unknown."""
     try:
         return max(file.lstat().st_mtime_ns for file in folder.iterdir()) // 1_000_000
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

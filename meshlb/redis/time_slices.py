@@ -11,7 +11,7 @@ import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Generator, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -44,8 +44,6 @@ QUEUED_JOBS_MAX: Final = 1_024
 
 Job = Iterator[None]
 """A job, which is executed by iterating over it. Each item that it yields ends one step."""
-
-T = TypeVar("T")
 
 
 class JobQueue:
@@ -174,7 +172,7 @@ class TaskPace:
             self._slice_ends_at = time.perf_counter() + TIME_SLICE_S_MAX
 
 
-async def run_in_time_slices(steps: Generator[ExternalWait | None, None, T]) -> T:
+async def run_in_time_slices[T](steps: Generator[ExternalWait | None, None, T]) -> T:
     """Run the generator `steps` to its end, in time slices, and return its result."""
     pace = TaskPace()
     try:
@@ -187,7 +185,7 @@ async def run_in_time_slices(steps: Generator[ExternalWait | None, None, T]) -> 
         steps.close()
 
 
-async def for_each_concurrently(
+async def for_each_concurrently[T](
     items: Collection[T], work: Callable[[T], Awaitable[None]], *, at_a_time: int
 ) -> None:
     """Call `work` for each item, with at most `at_a_time` calls running concurrently.
@@ -214,7 +212,7 @@ async def for_each_concurrently(
         raise errors[0]
 
 
-def in_batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
+def in_batches[T](items: Sequence[T]) -> Iterator[Sequence[T]]:
     """Yield `items` in batches, each small enough to be processed in one time slice."""
     for start in range(0, len(items), STEPS_PER_SLICE):
         yield items[start : start + STEPS_PER_SLICE]

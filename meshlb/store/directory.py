@@ -13,7 +13,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 import structlog
 
@@ -41,10 +41,10 @@ class StoreDirectory:
 
     def __init__(
         self,
-        lasting: "Path | StateFolder | None",
+        lasting: Path | StateFolder | None,
         *,
         inherited: Path | None = None,
-        on_unusable: "OnUnusable" = None,
+        on_unusable: OnUnusable = None,
     ) -> None:
         """Use the `lasting` directory, or else a temporary one.
 
@@ -114,7 +114,6 @@ def _create_temporary_directory() -> Path:
 
 _log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 
 OnUnusable = Literal["stop", "empty"] | None
 """What to do with an unusable store: `empty` starts with an empty one; anything else raises."""
@@ -135,7 +134,7 @@ def open_pins(data_dir: Path, owner: Owner, *, on_unusable: OnUnusable) -> LmdbP
     )
 
 
-def open_or_replace(
+def open_or_replace[T](
     open_store: Callable[[], T],
     directory: Path,
     *other_files: str,

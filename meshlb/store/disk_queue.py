@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 import trio
@@ -34,7 +34,6 @@ WAITERS_MAX: Final = 4_096
 _COMPONENT: Final = "files in data_dir"
 """The name under which a bug in a job or a callback is reported."""
 
-T = TypeVar("T")
 
 _log = structlog.get_logger(__name__)
 
@@ -66,7 +65,7 @@ class DiskQueue:
         """The jobs that have raised an exception; they run again with the next batch."""
         self._is_running = self._is_hung = False
 
-    def submit(
+    def submit[T](
         self, key: Hashable, job: Callable[[], T], on_result: Callable[[T], object] = lambda _: None
     ) -> None:
         """Run `job` in a thread, and pass its result to `on_result` in the event loop.
@@ -83,7 +82,7 @@ class DiskQueue:
                 on_result(job())
 
     @contextmanager
-    def _retry_on_failure(
+    def _retry_on_failure[T](
         self, key: Hashable, job: Callable[[], T], on_result: Callable[[T], object]
     ) -> Iterator[None]:
         """Report an exception in the block as a bug, and keep the job for another try."""

@@ -19,7 +19,7 @@ import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import lmdb
 
@@ -46,7 +46,6 @@ TABLES_MAX = 8
 The store of pins has the most: `meta`, `names`, and two stick tables of three databases each.
 """
 
-T = TypeVar("T")
 
 CommitFailure = lmdb.Error | None
 """Why a commit has failed; None if it has succeeded."""
@@ -176,7 +175,7 @@ class Environment:
             self._shared_reader.abort()
             self._shared_reader = None
 
-    def write(self, action: Callable[[Any], T], *, is_reported: bool = True) -> T:
+    def write[T](self, action: Callable[[Any], T], *, is_reported: bool = True) -> T:
         """Run `action` in one write transaction, and again with a larger map if the map is full.
 
         `on_write` is called afterwards, unless `is_reported` is False.
@@ -195,7 +194,7 @@ class Environment:
                 self.on_write.notify(committed)
         return result
 
-    def _write(self, action: Callable[[Any], T]) -> T:
+    def _write[T](self, action: Callable[[Any], T]) -> T:
         while True:
             try:
                 with self.lmdb.begin(write=True) as transaction:

@@ -13,7 +13,7 @@ import secrets
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import structlog
 
@@ -101,10 +101,8 @@ NO_CLUSTER: Final = ClusterLabel(bytes(CLUSTER_LABEL_BYTES))
 
 _log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 
-
-class ClusterFile(Generic[T]):
+class ClusterFile[T]:
     """A state file that holds one value, which belongs to one cluster.
 
     The file consists of a magic line, the cluster's label (a hash of its name), and the packed
@@ -349,10 +347,8 @@ def keyring_file(data_dir: Path | None, label: ClusterLabel) -> KeyringFile:
 OVERRIDES_FILE: Final = "overrides"
 MEMBERS_FILE: Final = "members"
 
-M = TypeVar("M", Override, MemberUpdate)
 
-
-def _messages_file(
+def _messages_file[M: (Override, MemberUpdate)](
     data_dir: Path | None,
     name: str,
     label: ClusterLabel,

@@ -224,7 +224,7 @@ def check_owner(directory: Path, owner: Owner, *, contents: str = PINS) -> None:
     if saved_text is not None and (directory / DATA_FILE).exists():
         try:
             saved = Owner(**tomllib.loads(saved_text.decode()))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             set_file_aside(path, "it does not name a cluster and a node")
             saved = owner
         if saved.cluster != owner.cluster:

@@ -64,7 +64,7 @@ class KnownFolder:
     origin: Origin
 
     @classmethod
-    def at(cls, path: Path) -> "KnownFolder | None":
+    def at(cls, path: Path) -> KnownFolder | None:
         """Return the state folder at `path`; None if there is none that this process may read."""
         if (origin := _read_origin(path)) is None:
             return None
@@ -304,7 +304,7 @@ def _last_used_at(folder: KnownFolder) -> float:
     """Return when a file of the folder was last written; now, if that cannot be found out."""
     try:
         return max(path.lstat().st_mtime for path in folder.path.iterdir())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return time.time()
 
 
@@ -402,7 +402,7 @@ def _rename_all(renames: list[tuple[Path, Path]]) -> None:
 def _read_origin(folder: Path) -> Origin | None:
     try:
         return Origin(*map(str, json.loads((folder / ORIGIN_FILE).read_bytes())))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
 
 

@@ -4,7 +4,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import httpx
 import trio
@@ -22,8 +22,6 @@ CONNECTION_ERRORS: Final = (
     trio.TooSlowError,
 )
 """All errors that a failing node or backend can cause at a client."""
-
-N = TypeVar("N")
 
 
 class ClientSession:
@@ -78,6 +76,6 @@ class RequestPacer:
         await trio.sleep_until(send_at)
 
 
-def pick_other_node(nodes: Sequence[N], previous: N | None) -> N:
+def pick_other_node[N](nodes: Sequence[N], previous: N | None) -> N:
     """Return a random node to reconnect to, other than the previous one if there is a choice."""
     return random.choice([node for node in nodes if node != previous] or nodes)

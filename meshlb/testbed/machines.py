@@ -228,7 +228,7 @@ class DrillMachines:
             try:
                 response = await http.get("http://localhost/v1/status", timeout=RESPONSE_TIMEOUT_S)
                 return dict(response.json())
-            except (httpx.HTTPError, ValueError):
+            except httpx.HTTPError, ValueError:
                 return {}
 
     async def responds_at(self, address: str) -> bool:

@@ -136,7 +136,7 @@ class TunnelPlan:
         take_back: called by the C code if it cannot connect.
     """
 
-    owner: "OwnedTunnels"
+    owner: OwnedTunnels
     listener: TunnelListener
     backend: Backend
     tunnels: Sequence[NativeClient]
@@ -180,7 +180,7 @@ class TunnelPlan:
     )
 
     def __init__(
-        self, owner: "OwnedTunnels", params: TunnelParams, backend: Backend, is_logged: bool
+        self, owner: OwnedTunnels, params: TunnelParams, backend: Backend, is_logged: bool
     ) -> None:
         self.owner = owner
         self.params = params

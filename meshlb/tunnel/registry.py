@@ -147,7 +147,7 @@ class Tunnels:
         counters: ProxyCounters,
         table: StickTable,
         table_now: Callable[[], float],
-        find_pool: Callable[[PoolName], "Pool | None"],
+        find_pool: Callable[[PoolName], Pool | None],
     ) -> None:
         self.counters = counters
         self.rooms = RoomRegister(find_pool)

@@ -52,7 +52,7 @@ class RoomBackend(NamedTuple):
     """The IP address, if `address` has a host name."""
 
     @classmethod
-    def at(cls, backend: Backend, key: SessionKey, rule: str, ttl_s: float) -> "RoomBackend":
+    def at(cls, backend: Backend, key: SessionKey, rule: str, ttl_s: float) -> RoomBackend:
         """Return the room backend of a connection to `backend`, which may be an endpoint."""
         configured_backend = backend.configured_backend
         ip = backend.ip if isinstance(backend, Endpoint) else ""
@@ -89,7 +89,7 @@ class RoomRegister:
         on_reports_pending: called when `take_reports` has something to report again.
     """
 
-    def __init__(self, find_pool: Callable[[PoolName], "Pool | None"]) -> None:
+    def __init__(self, find_pool: Callable[[PoolName], Pool | None]) -> None:
         self.backend_of: dict[object, RoomBackend] = {}
         self.unanswered_writes: dict[object, float] = {}
         self.find_pool = find_pool

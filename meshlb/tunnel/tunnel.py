@@ -106,7 +106,7 @@ class _TappedHandler:
     bypassing the tap.
     """
 
-    end: "TunnelEnd"
+    end: TunnelEnd
 
     def __call__(self, event: int) -> None:
         self.end.on_event(event)
@@ -144,8 +144,8 @@ class TunnelEnd(ReactorStream):
         "tunnel",
     )
 
-    peer: "TunnelEnd"
-    tunnel: "Tunnel"
+    peer: TunnelEnd
+    tunnel: Tunnel
     is_bulky: bool
     moved_bytes: int
     _tap: Tap | None
@@ -476,7 +476,7 @@ class TunnelParams:
     A hot upgrade sends the parameters of each tunnel to the next process.
     """
 
-    backend: "Backend"
+    backend: Backend
     """The backend, which counts the tunnels as its connections."""
     ttl_s: float
     """The idle lifetime of the session's pins (stick-table entries)."""
@@ -486,7 +486,7 @@ class TunnelParams:
     """Seconds without a byte in either direction after which a tunnel is closed."""
     is_websocket: bool
     """Whether the bytes are WebSocket frames."""
-    listener: "TunnelListener"
+    listener: TunnelListener
     """The listener, which is notified once for each tunnel that has ended."""
     labels: str = ""
     """The labels, `pool/backend/route`, under which the outcome is counted.
@@ -515,11 +515,11 @@ class TunnelListener(Hashable, Protocol):
         """Count one more tunnel of this listener."""
         ...
 
-    def count_bytes(self, backend: "Backend", up_bytes: int, down_bytes: int) -> None:
+    def count_bytes(self, backend: Backend, up_bytes: int, down_bytes: int) -> None:
         """Count further bytes of one of its tunnels."""
         ...
 
-    def count_use(self, backend: "Backend", figure: str, count: int) -> None:
+    def count_use(self, backend: Backend, figure: str, count: int) -> None:
         """Add to a statistic that rollouts compare between backends.
 
         `figure` is `websockets`, `dropped` (WebSockets whose end the backend has initiated) or
@@ -557,27 +557,27 @@ class TunnelRegistry(Protocol):
     """The part of the registry that a tunnel needs."""
 
     @property
-    def counters(self) -> "ProxyCounters":
+    def counters(self) -> ProxyCounters:
         """The counters of the process."""
         ...
 
-    def add_event_flags(self, tunnel: "Tunnel", event_flags: int) -> None:
+    def add_event_flags(self, tunnel: Tunnel, event_flags: int) -> None:
         """Add event flags (see `outcome_flags`) to those that decide the outcome of `tunnel`."""
         ...
 
-    def count_outcome(self, tunnel: "Tunnel") -> bool:
+    def count_outcome(self, tunnel: Tunnel) -> bool:
         """Count `tunnel` as served or failed; return False if no outcome was left to count."""
         ...
 
-    def renew(self, tunnel: "Tunnel") -> None:
+    def renew(self, tunnel: Tunnel) -> None:
         """Keep the pin of `tunnel` alive."""
         ...
 
-    def reroute(self, tunnel: "Tunnel") -> None:
+    def reroute(self, tunnel: Tunnel) -> None:
         """Have `tunnel` closed, because a reload has given its route another pool."""
         ...
 
-    def release(self, tunnel: "Tunnel") -> None:
+    def release(self, tunnel: Tunnel) -> None:
         """Remove `tunnel`, which has ended."""
         ...
 

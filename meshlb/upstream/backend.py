@@ -200,7 +200,7 @@ class Backend:
 
     # The C code reads these slots; see `proxy/native/slots.h`.
     name: BackendName
-    configured_backend: "Backend"
+    configured_backend: Backend
     accepts_pinned: bool
     has_many_endpoints: bool
     proxy_protocol: ProxyVersion | None

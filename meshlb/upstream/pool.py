@@ -80,7 +80,7 @@ class PoolSummary(NamedTuple):
     """Whether a session key may be in a SOAP message."""
 
 
-def _assume_gone(pool: "Pool", unknown: UnknownBackend) -> None:
+def _assume_gone(pool: Pool, unknown: UnknownBackend) -> None:
     """Treat the unknown backend as gone. This is the default for `identify` of a `Pool`."""
     pool.unknown.end_search(unknown.name, gone_before=math.inf)
 
@@ -111,8 +111,8 @@ class Pool:
 
     zone: str | None = None
     has_tcp_clients: bool = False
-    versions: "Sequence[Pool]" = ()
-    partners: "Sequence[Pool]" = ()
+    versions: Sequence[Pool] = ()
+    partners: Sequence[Pool] = ()
 
     def __init__(
         self,
@@ -122,12 +122,12 @@ class Pool:
         *,
         on_failure: Callable[[Backend], None],
         make_backend: MakeBackend = lambda pool, settings: Backend(settings),
-        identify: "Callable[[Pool, UnknownBackend], None]" = _assume_gone,
+        identify: Callable[[Pool, UnknownBackend], None] = _assume_gone,
         meets_tls: bool = False,
         takes_connections: bool = False,
         group: Sequence[PoolName] = (),
         group_ttl_s: float = 0.0,
-        before: "Pool | None" = None,
+        before: Pool | None = None,
         tls: UpstreamTls | None = None,
     ) -> None:
         """Build a pool; nothing changes for `before` until `replace` is called.
@@ -210,7 +210,7 @@ class Pool:
         """Whether the pool balances by the `pin_count` of its backends."""
         return self.settings.balance == "least-sessions" and bool(self.rules)
 
-    def _make_policy(self, context: PoolContext, old_pool: "Pool | None") -> Policy:
+    def _make_policy(self, context: PoolContext, old_pool: Pool | None) -> Policy:
         if not self.counts_pins:
             return _choose_policy(self.settings, old_pool, context.find_offset)
         backends = self.backends
@@ -230,7 +230,7 @@ class Pool:
             bool(self.chooser.issued_keys.soap_names),
         )
 
-    def _make_connector(self, context: PoolContext, old_pool: "Pool | None") -> Connector:
+    def _make_connector(self, context: PoolContext, old_pool: Pool | None) -> Connector:
         """Return a new connector; it keeps the session counts of `old_pool` if both are sticky."""
         meter = old_pool.connector.meter if old_pool and old_pool.rules and self.rules else None
         return Connector(
@@ -282,7 +282,7 @@ class Pool:
             self._probe_tls = (self.tls or UpstreamTls(unverified, pool=self.name)).for_http1()
         return self._probe_tls if scheme == "https" else None
 
-    def _make_backends(self, old_pool: "Pool | None") -> dict[BackendName, Backend]:
+    def _make_backends(self, old_pool: Pool | None) -> dict[BackendName, Backend]:
         """Return the backends by name, reusing the unchanged ones of `old_pool`."""
         # If the connection settings differ, the old backends' idle connections must not be used.
         connects_alike = old_pool is not None and self._connects_like(old_pool)
@@ -305,7 +305,7 @@ class Pool:
         states = {backend.admin_state for backend in self.backends.values()}
         return states == {BackendState.MAINTENANCE}
 
-    def pools_sharing_backend(self, backend: BackendName) -> "list[Pool]":
+    def pools_sharing_backend(self, backend: BackendName) -> list[Pool]:
         """Return this pool, and its partners that have a backend of this name."""
         return [self, *(partner for partner in self.partners if backend in partner.backends)]
 
@@ -332,7 +332,7 @@ class Pool:
             if backend.capacity is not None
         }
 
-    def _connects_like(self, other: "Pool") -> bool:
+    def _connects_like(self, other: Pool) -> bool:
         """Return whether both pools connect to backends in the same way."""
         ours = self.settings
         theirs = other.settings
@@ -404,7 +404,7 @@ class Pool:
         self._cookie_secrets = cookie_secrets
         self.chooser.hasher.secret = key_secret
 
-    def init_room_names(self, group: Sequence[PoolSettings], old_pool: "Pool | None") -> None:
+    def init_room_names(self, group: Sequence[PoolSettings], old_pool: Pool | None) -> None:
         """Work out the form in which all shared rules hash room names; see `room_names`.
 
         `group` has the settings of all pools that share sessions with this one.
@@ -435,7 +435,7 @@ class Pool:
             if settings.name in current and _is_same_backend(current[settings.name], settings)
         }
 
-    def _short_cookies_set_before(self, old_pool: "Pool | None") -> float:
+    def _short_cookies_set_before(self, old_pool: Pool | None) -> float:
         """Return the table time until which persistent cookies may have got a shorter ttl."""
         was_persistent = old_pool is not None and persistent_ttl_s([old_pool.settings])
         if not (was_persistent or persistent_ttl_s([self.settings])):
@@ -455,7 +455,7 @@ class Pool:
         """The ttl of the persistent cookies that this pool may get; 0 if there are none."""
         return self.group_ttl_s or persistent_ttl_s([self.settings])
 
-    def replace(self, old_pool: "Pool | None") -> None:
+    def replace(self, old_pool: Pool | None) -> None:
         """Put this pool in use instead of `old_pool`, and retire the backends that are gone."""
         # For a while, sample exchanges more often, to diagnose faulty sticky rules.
         self.connector.meter.sample_more()
@@ -493,7 +493,7 @@ class Pool:
             self._retire_removed(old_pool.backends.values())
             self._policy.keep_only(self.backends)
 
-    def _copy_departures(self, old_pool: "Pool") -> None:
+    def _copy_departures(self, old_pool: Pool) -> None:
         """Keep discovered backends leaving, even if new connection settings have recreated them."""
         for settings in self._backend_settings[len(self.settings.backends) :]:
             backend = self.backends[settings.name]
@@ -558,7 +558,7 @@ class Pool:
     def _update_backends(
         self,
         listed: Sequence[BackendSettings],
-        old_pool: "Pool | None" = None,
+        old_pool: Pool | None = None,
         *,
         returned: Collection[BackendName] = (),
     ) -> None:

@@ -154,10 +154,10 @@ class QueuedRequest:
 
     def __init__(
         self,
-        capacity: "Capacity",
-        on_end: "Callable[[QueuedRequest], None]",
+        capacity: Capacity,
+        on_end: Callable[[QueuedRequest], None],
         owner: Abortable | None,
-        redispatchable: "Queue | None",
+        redispatchable: Queue | None,
         deadline: float,
     ) -> None:
         self.capacity = capacity

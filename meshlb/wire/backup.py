@@ -184,7 +184,7 @@ def unpack_content(content: bytes) -> tuple[str, Any]:
         kind, body = msgpack.unpackb(content, use_list=False)
         if _is_valid_content(kind, body):
             return kind, body
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         pass
     raise ValueError("a value is malformed, or has a type that this release does not know")
 

@@ -1,7 +1,7 @@
 """Splits the rows of a report into pages, each of which fits into the payload of a broadcast."""
 
 from collections.abc import Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 import msgpack
 
@@ -10,10 +10,8 @@ from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 PAGE_BYTES_MAX: Final = PAYLOAD_BYTES_MAX - 32
 """The size limit for a page's packed rows. It leaves space for three numbers in the payload."""
 
-T = TypeVar("T")
 
-
-def paginate(rows: Iterable[T]) -> Iterator[tuple[T, ...]]:
+def paginate[T](rows: Iterable[T]) -> Iterator[tuple[T, ...]]:
     """Yield the rows in pages, or one empty page if there are none. Each row must fit a page."""
     page: list[T] = []
     pack = msgpack.Packer().pack

@@ -33,7 +33,7 @@ class Refusal(enum.StrEnum):
     """A placeholder for a reason that only a later version knows. It is never sent."""
 
     @classmethod
-    def of(cls, reason: str) -> "Refusal":
+    def of(cls, reason: str) -> Refusal:
         """Return the refusal for the `reason` that a peer has sent."""
         return cls(reason) if reason in _REASONS else cls.UNKNOWN
 

@@ -12,7 +12,7 @@ import dataclasses
 from collections.abc import Callable
 from functools import cache, cached_property
 from operator import attrgetter
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgpack
 
@@ -20,8 +20,6 @@ from meshlb.errors import UnsendableError, WireError
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.messages import Payload, TopicName
 from meshlb.wire.schema import CodecGenerator
-
-T = TypeVar("T")
 
 
 @cache
@@ -54,7 +52,7 @@ def pack(value: Any) -> bytes:
     return packed
 
 
-class PayloadCodec(Generic[T]):
+class PayloadCodec[T]:
     """Converts values of one type to payloads and back."""
 
     def __init__(self, payload_type: type[T]) -> None:
@@ -96,7 +94,7 @@ class PayloadCodec(Generic[T]):
         return read
 
 
-class Topic(PayloadCodec[T]):
+class Topic[T](PayloadCodec[T]):
     """A named kind of broadcast between members, with the type of its payload.
 
     Attributes:

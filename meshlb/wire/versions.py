@@ -199,7 +199,7 @@ class Versions:
     def __str__(self) -> str:
         return f"versions {self.lowest} to {self.highest}"
 
-    def negotiate(self, other: "Versions") -> Dialect | None:
+    def negotiate(self, other: Versions) -> Dialect | None:
         """Return the dialect of this node and `other`; None if they have no version in common."""
         return common_dialect((self, other))
 
@@ -208,7 +208,7 @@ class Versions:
         return Dialect(version, self.features & ALL_FEATURES & features)
 
     @classmethod
-    def from_update(cls, update: MemberUpdate) -> "Versions":
+    def from_update(cls, update: MemberUpdate) -> Versions:
         """Return the versions and features of the member that `update` is about."""
         # The highest bits are not features; see `TERM_SHIFT`.
         features = Feature(update.features % (1 << TERM_SHIFT))

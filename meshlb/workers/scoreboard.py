@@ -196,7 +196,7 @@ class Scoreboard:
 
     # Connections -------------------------------------------------------------------------
 
-    def occupancy(self, index: int, *, worker: int, workers: int) -> "SharedOccupancy":
+    def occupancy(self, index: int, *, worker: int, workers: int) -> SharedOccupancy:
         """Return a view of one backend's connection counts, which writes the cell of `worker`.
 
         The main process's number is `workers + 1`.

@@ -116,7 +116,7 @@ async def serve(sock: socket.socket) -> None:
             nursery.cancel_scope.cancel()
     except* WorkerGoneError:
         pass  # The main process has ended, and has logged the reason.
-    except* (WorkerError, OSError):
+    except* WorkerError, OSError:
         raise  # These are not bugs, so the next clause must not report them.
     except* Exception:
         report_bug("workers", "internal error in a worker; it exits")

@@ -79,7 +79,7 @@ class WorkerProcess:
         return describe_exit(self._exit_status or 0)
 
 
-async def _wait_for_exit(process: "WorkerProcess | _Template") -> bool:
+async def _wait_for_exit(process: WorkerProcess | _Template) -> bool:
     """Wait for at most `REAP_S`, even if cancelled, and return whether the process has ended."""
     pause_s = POLL_S_MIN
     # `move_on_after` has no `shield` argument before trio 0.27.
@@ -321,7 +321,7 @@ class WorkerSpawner:
                 if self._is_replacement_due:
                     await trio.sleep(REPLACE_DELAY_S)
                     await self._replace_template()
-            except (WorkerError, OSError):  # It is logged when a slot fails to get a worker.
+            except WorkerError, OSError:  # It is logged when a slot fails to get a worker.
                 await trio.sleep(RETRY_S)
 
     def _needs_maintenance(self) -> bool:

@@ -71,7 +71,7 @@ class WorkerSlot:
     """
 
     def __init__(
-        self, number: int, *, on_message: "Callable[[WorkerSlot, messages.SupervisorMessage], None]"
+        self, number: int, *, on_message: Callable[[WorkerSlot, messages.SupervisorMessage], None]
     ) -> None:
         """Start without a worker; `on_message` gets the messages that the supervisor handles."""
         self.number = number

@@ -100,7 +100,7 @@ def _wait_shown(mesh: Mesh, pebble: Pebble, root: str, name: str) -> None:
     def is_shown(node: Node) -> bool:
         try:
             found = shown(address_of(node), pebble.tls_port, name, root)
-        except (OSError, ssl.SSLError):
+        except OSError, ssl.SSLError:
             return False
         return found is not None and name in server_names(x509.load_der_x509_certificate(found))
 

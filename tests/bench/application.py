@@ -82,7 +82,7 @@ class Application:
     """By the way in which they are reached."""
 
     @classmethod
-    def start(cls, root: Path) -> "Application":
+    def start(cls, root: Path) -> Application:
         https_load.build(root)
         authority = Authority(root)
         files = authority.sign("bench", names=(HOST,))

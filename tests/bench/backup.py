@@ -135,7 +135,7 @@ def click(mesh: Mesh, node: Node, process: subprocess.Popen[bytes]) -> tuple[int
                 (response := web.getresponse()).read()
                 redis.set(name, name, ex=3_600)
                 failed += (response.status, redis.get(name)) != (200, name)
-            except (OSError, RedisError, http.client.HTTPException):
+            except OSError, RedisError, http.client.HTTPException:
                 failed += 1
                 web.close()
             worst_s = max(worst_s, time.monotonic() - began)

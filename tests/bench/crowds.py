@@ -75,7 +75,7 @@ def shake_hands(port: Port, crowd: Crowd) -> None:
 def is_through(client: ssl.SSLSocket) -> bool:
     try:
         client.do_handshake()
-    except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+    except ssl.SSLWantReadError, ssl.SSLWantWriteError:
         return False
     except ConnectionError:
         print("a handshake was broken off")

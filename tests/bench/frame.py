@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from rich.console import Console
@@ -37,8 +37,6 @@ from tests.peers.harness.ports import free_port
 PROXY_CORE = 0
 LOAD_CORE = 1
 OPEN_FILES = 20_000
-
-T = TypeVar("T")
 
 
 def main() -> None:
@@ -94,14 +92,14 @@ def ending(children: Sequence[Child]) -> Iterator[None]:
             child.kill()
 
 
-def chosen(names: str, among: Mapping[str, T]) -> dict[str, T]:
+def chosen[T](names: str, among: Mapping[str, T]) -> dict[str, T]:
     """Those that an option names, separated by commas; all where it names none."""
     if unknown := [name for name in names.split(",") if names and name not in among]:
         raise SystemExit(f"expected some of {', '.join(among)}; got {', '.join(unknown)}")
     return {name: among[name] for name in names.split(",")} if names else {**among}
 
 
-def rows_named(words: str, rows: Mapping[str, T]) -> dict[str, T]:
+def rows_named[T](words: str, rows: Mapping[str, T]) -> dict[str, T]:
     """Return the rows that the words name; a word that is no row's name may be a part of names."""
     names: set[str] = set()
     for word in words.split(","):
@@ -137,7 +135,7 @@ def mesh_with_values(root: Path, redis: str = "") -> tuple[Mesh, int]:
     return mesh, port
 
 
-def in_turn(
+def in_turn[T](
     rounds: int,
     subjects: Mapping[str, T],
     measure: Callable[[T], Sequence[float]],

@@ -130,7 +130,7 @@ class Stage:
     files: Files
 
     @classmethod
-    def set_up(cls, root: Path) -> "Stage":
+    def set_up(cls, root: Path) -> Stage:
         """Compile the load and start the backends."""
         https_load.build(root)
         files = Authority(root).sign("bench", names=(HOST,))

@@ -197,7 +197,7 @@ def start_origins(root: Path, count: int = 2) -> list[Backend]:
 class Clients:
     """The clients of one proxy. They keep their connections and TLS sessions between runs."""
 
-    def __init__(self, proxy: Backend, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, proxy: Backend, process: subprocess.Popen[str]) -> None:
         self._proxy = proxy
         self._process = process
 

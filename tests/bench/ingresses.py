@@ -113,7 +113,7 @@ class Proxy:
     name: str
     instances: Sequence[Child]
     all_entrances: Sequence[Entrance]
-    single: "Proxy | None" = None
+    single: Proxy | None = None
     """An instance that serves without the others, if these cannot."""
 
     @property

@@ -98,13 +98,13 @@ def of_meshlb(folder: Path, trials: int, tally: Tally) -> None:
 def of_redis(folder: Path, trials: int, tally: Tally) -> None:
     """A primary and a replica; the one that was killed comes back as the other's replica."""
     servers = redis_with_replica(folder)
-    sentinel = start_sentinel(folder, servers[0].port)
-    asked = redis_client(LOOPBACK, sentinel.port)
+    watcher = start_sentinel(folder, servers[0].port)
+    asked = redis_client(LOOPBACK, watcher.port)
 
     def primary() -> int:
         return int(asked.sentinel_get_master_addr_by_name("shop")[1])
 
-    with ending([*servers, sentinel]):
+    with ending([*servers, watcher]):
         for _ in range(trials):
             wait_until(lambda: in_step(servers), "the replica has all")
             wait_until(lambda: len(asked.sentinel_slaves("shop")) == 1, "it is known")
@@ -127,9 +127,9 @@ sentinel monitor shop {LOOPBACK} {primary} 1
 sentinel down-after-milliseconds shop {PRIMARY_GONE_MS}
 sentinel failover-timeout shop 2000
 """)
-    sentinel = Backend("sentinel", ["redis-server", str(config), "--sentinel"], folder, port)
-    backends.start([sentinel])
-    return sentinel
+    watcher = Backend("sentinel", ["redis-server", str(config), "--sentinel"], folder, port)
+    backends.start([watcher])
+    return watcher
 
 
 def redis_with_replica(folder: Path) -> list[Backend]:

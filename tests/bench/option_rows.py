@@ -79,7 +79,7 @@ class Row:
         first, second = (self.address.replace("#", number) for number in "12")
         return CONFIGURATION.format(row=self, protocols=protocols, first=first, second=second)
 
-    def without(self) -> "Row":
+    def without(self) -> Row:
         """Return the row with the same clients, and none of the options."""
         load = replace(self.load, is_proxied=False, is_refused=False, keeps_cookies=True, login="")
         if "{session}" in load.request.path(0):  # It would make the cookie rule look for an id.

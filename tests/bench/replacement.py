@@ -79,7 +79,7 @@ class Newcomers(threading.Thread):
                 connected(self._port).close()
             except ConnectionRefusedError:
                 self.refused += 1
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 continue  # It was at the worker that was killed.
             self.served += 1
             self.longest_s = max(self.longest_s, time.monotonic() - began_at)
@@ -100,7 +100,7 @@ def answers(client: http.client.HTTPConnection) -> bool:
     try:
         client.request("GET", "/")
         client.getresponse().read()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
     finally:
         client.close()

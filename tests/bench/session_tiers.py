@@ -52,7 +52,7 @@ class SessionSetup:
     core: int = PROXY_CORE
 
     @classmethod
-    def set_up(cls, root: Path, beside: str = "") -> "SessionSetup":
+    def set_up(cls, root: Path, beside: str = "") -> SessionSetup:
         """Start the backends."""
         origins = {f"s{number}": free_port() for number in (1, 2, 3)}
         servers = "".join(ORIGIN.format(name=name, port=port) for name, port in origins.items())

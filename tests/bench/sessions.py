@@ -154,7 +154,7 @@ def _cores(tiers: Sequence[Tier], seconds: int) -> list[float]:
 class Clients:
     """A process of `sessions.js`, which does each job at several tiers at the same time."""
 
-    def __init__(self, process: "subprocess.Popen[str]", tiers: Sequence[Tier]) -> None:
+    def __init__(self, process: subprocess.Popen[str], tiers: Sequence[Tier]) -> None:
         self._process, self.tiers = process, tiers
 
     def begin(self, job: str, only: Tier | None = None, **more: object) -> None:

@@ -168,7 +168,7 @@ CLUSTERS: dict[str, StartCluster] = {"haproxy": haproxy, "nginx": nginx, "meshlb
 class Clients:
     """The clients that begin at one node."""
 
-    def __init__(self, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
 
     def ask(self, command: str = "report") -> Report:

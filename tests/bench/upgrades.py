@@ -125,7 +125,7 @@ def nginx(site: LastingSite, folder: Path, workers: int) -> Iterator[Proxy]:
     def has_new_master() -> bool:
         try:
             pid = int(pid_file.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         is_new = pid not in masters
         masters.extend([pid] * is_new)

@@ -53,7 +53,7 @@ class CpuTime:
     system_s: float
 
     @classmethod
-    def of(cls, *children: Child) -> "CpuTime":
+    def of(cls, *children: Child) -> CpuTime:
         """What these processes have spent, with those that they have started and that still run."""
         user = system = 0
         for pid in [pid for child in children for pid in family(child.pid)]:
@@ -62,7 +62,7 @@ class CpuTime:
             system += int(after_name[12])
         return cls(user / TICKS_PER_S, system / TICKS_PER_S)
 
-    def __sub__(self, earlier: "CpuTime") -> "CpuTime":
+    def __sub__(self, earlier: CpuTime) -> CpuTime:
         return CpuTime(self.user_s - earlier.user_s, self.system_s - earlier.system_s)
 
     @property
@@ -79,7 +79,7 @@ class Scheduling:
     """Voluntary context switches."""
 
     @classmethod
-    def of(cls, child: Child) -> "Scheduling":
+    def of(cls, child: Child) -> Scheduling:
         """Add up the threads of a process and of its descendants."""
         sleeps = 0
         for pid in family(child.pid):
@@ -89,7 +89,7 @@ class Scheduling:
                     sleeps += int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0])
         return cls(sum(map(running_s, family(child.pid))), sleeps)
 
-    def __sub__(self, earlier: "Scheduling") -> "Scheduling":
+    def __sub__(self, earlier: Scheduling) -> Scheduling:
         return Scheduling(self.running_s - earlier.running_s, self.sleeps - earlier.sleeps)
 
 
@@ -124,12 +124,12 @@ class Memory:
     table: int
 
     @classmethod
-    def of(cls, node: Node) -> "Memory":
+    def of(cls, node: Node) -> Memory:
         """What a running node takes now."""
         file = (node.folder / "state" / "data.mdb").stat()
         return cls(heap_bytes(node.pid), file.st_blocks * BLOCK_BYTES)
 
-    def over(self, empty: "Memory", pins: int) -> list[float]:
+    def over(self, empty: Memory, pins: int) -> list[float]:
         """Bytes a pin more than a node without pins: heap, table, both."""
         heap, table = (self.heap - empty.heap) / pins, (self.table - empty.table) / pins
         return [heap, table, heap + table]

@@ -126,7 +126,7 @@ class VisitSetup:
     @classmethod
     def set_up(
         cls, root: Path, *, nodes: int = 3, workers: int = 0, curve: str = CURVE
-    ) -> "VisitSetup":
+    ) -> VisitSetup:
         """Make a certificate, and start the backends."""
         socketio.install()
         origins = [Origin(f"s{number}", free_port(), free_port()) for number in (1, 2, 3)]

@@ -75,7 +75,7 @@ class Figures:
         seconds: float,
         backends: Sequence[Backend],
         proxy: Backend | None = None,
-    ) -> "Figures":
+    ) -> Figures:
         """The same load at each of `ports`, in which `backends` and perhaps `proxy` take part."""
         each, bulk_each = CONNECTIONS // len(ports), BULK_CONNECTIONS // len(ports)
         with on_separate_cores(proxy, backends):
@@ -87,7 +87,7 @@ class Figures:
             alone_us,
         )
 
-    def beyond(self, direct: "Figures") -> list[float]:
+    def beyond(self, direct: Figures) -> list[float]:
         """What the proxy adds, in the order of the columns."""
         return [
             self.round_trip_us - direct.round_trip_us,

@@ -96,7 +96,7 @@ class Browser(Child):
         with urllib.request.urlopen(request, timeout=ANSWER_TIMEOUT_S) as response:
             return json.load(response)
 
-    def open(self, url: str) -> "Page":
+    def open(self, url: str) -> Page:
         """A new tab at `url`."""
         tab = self._ask(f"new?{quote(url)}", method="PUT")
         return Page(tab["webSocketDebuggerUrl"], self._stable_commands())

@@ -18,7 +18,7 @@ def git(*words: str) -> str:
     """Return the output of git, or nothing if it fails or is missing."""
     try:
         ran = subprocess.run(["git", *words], capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
     return ran.stdout.decode(errors="replace").strip()
 

@@ -60,7 +60,7 @@ class Authority:
         name: str = "authority",
         *,
         key: ec.EllipticCurvePrivateKey | None = None,
-        issuer: "Authority | None" = None,
+        issuer: Authority | None = None,
         ends: timedelta = 1_000 * DAY,
     ) -> None:
         self.directory = directory
@@ -131,7 +131,7 @@ class Authority:
 
     def revoking(
         self,
-        *revoked: "Files | Authority",
+        *revoked: Files | Authority,
         begins: timedelta = -DAY,
         ends: timedelta = DAY,
         critical: x509.ExtensionType | None = None,

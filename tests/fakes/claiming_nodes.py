@@ -51,7 +51,7 @@ class Wires:
         self._sealers = {peer: FrameSealer(FRAME_KEY) for peer in NAMES}
         self._openers = {peer: FrameOpener(FRAME_KEY) for peer in NAMES}
 
-    def connect(self, peer: NodeName, wires: "Wires") -> None:
+    def connect(self, peer: NodeName, wires: Wires) -> None:
         self._to[peer] = wires
 
     def send(self, peer: NodeName, message: Message) -> None:

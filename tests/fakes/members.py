@@ -3,7 +3,6 @@
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar
 
 from meshlb.cluster.pins.anti_entropy import LastComparison
 from meshlb.cluster.pins.interfaces import LocalTable
@@ -19,13 +18,11 @@ from tests.runtime.cluster.kit import key_of
 
 SECONDS_OF_A_TEST = 120.0
 
-Sent = TypeVar("Sent")
-
 
 class Member:
     """One end of every stream of the world."""
 
-    def __init__(self, world: "World", name: str, boot_id: int) -> None:
+    def __init__(self, world: World, name: str, boot_id: int) -> None:
         self.world = world
         self.name = NodeName(name)
         self.store = DictStore()
@@ -125,5 +122,5 @@ class World:
         ]
         return all(table == tables[0] for table in tables)
 
-    def sent(self, kind: type[Sent]) -> list[Sent]:
+    def sent[Sent](self, kind: type[Sent]) -> list[Sent]:
         return [message for message in self.carried if isinstance(message, kind)]

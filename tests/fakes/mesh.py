@@ -1,7 +1,7 @@
 """A mesh as those see it who tell the other members something: what they tell is kept."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from meshlb.cluster.transport.broadcasts import Broadcasts, Receipt
 from meshlb.core.fitness.checks import NO_DUTY, Check, Duty
@@ -9,8 +9,6 @@ from meshlb.core.membership.members import Member
 from meshlb.model import Address, BootId, MemberState, NodeName
 from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, Payload
 from meshlb.wire.topics import Topic
-
-T = TypeVar("T")
 
 
 def a_member(name: str, state: MemberState = MemberState.ALIVE, boot_id: int = 1) -> Member:
@@ -68,13 +66,13 @@ class FakeMesh:
     ) -> None:
         self.opened, self.closed = opened, closed
 
-    def post(self, topic: Topic[T], *said: T, to: NodeName | None = None) -> None:
+    def post[T](self, topic: Topic[T], *said: T, to: NodeName | None = None) -> None:
         self.told += [(topic, topic.pack(each), to) for each in said]
 
-    def send_once(self, topic: Topic[T], said: T) -> None:
+    def send_once[T](self, topic: Topic[T], said: T) -> None:
         self.post(topic, said)
 
-    async def broadcast(self, topic: Topic[T], said: T, *, timeout_s: float = 2.0) -> Receipt:
+    async def broadcast[T](self, topic: Topic[T], said: T, *, timeout_s: float = 2.0) -> Receipt:
         self.post(topic, said)
         heard = self.live_peers().keys() - self.deaf
         return Receipt(tuple(sorted(heard)), tuple(sorted(self.deaf)), ())

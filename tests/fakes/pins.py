@@ -115,7 +115,7 @@ class DictStore(dict[SessionKey, Pin]):
         page = [(key, pack(pin, self.names)) for key, pin in self.scan(after, self.run_pins)]
         return make_run(page, is_end=len(page) < self.run_pins)
 
-    def incoming(self) -> "DictCopy":
+    def incoming(self) -> DictCopy:
         return DictCopy(self.names, self.use)
 
     def use(self, records: dict[SessionKey, Pin], checksums: Sequence[int]) -> None:

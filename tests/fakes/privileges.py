@@ -3,14 +3,11 @@
 import os
 import pickle
 from collections.abc import Callable
-from typing import TypeVar
 
 NOBODY = 65_534
 
-T = TypeVar("T")
 
-
-def as_nobody(call: Callable[[], T]) -> T:
+def as_nobody[T](call: Callable[[], T]) -> T:
     """What `call` returns, or its exception, in a process without any capability."""
     if os.getuid() != 0:
         return call()

@@ -5,9 +5,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from socketserver import BaseServer
-from typing import TypeVar
-
-Server = TypeVar("Server", bound=BaseServer)
 
 
 class Quiet:
@@ -16,7 +13,7 @@ class Quiet:
 
 
 @contextmanager
-def in_thread(server: Server) -> Iterator[Server]:
+def in_thread[Server: BaseServer](server: Server) -> Iterator[Server]:
     """Serve until the block ends, and then close the server."""
     with server:
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()

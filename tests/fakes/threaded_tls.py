@@ -48,7 +48,7 @@ class LockedTlsSocket(ssl.SSLSocket):
                 super().settimeout(0)
                 try:
                     return method(*arguments)
-                except (ssl.SSLWantReadError, BlockingIOError):
+                except ssl.SSLWantReadError, BlockingIOError:
                     poller.register(self, select.POLLIN)
                 except ssl.SSLWantWriteError:
                     poller.register(self, select.POLLOUT)

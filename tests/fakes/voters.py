@@ -4,7 +4,7 @@ import random
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from itertools import permutations
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.events import (
@@ -28,8 +28,6 @@ from meshlb.core.consensus.value import Change, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import ValuesMessage
 from tests.sim.values.disk import Disk
-
-T = TypeVar("T")
 
 START_MS = 1_800_000_000_000
 """The wall clock when `Cluster.now` is 0."""
@@ -144,7 +142,7 @@ class Cluster:
 
     # What has happened
 
-    def all(self, kind: type[T]) -> list[T]:
+    def all[T](self, kind: type[T]) -> list[T]:
         """All effects or messages of a kind."""
         seen = [*self.sent, *(effect for _, effect in self.effects)]
         return [each for each in seen if isinstance(each, kind)]

@@ -122,7 +122,7 @@ def in_pieces(stream: bytes, size: int, fault: ErrorFactory) -> object:
             return None
         head = found[0]
         body = body_of(head, fault)
-    except (DownstreamError, UpstreamError):
+    except DownstreamError, UpstreamError:
         return None
     if body.kind is not BodyKind.CHUNKED:
         return head, body

@@ -40,7 +40,7 @@ def check(given: bytes) -> None:
         for name in ("a", "id"):
             value = value.get(name) if isinstance(value, dict) else None
         expected = value.encode() if isinstance(value, str) else b""
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return
     if not 0 < len(expected) <= ID_BYTES_MAX:
         assert isinstance(found, IdOutcome)

@@ -5,7 +5,7 @@ Input: a byte that picks what is told, then the tellings.
 
 import random
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from meshlb.core.configuration.keyring import KeyBook
 from meshlb.core.membership.members import View
@@ -40,7 +40,6 @@ SECRETS = [ClusterSecret(bytes([number]) * 32) for number in range(KEYRING_SECRE
 STAMPS = [1, 2, 3, 0, 2**64 - 1]
 TELLINGS_MAX = 16
 
-Telling = TypeVar("Telling")
 Result = Callable[[list[Any]], object]
 
 

@@ -50,7 +50,7 @@ def question_in(message: bytes) -> dns.message.Message | None:
     """As dnspython reads the whole of it."""
     try:
         return dns.message.from_wire(message, keyring=False)
-    except (dns.exception.DNSException, ValueError):
+    except dns.exception.DNSException, ValueError:
         return None
 
 

@@ -5,9 +5,6 @@ Bytes that have run out read as zeros, so every input means something and a shor
 
 import random
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TypeVar
-
-Choice = TypeVar("Choice")
 
 
 def noise(sizes: Iterable[int], each: int = 1) -> Iterator[bytes]:
@@ -38,7 +35,7 @@ class Reader:
     def number(self, size: int = 1) -> int:
         return int.from_bytes(self.take(size).ljust(size, b"\0"), "big")
 
-    def pick(self, choices: Sequence[Choice]) -> Choice:
+    def pick[Choice](self, choices: Sequence[Choice]) -> Choice:
         return choices[self.number() % len(choices)]
 
     def rest(self) -> bytes:

@@ -81,7 +81,7 @@ def finds_a_fault(target: ModuleType, fault: object) -> bool:
     for given in inputs(target):
         try:
             target.check(given, fault)
-        except (AttributeError, TypeError, NameError):
+        except AttributeError, TypeError, NameError:
             raise  # The planted bug or the target no longer fits the source.
         except Exception:
             return True

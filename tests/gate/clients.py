@@ -5,7 +5,6 @@ import select
 import socket
 import ssl
 from collections.abc import Callable
-from typing import TypeVar
 
 import h2.config
 import h2.connection
@@ -28,8 +27,6 @@ UPGRADE: Fields = (
     ("Upgrade", "websocket"),
     ("Sec-WebSocket-Key", "AAAAAAAAAAAAAAAAAAAAAA=="),
 )
-
-T = TypeVar("T")
 
 
 class Connection:
@@ -63,11 +60,11 @@ class Connection:
         self.socket.close()
         self._lockstep.run()
 
-    def _complete(self, call: Callable[[], T]) -> T:
+    def _complete[T](self, call: Callable[[], T]) -> T:
         for _ in range(STEPS_MAX):
             try:
                 return call()
-            except (BlockingIOError, ssl.SSLWantReadError):
+            except BlockingIOError, ssl.SSLWantReadError:
                 self._lockstep.run()
                 if not select.select([self.socket], [], [], STEP_S)[0]:
                     self._lockstep.run(STEP_S)

@@ -50,7 +50,7 @@ class Equipment:
     certificate: Files
 
     @classmethod
-    def build(cls, folder: Path) -> "Equipment":
+    def build(cls, folder: Path) -> Equipment:
         require_header("openssl/sha.h", package="libssl-dev")
         https_load.build(folder, ["https_origin"])
         certificate = Authority(folder).sign("gate", names=(https_load.HOST,), ends=90 * DAY)

@@ -20,7 +20,7 @@ class Program:
     module: Path
 
     @classmethod
-    def find(cls, name: str) -> "Program":
+    def find(cls, name: str) -> Program:
         """Return a release, a folder or a commit; build its C part unless that has been done."""
         if name in history.RELEASES:
             source = history.compiled(history.RELEASES[name])

@@ -51,7 +51,7 @@ VIEW_LAG_LATE_S = 1.0
 class Node(Machine[Effect]):
     """A claim machine and its log, in the loop of a member."""
 
-    def __init__(self, sim: "ClaimsSim", name: NodeName, boot_id: BootId) -> None:
+    def __init__(self, sim: ClaimsSim, name: NodeName, boot_id: BootId) -> None:
         self._sim, self.name = sim, name
         self.store = DictStore()
         self.machine = ClaimMachine(name, self.store)

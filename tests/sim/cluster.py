@@ -67,7 +67,7 @@ class Record:
 class Process:
     """One start of a member."""
 
-    def __init__(self, cluster: "Cluster", name: NodeName, machine: Membership) -> None:
+    def __init__(self, cluster: Cluster, name: NodeName, machine: Membership) -> None:
         self._cluster, self._name, self.machine = cluster, name, machine
         self.is_paused = False
         self.inbox: deque[Event] = deque(maxlen=INBOX_MAX)

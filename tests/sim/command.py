@@ -11,7 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 PROGRESS_EVERY_S = 10.0
 FAILURES_SHOWN = 10
@@ -38,9 +38,6 @@ class Result(Protocol):
         ...
 
 
-R = TypeVar("R", bound=Result)
-
-
 def arguments(name: str, description: str | None) -> argparse.ArgumentParser:
     """What every simulation can be told."""
     parser = argparse.ArgumentParser(
@@ -54,7 +51,7 @@ def arguments(name: str, description: str | None) -> argparse.ArgumentParser:
     return parser
 
 
-def execute(
+def execute[R: Result](
     given: argparse.Namespace,
     plan_of: Callable[[int], Any],
     run: Callable[[Any], R],
@@ -84,7 +81,9 @@ def execute(
     sys.exit(bool(failures))
 
 
-def sweep(seeds: range, plan_of: Callable[[int], Any], run: Callable[[Any], R]) -> list[R]:
+def sweep[R: Result](
+    seeds: range, plan_of: Callable[[int], Any], run: Callable[[Any], R]
+) -> list[R]:
     """Run many seeds; returns what failed."""
     began = said_at = time.monotonic()
     failures: list[R] = []
@@ -124,7 +123,7 @@ def kind_of(violation: str | None) -> str:
     return text.splitlines()[-1][:60] if "\n" in text else re.split(r" at |: ", text)[0][:60]
 
 
-def shrink(result: R, run: Callable[[Any], R], parts: Sequence[str]) -> R:
+def shrink[R: Result](result: R, run: Callable[[Any], R], parts: Sequence[str]) -> R:
     """The smallest plan found that fails in the same way, and what it showed (delta debugging).
 
     Halves of each part are left out, quarters and so on, for as long as the plan still fails.

@@ -57,7 +57,7 @@ class Subscriber:
 class Node:
     """A machine; also the `PeerLinks` of its hub."""
 
-    def __init__(self, cluster: "Cluster", name: NodeName) -> None:
+    def __init__(self, cluster: Cluster, name: NodeName) -> None:
         self.cluster, self.name = cluster, name
         self.clock_offset_s = cluster.rng.uniform(0, 1e6)
         self.outgoing: dict[NodeName, deque[tuple[float, Topic[Any], bytes]]] = {}

@@ -31,7 +31,7 @@ class SickCluster:
         self.ways = [way for it in self.others for way in ((self.sick, it), (it, self.sick))]
         self.mesh.start_all()
 
-    def start(self) -> "SickCluster":
+    def start(self) -> SickCluster:
         self.world.pass_time(8.0)
         return self
 

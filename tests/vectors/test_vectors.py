@@ -1,7 +1,7 @@
 """The golden vectors of `protocol/vectors`, read by this implementation."""
 
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -143,10 +143,7 @@ def test_a_malformed_datagram_is_refused_for_the_reason_of_the_vector(
     assert caught.value.reason == vector["reason"]
 
 
-Side = TypeVar("Side", Initiator, Responder)
-
-
-def side(cls: type[Side], role: str) -> Side:
+def side[Side: (Initiator, Responder)](cls: type[Side], role: str) -> Side:
     who = HANDSHAKE[role]
     return cls(
         Identity(NodeName(who["name"]), BootId(who["boot_id"]), Address(*who["address"])),

@@ -54,7 +54,7 @@ class BackupParts(NamedTuple):
     store: LmdbPins
     ports: BuiltinServices
     """The node's own services, among them its Redis port."""
-    voting: "NodeValues | None"
+    voting: NodeValues | None
     """The replicated values, such as Redis data; a node may hold them without a Redis port."""
     hash_key: Callable[[], HashKey]
     """Returns the secret with which the cluster hashes session keys."""

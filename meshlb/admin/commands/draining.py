@@ -244,7 +244,7 @@ class DrainCommands:
 
     async def _pages_of_pins(
         self, pool: Pool, backend: Backend, positions: range
-    ) -> AsyncGenerator[list[tuple[SessionKey, Pin]], None]:
+    ) -> AsyncGenerator[list[tuple[SessionKey, Pin]]]:
         """Yield the pins of a backend at these positions, also expired ones, a page at a time."""
         for sharing_pool in pool.pools_sharing_backend(backend.name):
             # A prefix of two bytes sorts just before all keys at that position.

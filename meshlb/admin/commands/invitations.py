@@ -64,7 +64,7 @@ class JoinToken(NamedTuple):
         return base64.urlsafe_b64encode(_TOKEN_CODEC.pack(self)).decode().rstrip("=")
 
     @classmethod
-    def parse(cls, text: str) -> "JoinToken":
+    def parse(cls, text: str) -> JoinToken:
         """Parse a token.
 
         Raises:
@@ -113,7 +113,7 @@ class InvitationFiles(NamedTuple):
             self.document(self.config), self.document(self.own_file_name(folder)), folder
         )
 
-    def without_per_machine_keys(self, folder: Path) -> "InvitationFiles":
+    def without_per_machine_keys(self, folder: Path) -> InvitationFiles:
         """Return these files without the per-machine certificates and keys, or copies of those."""
         excluded = {*self.per_machine_keys(folder), *_copies_of_per_machine_keys(self, folder)}
         return self._replace(
@@ -284,7 +284,7 @@ def decrypt_files(sealed: bytes, key: bytes) -> InvitationFiles:
     try:
         plain = AESGCM(key).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], _CRYPTO_LABEL)
         return unpack_files(plain)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise InvitationError(
             "the cluster's secrets differ from those that this token was made with; run"
             " `meshlb invite` on the member, with the release that its node runs"

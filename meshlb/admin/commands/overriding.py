@@ -5,7 +5,7 @@ precedence over the configuration file. The API calls it an order.
 """
 
 from collections.abc import Sequence
-from typing import TypedDict, TypeVar
+from typing import TypedDict
 
 from meshlb.cluster.backends.overrides import OverrideLimitError, Setting
 from meshlb.cluster.mesh import Mesh
@@ -13,8 +13,6 @@ from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.errors import AdminError
 from meshlb.model import BackendName, BackendState, PoolName
 from meshlb.upstream.pool import Pool
-
-T = TypeVar("T")
 
 
 class ReceiptView(TypedDict):
@@ -57,7 +55,7 @@ async def override_pool_states(mesh: Mesh, pool: Pool, state: BackendState) -> R
         raise AdminError(409, "too_many", str(error)) from None
 
 
-async def override_setting(
+async def override_setting[T](
     mesh: Mesh, setting: Setting[T], scope: str, name: str, value: T | None
 ) -> Receipt:
     """Override a setting, cluster-wide; with None, the configuration applies again.

@@ -198,7 +198,7 @@ class PoolRebalance:
 
     async def _live_pins(
         self, pool: Pool, after: SessionKey | None
-    ) -> AsyncGenerator[tuple[SessionKey, Pin], None]:
+    ) -> AsyncGenerator[tuple[SessionKey, Pin]]:
         """Yield the live pins to the backends of `pool`, whose keys follow `after`, in their order.
 
         This includes the pins of its partners, the pools with which it shares its sessions.

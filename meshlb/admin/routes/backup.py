@@ -15,9 +15,7 @@ from typing import (
     Annotated,
     Final,
     Literal,
-    TypeAlias,
     TypedDict,
-    TypeVar,
 )
 
 from starlette.responses import Response
@@ -54,7 +52,7 @@ READ_ONLY: Final = ConfirmPolicy(skip_because="it only reads")
 AGREED_PER_KEY: Final = ConfirmPolicy(skip_because="the members agree on each key")
 
 MSGPACK_MEDIA_TYPE: Final = "application/vnd.msgpack"
-MsgpackResponse: TypeAlias = Annotated[Response, MSGPACK_MEDIA_TYPE]
+type MsgpackResponse = Annotated[Response, MSGPACK_MEDIA_TYPE]
 
 COMMON_ERROR_CODES: Final = "minority witness no_values"
 
@@ -69,8 +67,6 @@ _backup_route = partial(
     errors={409: COMMON_ERROR_CODES},
 )
 """The decorator `route`, with the defaults of this module."""
-
-T = TypeVar("T")
 
 
 class RestoredOrders(TypedDict):
@@ -300,14 +296,14 @@ def _refuse_unless_up_to_date(call: Call) -> None:
 
 
 @contextmanager
-def _keyspace(call: Call) -> Iterator["Keyspace"]:
+def _keyspace(call: Call) -> Iterator[Keyspace]:
     """Yield the Redis port's data, and turn the cluster's refusals into errors of the API."""
     keyspace = _require_keyspace(call)
     with _as_admin_errors():
         yield keyspace
 
 
-def _require_keyspace(call: Call) -> "Keyspace":
+def _require_keyspace(call: Call) -> Keyspace:
     """Return the Redis port's data; raise `AdminError` if this node has none, or is out of date."""
     _refuse_unless_up_to_date(call)
     if (keyspace := call.parts.stores.ports.redis.keyspace) is None:
@@ -334,7 +330,7 @@ def _no_values_error() -> AdminError:
     return AdminError(409, "no_values", message)
 
 
-async def _unpack_body(call: Call, codec: PayloadCodec[T]) -> T:
+async def _unpack_body[T](call: Call, codec: PayloadCodec[T]) -> T:
     try:
         return codec.unpack(await call.read_body(backup.PAGE_BYTES_MAX))
     except ValueError:

@@ -187,6 +187,6 @@ def _parse_pushed_files(call: Call, body: bytes) -> tuple[bytes, dict[str, bytes
             for name, encoded in document["files"].items()
         }
         return b64decode(document["configuration"], validate=True), files
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         message = '{"configuration": BASE64, "files": {NAME: BASE64}}'
         raise bad_request(f"the body must be a configuration file, or {message}") from None

@@ -144,7 +144,7 @@ def verify(file: IO[bytes], key: bytes) -> Counter[str]:
     return counts
 
 
-def read_config_files(file: IO[bytes], key: bytes) -> "InvitationFiles | None":
+def read_config_files(file: IO[bytes], key: bytes) -> InvitationFiles | None:
     """Return the node's configuration files, migrated to this release; None if there are none."""
     # The frames with the files directly follow the first frame.
     frames = islice(read_frames(file, key), 1, None)

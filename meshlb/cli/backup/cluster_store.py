@@ -7,7 +7,7 @@ commands have set). Values and pins travel in pages.
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import NodeRefusedError
@@ -24,8 +24,6 @@ RETRIES_MAX: Final = 30
 SIZE_POLL_S: Final = 0.1
 SIZE_POLLS_MAX: Final = 20
 """How often a node without a vote is asked for the size of the values before 0 is believed."""
-
-T = TypeVar("T")
 
 
 class ClusterStore:
@@ -168,14 +166,14 @@ class ClusterStore:
             self._post_with_retries(self._client.send, "/v1/restore/values", body)["outcomes"]
         )
 
-    def _fetch_record(self, path: str, body: bytes, codec: PayloadCodec[T]) -> T:
+    def _fetch_record[T](self, path: str, body: bytes, codec: PayloadCodec[T]) -> T:
         """POST `body` to `path`, and decode the binary response with `codec`."""
         try:
             return codec.unpack(self._post_with_retries(self._client.send_for_bytes, path, body))
         except ValueError:
             raise NodeRefusedError(f"{self._client.address}: not a meshlb admin API") from None
 
-    def _post_with_retries(self, send: Callable[..., T], path: str, body: bytes) -> T:
+    def _post_with_retries[T](self, send: Callable[..., T], path: str, body: bytes) -> T:
         """POST `body` with the client's method `send`, and retry while the node is not ready."""
         retries = 0
         while True:

@@ -61,7 +61,7 @@ class KeyVersion(NamedTuple):
     """Whether the other side is known to have deleted the key, rather than let it expire."""
 
     @classmethod
-    def of(cls, value: SavedValue) -> "KeyVersion":
+    def of(cls, value: SavedValue) -> KeyVersion:
         """Return the version of a value that was just read."""
         return cls(value.digest, value.expires_at_ms)
 

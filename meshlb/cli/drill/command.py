@@ -293,7 +293,7 @@ def _run_one(
 class PreparedDrill:
     """A drill whose options have been checked against the nodes, or against the file."""
 
-    run: Callable[[], "DrillOutcome"]
+    run: Callable[[], DrillOutcome]
     """Runs the drill."""
     urls: Sequence[str] = ()
     """The sessions' URLs, whose logins and queries must stay out of the report files."""

@@ -101,7 +101,7 @@ class ShellCommand:
         return self._process.poll()
 
     @contextmanager
-    def run_after(self, other: "ShellCommand") -> Iterator[None]:
+    def run_after(self, other: ShellCommand) -> Iterator[None]:
         """Make this command wait for the end of `other` if the drill is killed inside the block."""
         self._send_line(str(other.pid))
         try:

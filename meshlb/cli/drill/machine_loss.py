@@ -118,7 +118,7 @@ def _choose_pool(settings: Settings, name: str | None) -> tuple[str, PoolSetting
     return name, pools[name]
 
 
-def run_machine_drill(config: DrilledConfig, make_options: "partial[DrillOptions]") -> DrillOutcome:
+def run_machine_drill(config: DrilledConfig, make_options: partial[DrillOptions]) -> DrillOutcome:
     """Move this process into a network namespace of its own, and run the drill there.
 
     `make_options` has the options of the command line bound to it, and is later called with those
@@ -142,7 +142,7 @@ def run_machine_drill(config: DrilledConfig, make_options: "partial[DrillOptions
 
 
 async def _run(
-    config: DrilledConfig, folder: Path, make_options: "partial[DrillOptions]"
+    config: DrilledConfig, folder: Path, make_options: partial[DrillOptions]
 ) -> DrillOutcome:
     """Start the stub backends and the machines, run the drill, and stop them again."""
     machines = DrillMachines(folder, config.addresses)
@@ -160,7 +160,7 @@ async def _run(
 
 
 async def _drill(
-    config: DrilledConfig, machines: DrillMachines, make_options: "partial[DrillOptions]"
+    config: DrilledConfig, machines: DrillMachines, make_options: partial[DrillOptions]
 ) -> DrillOutcome:
     """Cut off the machine that holds the first floating address, while sessions run."""
     node_by_address = await machines.holders(machines.machines)

@@ -14,7 +14,7 @@ import secrets
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import product
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 import httpx
@@ -44,8 +44,6 @@ from meshlb.views import (
     SplitView,
     StatusView,
 )
-
-V = TypeVar("V")
 
 REQUEST_S_MAX: Final = 3.0
 """The time-out of an ordinary request to an admin API."""
@@ -96,7 +94,7 @@ class DrillNode:
         self.is_responding = True
         return response
 
-    async def fetch_list(self, name: str, view: type[V]) -> list[V]:
+    async def fetch_list[V](self, name: str, view: type[V]) -> list[V]:
         """Fetch a list such as `/v1/pools`, and decode each item as the class `view`."""
         return decode_each(view, (await self.ask("GET", f"/v1/{name}"))[name])
 
@@ -132,7 +130,7 @@ class DrillNodes:
         self._owner_name = DRILL + secrets.token_hex(8)
         """This drill's name in the rollout record; see `register_override`."""
 
-    def child_for(self, pools: Sequence[str]) -> "DrillNodes":
+    def child_for(self, pools: Sequence[str]) -> DrillNodes:
         """Return an object that watches the same nodes for other pools.
 
         It has its own outages and timeline, but gets its data from this object's polls.

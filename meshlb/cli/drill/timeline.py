@@ -146,7 +146,7 @@ class RequestTally:
         """The number of served requests for each latency, rounded to two significant digits."""
         self.longest_wait_s = 0.0
 
-    def merge(self, other: "RequestTally") -> None:
+    def merge(self, other: RequestTally) -> None:
         """Add the requests of `other`."""
         self.outcomes += other.outcomes
         self.latencies_s += other.latencies_s
@@ -240,7 +240,7 @@ class TimelineRecorder:
         self._children: list[TimelineRecorder] = []
         """The recorders of the kinds of traffic, which are told when the fault begins and ends."""
 
-    def new_child(self) -> "TimelineRecorder":
+    def new_child(self) -> TimelineRecorder:
         """Return a recorder for one kind of traffic, which shares this one's start and fault."""
         self._children.append(TimelineRecorder(self._started_at))
         return self._children[-1]

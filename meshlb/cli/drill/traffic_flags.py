@@ -10,7 +10,7 @@ import socket
 from collections.abc import Callable, Sequence
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TypeVar
+from typing import Any, BinaryIO, Final
 
 import click
 
@@ -33,8 +33,6 @@ FILE_BYTES_MAX: Final = 16 * 2**20
 ESCAPES: Final = {b"r": b"\r", b"n": b"\n", b"t": b"\t", b"\\": b"\\"}
 TOKEN: Final = r"[A-Za-z0-9!#$%&'*+.^_`|~-]+"
 """The pattern of an HTTP token, such as a method or the name of a header."""
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 def shell_command(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
@@ -288,7 +286,7 @@ FLAGS: Final = (
 )
 
 
-def traffic_flags(function: F) -> F:
+def traffic_flags[F: Callable[..., Any]](function: F) -> F:
     """Add all of `FLAGS` to a command."""
     # Decorators apply from the bottom up, so this keeps the order of `FLAGS` in the help.
     for flag in reversed(FLAGS):

@@ -449,6 +449,6 @@ def resolve_addresses(host_port: object) -> list[Address]:
     host, port = split_port(str(host_port))
     try:
         results = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return list(dict.fromkeys(Address(*sockaddr[:2]) for _, _, _, _, sockaddr in results))

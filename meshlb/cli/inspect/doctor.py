@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TypeVar
+from typing import Any, BinaryIO, Final
 from urllib.parse import urlsplit
 
 import click
@@ -48,7 +48,6 @@ JOURNAL_S_MAX: Final = 30.0
 REPORTED_RESOURCES: Final = ("status", "members", "pools", "heals", "traffic")
 """The resources of the admin API that go into a report, each fetched from `/v1/NAME`."""
 
-R = TypeVar("R")
 
 _LOGGED_PRIVATE_VALUES = re.compile(
     r"(\b(?:headers\.[a-z_]+|header|cookie|query|text): )"
@@ -60,7 +59,7 @@ An example is `cookie: OLD → NEW`. The arrow may also appear as a JSON escape.
 """
 
 
-def with_config_argument(function: Callable[..., R]) -> Callable[..., R]:
+def with_config_argument[R](function: Callable[..., R]) -> Callable[..., R]:
     """Add the argument CONFIG, a node's configuration file, and point `client` at that node."""
 
     @admin_options
@@ -197,7 +196,7 @@ def _collect_findings(
     return [describe_finding(finding, responses.status) for finding in problems]
 
 
-def _fetch_list(client: AdminClient, name: str, view: type[R], **query: str) -> list[R]:
+def _fetch_list[R](client: AdminClient, name: str, view: type[R], **query: str) -> list[R]:
     """Return a list from the admin API, such as `keys`; empty if the request is refused."""
     try:
         return decode_each(view, client.get(f"/v1/{name}", **query)[name])

@@ -228,7 +228,7 @@ def _options_for_report(options: dict[str, Any]) -> dict[str, str]:
     }
 
 
-def _write_report(path: Path, report: "RolloutReport") -> None:
+def _write_report(path: Path, report: RolloutReport) -> None:
     from meshlb.cli.drill.documents import open_report
     from meshlb.cli.rollout.report import html_page
 

@@ -116,7 +116,7 @@ def import_(
         raise IncompleteChangeError("some lines were not carried over; see the notes above")
 
 
-def _print_notes(converted: "Conversion") -> None:
+def _print_notes(converted: Conversion) -> None:
     if converted.notes:
         print_error("not carried over:")
         for line in converted.notes.lines():

@@ -393,7 +393,7 @@ def join(
     site_addresses.print_dns_records(settings, local_ip)
 
 
-def _warn_of_casting_vote(settings: "Settings", files: "InvitationFiles") -> None:
+def _warn_of_casting_vote(settings: Settings, files: InvitationFiles) -> None:
     """Name the node that Redis clients will depend on, if this machine completes a pair."""
     names = {settings.node.name, *(name for name, _ in files.members)}
     has_casting_vote = settings.cluster is not None and settings.cluster.mode == "safe"
@@ -402,7 +402,7 @@ def _warn_of_casting_vote(settings: "Settings", files: "InvitationFiles") -> Non
 
 
 def init_from_member_files(
-    files: "InvitationFiles", folder: Path, address: str | None, changes: "Renumbering"
+    files: InvitationFiles, folder: Path, address: str | None, changes: Renumbering
 ) -> None:
     """Set up the first node of a cluster with the files of a member that no longer exists.
 
@@ -417,12 +417,12 @@ def init_from_member_files(
 
 
 def _adapt_member_files(
-    files: "InvitationFiles",
+    files: InvitationFiles,
     local_ip: str,
     folder: Path,
     *,
     is_first: bool,
-    changes: "Renumbering" = MappingProxyType({}),
+    changes: Renumbering = MappingProxyType({}),
 ) -> Files:
     """Return a member's files, adapted to this machine with the address `local_ip`.
 
@@ -475,7 +475,7 @@ def _adapt_member_files(
     return copies
 
 
-def _local_key_files(files: "InvitationFiles", folder: Path) -> set[str]:
+def _local_key_files(files: InvitationFiles, folder: Path) -> set[str]:
     """Return the names of the certificates and keys in `folder` that no copy may replace.
 
     Raises:
@@ -490,7 +490,7 @@ def _local_key_files(files: "InvitationFiles", folder: Path) -> set[str]:
     return own_keys | {name for name in redis_key_files if os.path.exists(folder / name)}
 
 
-def _cluster_port(files: "InvitationFiles", own_file: str) -> str:
+def _cluster_port(files: InvitationFiles, own_file: str) -> str:
     """Return the port of the member's `cluster.bind`, or the default port."""
     from meshlb.config import paths
 
@@ -500,7 +500,7 @@ def _cluster_port(files: "InvitationFiles", own_file: str) -> str:
 
 
 def _with_admin_address_replaced(
-    environment: str, member_ip: str, local_ip: str, changes: "Renumbering"
+    environment: str, member_ip: str, local_ip: str, changes: Renumbering
 ) -> str:
     """Replace the member's addresses with this machine's in the MESHLB_ADMIN line."""
     from meshlb.cli.setup import config_editing
@@ -513,7 +513,7 @@ def _with_admin_address_replaced(
     return re.sub(r"(?m)^\s*MESHLB_ADMIN\b.*", replace_in, environment)
 
 
-def _seeds(files: "InvitationFiles", port: str) -> list[str]:
+def _seeds(files: InvitationFiles, port: str) -> list[str]:
     """Return the addresses for `cluster.join`: those of the live members.
 
     The addresses in the member's files may be out of date. Without a list, use the member's own
@@ -539,7 +539,7 @@ def _with_admin_at(local_ip: str, environment: str) -> str:
     return environment.replace(match[0], match[1] + local_ip)
 
 
-def _with_local_paths(folder: Path, environment: str, files: "InvitationFiles") -> str:
+def _with_local_paths(folder: Path, environment: str, files: InvitationFiles) -> str:
     """Make the variables name this machine's copies of the member's files."""
     for path in re.findall(r"(?m)^MESHLB_\w+=(/.*)$", environment):
         if names := [name for name in files.content if path.endswith(f"/{name}")]:
@@ -560,7 +560,7 @@ def _require_key_files(folder: Path, own_keys: set[str]) -> None:
 
 
 def _refuse_duplicate_name(
-    files: "InvitationFiles", name: str, local_ip: str, *, will_start: bool
+    files: InvitationFiles, name: str, local_ip: str, *, will_start: bool
 ) -> None:
     """Refuse a name that a live member already has, as that member would reject this node."""
     for member, address in files.members:
@@ -578,7 +578,7 @@ def _refuse_duplicate_name(
 
 
 def _witness_files(
-    files: "InvitationFiles", local_ip: str, folder: Path
+    files: InvitationFiles, local_ip: str, folder: Path
 ) -> Iterator[tuple[str, tuple[int, bytes]]]:
     """Yield the files of a witness: a member's cluster settings, and the files that they name.
 
@@ -598,7 +598,7 @@ def _witness_files(
             merge_own_document(merged, tomllib.loads(text_of(Path(name), files.content[name][1])))
         cluster = merged["cluster"]
         port = str(merged["cluster"]["bind"]).rpartition(":")[2]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         message = (
             f"{files.config} of the member at {files.own} is invalid: run `meshlb check` there for"
             " details"
@@ -690,7 +690,7 @@ def source_address(to: str | None = None) -> str:
         ) from None
 
 
-def _check_option(option: str, option_path: "OptionPath", *values: str | None) -> None:
+def _check_option(option: str, option_path: OptionPath, *values: str | None) -> None:
     """Refuse the values of `--option` that are invalid for the setting at `option_path`."""
     from meshlb.config import Settings, paths
 
@@ -702,7 +702,7 @@ def _check_option(option: str, option_path: "OptionPath", *values: str | None) -
             raise CommandUsageError(f"--{option} {text}: expected {value_type.allowed}") from None
 
 
-def _make_join_token(config: Path, settings: "Settings") -> str:
+def _make_join_token(config: Path, settings: Settings) -> str:
     """Return a token for `meshlb join`, which names the admin API of the node with `settings`."""
     from meshlb.admin.commands.invitations import invite, inviting_secret, secret_in_use
     from meshlb.config.credential_files import known_revoked

@@ -39,7 +39,7 @@ LOG_LINES_SHOWN: Final = 3
 
 
 @contextmanager
-def new_node(folder: Path, files: Files, *, is_restore: bool = False) -> Iterator["Settings"]:
+def new_node(folder: Path, files: Files, *, is_restore: bool = False) -> Iterator[Settings]:
     """Write the files of a node, private to it, and start it if it has a systemd unit.
 
     `files` maps the name of each file, including the configuration, to its mode and content. The
@@ -175,7 +175,7 @@ def _is_active() -> bool:
     return result.stdout.strip() not in ("inactive", "failed")
 
 
-def _check_ports(settings: "Settings") -> None:
+def _check_ports(settings: Settings) -> None:
     """Refuse addresses that this machine does not have, and ports that are in use."""
     from meshlb.errors import ListenError
     from meshlb.node.listening import check_bindable, missing_addresses
@@ -226,7 +226,7 @@ def disable_service() -> bool:
     return True
 
 
-def _wait_for_start(systemctl: "subprocess.Popen[bytes]") -> bool:
+def _wait_for_start(systemctl: subprocess.Popen[bytes]) -> bool:
     """Wait for `systemctl` as long as the node makes progress; return whether it succeeded."""
     from meshlb.net.start_progress import StartProgress
 

@@ -131,7 +131,7 @@ def local_folder() -> Path | None:
 
 
 @contextmanager
-def letting_node_read(client: "AdminClient", config: Path | None = None) -> Iterator[None]:
+def letting_node_read(client: AdminClient, config: Path | None = None) -> Iterator[None]:
     """Let the local node read the files in its folder that its configuration or `config` names.
 
     Editors and `openssl` often make files that only root can read. Links are skipped, because the

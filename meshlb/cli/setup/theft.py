@@ -70,7 +70,7 @@ class TheftCode(NamedTuple):
         return f"{text}-{zlib.crc32(text.encode()):08x}"
 
     @classmethod
-    def parse(cls, text: str) -> "TheftCode":
+    def parse(cls, text: str) -> TheftCode:
         """Parse a code, or raise a `CommandUsageError` that does not reveal it."""
         try:
             seed, push, _ = text.strip().split("-")

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import field, replace
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, backend_path, quote_path_segment, show_json, state_path
@@ -26,7 +26,7 @@ from meshlb.monitoring.decoded_views import decode
 from meshlb.records import dataclass
 from meshlb.views import MovedView, RemainderView
 
-BackendKey: TypeAlias = tuple[str, str]
+type BackendKey = tuple[str, str]
 """The pool and the name of a backend."""
 
 EXIT_CODES: Final = {"done": 0, "timeout": 3, "unknown": 4}

@@ -329,7 +329,7 @@ def _user_at_host() -> str:
     """Return user@host, which the nodes record as the author of the push."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         user = "somebody"
     return f"{user}@{socket.gethostname()}"[:100]
 

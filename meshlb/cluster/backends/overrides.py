@@ -17,7 +17,7 @@ import heapq
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 import structlog
 
@@ -67,14 +67,11 @@ OPERATOR_STATES: Final = frozenset(
 _log = structlog.get_logger("meshlb.cluster")
 
 
-T = TypeVar("T")
-
-
 class OverrideLimitError(MeshlbError):
     """An override exceeds a limit, at this node or at another one."""
 
 
-class Setting(PayloadCodec[T]):
+class Setting[T](PayloadCodec[T]):
     """A setting that operators can override.
 
     Attributes:
@@ -322,7 +319,7 @@ class Overrides:
         ]
         return self._add_own([*states, *closure_changes])
 
-    def make_setting(
+    def make_setting[T](
         self, setting: Setting[T], scope: str, name: str, value: T | None, *, wall_ms: int
     ) -> SettingOverride:
         """Create and store an override of a setting; a `value` of None resets the setting.

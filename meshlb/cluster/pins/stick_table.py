@@ -47,7 +47,7 @@ class MemberTable:
     def __init__(
         self,
         pins: ReplicatedPins,
-        clock: "TableClock",
+        clock: TableClock,
         membership: Membership,
         policy: LateBound[ClaimPolicy],
         *,

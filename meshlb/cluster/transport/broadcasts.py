@@ -24,7 +24,7 @@ Spec: protocol/spec/broadcast.md.
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 import trio
@@ -54,9 +54,8 @@ HANDLED_MAX: Final = 4_096
 A broadcast that is repeated after more than this many others is handled twice.
 """
 
-T = TypeVar("T")
 
-Handler = Callable[[NodeName, T], None]
+type Handler[T] = Callable[[NodeName, T], None]
 """Handles a message, given its sender and content; the acknowledgement is sent when it returns.
 
 If no correct member sends such a message, the handler raises one of `MALFORMED`, and must not have
@@ -168,7 +167,7 @@ class Broadcasts:
         self._last_number = 0
         self._in_flight_limit = trio.Semaphore(IN_FLIGHT_MAX)
 
-    def handle(
+    def handle[T](
         self,
         topic: Topic[T],
         handler: Handler[T],
@@ -190,18 +189,18 @@ class Broadcasts:
         self._handlers[topic.name] = topic, handler, on_refused, defer_ack
         self._on_gone.append(on_gone)
 
-    def send_once(self, topic: Topic[T], content: T) -> None:
+    def send_once[T](self, topic: Topic[T], content: T) -> None:
         """Send a message to every live member, and do not wait for acknowledgements."""
         self._last_number += 1
         message = Broadcast(self._last_number, topic.name, topic.pack(content))
         for member in self._members():
             self._send_to(member, topic, message)
 
-    def _send_to(self, peer: NodeName, topic: Topic[T], message: Broadcast) -> None:
+    def _send_to[T](self, peer: NodeName, topic: Topic[T], message: Broadcast) -> None:
         if not self._is_refused(topic):
             self._send(peer, message)
 
-    async def broadcast(
+    async def broadcast[T](
         self,
         topic: Topic[T],
         content: T,
@@ -353,7 +352,7 @@ class BestEffortBroadcasts:
         self._is_flush_scheduled = False
         self.missed = 0
 
-    def batch(self, topic: Topic[T], defer: Deferral) -> None:
+    def batch[T](self, topic: Topic[T], defer: Deferral) -> None:
         """Let the messages of `topic` share frames: write them only when `defer` calls back.
 
         They wait in the outboxes of the links, so no later message of any kind overtakes them.
@@ -379,7 +378,7 @@ class BestEffortBroadcasts:
         self._on_new_link.append(opened)
         self._on_space.append(has_space)
 
-    def offer(self, topic: Topic[T], item: T, to: Collection[NodeName]) -> Sequence[NodeName]:
+    def offer[T](self, topic: Topic[T], item: T, to: Collection[NodeName]) -> Sequence[NodeName]:
         """Send a message to those of `to` whose link has space now, and return the others."""
         if not to or self._is_refused(topic):
             return tuple(to)
@@ -405,7 +404,7 @@ class BestEffortBroadcasts:
         if defer is None or not link.has_outbox_space:
             link.flush()
 
-    def post(self, topic: Topic[T], *items: T, to: NodeName | None = None) -> None:
+    def post[T](self, topic: Topic[T], *items: T, to: NodeName | None = None) -> None:
         """Send messages to every member that has a stream, or only to `to`.
 
         Messages that belong together must be sent in one call: a member that falls behind between

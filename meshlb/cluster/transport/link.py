@@ -75,7 +75,7 @@ _ARRAY_HEADER_BYTES_MAX: Final = 5
 class MessageReceiver(Protocol):
     """Takes what arrives on a link; `Dispatcher` implements this."""
 
-    def deliver(self, link: "Link", messages: tuple[Message, ...]) -> None:
+    def deliver(self, link: Link, messages: tuple[Message, ...]) -> None:
         """Handle the messages of one frame, or of several that have arrived together."""
 
 
@@ -330,7 +330,7 @@ class Link:
                 if self._is_registered:
                     self._received_at = self._reactor.now
                 received += messages
-        except (SealError, WireError):
+        except SealError, WireError:
             is_malformed = True
         # The frames before a malformed one are valid, so they are delivered first.
         if received and self.is_open:

@@ -26,7 +26,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import structlog
 import trio
@@ -71,8 +71,6 @@ from meshlb.wire.seal import ClusterLabel, Keyring
 
 _log = structlog.get_logger("meshlb.cluster")
 
-Side = TypeVar("Side", bound=Initiator | Responder)
-"""A side of the handshake."""
 
 HALF_OPEN_MAX: Final = 64
 """The most unfinished handshakes of accepted connections.
@@ -190,7 +188,7 @@ class Links:
         reactor: Reactor,
         events: LinkEvents,
         counters: MeshCounters,
-        refusals: "RefusalLog",
+        refusals: RefusalLog,
         random_bytes: Callable[[int], bytes],
         tls: MutualTls | None = None,
         missing_address: Address | None = None,
@@ -338,7 +336,7 @@ class Links:
         self._events.on_dial_accepted(address)
         return stream
 
-    async def _handshake(
+    async def _handshake[Side: Initiator | Responder](
         self, tcp_stream: trio.SocketStream, side: type[Side], admit: AdmissionCheck
     ) -> StreamAndOutcome:
         """Run the handshake as `side`, and close the connection unless the handshake succeeds."""
@@ -417,7 +415,7 @@ class Links:
             return Refusal.TOO_MANY
         return self._events.admit(peer)
 
-    def _new_handshake(self, side: type[Side]) -> Side:
+    def _new_handshake[Side: Initiator | Responder](self, side: type[Side]) -> Side:
         """Create the handshake's state machine, with a fresh ephemeral key."""
         return side(
             replace(self._credentials.me, clusters=self._events.clusters()),
@@ -447,7 +445,7 @@ class Links:
             self._counters.handshakes_failed["timeout"] += 1
         except WireError:
             self._counters.handshakes_failed["not-meshlb"] += 1
-        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
+        except OSError, trio.BrokenResourceError, trio.ClosedResourceError:
             self._counters.handshakes_failed["broken"] += 1
 
     # Open links --------------------------------------------------------------------------

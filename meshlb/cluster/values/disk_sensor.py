@@ -8,7 +8,7 @@ Spec: protocol/spec/values.md, "Sick members".
 
 from collections import deque
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from meshlb.core.fitness.checks import Check, Reading
 from meshlb.model import NodeName
@@ -33,8 +33,6 @@ RECENT_S: Final = 30.0
 FLUSH_BYTES_MAX: Final = 256 * 1024
 """The largest flush that is considered; a larger one is slow because of its size alone."""
 
-T = TypeVar("T")
-
 
 class DiskSensor:
     """Records the durations of recent flushes, and rates the disk by them."""
@@ -46,7 +44,7 @@ class DiskSensor:
         self._last_slow_flush_at = 0.0
         self._durations_s = deque([0.0] * RECENT_FLUSHES, maxlen=RECENT_FLUSHES)
 
-    def timed(self, flush: Callable[[], T], size_bytes: int) -> Callable[[], T]:
+    def timed[T](self, flush: Callable[[], T], size_bytes: int) -> Callable[[], T]:
         """Wrap `flush` in a function that records how long it takes.
 
         The wrapper runs in the disk thread, so that a late event loop does not distort the result.

@@ -28,7 +28,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 import trio
@@ -179,7 +179,6 @@ SLOW_COMMIT_S: Final = 1.0
 DURATIONS_BUFFERED_MAX: Final = 4_096
 """The number of durations that are buffered before they are added to their histogram."""
 
-T = TypeVar("T")
 
 _log = structlog.get_logger("meshlb.values")
 
@@ -268,8 +267,8 @@ class ReplicatedValues(Machine[Effect]):
 
     def __init__(
         self,
-        machine: "Agreement",
-        store: "LmdbValues",
+        machine: Agreement,
+        store: LmdbValues,
         *,
         room: ValueSizeLimits,
         streams: Streams,
@@ -412,7 +411,7 @@ class ReplicatedValues(Machine[Effect]):
             # Any event causes a round, which commits the deletion.
             self.receive(self._wall_clock_event())
 
-    async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
+    async def change[T](self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         """Read and change a value from a task; see `change_soon`.
 
         Raises:

@@ -108,7 +108,7 @@ def read_site_certificate(path: Path, context: ssl.SSLContext | None = None) -> 
         chain, private_key = _read_pair(path, path)
         key_bits = getattr(private_key.parsed, "key_size", 0)  # EdDSA keys have no `key_size`.
         is_surely_strong = all(map(_is_surely_strong, chain))
-    except (x509.InvalidVersion, UnsupportedAlgorithm, TypeError, KeyError):
+    except x509.InvalidVersion, UnsupportedAlgorithm, TypeError, KeyError:
         raise ValueError(f"{path}: a certificate is damaged; get a new one") from None
     if key_bits > SITE_KEY_BITS_MAX:
         raise ValueError(
@@ -125,7 +125,7 @@ def _is_surely_strong(certificate: x509.Certificate) -> bool:
     try:
         key = certificate.public_key()
         signature_hash = certificate.signature_hash_algorithm
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return False
     if isinstance(key, rsa.RSAPublicKey):
         has_strong_key = key.key_size >= 2_048
@@ -227,7 +227,7 @@ def read_crls(path: Path) -> list[x509.CertificateRevocationList]:
     try:
         crls = [x509.load_pem_x509_crl(pem) for pem in _find_pem_crls(content)]
         crls = crls or [x509.load_der_x509_crl(content)]
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise ValueError(
             f"{path}: expected revocation lists in PEM or DER, but found something else; get the"
             " current list from the CA"
@@ -243,7 +243,7 @@ def intact_crls_in(content: bytes) -> list[x509.CertificateRevocationList]:
         load = x509.load_pem_x509_crl if encoded.startswith(b"-") else x509.load_der_x509_crl
         try:
             crls.append(load(encoded))
-        except (ValueError, x509.InvalidVersion):
+        except ValueError, x509.InvalidVersion:
             continue
     return crls
 
@@ -319,7 +319,7 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
         certificate.verify_directly_issued_by(issuer)
     except InvalidSignature:
         return False
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         pass  # The signature cannot be verified here, so the matching name has to do.
     return True
 
@@ -409,7 +409,7 @@ def are_a_pair(certificate: x509.Certificate, key: Any) -> bool:
     """
     try:
         return _public_key_der(certificate) == _public_key_der(key)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return False
 
 

@@ -12,12 +12,10 @@ value of each match of a pattern, in which `*` is any key or index. `paths.show`
 path, as in `listener[0].tls`.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
@@ -53,8 +51,6 @@ _MEMBER_KEY_USAGES: Final = {
 """The extended key usages that a member needs, as it is both a server and a client to its peers."""
 
 Document = Mapping[str, Any]
-
-_Content = TypeVar("_Content")
 
 
 def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[str]:
@@ -353,12 +349,12 @@ def _load_cas(path: Path) -> Certificates:
     return authorities.certificates
 
 
-def _read_file_option(
-    reader: Callable[[Path], _Content],
+def _read_file_option[Content](
+    reader: Callable[[Path], Content],
     option_path: OptionPath,
     table: Mapping[str, Any],
     directory: Path,
-) -> Generator[str, None, _Content | None]:
+) -> Generator[str, None, Content | None]:
     """Read the file that an option names with `reader`, and yield an error if that fails.
 
     The generator returns the result of `reader`, or None if it failed or the option is not set.

@@ -12,7 +12,7 @@ import ssl
 import sys
 from contextlib import suppress
 from ctypes import c_char_p, c_int, c_long, c_void_p
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 TLS_VERSIONS: Final = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 """TLS versions by their names in the configuration."""
@@ -31,8 +31,6 @@ SAFE_SECURITY_LEVEL: Final = 2
 
 _GET_MIN_VERSION: Final = 130
 """SSL_CTRL_GET_MIN_PROTO_VERSION of <openssl/ssl.h>."""
-
-Context = TypeVar("Context", bound=ssl.SSLContext)
 
 
 class _MachinePolicy(NamedTuple):
@@ -53,7 +51,9 @@ class TlsParams(NamedTuple):
     versions: tuple[ssl.TLSVersion, ...]
 
 
-def restricted(context: Context, min_version: str = "1.2", *, to_node: bool = False) -> Context:
+def restricted[Context: ssl.SSLContext](
+    context: Context, min_version: str = "1.2", *, to_node: bool = False
+) -> Context:
     """Apply `allowed_params` to a new context, and return that context.
 
     Set `to_node` for a connection between nodes. Both ends then use a server's ciphers, and a

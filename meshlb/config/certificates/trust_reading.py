@@ -159,7 +159,7 @@ def _has_signed(authority: x509.Certificate, crl: _Crl) -> bool:
         is_legacy_hash = isinstance(crl.signature_hash_algorithm, hashes.SHA1 | hashes.MD5)
         key = authority.public_key()
         return is_legacy_hash or crl.is_signature_valid(key)  # type: ignore[arg-type]  # it raises
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return True
 
 

@@ -79,7 +79,7 @@ def corrected(kind: ValueKind, raw: Any, *, is_list: bool) -> Any:
         try:
             for value in candidate if is_list else [candidate]:
                 kind.read(value, Path())
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             continue
         return candidate
     return None

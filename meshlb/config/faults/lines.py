@@ -3,8 +3,6 @@
 `tomllib` keeps no positions, so the text is scanned again if there is an error to report.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ In TOML, a line belongs to the header above it, so a pool's option at the end of
 the last backend. Advice to correct it there could give a valid file that lacks what it asked for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 

@@ -3,8 +3,6 @@
 The option's `ValueKind` describes the allowed values. A value that may be a secret is never shown.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 import unicodedata

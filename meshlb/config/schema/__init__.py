@@ -121,7 +121,7 @@ class Settings(Table):
         """What the loader found when it expanded `include`; empty if nothing was recorded."""
         return self._inclusion or Inclusion({}, (), ())
 
-    def with_inclusion(self, inclusion: Inclusion) -> "Settings":
+    def with_inclusion(self, inclusion: Inclusion) -> Settings:
         """Return a copy of these settings that records the result of expanding `include`."""
         changed = self.model_copy()
         changed._inclusion = inclusion
@@ -132,7 +132,7 @@ class Settings(Table):
         """The routes and certificates from Kubernetes, which listeners with `ingress` serve."""
         return self._sites or NO_SITES
 
-    def with_sites(self, sites: Sites, pools: Mapping[PoolName, PoolSettings]) -> "Settings":
+    def with_sites(self, sites: Sites, pools: Mapping[PoolName, PoolSettings]) -> Settings:
         """Return a copy of these settings with `sites`.
 
         `pools` replaces all pools, so it has to contain both those of the file and those of the

@@ -14,7 +14,7 @@ from dataclasses import field, replace
 from functools import cached_property
 from itertools import chain
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from meshlb.config.schema.auth import AuthSettings
 from meshlb.config.schema.guarded_fields import PoolFields, fields_guarded_by
@@ -24,9 +24,6 @@ from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.protocols.http import path_patterns
 from meshlb.model import PoolName
 from meshlb.records import dataclass
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 _SCOPE_SEPARATOR: Final = " "
 """The character between the scope and the host in the key of a site."""
@@ -146,14 +143,14 @@ class Sites:
     pools: frozenset[PoolName] = frozenset()
     default_certificate: Path | None = None
 
-    def in_scope(self, scope: str) -> "Sites":
+    def in_scope(self, scope: str) -> Sites:
         """Return the sites of one scope, keyed by their bare hosts."""
         if self._scopes or scope:
             return self._scopes.get(scope, NO_SITES)
         return self  # All sites are in the scope "", which was asked for.
 
     @cached_property
-    def _scopes(self) -> Mapping[str, "Sites"]:
+    def _scopes(self) -> Mapping[str, Sites]:
         """The sites by scope; an empty mapping if all of them are in the scope "", as is usual."""
         if _SCOPE_SEPARATOR not in "".join(self.hosts):
             return {}
@@ -264,7 +261,7 @@ def _is_wildcard(host: str) -> bool:
     return host == "**" or (first_label in ("*", "**") and bool(domain) and "*" not in domain)
 
 
-def diff_by_identity(old: Mapping[K, V], new: Mapping[K, V]) -> dict[K, V | None]:
+def diff_by_identity[K, V](old: Mapping[K, V], new: Mapping[K, V]) -> dict[K, V | None]:
     """Return the entries of `new` that were added or replaced, and None for each removed key.
 
     Values are compared by identity, not by equality.
@@ -279,7 +276,7 @@ def diff_by_identity(old: Mapping[K, V], new: Mapping[K, V]) -> dict[K, V | None
     return changes
 
 
-def apply_diff(old: Mapping[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
+def apply_diff[K, V](old: Mapping[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
     """Return a copy of `old` with `changes` applied; a value of None removes its key."""
     new = dict(old)
     for key, value in changes.items():

@@ -88,7 +88,7 @@ class Networks(tuple[str, ...]):
     """A tuple of networks in their given order, each in the form that `network_text` returns."""
 
     @classmethod
-    def of(cls, networks: Iterable[object]) -> "Networks":
+    def of(cls, networks: Iterable[object]) -> Networks:
         """Convert `networks` to this class. An instance is not copied, so routes can share it."""
         return networks if isinstance(networks, cls) else cls(map(str, networks))
 
@@ -97,11 +97,11 @@ class Networks(tuple[str, ...]):
         # Starts and ends alternate, so an odd index is between a start and its end.
         return bisect_right(self._bounds, _address_number(address)) % 2 == 1
 
-    def covers(self, others: "Networks") -> bool:
+    def covers(self, others: Networks) -> bool:
         """Return whether all addresses of `others` are in these networks."""
         return Networks((*self, *others))._bounds == self._bounds
 
-    def overlaps(self, others: "Networks") -> bool:
+    def overlaps(self, others: Networks) -> bool:
         """Return whether some address is both in these networks and in `others`."""
         return Networks((*self, *others))._size < self._size + others._size
 

@@ -139,7 +139,7 @@ def match_in_steps(hashed: bytes, password: bytes) -> Iterator[bool | None]:
 
 
 _SHA_VARIANTS: Final[
-    dict[bytes, tuple[Callable[[bytes], "hashlib._Hash"], tuple[tuple[int, ...], ...]]]
+    dict[bytes, tuple[Callable[[bytes], hashlib._Hash], tuple[tuple[int, ...], ...]]]
 ] = {
     b"5": (hashlib.sha256, _SHA256_ORDER),
     b"6": (hashlib.sha512, _SHA512_ORDER),
@@ -169,7 +169,7 @@ def _sha_crypt(
     password: bytes,
     salt: bytes,
     rounds: int,
-    hash_function: Callable[[bytes], "hashlib._Hash"],
+    hash_function: Callable[[bytes], hashlib._Hash],
     byte_order: tuple[tuple[int, ...], ...],
 ) -> Generator[None, None, bytes]:
     """Return the SHA-crypt checksum, yielding every `ROUNDS_PER_STEP` rounds."""

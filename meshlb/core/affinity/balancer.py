@@ -12,18 +12,16 @@ The policies themselves, such as round robin, are in `meshlb.core.upstream.balan
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from meshlb.core.pins.pin import Proposal
 from meshlb.core.upstream.balancing import MultiProbe, Policy, Routable, policy_named, score
 from meshlb.model import BackendName
 from meshlb.records import dataclass
 
-B = TypeVar("B", bound=Routable)
-
 
 @dataclass(frozen=True, slots=True)
-class Placement(Generic[B]):
+class Placement[B: Routable]:
     """How a request gets a backend if no pin leads to a usable one."""
 
     may_choose: bool = True
@@ -38,7 +36,7 @@ BY_POLICY: Final[Placement[Any]] = Placement()
 NO_CHOICE: Final[Placement[Any]] = Placement(may_choose=False)
 
 
-class Balancer(Generic[B]):
+class Balancer[B: Routable]:
     """The candidates and the balancing policy of one pool.
 
     Attributes:
@@ -56,7 +54,7 @@ class Balancer(Generic[B]):
         has_connection_limit: whether the pool has `max_connections`, so that backends can be full.
     """
 
-    partners: "Sequence[Balancer[B]]" = ()
+    partners: Sequence[Balancer[B]] = ()
 
     def __init__(
         self,

@@ -7,7 +7,7 @@ cookie has to be renewed.
 
 import math
 from collections.abc import Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from meshlb.core.affinity.cookies.cookie_writer import COOKIE_FRESH_S
 from meshlb.core.affinity.decision import Decision
@@ -21,10 +21,8 @@ from meshlb.wire.messages import Rank
 _COOKIE: Final[StickyBy] = StickyBy.COOKIE
 """A module-level alias, because looking up an enum member in its class costs ten times as much."""
 
-B = TypeVar("B", bound=Routable)
 
-
-class CachePolicy(Generic[B]):
+class CachePolicy[B: Routable]:
     """Judges the decisions that one pool has made under one list of rules."""
 
     def __init__(

@@ -21,8 +21,6 @@ no backend if this pool may not move the key; see `BackendChooser.redispatch`,
 `BackendChooser.choose_stand_in` and the module `lockout`.
 """
 
-from typing import Generic, TypeVar
-
 from meshlb.core.affinity.cookies.cookie import LbCookie
 from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.affinity.pins.version_pins import pool_named_by
@@ -31,11 +29,9 @@ from meshlb.core.upstream.balancing import Routable
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.records import dataclass
 
-B = TypeVar("B", bound=Routable)
-
 
 @dataclass(slots=True, eq=False)
-class Decision(Generic[B]):
+class Decision[B: Routable]:
     """Where one request or connection goes, and what has to be done for its session."""
 
     backend: B | None

@@ -26,7 +26,7 @@ Spec: protocol/guarantees.md, "What a reload changes".
 import enum
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.split import Split, SplitPool
@@ -101,12 +101,8 @@ class DispatchPool(SplitPool, Protocol):
     def backends(self) -> Mapping[BackendName, Routable]: ...
 
 
-B = TypeVar("B", bound=DispatchBackend)
-P = TypeVar("P", bound=DispatchPool)
-
-
 @dataclass(slots=True)
-class CurrentRoute(Generic[P]):
+class CurrentRoute[P: DispatchPool]:
     """Where the settings that are now in force send a client."""
 
     pools: Sequence[P]
@@ -123,7 +119,7 @@ class CurrentRoute(Generic[P]):
         return any(pool.chooser.is_replaced for pool in self.pools)
 
 
-class Dispatch(Generic[P, B]):
+class Dispatch[P: DispatchPool, B: DispatchBackend]:
     """The progress of one client towards a backend, across retries, failover and reloads.
 
     Attributes:

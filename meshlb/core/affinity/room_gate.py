@@ -70,7 +70,7 @@ class RoomGate:
         """Make all rooms wait, or only those of the backend `name`, which was at `old_address`."""
         self._departures[name] = Departure(now + self.wait_s, old_address)
 
-    def inherit(self, old_gate: "RoomGate", now: float) -> None:
+    def inherit(self, old_gate: RoomGate, now: float) -> None:
         """Continue the waits of the gate that a reload replaces."""
         self._departures = {
             name: departure

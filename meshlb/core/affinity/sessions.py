@@ -76,7 +76,7 @@ class FoundSession:
     """The `cookie` rule, if the client lacks the load-balancer cookie and a later rule has found
     this key. The client is then to get a cookie that carries this key.
     """
-    outranked: "FoundSession | None" = None
+    outranked: FoundSession | None = None
     """The session that was outranked, if the request has both a cookie and an id that a backend has
     issued.
     """

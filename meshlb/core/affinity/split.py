@@ -28,7 +28,7 @@ import math
 from bisect import bisect
 from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate
-from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from meshlb.core.affinity.backend_chooser import UNKNOWN_ID_TTL_S, BackendChooser
 from meshlb.core.affinity.decision import pinned_at
@@ -54,9 +54,6 @@ class SplitPool(Protocol):
 
     @property
     def chooser(self) -> BackendChooser[Any]: ...
-
-
-V = TypeVar("V", bound=SplitPool)
 
 
 class PoolSession(NamedTuple):
@@ -116,7 +113,7 @@ class SplitRegistry:
         self.draw_counts = {name: draw for name, draw in self.draw_counts.items() if name in names}
 
 
-class Split(Generic[V]):
+class Split[V: SplitPool]:
     """The pools of one route, with their weights. All of them have the same sticky rules.
 
     Attributes:
@@ -521,7 +518,7 @@ def _locate_session(
     return PoolSession(found, began_at, cookie.backend, cookie.epoch, sealed_at, overdue_s)
 
 
-def _pool_of_cookie(
+def _pool_of_cookie[V: SplitPool](
     claims: Sequence[tuple[PoolSession, V]], request: RequestHead | None, now: float
 ) -> V | None:
     """Return the pool in which the cookie that comes with a token's claim has its session.
@@ -546,7 +543,7 @@ def _pool_of_cookie(
     return None
 
 
-def _may_yield_to_ids(sessions: Sequence[tuple[PoolSession, V]]) -> bool:
+def _may_yield_to_ids[V: SplitPool](sessions: Sequence[tuple[PoolSession, V]]) -> bool:
     """Return whether a session id that a backend has issued may outrank the client's sessions."""
     return not sessions or sessions[0][0].found.yields_to_ids
 
@@ -579,6 +576,8 @@ def _session_sort_key(session_and_pool: tuple[PoolSession, SplitPool]) -> tuple[
     return rule_order, session.overdue_s, has_other_routes, age_order
 
 
-def _active_sessions(sessions: Sequence[tuple[PoolSession, V]]) -> list[tuple[PoolSession, V]]:
+def _active_sessions[V: SplitPool](
+    sessions: Sequence[tuple[PoolSession, V]],
+) -> list[tuple[PoolSession, V]]:
     """Return the sessions that are at a backend, and so are not new, expired or moved away."""
     return [pair for pair in sessions if pair[0].backend and not pool_named_by(pair[0].backend)]

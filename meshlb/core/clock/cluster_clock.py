@@ -105,7 +105,7 @@ class _Reading(NamedTuple):
         guess_ms = resumed_ms(wall_ms, last_ms=known.last_ms, offset_ms=known.offset_ms)
         return (known.last_ms if clock_id else guess_ms) + (now - self.received_at) * 1000
 
-    def wall_only(self) -> "_Reading":
+    def wall_only(self) -> _Reading:
         """Return the reading without its cluster clock, for a member of another cluster."""
         return self._replace(report=TimeReport(0, SavedClock(), self.report.wall_ms))
 

@@ -64,7 +64,7 @@ class TimeFrame(NamedTuple):
     is_disputed: bool = False
     """Whether the clock of another member contradicts the guess."""
 
-    def offset_since(self, start_frame: "TimeFrame") -> int:
+    def offset_since(self, start_frame: TimeFrame) -> int:
         """Return what to add to a date to get clock time, for a command that is under way.
 
         `start_frame` is the frame in which the command started. The result includes the clock's

@@ -2,9 +2,7 @@
 
 import heapq
 import math
-from typing import Any, Final, Generic, TypeVar
-
-K = TypeVar("K")
+from typing import Any, Final
 
 STALE_TIMERS_SLACK: Final = 4_096
 """By how many the heap's stale (cleared or reset) timers may outnumber the set ones before it is
@@ -12,7 +10,7 @@ rebuilt.
 """
 
 
-class KeyTimers(Generic[K]):
+class KeyTimers[K]:
     """At most one timer for each key, and the time of the earliest timer.
 
     Setting and clearing cost O(log n). A cleared timer stays in the heap until it is the earliest,

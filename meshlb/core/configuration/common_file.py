@@ -90,7 +90,7 @@ class PushedFile(NamedTuple):
         asked: NodeName,
         attachments: Mapping[str, AttachedFile] = MappingProxyType({}),
         included: Iterable[str] = (),
-    ) -> "PushedFile":
+    ) -> PushedFile:
         """Compress the configuration file `content` and its attachments.
 
         Args:
@@ -122,7 +122,7 @@ class PushedFile(NamedTuple):
         included_contents = {name: attachments[name].content for name in included}
         return cls(ident, packed, digest_of(content, included_contents), by, asked)
 
-    def signed(self, secret: bytes) -> "PushedFile":
+    def signed(self, secret: bytes) -> PushedFile:
         """Return a copy whose `ident` ends with a signature by `secret`."""
         nonce = self.ident[:SIGNATURE_BYTES]
         signature = hmac.digest(secret, b"meshlb push" + nonce + self.packed, "sha256")
@@ -157,7 +157,7 @@ class PushedFile(NamedTuple):
         attached = {digest_of(b"", {name: files[name]})[:16]: name for name in sorted(files)}
         return {digest_of(self.content)[:16]: MAIN_FILE_LABEL, **attached}
 
-    def changes_from(self, other: "PushedFile | None") -> dict[bytes, str]:
+    def changes_from(self, other: PushedFile | None) -> dict[bytes, str]:
         """Return the `fingerprints` of the files that are missing or different in `other`."""
         other_fingerprints = {} if other is None else other.fingerprints()
         return {

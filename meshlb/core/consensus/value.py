@@ -12,7 +12,7 @@ majority can be reached, and loses to an attempt that did not see it (see `upkee
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from meshlb.errors import MeshlbError
 from meshlb.hooks import Notification
@@ -48,8 +48,6 @@ CHUNK_EXPIRY_MS: Final = 2**62
 Releases up to 0.10.0 let a chunk expire after a day. They would do that to one without an expiry
 too, but they never shorten an expiry.
 """
-
-T = TypeVar("T")
 
 
 class VotersList(NamedTuple):
@@ -208,7 +206,7 @@ class ChangedError(MeshlbError):
     """A compare-and-swap has done nothing: the value is not the version that the caller saw."""
 
 
-class VersionedAnswer(NamedTuple, Generic[T]):
+class VersionedAnswer[T](NamedTuple):
     """The answer of a change, and the version (ballot) that the value had after that change."""
 
     answer: T
@@ -216,7 +214,7 @@ class VersionedAnswer(NamedTuple, Generic[T]):
     """The version, or None if somebody changed the value right afterwards."""
 
 
-Change = Callable[[Value | None], tuple[Value | None, T]]
+type Change[T] = Callable[[Value | None], tuple[Value | None, T]]
 """Computes the next value of a key, and an answer, from the present value.
 
 It may be called several times and only the last call is used, so it must have no side effects. A
@@ -342,7 +340,7 @@ class SharedValues(Protocol):
         Call this when a client has deleted `key` by name, even if it seemed to have no value.
         """
 
-    def change_soon(
+    def change_soon[T](
         self,
         key: bytes,
         change: Change[T],
@@ -365,7 +363,7 @@ class SharedValues(Protocol):
             resolve: converts the stored value before `change` sees it.
         """
 
-    async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
+    async def change[T](self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         """Change a value like `change_soon`, but wait for the answer and return it.
 
         Raises:

@@ -61,7 +61,7 @@ class Report(NamedTuple):
         reasons = [(r.members, r.check, r.subject) for r in self.reasons]
         return self.offered, self.given_up, readings, reasons, self.load is None
 
-    def has_drifted_from(self, sent: "Report") -> bool:
+    def has_drifted_from(self, sent: Report) -> bool:
         """Return whether a number or a detail differs much from an otherwise equal report."""
         pairs = list(zip(self.readings, sent.readings, strict=True))
         numbers = [(new.amount, old.amount) for new, old in pairs]
@@ -140,14 +140,14 @@ class WireReport(NamedTuple):
         given_up = _known_duties(self.given_up)
         return Report(offered, given_up, tuple(readings), tuple(reasons), self.load)
 
-    def shortened(self, bytes_max: int) -> "WireReport":
+    def shortened(self, bytes_max: int) -> WireReport:
         """Return a copy whose readings and reasons have at most `bytes_max` each."""
         return self._replace(
             readings=self.readings[: count_fitting(self.readings, bytes_max)],
             reasons=self.reasons[: count_fitting(self.reasons, bytes_max)],
         )
 
-    def replaces(self, known: "WireReport") -> bool:
+    def replaces(self, known: WireReport) -> bool:
         """Return whether this report is newer than `known`, or a less shortened copy of it."""
         new, old = (
             (report.serial, len(report.readings) + len(report.reasons)) for report in (self, known)

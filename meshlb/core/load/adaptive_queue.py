@@ -12,7 +12,7 @@ clients do:
 """
 
 from collections import OrderedDict
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 LONG_WAIT_S: Final = 0.25
 """A queue is long if its oldest client has waited this long. Few clients give up sooner."""
@@ -29,10 +29,8 @@ The queue sheds load while at least half of this number is saved up.
 PREFERRED_PICKS: Final = 3
 """How many preferred clients are served for each ordinary one, if both kinds wait."""
 
-T = TypeVar("T")
 
-
-class _Lane(Generic[T]):
+class _Lane[T]:
     """The waiting clients of one priority, each with the time at which it joined."""
 
     __slots__ = ("joined_at", "took_newest")
@@ -49,7 +47,7 @@ class _Lane(Generic[T]):
         return None
 
 
-class AdaptiveQueue(Generic[T]):
+class AdaptiveQueue[T]:
     """Clients that wait to be served. The caller limits their number, which is `size`."""
 
     def __init__(self) -> None:

@@ -439,7 +439,7 @@ class Limits:
             self._limits[limit.id] = limit
         self._apply_sharing()
 
-    def plan(self, identities: Mapping[bytes, LimitIdentity]) -> "LimitPlan":
+    def plan(self, identities: Mapping[bytes, LimitIdentity]) -> LimitPlan:
         """Begin to collect the limits of a configuration that is not in force yet."""
         return LimitPlan(self, identities)
 

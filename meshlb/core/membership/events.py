@@ -141,7 +141,7 @@ class ViewChanged:
         quorate: bool,
         voters: Collection[NodeName] = (),
         stands_aside: bool = False,
-    ) -> "ViewChanged":
+    ) -> ViewChanged:
         """Compute the owners and the view id from all known `members`.
 
         Args:

@@ -128,7 +128,7 @@ class ProbeRotation:
     The longest wait matters, because it causes the slowest detection of a crash.
     """
 
-    def __init__(self, rng: "Random") -> None:
+    def __init__(self, rng: Random) -> None:
         self._rng = rng
         self._expedited: dict[NodeName, None] = {}
         """The members to probe ahead of the regular order, as an ordered set."""
@@ -205,7 +205,7 @@ class MemberProber:
         health: LocalHealth,
         ties: TieBreaker,
         timings: Timings,
-        rng: "Random",
+        rng: Random,
         now: float,
     ) -> None:
         self._outbox = outbox

@@ -224,7 +224,7 @@ class DialSchedule:
     The view and the seeds (the join addresses) bound their number.
     """
 
-    def __init__(self, seeds: Iterable[Address], timings: Timings, rng: "Random") -> None:
+    def __init__(self, seeds: Iterable[Address], timings: Timings, rng: Random) -> None:
         self.seeds = tuple(seeds)
         self._timings = timings
         self._rng = rng

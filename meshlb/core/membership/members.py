@@ -67,7 +67,7 @@ class Member:
     """Whether the member has lost the tie-break of a partial partition, and left the majority."""
 
     @classmethod
-    def from_update(cls, update: MemberUpdate, now: float) -> "Member":
+    def from_update(cls, update: MemberUpdate, now: float) -> Member:
         """Return the member that `update` describes."""
         common_fields = (
             update.name,

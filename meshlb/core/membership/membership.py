@@ -108,7 +108,7 @@ class Membership:
         boot_id: BootId,
         incarnation: int,
         timings: Timings,
-        rng: "Random",
+        rng: Random,
         now: float,
         seeds: Iterable[Address] = (),
         has_unresolved: bool = False,

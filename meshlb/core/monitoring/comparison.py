@@ -125,7 +125,7 @@ class Thresholds(NamedTuple):
     doubtful_max: float
     noise_s: float = NOISE_S
 
-    def for_past(self) -> "Thresholds":
+    def for_past(self) -> Thresholds:
         """Return the wider limits for comparing a pool with its own past."""
         return Thresholds(
             requests_min=0,

@@ -198,7 +198,7 @@ class TrafficScope(NamedTuple):
     backend: str = ""
 
     @property
-    def service(self) -> "TrafficScope":
+    def service(self) -> TrafficScope:
         """The scope of its pool, or else of its route or listener; each has one outage at most."""
         if self.pool:
             return TrafficScope(pool=self.pool)
@@ -210,7 +210,7 @@ class TrafficScope(NamedTuple):
         return self == self.service
 
     @property
-    def whole_route(self) -> "TrafficScope":
+    def whole_route(self) -> TrafficScope:
         """The scope of its route, on all nodes."""
         return TrafficScope(listener=self.listener, route=self.route)
 
@@ -515,7 +515,7 @@ class _RefusalRate(NamedTuple):
     served: float = 0.0
     refused: float = 0.0
 
-    def with_step(self, served: int, refused: int, now: float) -> "_RefusalRate":
+    def with_step(self, served: int, refused: int, now: float) -> _RefusalRate:
         """Return the rate after one more step with these counts."""
         decay = 1 - 1 / PARTIAL_STEPS_MAX
         period_s = decay * self.period_s + now - self.at

@@ -109,7 +109,7 @@ class Notice(NamedTuple):
         """How the finding has developed; the defaults for a notice of a release up to 0.4.1."""
         return Course(*json.loads(self.finding).get("course", ())[: len(Course._fields)])
 
-    def with_course(self, course: Course) -> "Notice":
+    def with_course(self, course: Course) -> Notice:
         fields = json.loads(self.finding) | {"course": course}
         return self._replace(finding=json.dumps(fields, ensure_ascii=False))
 

@@ -70,7 +70,7 @@ class KeyedClient(bytes):
     key: FoundKey
 
     @classmethod
-    def of(cls, unkeyed: bytes, key: FoundKey) -> "KeyedClient":
+    def of(cls, unkeyed: bytes, key: FoundKey) -> KeyedClient:
         """Return the client with these attributes."""
         client = cls(unkeyed)
         client.unkeyed = unkeyed

@@ -36,7 +36,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Container, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, ClassVar, Final, Protocol, TypeVar
+from typing import Any, ClassVar, Final, Protocol
 
 from meshlb.bounded import empty_if_over
 from meshlb.model import BackendName
@@ -105,10 +105,6 @@ class Routable(Candidate, Protocol):
         """Whether the backend has ever had several addresses, so sessions are pinned to one."""
 
 
-N = TypeVar("N", bound=str)
-C = TypeVar("C", bound=Candidate)
-
-
 class Policy(Protocol):
     """A rule that picks one of several backends."""
 
@@ -122,7 +118,7 @@ class Policy(Protocol):
     hashes_key: ClassVar[bool]
     """Whether the key decides, so that all nodes choose the same backend for it."""
 
-    def choose(self, candidates: Sequence[C], key: bytes) -> C | None:
+    def choose[C: Candidate](self, candidates: Sequence[C], key: bytes) -> C | None:
         """Pick the backend for a new session, or for a request without one.
 
         Args:
@@ -261,7 +257,7 @@ class RoundRobin:
         It and `_credit_before_rescaling` are restored if all picks are put back.
         """
 
-    def choose(self, candidates: Sequence[C], key: bytes = b"") -> C | None:
+    def choose[C: Candidate](self, candidates: Sequence[C], key: bytes = b"") -> C | None:
         """Return the next backend in turn; among equals, the first in order. `key` is ignored."""
         if candidates is not self._candidates:
             # Settle the credits of the previous list.
@@ -344,7 +340,7 @@ class RoundRobin:
                 self._credit = {}
                 self._find_offset = self._applied_find_offset
 
-    def _skip_to_offset(self, candidates: Sequence[C]) -> None:
+    def _skip_to_offset[C: Candidate](self, candidates: Sequence[C]) -> None:
         """Advance the round to this process's offset, so that processes start apart."""
         round_length = min(sum(candidate.weight for candidate in candidates), SKIPPED_PICKS_MAX)
         if round_length > 0 and self._find_offset is not None:
@@ -377,7 +373,7 @@ class RoundRobin:
         heapq.heapreplace(best.heap, (paid + self._total, index, chosen))
         return chosen
 
-    def _group_by_weight(self, candidates: Sequence[C]) -> None:
+    def _group_by_weight[C: Candidate](self, candidates: Sequence[C]) -> None:
         """Group the candidates by weight, and copy their credits into the groups' heaps."""
         by_weight: dict[int, _WeightGroup] = {}
         for index, (candidate, weight) in enumerate(zip(candidates, self._shares, strict=True)):
@@ -444,7 +440,7 @@ class LeastConnections:
         self._tied: list[Any] = []
         """The candidates that were tied for the least load at the latest pick."""
 
-    def choose(self, candidates: Sequence[C], key: bytes = b"") -> C | None:
+    def choose[C: Candidate](self, candidates: Sequence[C], key: bytes = b"") -> C | None:
         """Return the backend with the fewest connections for its weight; `key` is ignored."""
         if candidates is not self._candidates:
             self._candidates, self._warm, self._tied = candidates, _warmest_of(candidates), []
@@ -462,7 +458,7 @@ class LeastConnections:
         )
         return self._least_busy(warm) if is_busier else round_robin_pick
 
-    def _least_busy(self, candidates: Sequence[C]) -> C | None:
+    def _least_busy[C: Candidate](self, candidates: Sequence[C]) -> C | None:
         if len(candidates) > SHORTLIST_MAX:
             candidates = self._shortlist_of(candidates)
         tied: list[C] = []
@@ -499,7 +495,7 @@ class LeastConnections:
             name: number for name, number in self._last_shortlisted.items() if name in names
         }
 
-    def _shortlist_of(self, candidates: Sequence[C]) -> list[C]:
+    def _shortlist_of[C: Candidate](self, candidates: Sequence[C]) -> list[C]:
         """Return the shortlist of the least loaded candidates, and renew it when it is used up.
 
         Among equally loaded candidates, those that were shortlisted longest ago come first.
@@ -523,7 +519,7 @@ class LeastConnections:
         return self._shortlist
 
 
-def least_loaded(
+def least_loaded[C: Candidate](
     candidates: Sequence[C], loads: Mapping[BackendName, float], key: bytes
 ) -> C | None:
     """Return the candidate with the least load for its weight; all weights must be positive.
@@ -546,7 +542,7 @@ def least_loaded(
     return tied[int.from_bytes(key[:HASH_BYTES]) % len(tied)]
 
 
-def _warmest_of(candidates: Sequence[C]) -> Sequence[C]:
+def _warmest_of[C: Candidate](candidates: Sequence[C]) -> Sequence[C]:
     """Return the candidates that are furthest through their slow start, and have a weight.
 
     If all are equally far, the result is the list `candidates` itself, which callers test for.
@@ -576,7 +572,7 @@ class Rendezvous:
         """The candidates that have a share, each with its encoded name and that share."""
         self._has_equal_shares = False
 
-    def choose(self, candidates: Sequence[C], key: bytes) -> C | None:
+    def choose[C: Candidate](self, candidates: Sequence[C], key: bytes) -> C | None:
         """Return the backend with the best score for `key`, or the next in turn without a key."""
         if not key:
             return self._without_key.choose(candidates)
@@ -648,7 +644,7 @@ class MultiProbe:
         self._owners: list[tuple[Any, float]] = []
         """For each of these points: its backend, and its part of that backend's share."""
 
-    def choose(self, candidates: Sequence[C], key: bytes) -> C | None:
+    def choose[C: Candidate](self, candidates: Sequence[C], key: bytes) -> C | None:
         """Return the backend that is closest to `key`, or the next in turn without a key."""
         if not key:
             return self._without_key.choose(candidates)
@@ -678,7 +674,7 @@ class MultiProbe:
     def keep_only(self, names: Container[BackendName]) -> None:
         self._without_key.keep_only(names)
 
-    def _build_ring(self, candidates: Sequence[C]) -> None:
+    def _build_ring[C: Candidate](self, candidates: Sequence[C]) -> None:
         """Give each candidate its points on the ring, and divide its share among these points.
 
         A point can only win the probes that fall between it and the previous point, whatever its
@@ -721,7 +717,9 @@ Larger pools use `MultiProbe`.
 """
 
 
-def weights_that_fit(weights: Mapping[N, int], free: Mapping[N, int], moving: int) -> dict[N, int]:
+def weights_that_fit[N: str](
+    weights: Mapping[N, int], free: Mapping[N, int], moving: int
+) -> dict[N, int]:
     """Return weights that spread the `moving` connections of a drained backend over the others.
 
     This is for rooms: session keys whose many clients must share a backend, even if it fills up

@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Container, Sequence
 from typing import Any, ClassVar, Final
 
-from meshlb.core.upstream.balancing import C, Candidate, FindOffset, LeastConnections
+from meshlb.core.upstream.balancing import Candidate, FindOffset, LeastConnections
 from meshlb.model import BackendName
 from meshlb.records import dataclass
 
@@ -85,7 +85,7 @@ class LeastSessions:
         self._period = 0
         """The number of the period in which the pins were last read."""
 
-    def choose(self, candidates: Sequence[C], key: bytes = b"") -> C | None:
+    def choose[C: Candidate](self, candidates: Sequence[C], key: bytes = b"") -> C | None:
         """Return the backend with the fewest sessions for its weight; `key` is ignored."""
         now = self._now()
         if candidates is not self._candidates:

@@ -31,7 +31,7 @@ class Observation(NamedTuple):
         return started_ms, round(1_000 * (now - self.steady_since))
 
     @classmethod
-    def from_ages(cls, started_ms: int | None, steady_ms: int, *, now: float) -> "Observation":
+    def from_ages(cls, started_ms: int | None, steady_ms: int, *, now: float) -> Observation:
         """Return the observation for the result of a peer's `ages`, in this node's time."""
         started_at = None if started_ms is None else now - started_ms / 1_000
         return cls(started_at, now - steady_ms / 1_000)

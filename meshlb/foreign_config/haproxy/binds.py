@@ -299,7 +299,7 @@ class BindReader:
         try:
             if path.is_dir():
                 files = sorted(filter(_is_certificate_file, path.iterdir()))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # `Draft.finish` adds a note on each certificate that cannot be read.
         for file in files or [path]:
             key = f"{file}.key"

@@ -206,7 +206,7 @@ class ConditionContext:
     """
 
     @property
-    def for_negation(self) -> "ConditionContext":
+    def for_negation(self) -> ConditionContext:
         """The context for a negated test, in which `DENIES` and `ALLOWS` are swapped."""
         return replace(self, match_effect=-self.match_effect)
 
@@ -429,7 +429,7 @@ def _try_convert_test(words: Sequence[str], context: ConditionContext) -> Condit
 def _text_condition(
     match: re.Match[str],
     converters: list[str],
-    arguments: "AclArguments",
+    arguments: AclArguments,
     context: ConditionContext,
 ) -> Condition | None:
     """Convert a test of the host, the path, a header, a cookie or a query parameter.
@@ -622,7 +622,7 @@ def _any_of_or_none(conditions: Iterable[Condition | None]) -> Condition | None:
     return None if None in parts else any_of(part for part in parts if part is not None)
 
 
-def _certificate_condition(sample: str, arguments: "AclArguments") -> Condition | None:
+def _certificate_condition(sample: str, arguments: AclArguments) -> Condition | None:
     """Convert a test of the client's certificate; return None if routes cannot express it."""
     values = arguments.values
     if sample in ("ssl_c_used", "ssl_fc_has_crt"):
@@ -653,7 +653,7 @@ def _certificate_condition(sample: str, arguments: "AclArguments") -> Condition 
     return condition if condition is not None and len(condition) <= len(values) else None
 
 
-def _src_condition(arguments: "AclArguments") -> Condition | None:
+def _src_condition(arguments: AclArguments) -> Condition | None:
     """Convert a test of `src`; return None unless all of its values are addresses or networks."""
     parsed = [parse_network(value) for value in arguments.values]
     networks = tuple(sorted({candidate for candidate in parsed if candidate is not None}))
@@ -664,7 +664,7 @@ def _src_condition(arguments: "AclArguments") -> Condition | None:
     return one_of([Criterion("from", networks)])
 
 
-def _http_method_condition(arguments: "AclArguments") -> Condition | None:
+def _http_method_condition(arguments: AclArguments) -> Condition | None:
     """Convert a test of the HTTP method; return None unless it compares whole strings."""
     if arguments.match_method not in ("", "str"):
         return None

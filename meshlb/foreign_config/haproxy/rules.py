@@ -32,7 +32,7 @@ class RuleLogin:
     denied_users: Users = NO_USERS
     realm: str = ""
 
-    def after_deny_rule(self, criteria: Sequence[Criterion], realm: str) -> "RuleLogin":
+    def after_deny_rule(self, criteria: Sequence[Criterion], realm: str) -> RuleLogin:
         """Return the login after a rule that refuses clients for whom all `criteria` hold.
 
         Each criterion says that a client is (`is_positive`), or is not, logged in as one of the

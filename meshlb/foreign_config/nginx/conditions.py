@@ -135,7 +135,7 @@ class IfCondition(NamedTuple):
     approximate: Condition
     strict: Condition
 
-    def narrowed_to(self, other: Condition) -> "IfCondition":
+    def narrowed_to(self, other: Condition) -> IfCondition:
         """Return this condition, narrowed to the requests that also meet `other`."""
         return IfCondition(all_of([other, self.approximate]), all_of([other, self.strict]))
 
@@ -302,7 +302,7 @@ class Variables:
             tls12_value = unknown_condition("ssl_protocol"), "TLSv1.2"
             self._assigned["ssl_protocol", True] = [tls12_value, (ALWAYS, version)]
 
-    def branch(self, differing: Container[str]) -> "Variables":
+    def branch(self, differing: Container[str]) -> Variables:
         """Return a copy for the requests of one location; see `__init__` for `differing`."""
         duplicate = copy.copy(self)
         duplicate._assigned = dict(self._assigned)

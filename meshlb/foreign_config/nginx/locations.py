@@ -50,7 +50,7 @@ class _Location:
     text: str
     scope: Scope
     where: Condition
-    nested: "Locations"
+    nested: Locations
     skips_regexes: bool = False
     """Whether it has `^~`, so that nginx tries no regular expressions after it."""
 

@@ -105,7 +105,7 @@ class Directive:
     place: SourceLine
     name: str
     words: tuple[str, ...]
-    block: "tuple[Directive, ...] | None" = None
+    block: tuple[Directive, ...] | None = None
     comment: str = field(default="", compare=False)
     _indexes_by_name: dict[str, list[int]] = field(default_factory=dict, compare=False, repr=False)
     """The indexes in `block` for each directive name, collected at the first look-up."""
@@ -125,7 +125,7 @@ class Directive:
         """The names of the directives in the block."""
         return set(self._indexes_by_name) or {child.name for child in self.block or ()}
 
-    def find_all(self, *names: str) -> "Iterator[Directive]":
+    def find_all(self, *names: str) -> Iterator[Directive]:
         """Return the directives of these names in the block, in order."""
         block = self.block or ()
         if block and not self._indexes_by_name:
@@ -134,7 +134,7 @@ class Directive:
         indexes = [index for name in set(names) for index in self._indexes_by_name.get(name, ())]
         return (block[index] for index in sorted(indexes))
 
-    def find_last(self, name: str) -> "Directive | None":
+    def find_last(self, name: str) -> Directive | None:
         """Return the last directive of this name in the block."""
         return next(reversed(list(self.find_all(name))), None)
 
@@ -160,7 +160,7 @@ class Scope:
     usage: UsedLines = field(default_factory=UsedLines, compare=False)
     handling_block: Directive | None = field(default=None, compare=False)
 
-    def within(self, block: Directive) -> "Scope":
+    def within(self, block: Directive) -> Scope:
         """Return the scope of a block inside this one."""
         handling_block = block if block.name == "location" else self.handling_block
         return Scope((block, *self.blocks), self.usage, handling_block)
@@ -390,7 +390,7 @@ class Files:
             )
             try:
                 matches = map(Path, sorted(glob.glob(escaped)))
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 continue
             if paths := [
                 path for path in matches if os.path.isfile(path) or not os.path.exists(path)

@@ -11,7 +11,7 @@ whatever the caller uses to describe what a route does with its requests.
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.foreign_config.routing.criteria import (
@@ -23,8 +23,7 @@ from meshlb.foreign_config.routing.criteria import (
     intersect_cases,
 )
 
-Target = TypeVar("Target")
-TargetChange = Callable[[Target], Target]
+type TargetChange[Target] = Callable[[Target], Target]
 
 _HostPath = tuple[str, str, bool]
 """A host, a path, and whether the path is exact. An empty host or path stands for any."""
@@ -32,7 +31,7 @@ _HostPath = tuple[str, str, bool]
 _HOST_PATH_OPTIONS: Final = frozenset(("host", "path"))
 
 
-class OrderedRules(Generic[Target]):
+class OrderedRules[Target]:
     """The rules of one listener, and the routes that they have produced so far.
 
     Attributes:
@@ -144,7 +143,7 @@ def _covering_paths(path: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
             yield f"{literal_start[:end]}*", False
 
 
-def _split_by_changes(
+def _split_by_changes[Target](
     case: Case, target: Target, changes: Sequence[tuple[Case, TargetChange[Target]]]
 ) -> list[tuple[Case, Target]]:
     """Split `case` by the conditions of `changes`; return each part with its changed target.

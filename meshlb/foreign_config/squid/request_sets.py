@@ -24,7 +24,7 @@ class AclTest(NamedTuple):
     is_positive: bool = True
 
     @property
-    def opposite(self) -> "AclTest":
+    def opposite(self) -> AclTest:
         """The test that all other requests pass."""
         return self._replace(is_positive=not self.is_positive)
 
@@ -43,18 +43,18 @@ class RequestSet:
     certain: Alternatives
     possible: Alternatives
 
-    def __and__(self, other: "RequestSet") -> "RequestSet":
+    def __and__(self, other: RequestSet) -> RequestSet:
         return RequestSet(
             _intersection(self.certain, other.certain, _NONE),
             _intersection(self.possible, other.possible, _ALL),
         )
 
-    def __or__(self, other: "RequestSet") -> "RequestSet":
+    def __or__(self, other: RequestSet) -> RequestSet:
         return RequestSet(
             _union(self.certain + other.certain), _union(self.possible + other.possible)
         )
 
-    def __invert__(self) -> "RequestSet":
+    def __invert__(self) -> RequestSet:
         # The bounds swap: a request that cannot be in the set is certainly in its complement.
         return RequestSet(_complement(self.possible, _NONE), _complement(self.certain, _ALL))
 

@@ -169,7 +169,7 @@ def may_restrict_access(manifest: Object) -> bool:
             or any(match.keys() - {"path"} for match in rule.get("matches") or ())
             for rule in manifest["spec"].get("rules") or [{}]
         )
-    except (AttributeError, TypeError):  # Other versions of the CRDs may allow other structures.
+    except AttributeError, TypeError:  # Other versions of the CRDs may allow other structures.
         return True
 
 

@@ -144,7 +144,7 @@ class StatusUpdates:
             changes = status.StatusMerge(self._controller, manifest, timestamp()).changed_fields(
                 wanted
             )
-        except (TypeError, AttributeError):
+        except TypeError, AttributeError:
             # A CRD without a schema allows a status of any structure. Replace such a status.
             without_status = {**manifest, "status": {}}
             changes = status.StatusMerge(

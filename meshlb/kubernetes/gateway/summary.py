@@ -59,7 +59,7 @@ class GatewaySummary:
     uids: dict[ObjectId, str] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, findings: GatewayFindings) -> "GatewaySummary":
+    def of(cls, findings: GatewayFindings) -> GatewaySummary:
         """Return the summary of a translation."""
         summary = cls()
         for name, gateway in findings.gateways.items():
@@ -73,7 +73,7 @@ class GatewaySummary:
             summary._add_messages(object_id, worst.manifest, messages, is_served=not worst.refusal)
         return summary
 
-    def log_changes(self, old: "GatewaySummary") -> None:
+    def log_changes(self, old: GatewaySummary) -> None:
         """Log the faults that are new since the summary `old`, and any change in the counts."""
         for object_id, reason in self.rejected.items():
             if old.rejected.get(object_id) != reason:

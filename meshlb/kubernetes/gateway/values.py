@@ -8,14 +8,12 @@ A field path, such as `rules[0].filters[1]`, tells the user which field an error
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from meshlb.config.schema import RouteSettings
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.gateway.objects import Fault
 from meshlb.kubernetes.translation.objects import SHOWN_CHARACTERS_MAX, option_kind
-
-T = TypeVar("T")
 
 
 class UnsupportedError(Exception):
@@ -71,7 +69,7 @@ def name_value_entries(
             yield entry
 
 
-def validate_option(option: str, value: T, field_path: str) -> T:
+def validate_option[T](option: str, value: T, field_path: str) -> T:
     """Return `value` if meshlb's route option `option` accepts it; else raise `UnsupportedError`.
 
     If the option is a list, `value` is checked as one of its entries.

@@ -371,7 +371,7 @@ class Annotations:
         """Return whether the Ingress has an annotation; a default does not count."""
         return name in self._values
 
-    def names_differing_from(self, other: "Annotations") -> list[str]:
+    def names_differing_from(self, other: Annotations) -> list[str]:
         """Return the names of this Ingress's supported annotations that differ in `other`."""
         served = (
             name

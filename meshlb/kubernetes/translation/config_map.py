@@ -101,7 +101,7 @@ class ControllerConfig:
     expects_proxy: bool = False
 
     @classmethod
-    def from_data(cls, entries: Mapping[str, str] | None) -> "ControllerConfig":
+    def from_data(cls, entries: Mapping[str, str] | None) -> ControllerConfig:
         """Parse the `data` of a ConfigMap; None means that the configured ConfigMap is missing."""
         if entries is None:
             return cls(fault="it does not exist, and may restrict access; create it, even if empty")

@@ -50,7 +50,7 @@ class RouteDraft(NamedTuple):
     owner: Name
     path: str
     options: Options
-    location: "Location | None" = None
+    location: Location | None = None
 
 
 @dataclass(slots=True)
@@ -179,8 +179,8 @@ class Location:
     match: Options
     target: Options = field(default_factory=dict)
     canary: tuple[CanaryRules, str] | None = None
-    served_by: "Location | None" = None
-    guards: "list[tuple[Location, list[Options]]]" = field(default_factory=list, compare=False)
+    served_by: Location | None = None
+    guards: list[tuple[Location, list[Options]]] = field(default_factory=list, compare=False)
 
     @property
     def service_key(self) -> object:

@@ -285,7 +285,7 @@ def directives_in(text: str) -> Sequence[Directive]:
         return ()
     try:
         return Files(Draft(is_part=True).notes).read(text, SourceLine(SERVER_SNIPPET, 1))
-    except (UnreadableError, RecursionError):
+    except UnreadableError, RecursionError:
         return ()
 
 

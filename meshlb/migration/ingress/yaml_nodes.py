@@ -34,7 +34,7 @@ class YamlNode:
         """The text of a scalar; empty for anything else."""
         return str(self.value.value) if self and self.value.id == "scalar" else ""
 
-    def __getitem__(self, key: str) -> "YamlNode":
+    def __getitem__(self, key: str) -> YamlNode:
         """Return the value of `key`; if the key occurs twice, the last one."""
         node = YamlNode(self.place)
         for name, value in self.items():
@@ -42,14 +42,14 @@ class YamlNode:
                 node = value
         return node
 
-    def at(self, *keys: str) -> "YamlNode":
+    def at(self, *keys: str) -> YamlNode:
         """Return the value at a path of keys."""
         node = self
         for key in keys:
             node = node[key]
         return node
 
-    def items(self, depth: int = 0) -> Iterator[tuple[str, "YamlNode"]]:
+    def items(self, depth: int = 0) -> Iterator[tuple[str, YamlNode]]:
         """Yield the keys and values of a mapping; each value has the line of its key.
 
         `depth` is the number of `<<` merges that have led to this mapping.
@@ -67,7 +67,7 @@ class YamlNode:
             if key.id == "scalar" and not key.tag.endswith(":merge"):
                 yield str(key.value), YamlNode(self._line_of(key), value)
 
-    def elements(self) -> Iterator["YamlNode"]:
+    def elements(self) -> Iterator[YamlNode]:
         """Yield the values of a list."""
         if self and self.value.id == "sequence":
             for value in self.value.value:

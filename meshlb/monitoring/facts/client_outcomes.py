@@ -47,7 +47,7 @@ class BuiltinServices:
     """The built-in services, which answer clients themselves instead of proxying them."""
 
     redis: RedisService
-    values: "NodeValues | None"
+    values: NodeValues | None
     """The replicated data of Redis clients; None if they cannot store any."""
     name_server: DelegatedNames
     earlier_outcomes: PortOutcomes

@@ -30,7 +30,7 @@ class EarlyWarnings:
     def __init__(
         self,
         mesh: Mesh,
-        voting: "NodeValues | None",
+        voting: NodeValues | None,
         addresses: FloatingAddresses,
         limits: ReachedLimits,
     ) -> None:

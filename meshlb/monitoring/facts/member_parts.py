@@ -26,7 +26,7 @@ class MemberParts:
     """The components that every member has, including a witness, which serves no clients."""
 
     mesh: Mesh
-    voting: "NodeValues | None"
+    voting: NodeValues | None
     """This node's part in the consensus on replicated values; None if it has none."""
     reloader: Reloader
     upgrader: Upgrader

@@ -37,7 +37,7 @@ class _Totals(NamedTuple):
     shed: int = 0
 
     @classmethod
-    def of(cls, counters: ListenerCounters) -> "_Totals":
+    def of(cls, counters: ListenerCounters) -> _Totals:
         waits = counters.waits.counts
         # The buckets are cumulative: all waits, minus those of at most `LATE_S`.
         return cls(waits[-1] - waits[BUCKETS_S.index(LATE_S)], counters.shed.total())

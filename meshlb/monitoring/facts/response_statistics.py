@@ -52,7 +52,7 @@ class ResponseStatistics:
     first_byte_histogram: Sequence[int] = (0,) * len(BUCKETS_S)
     """The cumulative histogram of times to the first byte, with the bounds `BUCKETS_S`."""
 
-    def since(self, before: "ResponseStatistics | None") -> "ResponseStatistics":
+    def since(self, before: ResponseStatistics | None) -> ResponseStatistics:
         """Return the counts added after `before`.
 
         If any counter has shrunk, as when a reload removes a listener, return the current counts.
@@ -66,7 +66,7 @@ class ResponseStatistics:
             return self
         return ResponseStatistics(requests, errors, histogram)
 
-    def plus(self, other: "ResponseStatistics") -> "ResponseStatistics":
+    def plus(self, other: ResponseStatistics) -> ResponseStatistics:
         """Return the sum of these statistics and `other`."""
         histogram = tuple(map(add, self.first_byte_histogram, other.first_byte_histogram))
         return ResponseStatistics(

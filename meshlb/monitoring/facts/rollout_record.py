@@ -69,7 +69,7 @@ def unpack_progress(record: Any) -> RolloutProgress:
         progress.held = {
             backend: [*map(str, overrides)] for backend, overrides in progress.held.items()
         }
-    except (ValueError, TypeError, AttributeError, RecursionError, zlib.error):
+    except ValueError, TypeError, AttributeError, RecursionError, zlib.error:
         # The record is empty, or another release or another API client wrote it.
         return RolloutProgress(process=record["owner"])
     return progress

@@ -38,7 +38,7 @@ class _Totals(NamedTuple):
     waits: list[int]
 
     @classmethod
-    def of(cls, counters: WorkerCounters) -> "_Totals":
+    def of(cls, counters: WorkerCounters) -> _Totals:
         listeners = counters.proxy.listeners.values()
         first_byte = Histogram().counts
         waits = Histogram().counts
@@ -55,7 +55,7 @@ class _Totals(NamedTuple):
             waits=waits,
         )
 
-    def since(self, earlier: "_Totals", seconds: float) -> "Period":
+    def since(self, earlier: _Totals, seconds: float) -> Period:
         """Return the growth since `earlier`, as a period that is `seconds` long.
 
         Totals shrink when a listener or backend leaves the configuration; that counts as no growth.

@@ -14,12 +14,12 @@ import hashlib
 import math
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from meshlb.text.name_lists import shortened_list
 from meshlb.views import FindingView
 
-Fields: TypeAlias = Mapping[str, Any]
+type Fields = Mapping[str, Any]
 
 ERROR: Final = "error"
 """The severity if clients are not served, or a part of the cluster has failed."""
@@ -75,7 +75,7 @@ class FindingType:
 
     def __call__(
         self, *, severity: str = "", since: str | None = None, after_s: float = 0.0, **figures: Any
-    ) -> "Finding":
+    ) -> Finding:
         """Return a finding of this type.
 
         Args:
@@ -95,7 +95,7 @@ class FindingType:
             incident=Incident(since=since),
         )
 
-    def stage(self, severity: str, text: str, *, detail: str = "", grade: int = 0) -> "FindingType":
+    def stage(self, severity: str, text: str, *, detail: str = "", grade: int = 0) -> FindingType:
         """Return a variant for another stage of the same problem; its findings keep the same id."""
         detail = detail or self.detail
         grade = grade or self.grade
@@ -199,11 +199,11 @@ class Finding(NamedTuple):
         """The text and the detail together."""
         return ": ".join(filter(None, (self.text, self.detail)))
 
-    def reworded(self, text: str, detail: str) -> "Finding":
+    def reworded(self, text: str, detail: str) -> Finding:
         """Return a copy that has these rendered texts."""
         return self._replace(wording=Wording(text, detail, self.wording.finding_type))
 
-    def with_incident(self, **changes: Any) -> "Finding":
+    def with_incident(self, **changes: Any) -> Finding:
         """Return a copy in which these fields of the `Incident` are replaced."""
         return self._replace(incident=self.incident._replace(**changes))
 

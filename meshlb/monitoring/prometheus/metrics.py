@@ -614,7 +614,7 @@ def _backend_metrics(serving: Serving, counters: WorkerCounters) -> dict[str, Me
     }
 
 
-def _redis_value_metrics(values: "ReplicatedValues | None") -> dict[str, MetricValues]:
+def _redis_value_metrics(values: ReplicatedValues | None) -> dict[str, MetricValues]:
     """Return the metrics of Redis data; they have no series if the node serves no Redis clients."""
     if values is None:
         return {family.name: () for family in FAMILIES if family.name.startswith("meshlb_values")}

@@ -59,22 +59,22 @@ if TYPE_CHECKING:
 class LiveSources(NamedTuple):
     """The parts of a running node that rules read in addition to the `Evidence` snapshot."""
 
-    member: "MemberParts"
+    member: MemberParts
     """The components that every member has, including a witness."""
-    serving: "Serving"
+    serving: Serving
     """The components that serve clients, such as the listeners."""
-    outlook: "EarlyWarnings"
+    outlook: EarlyWarnings
     """Finds early warnings about voters, floating addresses and limits."""
-    left_behind: "LeftoverOverrides"
+    left_behind: LeftoverOverrides
     """Finds backend states and weights that a rollout, for example, has failed to undo."""
-    rule_checks: "RuleChecks"
+    rule_checks: RuleChecks
     """Looks for sticky rules that do not work, in samples of each pool's traffic."""
-    sessions: "SessionStatistics"
+    sessions: SessionStatistics
     """The recent counts of known, new and moved sessions of all nodes."""
-    webhook: "Webhook"
-    lockouts: "Lockouts"
+    webhook: Webhook
+    lockouts: Lockouts
     """Finds the backends whose clients are refused because of `failover = false`."""
-    redis: "RedisService"
+    redis: RedisService
 
 
 class Rule(NamedTuple):
@@ -90,7 +90,7 @@ class Rule(NamedTuple):
     from_live_node: Callable[[LiveSources, Evidence], Iterable[Finding]] = (
         lambda sources, evidence: ()
     )
-    wakes_witness: "Callable[[MemberParts], object]" = lambda member: False
+    wakes_witness: Callable[[MemberParts], object] = lambda member: False
 
 
 RULES: Final = (

@@ -79,8 +79,8 @@ class Evidence(NamedTuple):
     """The findings about unserved clients that `rules.unserved` has already made for `status`."""
     pools: Mapping[str, Sequence[BackendSnapshot]] = MappingProxyType({})
     """By pool, all backends of those pools in which some fail their health checks."""
-    certificates: Sequence["Lifetime"] = ()
-    trust_warnings: Sequence["TrustWarning"] = ()
+    certificates: Sequence[Lifetime] = ()
+    trust_warnings: Sequence[TrustWarning] = ()
     """The warnings about CAs, revocation lists, tokens and backends' certificates."""
     outages: Sequence[Outage] = ()
     """The detected outages of pools and listeners, in which clients keep failing."""
@@ -102,7 +102,7 @@ class Evidence(NamedTuple):
     """Whether `meshlb keys rotate --stolen` has begun at the node, and has not ended."""
     lacks_new_secret: bool = False
     """Whether the secrets file has that command's `# Stolen` line, but not the new secret."""
-    refused_credentials: Sequence["CredentialFile"] = ()
+    refused_credentials: Sequence[CredentialFile] = ()
     """The files in which the node has found a revoked credential."""
     awaited_voters: Sequence[str] = ()
     """The absent voters that hold writes of replicated data which this node has missed."""

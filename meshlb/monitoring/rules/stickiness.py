@@ -123,7 +123,7 @@ def stickiness_findings(checks: Mapping[str, RuleCheck]) -> Iterator[Finding]:
             yield NOT_STICKY[check.fault.flaw](pool=pool, cookie=check.fault.cookie, keys=keys)
 
 
-def other_protocol_findings(counts: Mapping["Pool", int]) -> Iterator[Finding]:
+def other_protocol_findings(counts: Mapping[Pool, int]) -> Iterator[Finding]:
     """Yield a finding for each pool whose `mqtt` or `rdp` rule cannot read what clients send."""
     for pool, count in counts.items():
         keys = [_describe_key(rule) for rule in pool.rules if rule.kind.read_first_bytes]

@@ -25,7 +25,7 @@ FULL_STREAM: Final = LARGE_STREAM.stage(
 )
 
 
-def stream_findings(usages: "Iterable[StreamUsage]") -> Iterator[Finding]:
+def stream_findings(usages: Iterable[StreamUsage]) -> Iterator[Finding]:
     """Yield a finding for each of these large streams."""
     for usage in usages:
         finding_type = FULL_STREAM if usage.share >= 1 else LARGE_STREAM

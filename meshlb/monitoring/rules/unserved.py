@@ -88,7 +88,7 @@ ADDRESS_ABSENT: Final = FindingType(
 
 def unserved_pool_finding(
     name: str,
-    settings: "PoolSettings",
+    settings: PoolSettings,
     backends: tuple[BackendView, ...],
     discovery: DiscoveryView | None,
     protocols: Collection[str] = (),
@@ -143,7 +143,7 @@ def unserved_pool_finding(
     return finding_type(pool=name, effect=effect, why=", ".join(states), since=since)
 
 
-def protocols_by_pool(listeners: Iterable["ListenerSettings"]) -> dict[str, set[str]]:
+def protocols_by_pool(listeners: Iterable[ListenerSettings]) -> dict[str, set[str]]:
     """Return the protocols of the listeners that use each pool."""
     protocols: dict[str, set[str]] = {}
     for listener in listeners:
@@ -164,7 +164,7 @@ def _describe_state(backend: BackendView) -> str:
 
 
 def full_listeners(
-    listeners: Mapping[str, "ListenerCounters"], *, processes: int, descriptors: int
+    listeners: Mapping[str, ListenerCounters], *, processes: int, descriptors: int
 ) -> dict[str, str]:
     """Return the listeners that accept no new clients, each with the reason.
 

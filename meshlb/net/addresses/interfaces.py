@@ -427,7 +427,7 @@ class Interfaces:
                     return BridgePort(port, self._link(port).kind in _VIRTUAL_KINDS)
         return None
 
-    def _link(self, index: int) -> "_Link":
+    def _link(self, index: int) -> _Link:
         """Return the kind, the parent interface and the VLAN id of an interface."""
         body = _LINK.pack(socket.AF_UNSPEC, 0, index, 0, 0)
         body += _pack_attribute(_IFLA_EXT_MASK, struct.pack("=I", _SKIP_STATISTICS))

@@ -219,7 +219,7 @@ def local_host(fd: int) -> str:
             host: str = sock.getsockname()[0]
         finally:
             sock.detach()
-    except (OSError, ValueError):  # A closed socket has the descriptor -1.
+    except OSError, ValueError:  # A closed socket has the descriptor -1.
         return ""
     return host.removeprefix("::ffff:")
 
@@ -446,7 +446,7 @@ def has_just_held_ack(sock: socket.socket, held_s_max: float) -> bool:
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _HANDSHAKE.size)
         connected_ms, retransmissions, segments = _HANDSHAKE.unpack(info)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return False
     has_sent_only_syn = segments - retransmissions == 1
     return bool(has_sent_only_syn and connected_ms < held_s_max * 1_000)

@@ -168,7 +168,7 @@ class TlsChannel(socket.socket):
         self._tls: ssl.SSLObject | None = None
         try:
             self._tls = ssl_internals.wrap(context, self, server_side, name)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             super().close()
             raise
 

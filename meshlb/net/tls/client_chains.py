@@ -123,7 +123,7 @@ def verify_in_handshakes(context: ssl.SSLContext) -> None:
 
 
 @functools.cache
-def _library() -> "_ChainLibrary | None":
+def _library() -> _ChainLibrary | None:
     openssl = direct_openssl()
     return None if openssl is None else _ChainLibrary(openssl)
 

@@ -82,13 +82,13 @@ def _require_simple_crls(path: Path, *, has_root: bool) -> None:
         )
 
 
-_policies_in_use: "weakref.WeakValueDictionary[bytes, ClientCertPolicy]" = (
+_policies_in_use: weakref.WeakValueDictionary[bytes, ClientCertPolicy] = (
     weakref.WeakValueDictionary()
 )
 """The policies that some listener still uses, by their digest."""
 
 
-def client_cert_policy_for(settings: ClientCheckSettings) -> "ClientCertPolicy":
+def client_cert_policy_for(settings: ClientCheckSettings) -> ClientCertPolicy:
     """Return the policy for `settings`, reusing an equal one that is still in use."""
     policy = _policies_in_use.get(_digest_of(settings)) or ClientCertPolicy(settings)
     _policies_in_use[policy.digest] = policy
@@ -213,7 +213,7 @@ def prevent_resumption(connection: int) -> None:
 
 
 @functools.cache
-def _library() -> "_PolicyLibrary":
+def _library() -> _PolicyLibrary:
     openssl = direct_openssl()
     assert openssl is not None
     return _PolicyLibrary(openssl)

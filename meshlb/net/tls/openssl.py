@@ -26,7 +26,7 @@ from ctypes import (
     c_uint,
     c_void_p,
 )
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from meshlb.core.protocols.tls.certificate_choice import ClientOffer
 from meshlb.core.protocols.tls.names_and_tickets import (
@@ -37,8 +37,6 @@ from meshlb.core.protocols.tls.names_and_tickets import (
 )
 from meshlb.logs.bugs import report_bug
 from meshlb.net.tls import ssl_internals
-
-T = TypeVar("T")
 
 _TICKET_BUG: Final = "internal error while handling a TLS session ticket"
 
@@ -118,7 +116,7 @@ _ServerNameCallback = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_void_p)
 _ACCEPT_SERVER_NAME: Final = _ServerNameCallback(lambda *_: 0)  # SSL_TLSEXT_ERR_OK
 
 
-def fail_closed(
+def fail_closed[T](
     callback: Callable[..., T], refusal: T, event: str = "internal error in a TLS handshake"
 ) -> Callable[..., T]:
     """Wrap a callback of OpenSSL, so that it reports an exception as a bug and returns `refusal`.

@@ -7,19 +7,16 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from errno import EMFILE, ENFILE, ENOMEM
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import structlog
 
 from meshlb.config.schema.sites import Sites
 from meshlb.core.protocols.tls.certificate_choice import Candidate, ClientOffer
 
-T = TypeVar("T")
-
 log = structlog.get_logger()
 
 
-class SiteContexts(Generic[T]):
+class SiteContexts[T]:
     """The certificates of sites that clients have asked for so far.
 
     Each is a `Candidate`: a TLS context, with the names and dates by which it is chosen.

@@ -82,7 +82,7 @@ def silence_undecodable_server_names() -> None:
     """
     report = sys.unraisablehook
 
-    def report_others(unraisable: "sys.UnraisableHookArgs") -> None:
+    def report_others(unraisable: sys.UnraisableHookArgs) -> None:
         error = unraisable.exc_value
         # Python gives the name as the object at fault; from 3.14 on, it gives a message instead.
         is_server_name = isinstance(error, UnicodeDecodeError) and (
@@ -121,5 +121,5 @@ def verified_expiries(tls: Any) -> list[float]:
     chain = inner_object(tls).get_verified_chain() or ()
     try:
         return [ssl.cert_time_to_seconds(cert.get_info()["notAfter"]) for cert in chain]
-    except (ValueError, ssl.SSLError):  # Python cannot decode one of the names.
+    except ValueError, ssl.SSLError:  # Python cannot decode one of the names.
         return [0.0]

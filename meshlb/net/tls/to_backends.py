@@ -15,7 +15,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -45,8 +45,6 @@ Beyond that all are forgotten, as backends may come and go.
 """
 
 _HOSTNAME_MISMATCH: Final = 62  # X509_V_ERR_HOSTNAME_MISMATCH
-
-T = TypeVar("T")
 
 
 class _BackendContext(ssl.SSLContext):
@@ -111,7 +109,7 @@ class UpstreamTls:
         self._served_hosts: dict[str, None] = {}
         """The hosts from requests with which a handshake has succeeded, at most `SESSIONS_MAX`."""
 
-    def for_http1(self) -> "UpstreamTls":
+    def for_http1(self) -> UpstreamTls:
         """Return a copy for HTTP/1, with TLS sessions of its own, without reading the files."""
         other = copy.copy(self)
         other.context = self._http1_context
@@ -432,7 +430,7 @@ def _new_context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContex
     return context
 
 
-async def _run_scheduled(scheduler: Scheduler | None, step: Callable[[], T]) -> T:
+async def _run_scheduled[T](scheduler: Scheduler | None, step: Callable[[], T]) -> T:
     """Return the result of `step`, which runs when the scheduler allows; at once without one."""
     return step() if scheduler is None else await scheduler.run(step, Stage.IN_PROGRESS)
 

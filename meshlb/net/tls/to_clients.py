@@ -105,7 +105,7 @@ class ListenerContext(ssl.SSLContext):
 
     callback_refs: tuple[object, ...] = ()
     authorities: frozenset[bytes] = frozenset()
-    chain: "Certificates" = ()
+    chain: Certificates = ()
 
 
 _Candidates = Sequence[Candidate[ListenerContext]]
@@ -272,7 +272,7 @@ class ServerTls:
         secrets: Sequence[bytes],
         now: Callable[[], float],
         issued: IssuedCertificates = NOTHING_ISSUED,
-        previous: "ServerTls | None" = None,
+        previous: ServerTls | None = None,
         wall_clock: Callable[[], float] = time.time,
         c_callbacks: NativeTlsCallbacks | None = None,
         sites: Sites | None = None,
@@ -343,7 +343,7 @@ class ServerTls:
             self._watch_hellos_for(sites.hosts.values())
 
     def _inherit_from(
-        self, previous: "ServerTls | None", key_purpose: bytes
+        self, previous: ServerTls | None, key_purpose: bytes
     ) -> Mapping[tuple[bytes, ...], ListenerContext]:
         """If the settings match `previous`, adopt its ticket keys and return its contexts."""
         settings = self._settings
@@ -432,7 +432,7 @@ class ServerTls:
         """Return the client certificate policy for an SNI name; None if its files are broken."""
         try:
             return self._policy_of(self._settings_by_host.find(server_name))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def _policy_of(self, settings: ClientCheckSettings) -> ClientCertPolicy:

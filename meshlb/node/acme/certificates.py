@@ -31,7 +31,7 @@ class NodeCertificates:
         self,
         directory: Path,
         mesh: Mesh,
-        values: "ReplicatedValues | None",
+        values: ReplicatedValues | None,
         *,
         keyring: Callable[[], Keyring],
         give_to_listeners: Callable[[IssuedCertificates], None],
@@ -64,7 +64,7 @@ class NodeCertificates:
             self.issuer = self._new_issuer(settings)
             self._is_wanted.set()
 
-    def _new_issuer(self, settings: Settings) -> "CertificateIssuer":
+    def _new_issuer(self, settings: Settings) -> CertificateIssuer:
         from meshlb.node.acme.orders import CERTIFICATES, FILE, TELL_S, CertificateIssuer
         from meshlb.store.values.encrypted_values import KeptValues
 

@@ -31,7 +31,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgpack
 import structlog
@@ -135,7 +135,6 @@ NAMES_PER_BROADCAST: Final = 32
 COMPONENT: Final = "automatic certificates"
 """The name of this component in bug reports."""
 
-T = TypeVar("T")
 
 _log = structlog.get_logger("meshlb.certificates")
 
@@ -147,7 +146,7 @@ class CertificateStore(Protocol):
         """Return the time of the clock to which timestamps in the values refer."""
         ...
 
-    async def change(self, key: bytes, change: Change[T]) -> T:
+    async def change[T](self, key: bytes, change: Change[T]) -> T:
         """Read and change a value in one atomic step."""
         ...
 
@@ -173,7 +172,7 @@ class WantedCertificate:
         return self.acme.ident_of(sorted(hosts)) == ident
 
     @property
-    def dns(self) -> "AcmeDnsSettings | None":
+    def dns(self) -> AcmeDnsSettings | None:
         """The settings of the DNS challenge, if that is the one to answer."""
         return self.acme.dns if self.challenge == "dns-01" else None
 
@@ -226,7 +225,7 @@ class CertificateIssuer:
         kept: KeptValues,
         show: Callable[[IssuedCertificates], None],
         tell: Callable[[ExpectedChallenge], Awaitable[Receipt]],
-        open_client: "Callable[[AcmeSettings, bytes], AuthorityClient] | None" = None,
+        open_client: Callable[[AcmeSettings, bytes], AuthorityClient] | None = None,
     ) -> None:
         """Give the stored certificates to the listeners; `run` starts to order new ones.
 
@@ -607,7 +606,7 @@ class CertificateIssuer:
             self._names_in_progress |= names
             try:
                 has_run = await self._run_with_lease(wanted, step.task)
-            except (ValuesError, StoreError):
+            except ValuesError, StoreError:
                 raise
             except Exception:
                 self._back_off_after_bug(wanted.ident)
@@ -682,7 +681,7 @@ class CertificateIssuer:
                 # Recording this failure drops the order, and with it the list of its DNS records.
                 await self._remove_records(wanted)
             await self._record_failure(wanted, error)
-        except (ValuesError, StoreError):
+        except ValuesError, StoreError:
             raise
         except Exception as error:
             report_bug(COMPONENT, "internal error while ordering a certificate")
@@ -698,7 +697,7 @@ class CertificateIssuer:
                 renewed = await self._update_state(
                     wanted, self._only_as_holder(lambda state, _: state)
                 )
-            except (ValuesError, StoreError):
+            except ValuesError, StoreError:
                 renewed = None
             if renewed is None:
                 ordering.cancel()
@@ -719,7 +718,7 @@ class CertificateIssuer:
 
     # Communication with the CA -------------------------------------------------------------
 
-    async def _connect_to_ca(self, wanted: WantedCertificate) -> "AuthorityClient":
+    async def _connect_to_ca(self, wanted: WantedCertificate) -> AuthorityClient:
         """Return a client for the cluster's account, which is created on first use."""
         from meshlb.net.tls.made_certificates import new_key
 
@@ -755,8 +754,8 @@ class CertificateIssuer:
             client.close()
 
     async def _resume_or_place_order(
-        self, client: "AuthorityClient", wanted: WantedCertificate, issuance: Issuance
-    ) -> "tuple[Order, Issuance]":
+        self, client: AuthorityClient, wanted: WantedCertificate, issuance: Issuance
+    ) -> tuple[Order, Issuance]:
         """Return the pending order if it is still usable, or else a new one; and the state."""
         if issuance.order:
             try:
@@ -787,9 +786,7 @@ class CertificateIssuer:
 
         return order, await self._update_as_holder(wanted, record_order)
 
-    async def _poll_order(
-        self, client: "AuthorityClient", order: "Order", deadline: float
-    ) -> "Order":
+    async def _poll_order(self, client: AuthorityClient, order: Order, deadline: float) -> Order:
         """Poll an order until its status changes.
 
         Raises:
@@ -815,7 +812,7 @@ class CertificateIssuer:
                     raise AuthorityError(reason, ends_order=True, blamed=pending_names)
             pause_s = min(2 * pause_s, POLL_S_MAX)
 
-    async def _why_order_failed(self, client: "AuthorityClient", order: "Order") -> AuthorityError:
+    async def _why_order_failed(self, client: AuthorityClient, order: Order) -> AuthorityError:
         """Return why an order has failed, once the CA has decided on all of its names."""
         pause_s = POLL_S_MIN
         deadline = trio.current_time() + FAILURE_DETAILS_S_MAX
@@ -827,7 +824,7 @@ class CertificateIssuer:
             pause_s *= 2
 
     async def _answer_challenges(
-        self, client: "AuthorityClient", wanted: WantedCertificate, order: "Order"
+        self, client: AuthorityClient, wanted: WantedCertificate, order: Order
     ) -> None:
         """Make all nodes answer the upcoming challenges, and then have the CA check them."""
         challenges = await _in_thread(partial(client.questions, order, wanted.challenge))
@@ -853,7 +850,7 @@ class CertificateIssuer:
         for challenge in challenges:
             await _in_thread(partial(client.answer, challenge))
 
-    def _external_dns(self, wanted: WantedCertificate) -> "DnsRecords | None":
+    def _external_dns(self, wanted: WantedCertificate) -> DnsRecords | None:
         """Return the updater of other name servers; None if the nodes answer the challenge."""
         if wanted.dns is None or wanted.dns.by == "nodes":
             return None
@@ -872,7 +869,7 @@ class CertificateIssuer:
             await records.remove(self._published_digests(wanted))
 
     async def _store_certificate(
-        self, wanted: WantedCertificate, order: "Order", pair: CertificatePair
+        self, wanted: WantedCertificate, order: Order, pair: CertificatePair
     ) -> None:
         begins_ms, ends_ms = _lifetime(pair.chain)
         validity = {"begins_ms": begins_ms, "ends_ms": ends_ms}
@@ -990,12 +987,12 @@ class CertificateIssuer:
 def _unpack_issuance(value: Value) -> Issuance:
     try:
         return acme_schedule.unpack(value.data)
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         _log.error("the stored state of an ACME certificate is unreadable; starting over")
         return Issuance()
 
 
-async def _in_thread(call: Callable[[], T]) -> T:
+async def _in_thread[T](call: Callable[[], T]) -> T:
     """Run `call` in a thread that is abandoned on cancellation, as the authority may be slow."""
     loop_thread = threading.current_thread()
 
@@ -1008,7 +1005,7 @@ async def _in_thread(call: Callable[[], T]) -> T:
     return await in_own_thread(outside_loop, abandon_on_cancel=True)
 
 
-def _open_client(acme: AcmeSettings, key: bytes) -> "AuthorityClient":
+def _open_client(acme: AcmeSettings, key: bytes) -> AuthorityClient:
     """Connect to the CA; call it in a thread, as it imports large modules and blocks."""
     from meshlb.net.acme_client import Account, AuthorityClient
 

@@ -44,7 +44,7 @@ class DelegatedNames:
         outcomes: the number of queries by outcome.
     """
 
-    _server: "NameServer | None" = None
+    _server: NameServer | None = None
 
     def __init__(
         self,
@@ -111,7 +111,7 @@ class DelegatedNames:
         assert dns is not None, "a reload neither adds nor removes it"
         return dns
 
-    def _zones(self) -> "Zones":
+    def _zones(self) -> Zones:
         """Return the zones to answer from, rebuilt if the settings or TXT records have changed."""
         if (
             self._cached_settings is not self._dns

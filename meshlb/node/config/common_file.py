@@ -170,7 +170,7 @@ _SKIPPED_DIGEST: Final = b"skipped"
 """The digest that is recorded for a skipped push, whose attachments the node still lacks."""
 
 
-def push_record_file(folder: Path, label: ClusterLabel) -> "ClusterFile[tuple[int, bytes]]":
+def push_record_file(folder: Path, label: ClusterLabel) -> ClusterFile[tuple[int, bytes]]:
     """Return the file that holds the number and digest of the last applied or skipped push."""
     return ClusterFile(
         folder,
@@ -182,7 +182,7 @@ def push_record_file(folder: Path, label: ClusterLabel) -> "ClusterFile[tuple[in
     )
 
 
-def _load_push_record(push_record: "ClusterFile[tuple[int, bytes]]") -> tuple[int, bytes] | None:
+def _load_push_record(push_record: ClusterFile[tuple[int, bytes]]) -> tuple[int, bytes] | None:
     """Return the saved (number, digest) of the last push; None if there is no usable record.
 
     A damaged record is no error, as the node then just fetches the pushed configuration again.
@@ -230,7 +230,7 @@ class PushParticipant:
         *,
         values: ReplicatedValues,
         reloader: Reloader,
-        push_record: "ClusterFile[tuple[int, bytes]]",
+        push_record: ClusterFile[tuple[int, bytes]],
         backup_folder: Path,
     ) -> None:
         """Listen to the other members in `mesh`; `run` starts to apply the pushes.
@@ -350,7 +350,7 @@ class PushParticipant:
                     wait_s = APPLY_RETRY_S
                 await self.rotator.get().follow_rotations()
                 self._first_round_done.set()
-            except (ValuesError, StoreError):
+            except ValuesError, StoreError:
                 # The node is starting or cut off, which is reported elsewhere.
                 wait_s = READ_RETRY_S
             with trio.move_on_after(wait_s):
@@ -755,7 +755,7 @@ class PushParticipant:
                     return agreed
                 else:
                     return None
-            except (ValuesError, StoreError):
+            except ValuesError, StoreError:
                 if trio.current_time() >= give_up_at:
                     return None
             with trio.move_on_after(DECISION_POLL_S):

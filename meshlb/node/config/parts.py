@@ -24,7 +24,7 @@ class ConfigParts:
     reloader: Reloader
     kubernetes: NodeKubernetes
     certificates: NodeCertificates
-    pusher: "ConfigPusher | None"
+    pusher: ConfigPusher | None
     """Gives all nodes the same file; None without a cluster, or on a member that only votes."""
-    rotator: "CredentialRotator | None"
+    rotator: CredentialRotator | None
     """Replaces tokens, the Redis password and the CA on all nodes; None without `pusher`."""

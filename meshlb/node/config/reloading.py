@@ -98,7 +98,7 @@ class ReloadFailure:
     """The error messages."""
     is_from_file_update: bool = False
     """Whether only `apply_file_contents` has failed, so that its next success clears this."""
-    previous: "ReloadFailure | None" = None
+    previous: ReloadFailure | None = None
     """The failure before this one, which is reported again once `apply_file_contents` succeeds."""
 
 

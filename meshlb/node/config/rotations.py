@@ -115,7 +115,7 @@ class Rotation(NamedTuple):
         """Decrypt the new content with the old credential in `file`, or raise `ValueError`."""
         try:
             return _cipher(file).decrypt(self.sealed[:NONCE_BYTES], self.sealed[NONCE_BYTES:], None)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise ValueError(
                 f"the cluster has lost the new content of {file.path}: copy that file from another"
                 " node, and send this one a SIGHUP"

@@ -50,7 +50,7 @@ class CertificateDates:
         self,
         settings: Settings,
         dynamic_dates: Callable[[], Iterable[ExpiryFact]] = tuple,
-        previous_dates: "CertificateDates | None" = None,
+        previous_dates: CertificateDates | None = None,
     ) -> None:
         """Read the files that the settings name; one that cannot be read is left out.
 

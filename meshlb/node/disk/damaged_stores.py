@@ -107,7 +107,7 @@ async def replace_damaged_stores(
             damages[store_name] = damage
         except UnusableStoreError:
             raise
-        except (OSError, StoreError):
+        except OSError, StoreError:
             if not (reason := _find_unreadable_file(folder)):
                 return True  # This is not damage, so the normal start will deal with it.
             check_owner(folder, owner, contents=store_name)

@@ -61,7 +61,7 @@ class RedisService:
         floating_addresses: the floating addresses (virtual IPs) of the cluster.
     """
 
-    _server: "RedisServer | None" = None
+    _server: RedisServer | None = None
     address: Address | None = None
     floating_addresses: Collection[str] = ()
 
@@ -130,11 +130,11 @@ class RedisService:
         return self.address is not None and str(self.address.host) in (host, "0.0.0.0", "::")
 
     @property
-    def keyspace(self) -> "Keyspace | None":
+    def keyspace(self) -> Keyspace | None:
         """The keys of Redis clients; None if they can store none at this node."""
         return None if self._server is None else self._server.keyspace
 
-    def large_streams(self) -> "list[StreamUsage]":
+    def large_streams(self) -> list[StreamUsage]:
         """Return the streams that have used much of their room."""
         return [] if self.keyspace is None else self.keyspace.large_streams()
 
@@ -193,7 +193,7 @@ class RedisService:
             server.use_password(secrets.redis_password, secrets.old_password_digest)
             server.retry_rules_change = None
 
-    async def pause_for_upgrade(self, *, timeout_s: float) -> "Sequence[ParkedClient]":
+    async def pause_for_upgrade(self, *, timeout_s: float) -> Sequence[ParkedClient]:
         """Stop serving for an upgrade, and park the clients that the next process can take over.
 
         No further command is read from a parked client, so that its connection can move.
@@ -248,7 +248,7 @@ class RedisService:
 
             await self._server.drain_clients(DrainMode.RECONNECT, timeout_s=timeout_s, hosts=hosts)
 
-    def clients_at(self, hosts: Collection[str]) -> "Sequence[Connection]":
+    def clients_at(self, hosts: Collection[str]) -> Sequence[Connection]:
         """Return the clients that have connected to these IP addresses."""
         return () if self._server is None else self._server.clients_at(hosts)
 
@@ -303,7 +303,7 @@ class RedisService:
         return 0 if self._server is None else self._server.counters.logins_refused
 
     @property
-    def message_limits_reached(self) -> "Mapping[LogLimit, int]":
+    def message_limits_reached(self) -> Mapping[LogLimit, int]:
         """How often each limit has made members miss messages, since this service began."""
         return {} if self._server is None else self._hub.limits_reached
 
@@ -321,7 +321,7 @@ class RedisService:
         )
 
 
-def disconnect_subscribers(clients: "Sequence[ParkedClient]") -> "list[ParkedClient]":
+def disconnect_subscribers(clients: Sequence[ParkedClient]) -> list[ParkedClient]:
     """Close the parked clients that have subscriptions, and return the others.
 
     This is for an upgrade whose new process has served them and then ended. Nobody knows which

@@ -16,7 +16,7 @@ import math
 from collections import Counter
 from collections.abc import Collection, Sequence
 from functools import partial
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 import structlog
 import trio
@@ -57,7 +57,7 @@ class RoomProcess(Protocol):
         """Close its connections of these rooms at these backends; a lost command is repeated."""
 
 
-_RoomConnections: TypeAlias = dict[tuple[RoomProcess, RoomBackend], int]
+type _RoomConnections = dict[tuple[RoomProcess, RoomBackend], int]
 """One room's connections: how many each process has at each backend."""
 
 

@@ -46,7 +46,7 @@ def ends_its_container(proc: Path = PROC) -> bool:
             if not _exits_with_child(*_command(proc, pid)):
                 return False
         return _exits_with_child(*_command(proc, INIT_PID))
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return False  # The processes of other users are hidden here.
 
 

@@ -90,7 +90,7 @@ class NodeState(NamedTuple):
         return {"known": known, "state": state}
 
     @classmethod
-    def of(cls, sockets: FdMessage | None) -> "NodeState":
+    def of(cls, sockets: FdMessage | None) -> NodeState:
         """Return the state in the previous process's message; the defaults if there is none."""
         payload = {} if sockets is None else sockets.payload
         state = {

@@ -145,7 +145,7 @@ class Upgrader:
         """Whether a new process is starting, or waits to take over."""
         return self._is_starting or self.successor is not None
 
-    async def start(self, settings: Settings) -> "Successor":
+    async def start(self, settings: Settings) -> Successor:
         """Start the new program, and wait until it reports that it can take over.
 
         Raises:
@@ -182,7 +182,7 @@ class Upgrader:
         log.error("upgrade failed; this process keeps serving", reason=reason, faults=list(faults))
 
 
-async def _start_successor(argv: Sequence[str], own_identity: Mapping[str, Any]) -> "Successor":
+async def _start_successor(argv: Sequence[str], own_identity: Mapping[str, Any]) -> Successor:
     """Start the new program, and check its `hello`; on any failure, kill it and raise."""
     channel, their_end = FdChannel.pair()
     try:
@@ -474,7 +474,7 @@ class NodeHandoff:
         """Whether the previous process will name this one to systemd as the main process."""
 
     @classmethod
-    def from_environment(cls) -> "NodeHandoff | None":
+    def from_environment(cls) -> NodeHandoff | None:
         """Return the handover if an upgrade started this process, else None; call this once."""
         fd = os.environ.pop(HANDOVER_FD_VARIABLE, None)
         if fd is None:
@@ -597,12 +597,12 @@ class NodeHandoff:
             supervision.note_takeover_final()
 
 
-def redis_message(clients: "Sequence[ParkedClient]") -> FdMessage:
+def redis_message(clients: Sequence[ParkedClient]) -> FdMessage:
     """Pack Redis clients for another process."""
     return FdMessage("redis", [state for _, state in clients], [sock for sock, _ in clients])
 
 
-def _redis_clients_in(message: FdMessage) -> "Sequence[ParkedClient]":
+def _redis_clients_in(message: FdMessage) -> Sequence[ParkedClient]:
     """Unpack the Redis clients from a `redis_message`."""
     if not message.sockets:
         return ()

@@ -60,6 +60,6 @@ class Action(ABC):
         """Return the response of an action without pools."""
         return LocalResponse(self.status)
 
-    def with_pool(self, pool: Pool) -> "Action":
+    def with_pool(self, pool: Pool) -> Action:
         """Return the action for the requests for which `split` has chosen `pool`."""
         return self

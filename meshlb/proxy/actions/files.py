@@ -54,7 +54,7 @@ class FilesFirst(Action):
         self.split = fallback.split
 
     @property
-    def _server(self) -> "FileServer":
+    def _server(self) -> FileServer:
         return cast("FileConnector", self.folder.connector).server
 
     def lacks_file(self, method: bytes, target: bytes) -> bool:

@@ -57,7 +57,7 @@ class Redirect(Action):
         """`url` split into literal text and placeholders; empty if it has no placeholders."""
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> "Redirect | None":
+    def of(cls, settings: RouteSettings, source: RouteSource) -> Redirect | None:
         if settings.redirect is None:
             return None
         host_path = (

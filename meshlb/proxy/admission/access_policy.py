@@ -120,7 +120,7 @@ class ClientCredentials(NamedTuple):
         return [bytes(self.client), *self[1:3], tls, self.head, self.target, self.login]
 
     @classmethod
-    def unpack(cls, packed: Sequence[Any]) -> "ClientCredentials":
+    def unpack(cls, packed: Sequence[Any]) -> ClientCredentials:
         """Return the credentials that another process has packed."""
         client, expects_proxy_header, secure, tls, head, target, login = packed
         proof = None if tls is None else TlsProof(tls[0], frozenset(tls[1]), *tls[2:4])

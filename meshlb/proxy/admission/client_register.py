@@ -13,7 +13,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import trio
 
@@ -30,9 +30,6 @@ from meshlb.outcomes import Reason
 from meshlb.tunnel.registry import Tunnels, as_python_tunnel
 from meshlb.tunnel.tunnel import Tunnel
 from meshlb.upstream.backend import Backend
-
-_AbortableT = TypeVar("_AbortableT", bound=Abortable)
-_Item = TypeVar("_Item")
 
 CUT_LINGER_S: Final = 0.2
 """How long the clients of cut requests may take to read their responses, if the process or their
@@ -53,9 +50,9 @@ async def wait_until_closed(connections: Iterable[ReactorStream], *, timeout_s: 
                 await trio.sleep(CUT_LINGER_POLL_S)
 
 
-async def filter_in_batches(
-    items: Iterable[_Item], predicate: Callable[[_Item], object]
-) -> list[_Item]:
+async def filter_in_batches[Item](
+    items: Iterable[Item], predicate: Callable[[Item], object]
+) -> list[Item]:
     """Return the items for which `predicate` is true.
 
     Other tasks run between the batches, so clients may come and go meanwhile.
@@ -458,8 +455,8 @@ class ClientRegister:
         await filter_in_batches(self.busy_connections(), count_request)
         return counts
 
-    async def for_each_in_batches(
-        self, clients: Iterable[_AbortableT], action: Callable[[_AbortableT], None]
+    async def for_each_in_batches[AbortableT: Abortable](
+        self, clients: Iterable[AbortableT], action: Callable[[AbortableT], None]
     ) -> None:
         """Call `action` with each client, in batches; abort a client for which it raises."""
         self._reactor.update_time()

@@ -53,7 +53,7 @@ class BufferUsage(NamedTuple):
     """This process's index in `memory` and `disk`."""
 
     @classmethod
-    def for_single_process(cls) -> "BufferUsage":
+    def for_single_process(cls) -> BufferUsage:
         """Return empty arrays for a node without workers."""
         return cls(memoryview(array("Q", [0])), memoryview(array("Q", [0])), 0)
 

@@ -15,7 +15,7 @@ cache; the same task reads anything else ahead, in a thread.
 import contextlib
 import os
 from collections.abc import Callable
-from typing import IO, Final, Protocol, TypeVar, TypeVarTuple
+from typing import IO, Final, Protocol
 
 import trio
 
@@ -33,9 +33,6 @@ from meshlb.proxy.buffers.memory_and_disk_limits import (
 
 _NO_WAIT: Final[int] = getattr(os, "RWF_NOWAIT", 0)
 """Makes a read fail instead of wait; 0 on a Python that was built for old systems."""
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 
 class SpoolOwner(Protocol):
@@ -294,7 +291,7 @@ class Spool:
                 file.close()  # In case the thread has not run; closing twice is harmless.
 
 
-async def _in_thread(job: Callable[[*Ts], T], *arguments: *Ts) -> T:
+async def _in_thread[*Ts, T](job: Callable[[*Ts], T], *arguments: *Ts) -> T:
     """Run `job` in a thread and return its result, without using trio's shared thread limit.
 
     Raises:

@@ -19,7 +19,7 @@ import itertools
 from array import array
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -40,9 +40,8 @@ This is also the most keys whose touches are collected; further touches are lost
 _UNCACHEABLE: Final = memoryview(array("Q", [0]))
 """A value for `StickTable.change_counters` that keeps routing decisions from being cached."""
 
-T = TypeVar("T")
 
-PinAnswer: TypeAlias = Pin | NoQuorumError | None
+type PinAnswer = Pin | NoQuorumError | None
 """The pin; an error if a claim was refused; None if a look-up has found nothing."""
 
 
@@ -177,7 +176,7 @@ class PinsDuringUpgrade:
         self._touches = {}
         return touches
 
-    async def call_with_lookups(self, make_decision: Callable[[float], T]) -> T:
+    async def call_with_lookups[T](self, make_decision: Callable[[float], T]) -> T:
         """Return the result of `make_decision`, fetching the pins that it looks up while paused.
 
         `make_decision` is interrupted at each key that has to be fetched, and is called again. So

@@ -39,7 +39,7 @@ class CutOffServer:
     ips: tuple[str, ...]
 
     @classmethod
-    def of(cls, backend: Backend) -> "CutOffServer":
+    def of(cls, backend: Backend) -> CutOffServer:
         """Describe the server of `backend`, limited to the addresses that are cut off."""
         return cls(backend.pool, backend.name, str(backend.address), backend.cut_off_ips)
 

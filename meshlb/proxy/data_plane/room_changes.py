@@ -9,7 +9,6 @@ Only the settings are compared, because a node without connections of the room m
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TypeAlias
 
 from meshlb.config.schema import ListenerSettings, RouteSettings, Settings
 from meshlb.config.schema.tls import SniSettings
@@ -17,7 +16,7 @@ from meshlb.model import PoolName
 from meshlb.proxy.data_plane.reload_preparation import PreparedChange
 from meshlb.upstream.pool import Pool, select_changed_pools
 
-_RoutingRules: TypeAlias = Sequence[ListenerSettings | SniSettings | RouteSettings]
+type _RoutingRules = Sequence[ListenerSettings | SniSettings | RouteSettings]
 """The routing rules of one listener or Kubernetes site: all that may name a `pool` or `split`."""
 
 

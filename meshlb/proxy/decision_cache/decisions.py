@@ -18,7 +18,7 @@ from array import array
 from collections.abc import Callable, Sequence
 from operator import attrgetter, itemgetter
 from random import random
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from meshlb.bounded import ENTRY_BYTES, HostMemo
 from meshlb.cache_budget import GRANT_BYTES, budget
@@ -38,8 +38,6 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import Connector
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.session_meter import SessionMeter
-
-T = TypeVar("T")
 
 DECISIONS_MAX: Final = 131_072
 """The most sessions, and the most other decisions, that a listener caches.
@@ -114,7 +112,7 @@ class KnownSession(NamedTuple):
     """
 
 
-class RandomEvictionCache(dict[bytes, T]):
+class RandomEvictionCache[T](dict[bytes, T]):
     """A cache of at most `DECISIONS_MAX` values, with random eviction. Implements `Budgeted`.
 
     If more clients than that send requests in rotation, random eviction still gives some hits.

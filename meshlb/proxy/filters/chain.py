@@ -1,15 +1,13 @@
 """Groups the filters of one route by phase, so that a request visits only those that act in it."""
 
 from functools import cache
-from typing import Final, TypeVar
+from typing import Final
 
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.model import Address
 from meshlb.proxy.filters.filter import Filter, FilteredRequest, Responder
 from meshlb.proxy.rewriting.body_changes import BodyEditor
-
-F = TypeVar("F", bound=Filter)
 
 _PHASES: Final = (
     "admit",
@@ -69,20 +67,20 @@ class FilterChain:
             self.edit_target or self.edit_client_fields or self.edit_request or self.finish_request
         )
 
-    def find(self, kind: type[F]) -> F | None:
+    def find[F: Filter](self, kind: type[F]) -> F | None:
         """Return the filter of the class `kind`, or None if the route has none."""
         for route_filter in self.all:
             if type(route_filter) is kind:
                 return route_filter
         return None
 
-    def replacing(self, new: Filter) -> "FilterChain":
+    def replacing(self, new: Filter) -> FilterChain:
         """Return a copy of this chain in which `new` replaces the filter of the same class."""
         return FilterChain(
             *[new if type(route_filter) is type(new) else route_filter for route_filter in self.all]
         )
 
-    def for_responder(self, responder: Responder) -> "FilterChain":
+    def for_responder(self, responder: Responder) -> FilterChain:
         """Return the filters that apply if `responder`, such as a login service, responds."""
         applying = tuple(
             filter(None, [route_filter.for_responder(responder) for route_filter in self.all])

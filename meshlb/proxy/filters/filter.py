@@ -168,7 +168,7 @@ class Filter(ABC):
     def explain(self) -> str:
         """Return what the filter does, for `meshlb explain`."""
 
-    def for_responder(self, responder: Responder) -> "Filter | None":
+    def for_responder(self, responder: Responder) -> Filter | None:
         """Return the variant of this filter for a response from `responder`, or None to skip it.
 
         By default, a filter applies to all responses except the refusals of route matching.
@@ -182,7 +182,7 @@ class Filter(ABC):
         return None
 
     def readmit(
-        self, state: FilteredRequest, request: RequestHead, previous: "Filter | None"
+        self, state: FilteredRequest, request: RequestHead, previous: Filter | None
     ) -> AdmissionResult:
         """Decide again on an admitted request that a reload has moved to this filter's route.
 
@@ -259,7 +259,7 @@ class Filter(ABC):
         return then
 
     def edit_response(
-        self, state: FilteredRequest, request: RequestHead, response: "FilteredResponse"
+        self, state: FilteredRequest, request: RequestHead, response: FilteredResponse
     ) -> None:
         """Edit the head of `response`."""
         return

@@ -54,7 +54,7 @@ BACKLOG_BYTES_MAX: Final = 64 << 10
 class StreamOwner(Protocol):
     """The part of an `Http2Connection` that its streams use."""
 
-    pending_requests: "list[tuple[Http2Stream, RequestHead]]"
+    pending_requests: list[tuple[Http2Stream, RequestHead]]
     proxy_header_upstreams: list[Upstream]
     backlog: bytearray | None
     client: bytes
@@ -72,13 +72,13 @@ class StreamOwner(Protocol):
     def write_soon(self) -> None:
         """Write the session's frames once all events of this batch have been handled."""
 
-    def schedule_stream_write(self, stream: "Http2Stream") -> None:
+    def schedule_stream_write(self, stream: Http2Stream) -> None:
         """Call `write` of `stream` the next time that the connection collects frames."""
 
     def send_away(self) -> None:
         """Ask the client to use a new connection for further requests."""
 
-    def recycle(self, stream: "Http2Stream") -> None:
+    def recycle(self, stream: Http2Stream) -> None:
         """Keep `stream`, which has finished, for another request."""
 
     def check_by(self, at: float) -> None:

@@ -28,7 +28,7 @@ class TunnelledStream(Protocol):
         """Reset the stream, because the tunnel is gone."""
 
 
-def pipe_to_tunnel(reactor: Reactor, stream: TunnelledStream) -> "tuple[StreamPipe, ReactorStream]":
+def pipe_to_tunnel(reactor: Reactor, stream: TunnelledStream) -> tuple[StreamPipe, ReactorStream]:
     """Open a loopback connection; return its end for `stream` and its end for the tunnel."""
     stream_socket, tunnel_socket = connected_pair()
     tunnel_end = ReactorStream(reactor, tunnel_socket)

@@ -254,7 +254,7 @@ class ForwardExchange(Exchange):
 
     state: ForwardedRequest
 
-    def __init__(self, context: ListenerContext, connection: "ForwardConnection") -> None:
+    def __init__(self, context: ListenerContext, connection: ForwardConnection) -> None:
         """Serve the requests of `connection`, one after the other."""
         super().__init__(context, connection, ForwardedRequest)
         self._hops: list[Hop] = []

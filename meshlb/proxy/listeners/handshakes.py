@@ -24,7 +24,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.core.protocols.proxy_protocol import (
@@ -108,10 +108,7 @@ _HANDSHAKE_RECORD: Final = b"\x16"
 """The first byte of a TLS record of type handshake, and thus of a ClientHello."""
 
 
-Result = TypeVar("Result")
-
-
-class Handshake(ReactorStream, Generic[Result]):
+class Handshake[Result](ReactorStream):
     """One step at the beginning of a client's connection."""
 
     __slots__ = ("_context", "_deadline", "_on_done", "_tcp_sock")

@@ -11,7 +11,7 @@ in its PROXY header, if it has sent one.
 
 import socket
 from collections.abc import Callable, Hashable, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from meshlb.bounded import cache
 from meshlb.config.schema import ListenerSettings
@@ -46,8 +46,6 @@ from meshlb.upstream.backend import Backend
 FIRST_STEP: Final = Stage.NEW
 NEXT_STEP: Final = Stage.IN_PROGRESS
 """The scheduler priorities with which C runs the first and the later steps of a TLS handshake."""
-
-S = TypeVar("S", bound=ReactorStream)
 
 
 class ConnectionSetup(Protocol):
@@ -296,7 +294,7 @@ class HttpOpening:
         connection.continue_from(began_at, progress_at, check_at)
         return connection
 
-    def _create_client(self, sock: socket.socket, make: Callable[[], S]) -> S:
+    def _create_client[S: ReactorStream](self, sock: socket.socket, make: Callable[[], S]) -> S:
         """Call `make`, and add its result to the listener's clients; close `sock` if it raises."""
         try:
             stream = make()

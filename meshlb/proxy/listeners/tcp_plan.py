@@ -81,7 +81,7 @@ class TcpTunnelPlan(TunnelPlan):
 
     def __init__(
         self,
-        listener_plan: "TcpPlan",
+        listener_plan: TcpPlan,
         pool: Pool,
         backend: Backend,
         ttl_s: float | None,

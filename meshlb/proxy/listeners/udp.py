@@ -196,7 +196,7 @@ class UdpListener:
         return self.context.settings
 
     @property
-    def acceptor(self) -> "UdpListener":
+    def acceptor(self) -> UdpListener:
         """The listener itself, which stands in for the `Acceptor` of a TCP listener."""
         return self
 

@@ -52,7 +52,7 @@ class BacklogBuffer:
         self._by_magnitude: dict[int, OrderedDict[Backlog, None]] = {}
         """The backlogs that are not empty, grouped by the `bit_length` of their size in bytes."""
 
-    def evict_for(self, backlog: "Backlog", size_bytes: int) -> bool:
+    def evict_for(self, backlog: Backlog, size_bytes: int) -> bool:
         """Drop datagrams of larger backlogs until `backlog` can grow by `size_bytes`.
 
         Return False if there is no larger backlog. The new datagram is then counted as dropped.
@@ -65,7 +65,7 @@ class BacklogBuffer:
             next(iter(self._by_magnitude[largest_magnitude])).drop_newest()
         return True
 
-    def resize(self, backlog: "Backlog", change_bytes: int) -> None:
+    def resize(self, backlog: Backlog, change_bytes: int) -> None:
         """Record that `backlog` has grown or shrunk."""
         old_magnitude = backlog.size_bytes.bit_length()
         backlog.size_bytes += change_bytes

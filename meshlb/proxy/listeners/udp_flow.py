@@ -182,7 +182,7 @@ def is_diverted(decision: Decision[Backend], backend: Backend) -> bool:
     return decision.pin is not None and decision.pin.backend != backend.configured_backend.name
 
 
-def _pinned_backend(listener: "FlowListener", pool: Pool, client: bytes) -> Backend | None:
+def _pinned_backend(listener: FlowListener, pool: Pool, client: bytes) -> Backend | None:
     """Return the backend to which `client` is pinned now, if that is usable."""
     session = pool.chooser.sessions.find(None, client, listener.context.table_now)
     pinned = pool.backends.get(session.pin.backend) if session and session.pin else None
@@ -195,7 +195,7 @@ def _endpoints_of(backend: Backend) -> Sequence[Backend]:
 
 
 def may_leave_fallback(
-    listener: "FlowListener", pool: Pool, fallback: Backend, client: bytes
+    listener: FlowListener, pool: Pool, fallback: Backend, client: bytes
 ) -> bool:
     """Return whether `client` can leave a fallback backend for its pinned one, or a preferred one.
 
@@ -238,7 +238,7 @@ class FlowListener(Protocol):
     backlogs: BacklogBuffer
     buffer: bytearray
     clients: ListenerClients
-    closed_ports: "dict[Backend, dict[UdpFlow, None]]"
+    closed_ports: dict[Backend, dict[UdpFlow, None]]
     context: ListenerContext
     counters: ProxyCounters
     listener_counters: ListenerCounters
@@ -254,7 +254,7 @@ class FlowListener(Protocol):
     def watch_port(self, pool: Pool, backend: Backend) -> None: ...
     def plan_for(self, pool: Pool, backend: Backend) -> object: ...
     def count_dropped(self, reason: str, datagrams: int = 1) -> None: ...
-    def forget(self, flow: "UdpFlow") -> None: ...
+    def forget(self, flow: UdpFlow) -> None: ...
 
 
 class UdpFlow:

@@ -97,7 +97,7 @@ class FlowPlan:
         served, unanswered: how often a flow got a reply, or waited for one in vain, since `sum_up`.
     """
 
-    listener: "UdpPlan"
+    listener: UdpPlan
     backend: Backend
     address: bytes
     is_sticky: bool
@@ -122,7 +122,7 @@ class FlowPlan:
         "unanswered",
     )
 
-    def __init__(self, listener: "UdpPlan", pool: Pool, backend: Backend) -> None:
+    def __init__(self, listener: UdpPlan, pool: Pool, backend: Backend) -> None:
         self.listener = listener
         self.pool = pool
         self.backend = backend

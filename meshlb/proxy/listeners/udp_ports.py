@@ -87,7 +87,7 @@ class FlowPorts:
         try:
             first, last = map(int, PORT_RANGE.read_bytes().split())
             self._port_count = last - first + 1
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._port_count = DEFAULT_PORT_COUNT
         self.limit = _lowest(
             FlowLimit(

@@ -72,7 +72,8 @@ class TransparentSender:
                 if sockaddr is None or isinstance(target := sockaddr[1], str):
                     continue
                 ip = ipaddress.ip_address(target[0])
-                if sockaddr[0] != self._family or (ip.version == 6 and ip.ipv4_mapped is not None):
+                is_mapped = isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None
+                if sockaddr[0] != self._family or is_mapped:
                     version = "IPv4" if self._family == socket.AF_INET else "IPv6"
                     return f"its listener uses {version}, but backend {backend.name} does not"
                 if is_listener_itself(self._listener_address, target):

@@ -221,7 +221,7 @@ class ServiceLogin:
             adds_to_errors=settings.cookies_on_errors,
         )
 
-    def _is_login_page(self, subrequest: "AuthRequest") -> bool:
+    def _is_login_page(self, subrequest: AuthRequest) -> bool:
         """Return whether a response looks like a login page.
 
         Such a page does not count as approval. Only the path `/` is checked, because the page at
@@ -290,7 +290,7 @@ def _requested_origin(login_request: LoginRequest) -> bytes:
 
 
 async def _send_subrequest(
-    subrequest: "AuthRequest",
+    subrequest: AuthRequest,
     login_request: LoginRequest,
     backend_choice: Decision[Backend],
     head: bytes,

@@ -41,7 +41,7 @@ _DUMMY_HASH: Final = bcrypt.hashpw(b"", bcrypt.gensalt(5))
 """The hash that passwords are checked against if a file has no users; see `Users._dummy_hash`."""
 
 
-def users_in(file: Path, before: "Users | None") -> "Users":
+def users_in(file: Path, before: Users | None) -> Users:
     """Return the users in `file`. Return `before`, with its cached results, if none has changed.
 
     Raises:
@@ -54,7 +54,7 @@ def users_in(file: Path, before: "Users | None") -> "Users":
 class PasswordCheck(NamedTuple):
     """A password that has to be checked against `users` to decide whether its client may stay."""
 
-    users: "Users"
+    users: Users
     credentials: bytes
 
 
@@ -192,7 +192,7 @@ class Users:
             user = name.decode()
             hashed = self.hashes.get(user)
             is_right = await self._matches(hashed or self._dummy_hash, password, scheduler)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             return ANONYMOUS
         return user if is_right and hashed is not None else ANONYMOUS
 

@@ -100,7 +100,7 @@ class RouteLogin(Protocol):
     def checks_paths(self) -> bool:
         """Whether the login may admit a client at one path and refuse it at another."""
 
-    def adopt(self, previous: "RouteLogin | None") -> bool:
+    def adopt(self, previous: RouteLogin | None) -> bool:
         """Take over a request that the login `previous` has admitted before a reload.
 
         Return True if that decision still holds, or False if this login has to decide again.

@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import field
 from operator import sub
-from typing import Final, TypeVar
+from typing import Final
 
 from meshlb.core.affinity.pins.address_pins import FORWARD_POOL
 from meshlb.counters import BUCKETS_S, ListenerCounters, RequestCounters
@@ -24,8 +24,6 @@ from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import BackendOutcome
 from meshlb.upstream.pool import FILES_POOL, Pool
-
-T = TypeVar("T")
 
 FINISHED_MAX: Final = 128
 """The most tuples of finished requests that wait for one backend; they are then flushed."""
@@ -246,7 +244,7 @@ def forget_outcomes(counters: ListenerCounters, pools: Mapping[PoolName, Pool]) 
                 del counts[key]
 
 
-def without_removed_backends(
+def without_removed_backends[T](
     by_name: Mapping[str, T], pools: Mapping[PoolName, Pool]
 ) -> dict[str, T]:
     """Return those items of `by_name`, keyed by "pool/backend", that still exist in `pools`."""

@@ -60,7 +60,7 @@ class BodyEditor(ABC):
 
     __slots__ = ("_accepts_chunked", "_change", "_next", "_writes_chunks")
 
-    def __init__(self, *, accepts_chunked: bool, next_editor: "BodyEditor | None" = None) -> None:
+    def __init__(self, *, accepts_chunked: bool, next_editor: BodyEditor | None = None) -> None:
         """Prepare for one response.
 
         Args:

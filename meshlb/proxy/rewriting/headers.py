@@ -128,7 +128,7 @@ class HeaderEdits:
         constant_names = _names_in(self.constant_lines, bytes.lower)
         self.appended_names = tuple(sorted(constant_names - {b"", *self.removed_names, *_FRAMING}))
 
-    def for_status(self, status: int) -> "HeaderEdits":
+    def for_status(self, status: int) -> HeaderEdits:
         """Return the changes for a response with this status."""
         return self
 

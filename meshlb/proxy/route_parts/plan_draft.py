@@ -9,7 +9,7 @@ import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import field
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.http.forwarded import ClientFacts
@@ -98,10 +98,7 @@ class PlanDraft:
         self.admission_steps.append(Step(Do.ANSWER, callback))
 
 
-RequestT = TypeVar("RequestT", bound=PlanRequest)
-
-
-def plan_callback(
+def plan_callback[RequestT: PlanRequest](
     facts: Sequence[Piece] | None, decide: Callable[[RequestT], CallbackResult]
 ) -> PlanCallback:
     """Return a callback to `decide` whose result is cached under `facts`; None: not cached."""

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import field
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from meshlb.config.schema import ListenerSettings, RouteSettings
 from meshlb.config.values.pool_weights import PoolWeights
@@ -14,8 +14,6 @@ from meshlb.model import PoolName
 from meshlb.proxy.logins.password_check import Users
 from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
-
-T = TypeVar("T")
 
 _MISSING: Final = object()
 
@@ -50,7 +48,7 @@ class RouteSource:
     guarded_fields: Mapping[PoolName, frozenset[bytes]]
     _shared: dict[Hashable, Any] = field(default_factory=dict)
 
-    def shared(self, key: Hashable, make: Callable[..., T], *arguments: object) -> T:
+    def shared[T](self, key: Hashable, make: Callable[..., T], *arguments: object) -> T:
         """Return `make(*arguments)`, cached under `key`, as thousands of routes may share it."""
         found: T = self._shared.get(key, _MISSING)
         if found is _MISSING:

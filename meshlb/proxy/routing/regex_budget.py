@@ -10,14 +10,12 @@ The spellings of a path with several readings are charged too, as each rule read
 
 from collections.abc import Callable, Iterable
 from time import thread_time
-from typing import Final, TypeVar
+from typing import Final
 
 from meshlb.core.expressions import Expression
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.routing.conditions import RouteConditions
 from meshlb.proxy.routing.route import Route
-
-T = TypeVar("T")
 
 WORK_MAX: Final = 2_000_000
 """The most RE2 instructions, in the worst case, for one request; further searches are timed.
@@ -88,7 +86,7 @@ class RegexBudget:
             raise TooCostlyError(414)
         return spellings
 
-    def _charge(self, work: int, status: int, search: Callable[[T], object], text: T) -> None:
+    def _charge[T](self, work: int, status: int, search: Callable[[T], object], text: T) -> None:
         """Charge a search its worst-case `work`; once over budget, run it and charge its time.
 
         Args:

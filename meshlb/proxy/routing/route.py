@@ -37,7 +37,7 @@ from meshlb.records import dataclass
 from meshlb.upstream.connections.connector import Connector
 from meshlb.upstream.pool import Pool
 
-_NO_SPLIT_ROUTES: Final[Mapping[Connector, "Route"]] = MappingProxyType({})
+_NO_SPLIT_ROUTES: Final[Mapping[Connector, Route]] = MappingProxyType({})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,12 +79,12 @@ class Route:
     is_for_any_address: bool = False
     is_bare_prefix_copy: bool = False
     has_added_login: bool = False
-    next_at_host_path: "Route | None" = None
+    next_at_host_path: Route | None = None
     pool: Pool | None = field(init=False)
     split: Split[Pool] | None = field(init=False)
     pools: tuple[Pool, ...] = field(init=False)
     files: FilesFirst | None = field(init=False)
-    split_routes: "Mapping[Connector, Route]" = field(init=False, compare=False, repr=False)
+    split_routes: Mapping[Connector, Route] = field(init=False, compare=False, repr=False)
     time_limit: TimeLimit | None = field(init=False)
     is_unconditional: bool = field(init=False)
     plan: Plan | None = field(init=False, compare=False)
@@ -124,7 +124,7 @@ class Route:
         folders = () if self.files is None else (self.files.folder,)
         return [destination.name for destination in (*self.pools, *folders)]
 
-    def shares_destination(self, other: "Route") -> bool:
+    def shares_destination(self, other: Route) -> bool:
         """Return whether both routes lead to one pool, or to one folder of files."""
         return not {*self.destination_names}.isdisjoint(other.destination_names)
 
@@ -197,7 +197,7 @@ class Route:
             method, self.filters.backend_target(target)
         )
 
-    async def try_files(self, request: RequestHead) -> "Route":
+    async def try_files(self, request: RequestHead) -> Route:
         """Return a copy of the route that serves the requested file; `self` if there is none."""
         files = self.files
         filters = self.filters
@@ -207,7 +207,7 @@ class Route:
             self, action=Files(files.folder), filters=filters.for_responder(Responder.FILES)
         )
 
-    def for_login_service(self, pool: Pool) -> "Route":
+    def for_login_service(self, pool: Pool) -> Route:
         """Return a copy of the route for relaying a response of the login service `pool`."""
         filters = self.filters.for_responder(Responder.LOGIN_SERVICE)
         return replace(self, action=ToPool(pool), filters=filters)
@@ -218,7 +218,7 @@ class Route:
         request: RequestHead | None,
         variables: GetVariables,
         extra_lines: bytes = b"",
-    ) -> "partial[bytes]":
+    ) -> partial[bytes]:
         """Return a function that renders a response of this node, as the filters edit it.
 
         That function is a `RenderResponse`: it still needs to know whether the connection is

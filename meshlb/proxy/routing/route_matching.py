@@ -95,7 +95,7 @@ LABELS_MAX: Final = 128
 _REFUSAL_ID: Final = b"refuses"
 """The `Route.id` of the refusals that the search itself makes, and that belong to no route."""
 
-_NO_TABLES: Final["frozenset[PathTable]"] = frozenset()
+_NO_TABLES: Final[frozenset[PathTable]] = frozenset()
 
 CLIENT_DEPENDENT_REASONS: Final = (
     "from",
@@ -472,7 +472,7 @@ class RouteTable:
     def _router(
         self,
         request: RequestHead,
-        path_tables: "Sequence[PathTable]",
+        path_tables: Sequence[PathTable],
         budget: RegexBudget | None,
         reason_to_skip: Callable[[Route, bytes], str] | None,
         client: bytes | None,
@@ -513,7 +513,7 @@ class RouteTable:
         return route_of
 
     def _may_be_misread(
-        self, path: bytes, compared: bytes, path_tables: "Sequence[PathTable]"
+        self, path: bytes, compared: bytes, path_tables: Sequence[PathTable]
     ) -> bool:
         """Return whether the route of another reading or spelling of `path` may be stricter."""
         is_judged = self.restricts_access
@@ -574,7 +574,7 @@ class RouteTable:
                 self._candidate_cache.keep(cache_key, candidates, CACHED_ROUTES_MAX)
         return candidates
 
-    def _path_tables_of(self, authority: bytes) -> "tuple[PathTable, ...]":
+    def _path_tables_of(self, authority: bytes) -> tuple[PathTable, ...]:
         """Return the path tables to search for a Host field, the most specific host's first."""
         path_tables = self.hosts.get(authority)
         if path_tables is None:
@@ -604,7 +604,7 @@ class RouteTable:
             self._cache_host(authority, path_tables)
         return path_tables
 
-    def _ordered_table_of(self, host: bytes) -> "PathTable":
+    def _ordered_table_of(self, host: bytes) -> PathTable:
         """Return the table for `host`. Clients choose it, so hosts with equal routes share one."""
         routes = []
         for route in self._ordered_routes_for(host):
@@ -629,15 +629,15 @@ class RouteTable:
             yield from self._further_routes_of(host)
 
     def _cache_host(
-        self, authority: bytes, path_tables: "tuple[PathTable, ...]"
-    ) -> "tuple[PathTable, ...]":
+        self, authority: bytes, path_tables: tuple[PathTable, ...]
+    ) -> tuple[PathTable, ...]:
         if b"%" not in authority:  # The C fast path must leave such a host to `_search`.
             self.hosts.keep(authority, path_tables)
         return path_tables
 
 
 def _wider_routes(
-    route: Route, path: bytes, path_tables: "Sequence[PathTable]", budget: RegexBudget | None
+    route: Route, path: bytes, path_tables: Sequence[PathTable], budget: RegexBudget | None
 ) -> list[Route]:
     """Return the routes for `path` of the hosts after that of `route`, if one may close it."""
     for index, paths in enumerate(path_tables):
@@ -651,7 +651,7 @@ def _wider_routes(
 
 
 def _respell(
-    path_tables: "Sequence[PathTable]",
+    path_tables: Sequence[PathTable],
     budget: RegexBudget | None,
     has_route: bool,
     reading: bytes,
@@ -668,7 +668,7 @@ def _respell(
 
 def _respell_within(
     budget: RegexBudget,
-    path_tables: "Sequence[PathTable]",
+    path_tables: Sequence[PathTable],
     respell: Respell,
     reading: bytes,
     route: Route,
@@ -702,7 +702,7 @@ class PathTable:
     _patterns: list[tuple[PathPattern, Route, int]]
     _spelling_entries: list[SpellingEntry]
     _has_escapable_spelling: bool
-    wider_rules: "PathTable | None"
+    wider_rules: PathTable | None
     work_per_path_byte: int
     work_per_head_byte: int
 
@@ -756,7 +756,7 @@ class PathTable:
         self.work_per_path_byte = self.work_per_head_byte = 0
 
     @classmethod
-    def of(cls, routes: Iterable[Route], host: bytes) -> "PathTable":
+    def of(cls, routes: Iterable[Route], host: bytes) -> PathTable:
         """Return a table of the `routes` that match `host`, in which the first match wins."""
         paths = cls()
         for route in routes:
@@ -796,7 +796,7 @@ class PathTable:
         self._spelling_entries = [entry for spelling in spellings for entry in spelling.entries()]
         self._has_escapable_spelling = any(spelling.is_escapable for spelling in spellings)
 
-    def add_wider_rules(self, wider_tables: "Sequence[PathTable]") -> None:
+    def add_wider_rules(self, wider_tables: Sequence[PathTable]) -> None:
         """Add to `wider_rules` from the tables of the less specific hosts that a request tries."""
         has_rules = any(wider._closing_routes for wider in wider_tables)
         if not has_rules or self._wider_tables.issuperset(wider_tables):

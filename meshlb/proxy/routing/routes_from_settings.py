@@ -109,7 +109,7 @@ class ListenerPools:
         admin: AdminSettings | None = None,
         splits: SplitRegistry | None = None,
         sites: Sites = NO_SITES,
-        before: "tuple[ListenerPools, SitesChange] | None" = None,
+        before: tuple[ListenerPools, SitesChange] | None = None,
         guarded_fields: GuardedFields = MappingProxyType({}),
         https_listeners: Callable[[], Iterable[HttpsListener]] = tuple,
     ) -> None:
@@ -195,7 +195,7 @@ class ListenerPools:
         )
         self.has_tls_passthrough = bool(settings.sni) or any(passthrough_pools)
 
-    def _stale_pools(self, old: "ListenerPools", change: SitesChange) -> set[PoolName]:
+    def _stale_pools(self, old: ListenerPools, change: SitesChange) -> set[PoolName]:
         """Return the names of the pools whose routes in `old` have to be rebuilt."""
         # A pool is stale if it has changed, or if it has become or ceased to be a login service.
         changed = {*change.pools, *(old._login_pools ^ self._login_pools)}
@@ -206,7 +206,7 @@ class ListenerPools:
         own = self._guarded_fields
         return {pool for pool in self.by_name if own.get(pool) != guarded_fields.get(pool)}
 
-    def _certificate_checks_differ(self, old: "ListenerPools") -> bool:
+    def _certificate_checks_differ(self, old: ListenerPools) -> bool:
         """Return whether sites have changed the checks of client certificates."""
         old_checks, new_checks = (
             {} if pools._certificate_checks is None else pools._certificate_checks.from_sites
@@ -227,7 +227,7 @@ class ListenerPools:
         settings: ListenerSettings,
         pools: Mapping[PoolName, Pool],
         split_state: SplitRegistry,
-        old: "ListenerPools | None",
+        old: ListenerPools | None,
         stale_pools: set[PoolName],
     ) -> None:
         """Create the splits, and reuse those of `old` that have no stale pool."""
@@ -280,7 +280,7 @@ class ListenerPools:
     def _make_site_routes(
         self,
         source: RouteSource,
-        before: "tuple[ListenerPools, SitesChange] | None",
+        before: tuple[ListenerPools, SitesChange] | None,
         stale_pools: set[PoolName],
         *,
         has_new_checks: bool,

@@ -53,7 +53,7 @@ class Tracer:
     """The tracing of one listener; `export` is None if only `traceparent` is passed on."""
 
     sampling: Sampling
-    export: "SpanExport | None"
+    export: SpanExport | None
 
     def begin(self, caller: TraceParent | None, *, is_relayed: bool) -> TraceParent:
         """Return the `traceparent` for the backend; `begin_trace` does the same in C.

@@ -27,7 +27,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import field
 from socket import SO_LINGER, SOL_SOCKET, socket
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import structlog
 import trio
@@ -58,7 +58,7 @@ MOVE_S_MAX: Final = 2.0
 No client is delayed by this wait.
 """
 
-PackedState: TypeAlias = dict[str, Any]
+type PackedState = dict[str, Any]
 
 
 def pause(plane: DataPlane) -> None:

@@ -61,7 +61,7 @@ class LoginTerms(NamedTuple):
     fingerprint: bytes
     backend: BackendRef
 
-    def still_hold_in(self, plane: DataPlane, fingerprints: "Fingerprints") -> bool:
+    def still_hold_in(self, plane: DataPlane, fingerprints: Fingerprints) -> bool:
         """Return whether `plane` has the same listener settings, and can still use the backend."""
         backend = self.backend.find(plane)
         # An empty fingerprint never matches.

@@ -47,7 +47,7 @@ class BlockedClient:
     def __init__(
         self,
         sock: trio.socket.SocketType | socket.socket,
-        tls: "RedisTlsStream | None",
+        tls: RedisTlsStream | None,
         reader: RequestReader,
         tally: ConnectionTally,
         counters: RedisCounters,

@@ -170,7 +170,7 @@ class Connection:
 
     def __init__(
         self,
-        stream: "trio.SocketStream | RedisTlsStream",
+        stream: trio.SocketStream | RedisTlsStream,
         hub: Hub,
         keyspace: Keyspace | None,
         *,
@@ -354,7 +354,7 @@ class Connection:
                     nursery.cancel_scope.deadline = trio.current_time() + CLOSE_TIMEOUT_S
                     self.client.is_leaving = True
                     self._outbox.wake_writer()
-        except* (trio.BrokenResourceError, trio.ClosedResourceError):
+        except* trio.BrokenResourceError, trio.ClosedResourceError:
             self.tally.note_end(EndedBy.CLIENT)
         finally:
             await self.close()
@@ -590,7 +590,7 @@ class Connection:
             chunk = (
                 os.read(self._descriptor, buffer_bytes) if self.tls is None else self._read_tls()
             )
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return False
         except OSError:
             chunk = b""  # A broken connection ends like one that the client has closed.

@@ -117,7 +117,7 @@ class ClientLiveness:
     """Tells whether one client still waits for the reply to its last request."""
 
     def __init__(
-        self, sock: trio.socket.SocketType | socket, stall_detector: "StallDetector"
+        self, sock: trio.socket.SocketType | socket, stall_detector: StallDetector
     ) -> None:
         self._sock = sock
         self._stall_detector = stall_detector
@@ -284,7 +284,7 @@ class TlsClientLiveness(ClientLiveness):
     def __init__(
         self,
         sock: socket,
-        stall_detector: "StallDetector",
+        stall_detector: StallDetector,
         has_ended: Callable[[], bool],
         earliest_request_at: Callable[[], float],
     ) -> None:

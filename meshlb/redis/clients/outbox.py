@@ -62,7 +62,7 @@ class Outbox:
     def __init__(
         self,
         owner: OutboxOwner,
-        stream: "trio.SocketStream | RedisTlsStream",
+        stream: trio.SocketStream | RedisTlsStream,
         descriptor: int,
         *,
         reactor: Reactor,

@@ -503,7 +503,7 @@ class RedisServer:
             log.info("Redis password changed; clients must log in again", clients=len(outdated))
             self._nursery.start_soon(keep_running, COMPONENT, self._force_reconnect, outdated)
 
-    def use_tls(self, tls: "RedisTls | None") -> None:
+    def use_tls(self, tls: RedisTls | None) -> None:
         """Use these TLS settings from now on, and disconnect the clients that they would not admit.
 
         Clients without TLS may first finish their commands, as after a change of the password.
@@ -531,7 +531,7 @@ class RedisServer:
             except Exception:
                 abort_after_bug(connection)
 
-    def _tls_admits(self, stream: "RedisTlsStream | None", *, is_review: bool = False) -> bool:
+    def _tls_admits(self, stream: RedisTlsStream | None, *, is_review: bool = False) -> bool:
         """Return whether the present TLS settings admit a client.
 
         This also schedules another check for the time when the client's certificate expires.
@@ -644,7 +644,7 @@ class RedisServer:
 
     async def _open_stream(
         self, plain: trio.SocketStream, address: str
-    ) -> "trio.SocketStream | RedisTlsStream | None":
+    ) -> trio.SocketStream | RedisTlsStream | None:
         """Do the TLS handshake, if any, and return the client's stream; None if it is refused."""
         if self._tls is None:
             return plain

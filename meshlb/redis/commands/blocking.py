@@ -8,7 +8,7 @@ it sends no reply: the client's Redis library reconnects, and blocks again.
 
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from typing import Final, TypeAlias
+from typing import Final
 
 import trio
 
@@ -27,10 +27,10 @@ are notified of changes.
 """
 
 
-UndoPop: TypeAlias = Callable[[Reply], Awaitable[object]]
+type UndoPop = Callable[[Reply], Awaitable[object]]
 """Puts popped elements back; its argument is the reply that the client can no longer receive."""
 
-TryOnce: TypeAlias = Callable[[bool], Awaitable[Reply]]
+type TryOnce = Callable[[bool], Awaitable[Reply]]
 """Tries a blocking command once; returns its reply, or None if it has to keep waiting.
 
 Its argument is False for the first attempt, and True once the client has blocked. In later attempts

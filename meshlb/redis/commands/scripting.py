@@ -146,7 +146,7 @@ class _Invocation(NamedTuple):
     time. The client's next call gets a new seed.
     """
 
-    def execute(self, effects: "_ScriptEffects") -> Generator[ExternalWait | None, None, Reply]:
+    def execute(self, effects: _ScriptEffects) -> Generator[ExternalWait | None, None, Reply]:
         """Run the script once, with its commands going to `effects`; return its reply.
 
         This generator yields whenever other tasks may run; see `runner.run`.

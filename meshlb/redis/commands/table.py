@@ -15,7 +15,7 @@ a `CommandPlan`. That plan consists of steps, each a pure function of what one k
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from meshlb.records import dataclass
 from meshlb.redis.clients.client import ClientState
@@ -27,16 +27,14 @@ from meshlb.redis.protocol.resp import Request
 MANY: Final = 2**31
 """The maximum number of arguments of a command that accepts any number."""
 
-KeylessHandler: TypeAlias = Callable[[ClientState, Request], Reply | Awaitable[Reply]]
+type KeylessHandler = Callable[[ClientState, Request], Reply | Awaitable[Reply]]
 """Executes a command that uses no keys; returns the reply, or an awaitable of it."""
 
-Planner: TypeAlias = Callable[[Request], CommandPlan]
+type Planner = Callable[[Request], CommandPlan]
 """Parses a command's arguments into its plan; raises `CommandError` if they are invalid."""
 
-AsyncHandler: TypeAlias = Callable[[ClientState, Keyspace, Request], Awaitable[Reply]]
+type AsyncHandler = Callable[[ClientState, Keyspace, Request], Awaitable[Reply]]
 """Executes a command on keys that a plan cannot express; raises `CommandError` if it fails."""
-
-F = TypeVar("F")
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +136,7 @@ class CommandTable(dict[str, Command]):
 
         return register
 
-    def _make_decorator(
+    def _make_decorator[F](
         self, field: str, name: str, arguments_min: int, arguments_max: int | None, **fields: Any
     ) -> Callable[[F], F]:
         """Return a decorator that stores its function in the `Command` field named `field`."""

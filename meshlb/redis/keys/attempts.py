@@ -19,7 +19,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeAlias, cast
+from typing import Any, Final, NamedTuple, cast
 
 import trio
 
@@ -107,11 +107,11 @@ class NeedsTask(NamedTuple):
     """Whether the change waits for a script, which would be costly to run again."""
 
 
-_Divisible: TypeAlias = Elements[Any] | ListItems | EntryStream
+type _Divisible = Elements[Any] | ListItems | EntryStream
 """The kinds of content that can be divided among parts."""
-_AnyPartList: TypeAlias = PartList | ItemParts | ChunkList
+type _AnyPartList = PartList | ItemParts | ChunkList
 """The list of a key's parts, for each kind of content; the parts of a stream are called chunks."""
-_NewParts: TypeAlias = PartRewrite | ItemMove | NewChunks
+type _NewParts = PartRewrite | ItemMove | NewChunks
 """Newly built parts and their contents, for each kind of content."""
 
 
@@ -134,7 +134,7 @@ class _ChangeResult:
     parts_after: _AnyPartList = NO_PARTS
 
 
-_ChangeGenerator: TypeAlias = Generator[
+type _ChangeGenerator = Generator[
     MissingError | ExternalWait | _NeedsSplit | None, None, _ChangeResult
 ]
 """A generator that computes a change. It yields what it needs, or None where it may be paused."""

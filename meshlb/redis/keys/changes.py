@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from functools import partial
 from types import FunctionType
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 
 from meshlb.errors import RedisLimit, RefusalError
 from meshlb.records import dataclass
@@ -75,10 +75,10 @@ class KeyOutcome(NamedTuple):
     """Notifications for subscribers: keyspace events such as "del", and a script's messages."""
 
 
-Clock: TypeAlias = Callable[[], int]
+type Clock = Callable[[], int]
 """A function that reads the cluster's clock, in milliseconds since 1970."""
 
-KeyChange: TypeAlias = Callable[[Document | None, int], KeyOutcome]
+type KeyChange = Callable[[Document | None, int], KeyOutcome]
 """A function that applies a command to one key, given the key's document and the time.
 
 The document is None if the key does not exist. The time is in milliseconds since 1970. The function
@@ -191,12 +191,8 @@ def transaction_plan(keys: Sequence[bytes], run: Callable[[Any], Awaitable[Reply
 SYNTAX_ERROR: Final = "ERR syntax error"
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 
-T = TypeVar("T")
-C = TypeVar("C", bound=Content)
-E = TypeVar("E", HashFields, SetMembers, Scores, ListItems)
 
-
-def content_of(document: Document | None, kind: type[C]) -> C | None:
+def content_of[C: Content](document: Document | None, kind: type[C]) -> C | None:
     """Return the content of `document`, which must be of the type `kind`; None for no document.
 
     Raises:
@@ -219,7 +215,7 @@ def with_expiry(document: Document, at_ms: int) -> Document:
     return document if document.expires_at_ms == at_ms else Document(document.content, at_ms)
 
 
-def retry_until_loaded(work: Callable[[], T]) -> Generator[MissingError, None, T]:
+def retry_until_loaded[T](work: Callable[[], T]) -> Generator[MissingError, None, T]:
     """Retry `work` until it returns; yield each `MissingError` for the caller to resolve."""
     while True:
         try:
@@ -328,14 +324,14 @@ def read_only_plan(
     )
 
 
-Preload: TypeAlias = Iterable[bytes] | None
+type Preload = Iterable[bytes] | None
 """The elements of a large key to load before a command runs; None for all of them."""
 
 ON_DEMAND: Final[Preload] = ()
 """No preloading, for a command that itself loads the few elements that it needs."""
 
 
-def read_plan(
+def read_plan[C: Content](
     key: bytes, empty: C, make_reply: Callable[[C], Reply], preload: Preload = None
 ) -> CommandPlan:
     """Return a plan whose reply is the result of `make_reply` for the content of `key`.
@@ -352,7 +348,7 @@ def read_plan(
     return read_only_plan(key, change, reads_all_elements=preload is None)
 
 
-def write_plan(
+def write_plan[E: (HashFields, SetMembers, Scores, ListItems)](
     key: bytes,
     kind: type[E],
     change: Callable[[E], tuple[bool, Reply]],

@@ -9,8 +9,7 @@ A large key is divided: most of its elements are in parts, which are separate va
 """
 
 from collections.abc import Callable, Iterable
-from itertools import starmap
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -64,7 +63,7 @@ class SetMembers(Elements[None]):
     """The content of a set, with its members in the order in which they were added."""
 
 
-Content: TypeAlias = bytes | HashFields | SetMembers | Scores | ListItems | EntryStream
+type Content = bytes | HashFields | SetMembers | Scores | ListItems | EntryStream
 """The content of a key; `bytes` is a Redis string.
 
 A hash, set or list is never empty. Commands may change its elements in place, because each call of
@@ -336,7 +335,7 @@ def _unpack_stream(packed: Any) -> EntryStream:
             for (ms, sequence, count, date_s), tag in zip(chunks, tags, strict=True)
         ],
         [Entry(EntryId(ms, sequence), fields) for ms, sequence, fields in tail],
-        starmap(EntryId, zip(deleted_ids[::2], deleted_ids[1::2], strict=True)),
+        map(EntryId, deleted_ids[::2], deleted_ids[1::2], strict=True),
     )
 
 

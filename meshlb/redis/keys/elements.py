@@ -14,7 +14,7 @@ large, `plan_parts` merges them into new parts; the caller stores these, and cal
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from random import Random
-from typing import Any, Final, Generic, NamedTuple, Self, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, Self
 from zlib import crc32
 
 from meshlb.redis.time_slices import in_batches
@@ -58,11 +58,10 @@ After that, all elements are loaded.
 ELEMENT_OVERHEAD_BYTES: Final = 4
 """The approximate storage overhead of an element, in addition to its name and value."""
 
-V = TypeVar("V")
-PartContent: TypeAlias = Mapping[Any, Any]
+type PartContent = Mapping[Any, Any]
 """The content of a part: values by element name, or list items or stream entries by index."""
 
-FindPart: TypeAlias = Callable[[bytes], PartContent | None]
+type FindPart = Callable[[bytes], PartContent | None]
 """A function that returns a part's content, given its name; or None if it is not in memory."""
 
 _ABSENT: Final = object()
@@ -90,7 +89,7 @@ class MissingError(Exception):
         self,
         parts: Sequence[bytes],
         all_parts: Iterable[bytes] = (),
-        work: Generator[None, None, None] | None = None,
+        work: Generator[None] | None = None,
     ) -> None:
         """Record what the command needs.
 
@@ -165,7 +164,7 @@ class Division:
         return contents_of(parts, self.find_part, self.parts.names)
 
 
-class Elements(dict[bytes, V], Generic[V]):
+class Elements[V](dict[bytes, V]):
     """A dict of a key's elements by their names, of which some may be in parts and not loaded.
 
     `len` counts all elements. The other dict operations see only the inline and the loaded ones, so
@@ -276,7 +275,7 @@ class Elements(dict[bytes, V], Generic[V]):
             self.load()
 
     def peek(
-        self, elements: Iterable[bytes], other: "Elements[V] | None" = None
+        self, elements: Iterable[bytes], other: Elements[V] | None = None
     ) -> dict[bytes, V | None]:
         """Return the values of the named `elements`, without adding them to this dict.
 
@@ -486,7 +485,7 @@ def _choose_parts_to_rewrite(
     return chosen
 
 
-def _split_by_hash(
+def _split_by_hash[V](
     elements: Mapping[bytes, V], range_start: int
 ) -> Iterator[tuple[int, dict[bytes, V]]]:
     """Split `elements` by hash into pieces of similar size; yield (start of hash range, piece).

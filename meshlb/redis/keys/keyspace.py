@@ -597,7 +597,7 @@ class Keyspace:
         try:
             document = self._parts.cache.decoded(self._key_prefix + step.key, value)
             outcome = step.change(document, self.clock_ms())
-        except (CommandError, DocumentError, MissingError):
+        except CommandError, DocumentError, MissingError:
             return None  # The caller falls back to consensus, which handles the error.
         return outcome if outcome.document is document else None
 

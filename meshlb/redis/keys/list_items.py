@@ -93,11 +93,11 @@ class ListItems:
         """The number of items that are in the key's own value, and not in parts."""
         return len(self.left) + len(self.right)
 
-    def copied(self) -> "ListItems":
+    def copied(self) -> ListItems:
         """Return a copy that can be changed independently."""
         return ListItems(self.left).attach_parts(self.parts, self.right, self._find_part)
 
-    def without_parts(self) -> "ListItems":
+    def without_parts(self) -> ListItems:
         """Return a copy of all items that refers to no parts, such as for RENAME."""
         return ListItems(self)
 

@@ -238,7 +238,7 @@ class Parts:
             return room_bytes
         return min(room_bytes, self._snapshot.room_for_new_value(owner))
 
-    def for_transaction(self, values: TransactionSnapshot) -> "Parts":
+    def for_transaction(self, values: TransactionSnapshot) -> Parts:
         """Return an instance with the same cache for the transaction whose snapshot is `values`."""
         return Parts(values, self.cache, self.sweeper, self.stream_sizes)
 

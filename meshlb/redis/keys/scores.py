@@ -12,7 +12,7 @@ elements. A set's `division` describes its parts, and is None if it has none.
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from inspect import GEN_CLOSED, getgeneratorstate
 from itertools import zip_longest
-from typing import Final, Self, TypeAlias
+from typing import Final, Self
 
 from sortedcontainers import SortedList
 
@@ -24,10 +24,10 @@ from meshlb.redis.keys.elements import (
     PartContent,
 )
 
-ScoredElement: TypeAlias = tuple[float, bytes]
+type ScoredElement = tuple[float, bytes]
 """A score, and the name of the element that has it."""
 
-_ScoresByName: TypeAlias = Mapping[bytes, float | None]
+type _ScoresByName = Mapping[bytes, float | None]
 """The scores of elements by their names; None for an element that does not exist."""
 
 
@@ -42,7 +42,7 @@ moved individually.
 class Scores(Elements[float]):
     """The content of a sorted set: the score of each element, by its name."""
 
-    find_ranking: "Callable[[], Ranking] | None" = None
+    find_ranking: Callable[[], Ranking] | None = None
     """A function that returns the node's cached order of this key, if the key has parts."""
     old_scores: dict[bytes, float | None] | None = None
     """The previous scores of the elements that were changed since the order was last updated.
@@ -50,7 +50,7 @@ class Scores(Elements[float]):
     A new element has the previous score None. The dict itself is None until the order is first
     used; before that, changes need no tracking.
     """
-    _ranking: "Ranking | None" = None
+    _ranking: Ranking | None = None
 
     def __setitem__(self, element: bytes, score: float) -> None:
         if self.old_scores is not None:
@@ -98,7 +98,7 @@ class Ranking:
 
         `_items` matches this set, except for the changes that it has noted in `Scores.old_scores`.
         """
-        self._unfinished_work: tuple[object, Generator[None, None, None]] | None = None
+        self._unfinished_work: tuple[object, Generator[None]] | None = None
         """An unfinished sort or comparison, as (the part names that it is for, its generator).
 
         Commands that need the same work share the generator.
@@ -158,9 +158,7 @@ class Ranking:
         old_scores = {**previous.peek(changed_names - noted_scores.keys()), **noted_scores}
         self._move(old_scores, scores.peek(old_scores, previous))
 
-    def _run_or_defer(
-        self, work_id: object, part_count: int, steps: Generator[None, None, None]
-    ) -> None:
+    def _run_or_defer(self, work_id: object, part_count: int, steps: Generator[None]) -> None:
         """Run the generator `steps` now, unless it has to process too many parts.
 
         Args:
@@ -220,7 +218,7 @@ class Ranking:
         old_parts: Sequence[bytes],
         new_parts: Sequence[bytes],
         contents: Iterable[PartContent],
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Note in `_last_comparison` which elements differ between two lists of parts.
 
         `contents` are those of the parts that only one of the lists has. The generator yields after
@@ -235,7 +233,7 @@ class Ranking:
 
     def _sort_parts(
         self, division: Division, contents: Mapping[bytes, PartContent]
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Rebuild the order from the `contents` of all parts, by a merge sort that can be paused.
 
         The result lacks the changes that are only in the key's own value.

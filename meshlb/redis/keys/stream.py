@@ -14,7 +14,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from itertools import accumulate
 from operator import itemgetter
-from typing import Final, NamedTuple, Self, TypeAlias
+from typing import Final, NamedTuple, Self
 from zlib import crc32
 
 import msgpack
@@ -34,7 +34,7 @@ Each XADD writes the list of all chunks, so a long stream needs few and full one
 ID_HALF_MAX: Final = 2**64 - 1
 """The greatest value of either half of an entry's id; each half has 64 bits."""
 
-FindBytesMax: TypeAlias = Callable[[int], float]
+type FindBytesMax = Callable[[int], float]
 """A function that returns the size that a stream may reach, given the size of its chunks."""
 
 _ENTRY_OVERHEAD_BYTES: Final = 24
@@ -51,7 +51,7 @@ class EntryId(NamedTuple):
     ms: int
     number: int
 
-    def next(self) -> "EntryId":
+    def next(self) -> EntryId:
         """Return the next greater id, or this one if it is the greatest."""
         if self.number < ID_HALF_MAX:
             return EntryId(self.ms, self.number + 1)
@@ -214,7 +214,7 @@ class EntryStream:
         """Return the fields that are stored, in the order of the constructor's parameters."""
         return self.uid, self.last_id, self.trimmed_count, self.chunks, self.tail, self.deleted_ids
 
-    def copied(self) -> "EntryStream":
+    def copied(self) -> EntryStream:
         """Return a copy that can be changed independently."""
         copy = EntryStream(*self._state())  # type: ignore[arg-type]  # the constructor's arguments
         copy.find_chunk = self.find_chunk
@@ -223,7 +223,7 @@ class EntryStream:
         copy._last_stored_id = self._last_stored_id
         return copy
 
-    def without_parts(self, uid: bytes) -> "EntryStream":
+    def without_parts(self, uid: bytes) -> EntryStream:
         """Return a copy with all entries in its tail, for RENAME: chunks belong to the old key."""
         return EntryStream(uid, self.last_id, tail=self.between(FIRST_ID, LAST_ID))
 

@@ -1,14 +1,11 @@
 """A base class for wrappers of `SharedValues`, the cluster's replicated key-value store."""
 
 from collections.abc import Sequence
-from typing import Generic, TypeVar
 
 from meshlb.core.consensus.value import SharedValues, Standing, Value
 
-Wrapped = TypeVar("Wrapped", bound=SharedValues)
 
-
-class ValueLayer(SharedValues, Generic[Wrapped]):
+class ValueLayer[Wrapped: SharedValues](SharedValues):
     """Wraps a `SharedValues`, and forwards its notifications and status to the wrapped object.
 
     The subclasses, `Commits` and `TransactionSnapshot`, implement reading and changing keys.

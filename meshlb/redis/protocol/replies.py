@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Final, Self, TypeAlias
+from typing import Final, Self
 
 from meshlb.errors import RedisLimit
 from meshlb.records import dataclass
@@ -36,7 +36,7 @@ class ErrorReply(str):
 class CaughtLimitReply:
     """The reply of a script that has met a limit, and has caught that error with `pcall`."""
 
-    reply: "Reply"
+    reply: Reply
     limit: RedisLimit
 
 
@@ -74,7 +74,7 @@ class _NullArray:
     """The type of RESP2's null array, `*-1`."""
 
 
-Reply: TypeAlias = (
+type Reply = (
     int
     | float
     | bytes

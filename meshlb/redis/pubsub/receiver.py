@@ -120,7 +120,7 @@ class Loss(NamedTuple):
     """How many they are, or why there may be any."""
 
     @classmethod
-    def possible(cls, doubt: Doubt, *, published_by: float) -> "Loss":
+    def possible(cls, doubt: Doubt, *, published_by: float) -> Loss:
         """Return the loss of whatever a peer may have published, on any channel, by that time."""
         return cls(MissedChannels(UNKNOWN_CHANNELS, log_began_by=published_by, lost_at_ms=0), doubt)
 

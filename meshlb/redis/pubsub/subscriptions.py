@@ -5,7 +5,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from enum import IntEnum
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from meshlb.model import NodeName
 from meshlb.redis.protocol.patterns import compile_glob, literal_prefix
@@ -21,8 +21,6 @@ SUBSCRIPTIONS_BYTES_MAX: Final = 128 * 1024 * 1024
 
 It is enough for more than a million subscriptions with names like those of Socket.IO.
 """
-
-Client = TypeVar("Client")
 
 
 class SubscriptionKind(IntEnum):
@@ -99,7 +97,7 @@ class Patterns:
                 yield name if expression.fullmatch(channel.text) else None
 
 
-class Subscriptions(Generic[Client]):
+class Subscriptions[Client]:
     """The subscriptions of this node's clients."""
 
     def __init__(self) -> None:

@@ -40,7 +40,7 @@ def compute(name: bytes, *arguments: Any) -> int | bytes:
             return _signed(reduce(_BITWISE_OPERATORS[name], others, number))
         if name in _SHIFTS:
             return _signed(_SHIFTS[name](number, others[0] % BITS))
-    except (IndexError, OverflowError, TypeError, ValueError):
+    except IndexError, OverflowError, TypeError, ValueError:
         raise ScriptError(f"ERR bad argument to '{name.decode()}' (number expected)") from None
 
     if name == b"tohex":

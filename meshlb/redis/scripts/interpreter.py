@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import sha1
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from lupa import lua51
 
@@ -34,14 +34,14 @@ REPLY_OVERHEAD_BYTES: Final = 128
 It allows a quarter of a million values, which can be converted well within `CPU_S_MAX`.
 """
 
-PlainReply: TypeAlias = Any
+type PlainReply = Any
 """A Redis reply, in the form in which it is passed between the node and the script process.
 
 It is None, an integer, bytes, a list of replies, a `str` for a status such as OK, or
 `{"err": text}` for an error.
 """
 
-RedisCall: TypeAlias = Callable[[list[bytes]], PlainReply]
+type RedisCall = Callable[[list[bytes]], PlainReply]
 """A function that executes a command; it raises `ScriptAbortedError` if the script has to end."""
 
 
@@ -189,7 +189,7 @@ class Interpreter:
         """Call a function of `sandbox.lua`, and turn Lua's errors into `ScriptError`s."""
         try:
             return function(*arguments)
-        except (lua51.LuaMemoryError, MemoryError):
+        except lua51.LuaMemoryError, MemoryError:
             raise _out_of_memory() from None
         except lua51.LuaError as error:
             raise ScriptError(f"ERR {error}") from None

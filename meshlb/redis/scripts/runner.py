@@ -24,7 +24,7 @@ import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 import msgpack
 import structlog
@@ -87,11 +87,10 @@ _LIMITS_BY_EXIT_CODE: Final[Mapping[int, RedisLimit]] = {
 }
 """The limits that end a script's process. Any other end is a crash, or a kill from outside."""
 
-RedisCall: TypeAlias = Callable[[list[bytes]], Reply]
+type RedisCall = Callable[[list[bytes]], Reply]
 """A function that executes a Redis command, given its words; it may raise `CommandError`."""
 
-T = TypeVar("T")
-Pausable: TypeAlias = Generator[ExternalWait | None, None, T]
+type Pausable[T] = Generator[ExternalWait | None, None, T]
 """A generator that works like a coroutine with the result `T`; see the module's docstring."""
 
 log = structlog.get_logger("meshlb.redis")
@@ -301,7 +300,7 @@ class _Process:
         except OSError as error:
             raise _EndedError from error
 
-    def send_in_pieces(self, message: Any) -> Generator[ExternalWait, None, None]:
+    def send_in_pieces(self, message: Any) -> Generator[ExternalWait]:
         """Send a message like `send`; if it is long, yield a wait before each piece."""
         packed = self._pack(message)
         try:
@@ -486,7 +485,7 @@ class _Conversation:
 class _FreeProcessWait(ExternalWait):
     """Waits until a process is free."""
 
-    def __init__(self, processes: "_ProcessPool") -> None:
+    def __init__(self, processes: _ProcessPool) -> None:
         self._processes = processes
         self._freed = processes.freed
 

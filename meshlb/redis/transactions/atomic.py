@@ -13,7 +13,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from itertools import groupby
-from typing import Final, TypeAlias, TypeVar, cast
+from typing import Final, cast
 
 import trio
 
@@ -71,13 +71,11 @@ READ_BATCH_MAX: Final = 64
 _REFUSAL_CODES: Final = frozenset({"BUSY", "ERR", "OOM", "TRYAGAIN"})
 """The codes of a `ValuesError` after which it is certain that nothing was changed."""
 
-SendReplies: TypeAlias = Callable[[Sequence[Reply]], Awaitable[None]]
+type SendReplies = Callable[[Sequence[Reply]], Awaitable[None]]
 """Sends replies to the client, and waits if the client has too much left to read."""
 
-T = TypeVar("T")
 
-
-async def run_transaction(
+async def run_transaction[T](
     keyspace: Keyspace,
     work: Callable[[Keyspace], Awaitable[T]],
     keys: Iterable[tuple[int, bytes]] = (),
@@ -136,7 +134,7 @@ async def run_transaction(
     )
 
 
-async def _run_attempt(
+async def _run_attempt[T](
     snapshot: Keyspace,
     work: Callable[[Keyspace], Awaitable[T]],
     keys: Iterable[tuple[int, bytes]],

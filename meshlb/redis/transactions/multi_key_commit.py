@@ -25,7 +25,7 @@ from contextlib import suppress
 from dataclasses import field
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import msgpack
 import trio
@@ -40,7 +40,6 @@ from meshlb.core.consensus.value import (
     ChangedError,
     Resolve,
     SharedValues,
-    T,
     Value,
     VersionedAnswer,
     client_check,
@@ -192,10 +191,10 @@ _CONFLICTS: Final = (ChangedError, _UndecidedError)
 `ChangedError` says that the value no longer has the version that was required.
 """
 
-_Callback: TypeAlias = Callable[[Any], None]
-_ReadSet: TypeAlias = Mapping[bytes, VersionedAnswer[Value | None]]
+type _Callback = Callable[[Any], None]
+type _ReadSet = Mapping[bytes, VersionedAnswer[Value | None]]
 """The values that a transaction has read, by key. A key that it has locked has the version None."""
-_AddsNoData: TypeAlias = Callable[[bytes], bool]
+type _AddsNoData = Callable[[bytes], bool]
 """Returns whether a commit only removes or moves elements under a key, as a full store allows."""
 
 
@@ -304,7 +303,7 @@ class Commits(ValueLayer[SharedValues]):
         stored = await self._values.peek_with_peers(key)
         return None if stored is None else _possible_values(stored)
 
-    def change_soon(
+    def change_soon[T](
         self,
         key: bytes,
         change: Change[T],
@@ -408,7 +407,7 @@ class Commits(ValueLayer[SharedValues]):
 
         return decide
 
-    async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
+    async def change[T](self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         """Change one value, and return the answer; see `SharedValues`."""
         return await answer_of(lambda on_done: self.change_soon(key, change, on_done, since=since))
 
@@ -479,7 +478,7 @@ class Commits(ValueLayer[SharedValues]):
             raise
         return dict(zip(keys, locked, strict=True))
 
-    async def _lock_until_conflict(
+    async def _lock_until_conflict[T](
         self, commit_id: bytes, keys: Sequence[bytes], lock: Change[T]
     ) -> list[T]:
         """Lock `keys` without waiting, up to one that another commit holds; return the answers."""
@@ -675,7 +674,7 @@ class Commits(ValueLayer[SharedValues]):
             ValuesError: nothing was changed, or the outcome is unknown (the error says so).
         """
 
-        def as_intent(key: bytes, change: Change[T]) -> Change[T]:
+        def as_intent[T](key: bytes, change: Change[T]) -> Change[T]:
             def write_intent(current: Value | None) -> tuple[Value | None, T]:
                 after, answer = change(current)
                 return _pack_intent(_WriteIntent(commit_id, current, after)), answer

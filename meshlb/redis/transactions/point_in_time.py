@@ -11,7 +11,7 @@ write: it fails a WATCH, and overrides a minority's change. So the other keys ar
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from itertools import count
-from typing import Final, TypeAlias
+from typing import Final
 
 from meshlb.core.consensus.value import Value, VersionedAnswer
 from meshlb.errors import RedisLimit, ValuesError
@@ -51,7 +51,7 @@ If writes are spread over thousands of keys, each check finds other ones.
 SIZE_LIMITS: Final = frozenset({RedisLimit.VALUE, RedisLimit.ATOMIC_VALUE, RedisLimit.STORE})
 """The limits on the size of values. A lock may exceed them, as it holds its key's value."""
 
-ValuesByKey: TypeAlias = dict[bytes, Value | None]
+type ValuesByKey = dict[bytes, Value | None]
 
 
 async def in_atomic_batches(

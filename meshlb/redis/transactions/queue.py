@@ -7,11 +7,10 @@ time.
 
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
-from typing import TypeAlias
 
 import trio
 
-DatabaseKey: TypeAlias = tuple[int, bytes]
+type DatabaseKey = tuple[int, bytes]
 """The number of a database, and a key in it."""
 
 

@@ -23,7 +23,6 @@ from meshlb.core.consensus.value import (
     Change,
     Resolve,
     SharedValues,
-    T,
     Value,
     VersionedAnswer,
     client_check,
@@ -81,7 +80,7 @@ class KeyVersion(NamedTuple):
         """Return the version of a value that was read."""
         return cls(fetched.version, fetched.answer is not None)
 
-    def is_unchanged_since(self, before: "KeyVersion") -> bool:
+    def is_unchanged_since(self, before: KeyVersion) -> bool:
         """Return whether the key is unchanged since `before`, as far as the cluster remembers."""
         # Once its tombstone (the record of the deletion) is removed, a deleted key has the zero
         # ballot, which matches any earlier absence of the key.
@@ -378,7 +377,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
         """Return the value of a key if this node knows it without asking others; else None."""
         return self.read_locally(key) if key in self.read_set else self._values.read_locally(key)
 
-    def change_soon(
+    def change_soon[T](
         self,
         key: bytes,
         change: Change[T],
@@ -401,13 +400,13 @@ class TransactionSnapshot(ValueLayer[Commits]):
         except MeshlbError as error:
             on_done(error)
 
-    async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
+    async def change[T](self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         """Change a value within the transaction, and return the answer; see `SharedValues`."""
         if key not in self.read_set:
             await self.read([key])
         return self._apply_change(key, change)
 
-    def _apply_change(self, key: bytes, change: Change[T]) -> T:
+    def _apply_change[T](self, key: bytes, change: Change[T]) -> T:
         """Apply `change` to a key that was read; buffer the new value, and return the answer."""
         current = self.read_locally(key)
         new_value, answer = change(current)

@@ -1,7 +1,7 @@
 """The commands that a client has queued between MULTI and EXEC, and the keys that it watches."""
 
 from collections.abc import Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from meshlb.redis.transactions.snapshot import KeyVersion
 
@@ -14,7 +14,7 @@ QUEUED_OVERHEAD_BYTES: Final = 256
 WATCHED_MAX: Final = 10_000
 """The most keys that a client may watch."""
 
-WatchedKeys: TypeAlias = dict[tuple[int, bytes], KeyVersion]
+type WatchedKeys = dict[tuple[int, bytes], KeyVersion]
 """The versions that keys had when the client sent WATCH, by (database, key)."""
 
 

@@ -138,7 +138,7 @@ class PinDatabase:
         """Decode a packed pin; if it is damaged, log that and return None."""
         try:
             return unpack(value, self.names)
-        except (struct.error, IndexError):
+        except struct.error, IndexError:
             _log.error("ignored a damaged pin in the stick table on disk", value=value.hex())
             return None
 

@@ -5,7 +5,6 @@ No message can carry them, so each attempt to send them would close a link.
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TypeAlias
 
 from meshlb.core.affinity.pins.version_pins import pool_named_by, version_name
 from meshlb.core.pins.pin import Pin
@@ -14,10 +13,8 @@ from meshlb.store.pins.expiry import SWEEP_PINS_MAX
 from meshlb.store.pins.names import NAMES_MAX, NameNumbers
 from meshlb.wire.limits import NAME_BYTES_MAX
 
-_Page: TypeAlias = list[tuple[SessionKey, Pin]]
-_Search: TypeAlias = Callable[
-    [BackendName, SessionKey | None, int], tuple[_Page, SessionKey | None]
-]
+type _Page = list[tuple[SessionKey, Pin]]
+type _Search = Callable[[BackendName, SessionKey | None, int], tuple[_Page, SessionKey | None]]
 
 
 def rewritten_version_pins(names: NameNumbers, search: _Search) -> Iterator[_Page]:

@@ -227,7 +227,7 @@ class PinReader:
         """Decode a packed pin, and load any names that are not cached; None if it is damaged."""
         try:
             return unpack(value, self._names)
-        except (struct.error, IndexError):
+        except struct.error, IndexError:
             return None
         except KeyError:  # One of the pin's names is not cached yet.
             for name_number in name_numbers_in([value]):

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgpack
 import structlog
@@ -32,7 +32,6 @@ _SALT_BYTES: Final = 32
 _NONCE: Final = bytes(12)
 """A constant nonce, which is safe because each `seal` derives a new key from a random salt."""
 
-T = TypeVar("T")
 
 _log = structlog.get_logger(__name__)
 
@@ -121,7 +120,7 @@ class KeptValues:
     def _has_expired(self, value: Value) -> bool:
         return is_past(value.expires_at_ms, self.clock_ms())
 
-    async def change(self, key: bytes, change: Change[T]) -> T:
+    async def change[T](self, key: bytes, change: Change[T]) -> T:
         """Read and change a value in one step; return the result of `change` once it is saved.
 
         `change` takes the present value, and returns the new value and a result for the caller.

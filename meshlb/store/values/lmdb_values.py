@@ -179,7 +179,7 @@ def open_values(
     *,
     on_unusable: OnUnusable,
     is_durable: bool = False,
-) -> "LmdbValues":
+) -> LmdbValues:
     """Open the values in `data_dir`; the caller closes them.
 
     Args:

@@ -17,7 +17,7 @@ Spec: docs/reference/stickiness.md, "When a pin moves".
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import trio
 
@@ -51,8 +51,6 @@ FRESH_PIN_S: Final = 1.0
 
 A claim may also return the pin of another node's client, and that session may have begun by then.
 """
-
-T = TypeVar("T")
 
 
 class RetryWindow(NamedTuple):
@@ -114,7 +112,7 @@ def has_fresh_pin(decision: Decision[Backend], table_now: float) -> bool:
     return table_now - decision.pin.stamp_ms / MS_PER_S < FRESH_PIN_S
 
 
-async def connect_with_retries(
+async def connect_with_retries[T](
     backend: Backend,
     connect: Callable[[float], Awaitable[T]],
     *,
@@ -159,7 +157,7 @@ async def connect_with_retries(
     raise first_timeout
 
 
-async def _attempt(
+async def _attempt[T](
     backend: Backend, connect: Callable[[float], Awaitable[T]], timeout_s: float, waited_s: float
 ) -> T:
     """Connect once, and record a time-out in the backend's activity."""

@@ -600,7 +600,7 @@ class Connector:
     async def _try_backend(
         self,
         dispatch: Dispatch[Any, Backend],
-        requirements: "_Requirements",
+        requirements: _Requirements,
         timeout_s: float,
         on_failed: Callable[[Backend], None],
     ) -> Upstream | None:
@@ -754,7 +754,7 @@ class Connector:
     async def _connect_to_endpoint(
         self,
         decision: Decision[Backend],
-        requirements: "_Requirements",
+        requirements: _Requirements,
         timeout_s: float,
         failed_backends: Mapping[BackendName, UpstreamError],
     ) -> Upstream:
@@ -800,7 +800,7 @@ class Connector:
     async def _connect_through_restart(
         self,
         backend: Backend,
-        requirements: "_Requirements",
+        requirements: _Requirements,
         timeout_s: float,
         *,
         has_alternative: bool,
@@ -883,7 +883,7 @@ class Connector:
         return {"pool": self._pool, "backend": backend.name, "reason": reason, "times": times}
 
     async def _queue_and_connect(
-        self, backend: Backend, requirements: "_Requirements", timeout_s: float
+        self, backend: Backend, requirements: _Requirements, timeout_s: float
     ) -> Upstream:
         """Queue for a slot at `backend` if necessary; return an idle or a new connection.
 
@@ -943,7 +943,7 @@ class Connector:
         return upstream
 
     async def _connect_once(
-        self, backend: Backend, requirements: "_Requirements", timeout_s: float
+        self, backend: Backend, requirements: _Requirements, timeout_s: float
     ) -> Upstream:
         """Make one attempt to get a new connection, or a stream slot of HTTP/2."""
         try:

@@ -118,7 +118,7 @@ class ResponseReceiver(ABC):
     wants_plain_body: bool
 
     @abstractmethod
-    def on_connect_failed(self, upstream: "Upstream", waited_s: float) -> None:
+    def on_connect_failed(self, upstream: Upstream, waited_s: float) -> None:
         """Release `upstream`, which has not connected within `waited_s` and has sent nothing."""
 
     @abstractmethod
@@ -142,7 +142,7 @@ class ResponseReceiver(ABC):
         """Pass on a 1xx head."""
 
     @abstractmethod
-    def learn_from_head(self, response: ResponseHead, upstream: "Upstream") -> bool:
+    def learn_from_head(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Learn any session that `response` begins; return whether it has to wait for the pin.
 
         To discard the response, release `upstream` and return True.
@@ -150,7 +150,7 @@ class ResponseReceiver(ABC):
 
     @abstractmethod
     def learn_from_body(
-        self, response: ResponseHead, scanner: BodyScanner, upstream: "Upstream"
+        self, response: ResponseHead, scanner: BodyScanner, upstream: Upstream
     ) -> bool:
         """Do the same as `learn_from_head`, once `scanner` has searched the start of the body."""
 
@@ -163,12 +163,12 @@ class ResponseReceiver(ABC):
         """Take a piece of the body; return False to pause reading from the backend."""
 
     @abstractmethod
-    def on_response_end(self, upstream: "Upstream", *, reusable: bool) -> None:
+    def on_response_end(self, upstream: Upstream, *, reusable: bool) -> None:
         """Finish the response, which is complete, and release `upstream`."""
 
     @abstractmethod
     def upstream_failed(
-        self, upstream: "Upstream", error: UpstreamError, *, unanswered: bool = False
+        self, upstream: Upstream, error: UpstreamError, *, unanswered: bool = False
     ) -> None:
         """Handle a response that will not come, or not completely, and release `upstream`.
 
@@ -180,14 +180,14 @@ class ResponseReceiver(ABC):
         """
 
     @abstractmethod
-    def on_upgrade(self, upstream: "Upstream", response: ResponseHead, rest: bytes) -> None:
+    def on_upgrade(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
         """Begin a tunnel, because the backend has accepted an upgrade or a CONNECT.
 
         `rest` has the bytes that the backend has sent after the head of `response`.
         """
 
     @abstractmethod
-    def on_private_upstream_idle(self, upstream: "Upstream") -> None:
+    def on_private_upstream_idle(self, upstream: Upstream) -> None:
         """Keep a released `upstream` that serves only this client, for its next request."""
 
     @abstractmethod

@@ -184,11 +184,11 @@ class Http2Upstream(Upstream):
 
     __slots__ = ("_stream", "shared")
 
-    shared: "SharedConnection"
+    shared: SharedConnection
 
     is_full_duplex = True  # Both sides of a stream are open from the start.
 
-    def __init__(self, shared: "SharedConnection", *, reused: bool) -> None:
+    def __init__(self, shared: SharedConnection, *, reused: bool) -> None:
         """Occupy a stream slot on `shared`.
 
         Args:
@@ -362,7 +362,7 @@ class StreamChannel(StreamState):
         "is_readable",
     )
 
-    def __init__(self, shared: "SharedConnection", upstream: Http2Upstream) -> None:
+    def __init__(self, shared: SharedConnection, upstream: Http2Upstream) -> None:
         super().__init__()
         self._connection = shared
         self._upstream = upstream

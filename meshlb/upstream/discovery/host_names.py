@@ -124,7 +124,7 @@ class _NameWatch:
     """How many addresses the latest answer has beyond `ENDPOINTS_MAX`."""
 
     @classmethod
-    def of(cls, pool: Pool, backend: Backend, previous: "_NameWatch | None") -> Self:
+    def of(cls, pool: Pool, backend: Backend, previous: _NameWatch | None) -> Self:
         """Return a watch that begins with the addresses which `backend` already has.
 
         `previous` is the watch of the same name from before a reload, if there is one.

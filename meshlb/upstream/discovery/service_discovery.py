@@ -107,7 +107,7 @@ _ends_with_port = re.compile(r"[a-z0-9._-]+-[0-9]{1,5}").fullmatch
 log = structlog.get_logger()
 
 
-def backend_name(service: "ServiceAddress", source: BackendSource, domain: str) -> BackendName:
+def backend_name(service: ServiceAddress, source: BackendSource, domain: str) -> BackendName:
     """Return the name of the backend at `service`, the same on all nodes and for its whole life.
 
     - For a `dns:` source, it is the IP address, with `-` in place of `:`.
@@ -124,7 +124,7 @@ def backend_name(service: "ServiceAddress", source: BackendSource, domain: str) 
     return _name_with_port(service)
 
 
-def _name_with_port(service: "ServiceAddress | Address") -> BackendName:
+def _name_with_port(service: ServiceAddress | Address) -> BackendName:
     return BackendName(shorten_to_label(f"{service.host}-{service.port}"))
 
 
@@ -168,7 +168,7 @@ class PoolDiscovery:
         settings = pool.settings
         return (self.source, self.name_servers) == (settings.discover, settings.resolvers)
 
-    def record_answer(self, answer: "DnsAnswer", queried_at: float) -> None:
+    def record_answer(self, answer: DnsAnswer, queried_at: float) -> None:
         """Record a DNS answer that lists backends, and the time at which it was requested."""
         self.fault = ""
         self.answered_at = queried_at
@@ -185,7 +185,7 @@ class PoolDiscovery:
         self.common_port = port if port < EPHEMERAL_PORT_MIN else 0
 
     def backends_in(
-        self, answer: "DnsAnswer", known: Mapping[BackendName, BackendSettings]
+        self, answer: DnsAnswer, known: Mapping[BackendName, BackendSettings]
     ) -> dict[BackendName, BackendSettings]:
         """Return the settings of the backends in a DNS answer, by name, and update `ignored_count`.
 
@@ -218,7 +218,7 @@ class PoolDiscovery:
 
     def _settings_of(
         self,
-        services: "Sequence[tuple[BackendName, ServiceAddress]]",
+        services: Sequence[tuple[BackendName, ServiceAddress]],
         known: Mapping[BackendName, BackendSettings],
         backup: int,
     ) -> dict[BackendName, BackendSettings]:
@@ -269,7 +269,7 @@ LookUp = Callable[[BackendSource, Sequence[Address]], "Awaitable[DnsAnswer]"]
 FindHost = Callable[[str, Sequence[Address]], Awaitable[str]]
 
 
-async def _look_up(source: BackendSource, servers: Sequence[Address]) -> "DnsAnswer":
+async def _look_up(source: BackendSource, servers: Sequence[Address]) -> DnsAnswer:
     # Most nodes look up no name, and need not load this module.
     from meshlb.net.dns.service_records import look_up
 

@@ -117,7 +117,7 @@ class SharedCounts:
     """
 
     connections: memoryview | None
-    activity: "memoryview[float]"
+    activity: memoryview[float]
 
     __slots__ = ("activity", "connections")
 

@@ -13,7 +13,7 @@ waiting request times out, however long this node takes to get to the last one.
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -30,8 +30,6 @@ TRY_EVERY_S: Final = 0.1
 
 A refusal costs both machines next to nothing.
 """
-
-T = TypeVar("T")
 
 
 class Outage:
@@ -88,7 +86,7 @@ class Outage:
         for scope in self._retries:
             scope.cancel()
 
-    async def try_again(
+    async def try_again[T](
         self,
         is_worth_waiting: Callable[[], bool],
         connect: Callable[[], Awaitable[T]],
@@ -114,7 +112,7 @@ class Outage:
         self._waiting.unpark()
         return None
 
-    async def _try_for_all(
+    async def _try_for_all[T](
         self, is_worth_waiting: Callable[[], bool], connect: Callable[[], Awaitable[T]]
     ) -> T | None:
         """Pause, then connect once on behalf of all that wait; None if the backend is given up."""

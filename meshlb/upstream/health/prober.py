@@ -175,7 +175,7 @@ class ProbeTarget(NamedTuple):
     ip: str
 
     @classmethod
-    def of(cls, backend: Backend, pool: Pool) -> "ProbeTarget":
+    def of(cls, backend: Backend, pool: Pool) -> ProbeTarget:
         ip = backend.ip if isinstance(backend, Endpoint) else ""
         return cls(pool.name, backend.name, str(backend.address), ip)
 

@@ -73,7 +73,7 @@ def pause(
     control_socket: socket.socket | None,
     counters: Callable[[], WorkerCounters],
     nursery: trio.Nursery,
-) -> "EarlierProcess | None":
+) -> EarlierProcess | None:
     """Pause `plane` for an upgrade, and begin to report to the next process.
 
     Args:

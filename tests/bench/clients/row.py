@@ -49,7 +49,7 @@ def at(machine: str, command: str) -> str:
     return f"nsenter --net=/run/netns/{machine} --uts=/run/{machine} {command}"
 
 
-def start(machine: str, command: str) -> "subprocess.Popen[bytes]":
+def start(machine: str, command: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         ["sh", "-c", f"exec >> {machine}.log 2>&1; exec {at(machine, command)}"]
     )
@@ -95,7 +95,7 @@ def build_machines(folder: Path) -> None:
         echo 'user_pref("network.lna.enabled", false);' > firefox/user.js""")
 
 
-def start_cluster(method: str) -> "subprocess.Popen[bytes]":
+def start_cluster(method: str) -> subprocess.Popen[bytes]:
     """Set up and start the nodes; return the first."""
     init = "meshlb init --tls --backend 10.79.0.4:8000 --backend 10.79.0.4:8001"
     init += "".join(f" --floating {each}" for each in FLOATING if method == "floating")
@@ -148,7 +148,7 @@ def start_clients(method: str) -> None:
     need(lambda: all(len(served_at(each, NODES["lb-1"])) > 3 for each in early), "the clients")
 
 
-def start_drill() -> "subprocess.Popen[bytes]":
+def start_drill() -> subprocess.Popen[bytes]:
     """Start a drill, and wait until it wants its fault."""
     drill = start(
         "user",

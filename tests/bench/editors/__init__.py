@@ -63,7 +63,7 @@ def bench(
                     site = EditorSite(folder, name, library_servers(folder, name))
                 site.start(rooms, workers, dict(zip(replace[::2], replace[1::2], strict=True)))
                 passes += [measure(site, rooms, row, event) for row, event in own.items()]
-            except (AssertionError, OSError):
+            except AssertionError, OSError:
                 for child in Child.started:
                     print(f"{child.name}:\n{child.output()[-1_500:]}")
                 raise

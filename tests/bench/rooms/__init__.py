@@ -90,7 +90,7 @@ def column(make_site: MakeSite, folder: Path, events: Sequence[str]) -> tuple[Ce
         try:
             with network.host().entered():
                 asyncio.run(run(site))
-        except (AssertionError, OSError):
+        except AssertionError, OSError:
             traceback.print_exc()
             print(site.nodes[0].output()[-2_000:], flush=True)
     return splits, losses, site.spreads

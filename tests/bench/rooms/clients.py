@@ -139,7 +139,7 @@ class Rooms:
         self.clients = {f"{word}-{next(self._numbers)}:a": list[Client]() for _ in range(ROOMS)}
         self._watcher = asyncio.create_task(self._watch())
 
-    async def open(self) -> "Rooms":
+    async def open(self) -> Rooms:
         """Let two clients enter each room, one after the other."""
         for _ in range(2):
             await self.join()

@@ -137,7 +137,7 @@ class FloatingTier:
         self._ends = threading.Event()
         self._watcher = threading.Thread(target=self._watch)
 
-    def __enter__(self) -> "FloatingTier":
+    def __enter__(self) -> FloatingTier:
         with self.client.entered():
             self._shop = ThreadingHTTPServer((self.client.address, 80), Shop)
         self._shop.held_has_ended = self.held_has_ended

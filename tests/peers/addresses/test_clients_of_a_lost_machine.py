@@ -101,7 +101,7 @@ class Listener:
         try:
             async with asyncio.timeout(DIAL_S):
                 await (await connection.ping())
-        except (TimeoutError, ConnectionClosed):
+        except TimeoutError, ConnectionClosed:
             connection.transport.abort()
             return False
         return True

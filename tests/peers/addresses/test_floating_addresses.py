@@ -28,7 +28,7 @@ class Shoppers:
             threading.Thread(target=self._shop, args=(number % 2 == 0,)) for number in range(count)
         ]
 
-    def __enter__(self) -> "Shoppers":
+    def __enter__(self) -> Shoppers:
         for thread in self._threads:
             thread.start()
         return self

@@ -97,7 +97,7 @@ class Tier:
             self.backend = socketserver.ThreadingTCPServer((self.client.address, 9000), Echo)
         self.backend.daemon_threads = True
 
-    def __enter__(self) -> "Tier":
+    def __enter__(self) -> Tier:
         threading.Thread(target=self.backend.serve_forever, daemon=True).start()
         for machine in self.machines:
             machine.configure(**self.facts)

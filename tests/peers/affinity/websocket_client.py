@@ -40,7 +40,7 @@ class StickyClient:
                     open_timeout=None,
                     ping_interval=None,
                 )
-            except (OSError, EOFError, InvalidHandshake):
+            except OSError, EOFError, InvalidHandshake:
                 await asyncio.sleep(0.05)
                 continue
             assert connection.response is not None

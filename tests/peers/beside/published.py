@@ -198,7 +198,7 @@ def before_of(port: int, host: str, path: str, *, has_tls: bool) -> str:
             connection.request("GET", path, headers={"Host": host})
             response = connection.getresponse()
             body = response.read().decode("latin-1")
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return "444"
     if location := response.headers["Location"]:
         site = f"{'https' if has_tls else 'http'}://{host}"

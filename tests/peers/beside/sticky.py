@@ -89,7 +89,7 @@ def visit(site: LocalConfig, place: Place, user: int, jar: dict[str, str]) -> st
             connection.request("GET", path, headers=fields)
             response = connection.getresponse()
             body = response.read().decode("latin-1")
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return ""
     for line in response.headers.get_all("Set-Cookie", ()):
         name, _, jar_value = line.partition(";")[0].partition("=")

@@ -125,7 +125,7 @@ class Shop:
                 self.usual_s += (time.monotonic() - began_at - self.usual_s) / 5
             if path and path[-1] != backend:
                 path.append(backend)
-        except (AssertionError, OSError):
+        except AssertionError, OSError:
             self.failures += 1
 
     async def serves_all(self) -> bool:

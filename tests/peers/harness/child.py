@@ -48,7 +48,7 @@ class Child:
     special_loaders: ClassVar[dict[object, Loader]] = {}
     """The loaders for an earlier release or with other variables, the last used one last."""
 
-    started: list["Child"] = []  # noqa: RUF012 - a registry that all children share
+    started: list[Child] = []  # noqa: RUF012 - a registry that all children share
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class Child:
         kept[key] = loader
         return loader
 
-    def _begin(self, output: IO[bytes]) -> "subprocess.Popen[bytes] | Forked":
+    def _begin(self, output: IO[bytes]) -> subprocess.Popen[bytes] | Forked:
         if loader := self.loader or self._loader():
             with self._namespaces() as namespaces, open(os.devnull, "rb") as nothing:
                 streams = (nothing, output, output)

@@ -35,7 +35,7 @@ def _decoded(attributes: Any) -> dict[str, Any]:
 
 
 class _Handler(Quiet, BaseHTTPRequestHandler):
-    server: "Collector"
+    server: Collector
 
     def do_POST(self) -> None:
         collector, body = self.server, self.rfile.read(int(self.headers["Content-Length"]))

@@ -120,7 +120,7 @@ class User:
                 self._fields["Cookie"] = line.partition(" ")[2].partition(";")[0]
         return body
 
-    async def log_in(self) -> "User":
+    async def log_in(self) -> User:
         self.process = await self.get("/login" if self.kind == "JSESSIONID" else "/")
         return self
 

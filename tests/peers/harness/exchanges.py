@@ -321,7 +321,7 @@ class Exchanges:
                     number = int(head[5 : head.index(b" ", 5)])
                 else:
                     (number,) = _NUMBER.unpack(side.hear(_NUMBER.size))
-            except (ExchangeError, OSError, ValueError):
+            except ExchangeError, OSError, ValueError:
                 return  # A probe that looks whether somebody is there, or a client that has reset.
             is_encrypted = bool(number & 1)
             client, backend = parts(number, is_websocket=is_websocket, is_encrypted=is_encrypted)

@@ -132,7 +132,7 @@ class Peer:
                 head = await self._reader.readexactly(HEAD_BYTES)
                 frame, size = frames.Frame.parse_frame_header(memoryview(head))
                 frame.parse_body(memoryview(await self._reader.readexactly(size)))
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 self.heard.append("CLOSED")
             except HyperframeError as error:
                 self.heard.append(f"NONSENSE {error}")

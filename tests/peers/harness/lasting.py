@@ -82,7 +82,7 @@ class Clients:
         seen: what each of them has reported last.
     """
 
-    def __init__(self, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
         self.seen: list[dict[str, Any]] = []
         self._read()

@@ -55,7 +55,7 @@ class Tunnel:
         self._under_way: asyncio.Queue[bytes] = asyncio.Queue()
 
     @classmethod
-    async def open(cls, door: Door, session: str) -> "Tunnel":
+    async def open(cls, door: Door, session: str) -> Tunnel:
         connection = await Connection.open(door)
         answer = await connection.request(fields={**HANDSHAKE, "X-Session": session})
         assert answer.status == 101, answer

@@ -113,7 +113,7 @@ class Loader:
         env: Mapping[str, str],
         namespaces: Sequence[int],
         core: int | None = None,
-    ) -> "Forked":
+    ) -> Forked:
         """Run `python *argv` with more variables and in other namespaces, as far as it can tell.
 
         `streams` are its input, its output and its errors.

@@ -48,7 +48,7 @@ class Plan:
     """What the configurations of a mesh's nodes have in common."""
 
     backends: Sequence[Backend] = ()
-    tables: "Callable[[Node], str] | None" = None
+    tables: Callable[[Node], str] | None = None
     """The listeners and pools of a node, in place of those that most fields here are for."""
     sticky: Sequence[str] = (HEADER, COOKIE)
     balance: str = "round-robin"
@@ -123,7 +123,7 @@ class Node(Child):
         """Where the other nodes reach it."""
         return f"{self.place.address}:{self.cluster_port}"
 
-    def write_config(self, plan: Plan, join: Sequence["Node"]) -> None:
+    def write_config(self, plan: Plan, join: Sequence[Node]) -> None:
         """Write the configuration file; `join` are the seeds."""
         seeds = ", ".join(f'"{node.cluster_address}"' for node in join if node is not self)
         tls = ""

@@ -52,7 +52,7 @@ class AddressServer:
     `/login` begins a session of its own, and `/to/HOST:PORT` redirects there.
     """
 
-    def __init__(self, network: "NamedNetwork", ip: str) -> None:
+    def __init__(self, network: NamedNetwork, ip: str) -> None:
         self.ip = ip
         self.is_dead = threading.Event()
         is_dead = self.is_dead

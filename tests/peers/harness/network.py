@@ -112,7 +112,7 @@ class Host(Namespace):
         self.port = f"port{number}"
         """The link's other end, at the switch."""
 
-    def send_to(self, others: Iterable["Host"], *, lose: bool) -> None:
+    def send_to(self, others: Iterable[Host], *, lose: bool) -> None:
         """From now on lose, or deliver, what this host sends to `others`."""
         self.ip(
             *(

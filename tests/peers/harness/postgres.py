@@ -41,7 +41,7 @@ def query(port: int, statement: str) -> str:
 class Postgres:
     """A running primary, or a standby that streams from one."""
 
-    def __init__(self, folder: Path, primary: "Postgres | None" = None) -> None:
+    def __init__(self, folder: Path, primary: Postgres | None = None) -> None:
         self.folder, self.port, self.leads = folder, free_port(), primary is None
         if primary is None:
             run("initdb", "--no-sync", "-A", "trust", "-U", "test", folder)

@@ -27,7 +27,7 @@ def wait_for_scrapes(config: dict[str, Any], count: int, place: Place, folder: P
                 with place.entered():
                     api.request("GET", "/api/v1/targets")
                 targets = json.load(api.getresponse())["data"]["activeTargets"]
-        except (OSError, ValueError):  # It is still starting.
+        except OSError, ValueError:  # It is still starting.
             return False
         urls.update(each["scrapeUrl"] for each in targets if each["health"] == "up")
         return len(urls) == count

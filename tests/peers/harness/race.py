@@ -48,7 +48,7 @@ class Race:
         for _ in range(TRIES_MAX):
             try:
                 response = await self._try(connections, door, key)
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 self.retried += 1
                 await asyncio.sleep(TRY_AGAIN_S)
                 door = random.choice(list(self.doors()))
@@ -62,7 +62,7 @@ class Race:
         connection = connections.pop(door, None) or await Connection.open(door)
         try:
             response = await connection.request(fields={"X-Session": key})
-        except (OSError, EOFError):
+        except OSError, EOFError:
             await connection.close()
             raise
         if response.field("connection") == "close" or door in connections:

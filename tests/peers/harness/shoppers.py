@@ -61,7 +61,7 @@ class Shoppers:
         self._locks = [threading.Lock() for _ in range(THREADS)]
         self._stop, self._threads = threading.Event(), ThreadPoolExecutor(THREADS)
 
-    def __enter__(self) -> "Shoppers":
+    def __enter__(self) -> Shoppers:
         self._running = [self._threads.submit(self._browse, n) for n in range(THREADS)]
         return self
 

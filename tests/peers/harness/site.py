@@ -5,7 +5,7 @@ import time
 from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend
@@ -13,8 +13,6 @@ from tests.peers.harness.child import wait_until
 from tests.peers.harness.mesh import Mesh, Plan, new_secret
 from tests.peers.harness.network import Host, Network
 from tests.peers.harness.views import wait_agreed, wait_equal, wait_views
-
-T = TypeVar("T")
 
 HEAL_PATIENCE_S = 180.0
 """When a heal counts as failed; what it should take is printed beside what it took."""
@@ -31,7 +29,7 @@ class NetworkedMesh:
     clients: Host
 
     @classmethod
-    def build(cls, network: Network, folder: Path, *, size: int, mode: str = "") -> "NetworkedMesh":
+    def build(cls, network: Network, folder: Path, *, size: int, mode: str = "") -> NetworkedMesh:
         """Three nginx and `size` nodes, started and ready."""
         started = [backends.nginx(f"s{number}", folder, network.host()) for number in range(1, 4)]
         hosts = [network.host() for _ in range(size)]
@@ -41,7 +39,7 @@ class NetworkedMesh:
         site.mesh.start()
         return site
 
-    def run(self, clients: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, clients: Coroutine[Any, Any, T]) -> T:
         """Run what clients do, at the clients' host."""
         with self.clients.entered():
             return asyncio.run(clients)

@@ -123,7 +123,7 @@ class TwoSites(NamedTuple):
     @classmethod
     def begin(
         cls, sites: Sites, folder: Path, *, floating: bool = False, **options: Any
-    ) -> "TwoSites":
+    ) -> TwoSites:
         """Start everything, and wait until all have a vote; `options` are those of the plan."""
         servers = [
             backends.nginx(f"near-{zone}", folder, sites.host_at(site))

@@ -33,7 +33,7 @@ def pid_of(node: Node) -> int | None:
     """Of the process that is the node now; None: between two."""
     try:
         return int(node.status()["pid"])
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return None
 
 
@@ -56,7 +56,7 @@ def node_is_ready(node: Node) -> bool:
     """As `Node.is_ready`, whichever process is the node now."""
     try:
         return node.ask("/readyz")[0] == 200
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
 
 

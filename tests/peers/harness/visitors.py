@@ -65,7 +65,7 @@ class Entrance:
         """Return the status of a response; 0 if there is no connection or a wrong certificate."""
         try:
             return self.get(host, target, tls=tls).status
-        except (ConnectionRefusedError, ssl.SSLError):
+        except ConnectionRefusedError, ssl.SSLError:
             return 0
 
 

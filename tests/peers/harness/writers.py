@@ -89,7 +89,7 @@ class Writers:
             key = f"session:{life}:{number}:{failures}:{count % KEYS_OF_A_WRITER}"
             try:
                 redis.set(key, count, ex=3600)
-            except (RedisError, OSError):
+            except RedisError, OSError:
                 self.confirmed.pop(key, None)
                 failures += 1
                 time.sleep(RETRY_S)

@@ -59,7 +59,7 @@ def nodes(shared_cluster: Cluster) -> Iterator[IngressNodes]:
 class Client:
     """Returns the cookies and the field X-Session that it gets, and uses the nodes in turn."""
 
-    site: "StickyRoute"
+    site: StickyRoute
     cookies: dict[str, str] = field(default_factory=dict)
     fields: dict[str, str] = field(default_factory=dict)
     received: Sequence[tuple[str, str]] = ()
@@ -128,7 +128,7 @@ class StickyRoute:
         else:
             self.nodes.cluster.patch(self.kind, self.name, whole)
 
-    def serve(self, *rules: Object, annotation: str = "") -> "StickyRoute":
+    def serve(self, *rules: Object, annotation: str = "") -> StickyRoute:
         self.write(*rules, annotation=annotation)
         self.wait()
         return self

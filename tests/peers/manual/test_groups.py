@@ -73,11 +73,11 @@ class Chat(Child):
     def members(self) -> list[str]:
         return [name_of(member) for event in self.events()[-1:] for member in event["members"]]
 
-    def messages(self, sender: "Chat") -> list[str]:
+    def messages(self, sender: Chat) -> list[str]:
         sent = (event for event in self.events() if name_of(event["member"]) == sender.name)
         return [event["text"] for event in sent if event["kind"] == "message"]
 
-    def changes(self, member: "Chat") -> list[str]:
+    def changes(self, member: Chat) -> list[str]:
         own = (event for event in self.events() if name_of(event["member"]) == member.name)
         return [event["kind"] for event in own if event["kind"] != "message"]
 

@@ -24,7 +24,7 @@ def move_streams(node: Node, ca: Path) -> None:
     """Open streams by both protocols, at an earlier process and at the present one."""
     with ExitStack() as stack:
 
-        def open_stream(protocol: str) -> "subprocess.Popen[bytes]":
+        def open_stream(protocol: str) -> subprocess.Popen[bytes]:
             url = f"https://localhost:{node.port}"
             command = ["curl", "-4sSN", protocol, "--cacert", ca, url, f"{url}/events"]
             curl = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))

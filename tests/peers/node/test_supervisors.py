@@ -42,7 +42,7 @@ class ServiceManager:
         self._heard.bind(self.place)
         self._thread = threading.Thread(target=self._listen, daemon=True)
 
-    def __enter__(self) -> "ServiceManager":
+    def __enter__(self) -> ServiceManager:
         if ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1) != 0:
             pytest.skip("this kernel has no subreapers")
         self._thread.start()

@@ -118,7 +118,7 @@ async def kill_under_load(node: Node) -> tuple[int, int, int]:
             while not is_over.is_set():
                 try:
                     response = await connection.request(fields={"X-Session": key})
-                except (OSError, EOFError):
+                except OSError, EOFError:
                     broken += 1
                     return
                 assert response.status == 200
@@ -135,7 +135,7 @@ async def kill_under_load(node: Node) -> tuple[int, int, int]:
                     await connection.request(fields={"X-Session": "newcomer"})
             except ConnectionRefusedError:
                 refused += 1
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 pass  # It was at the worker that was killed.
             await asyncio.sleep(PAUSE_S / 10)
 

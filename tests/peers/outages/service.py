@@ -45,36 +45,36 @@ def _ask(connection: http.client.HTTPConnection, path: str, body: bytes | None =
         return (response.status, response.read()) == (200, b"ok")
 
 
-def web(service: "Service", host: str, path: str = "/", body: bytes | None = None) -> bool:
+def web(service: Service, host: str, path: str = "/", body: bytes | None = None) -> bool:
     return _ask(http.client.HTTPConnection(host, service.port, GIVES_UP_S), path, body)
 
 
-def mover(service: "Service", host: str) -> bool:
+def mover(service: Service, host: str) -> bool:
     """Come from an old proxy, with a login that only the first backend knows."""
     with closing(http.client.HTTPConnection(host, service.port, GIVES_UP_S)) as connection:
         connection.request("GET", "/", headers={"Cookie": f"SRV=web1; ID={uuid.uuid4().hex}"})
         return connection.getresponse().status == 200
 
 
-def patient(service: "Service", host: str) -> bool:
+def patient(service: Service, host: str) -> bool:
     return _ask(http.client.HTTPConnection(host, service.port, 40), "/")
 
 
-def logged_in(service: "Service", host: str) -> bool:
+def logged_in(service: Service, host: str) -> bool:
     was_logged_out, service.origin.has_lost_logins = service.origin.has_lost_logins, False
     return web(service, host) and not was_logged_out
 
 
-def upload(service: "Service", host: str) -> bool:
+def upload(service: Service, host: str) -> bool:
     return web(service, host, body=b"x" * 20_000 + b"END")
 
 
-def shopper(service: "Service", host: str) -> bool:
+def shopper(service: Service, host: str) -> bool:
     """Load many pages, then pay."""
     return all(web(service, host, path) for path in [*["/"] * 25, "/pay"])
 
 
-def https(service: "Service", host: str) -> bool:
+def https(service: Service, host: str) -> bool:
     context = ssl.create_default_context(cafile=service.authority.ca)
     context.load_cert_chain(service.folder / "agent.pem", service.folder / "agent.key")
     context.maximum_version = service.outage.client_tls
@@ -84,29 +84,29 @@ def https(service: "Service", host: str) -> bool:
     return _ask(connection, "/")
 
 
-def tunnel(service: "Service", host: str) -> bool:
+def tunnel(service: Service, host: str) -> bool:
     connection = http.client.HTTPConnection(host, service.port, GIVES_UP_S)
     connection.set_tunnel("127.0.0.1", service.origin.port)
     return _ask(connection, "/")
 
 
-def websocket(service: "Service", host: str) -> bool:
+def websocket(service: Service, host: str) -> bool:
     with connect(f"ws://{host}:{service.port}", open_timeout=GIVES_UP_S, proxy=None) as client:
         return client.recv(GIVES_UP_S) == "ok"
 
 
-def chat(service: "Service", host: str) -> bool:
+def chat(service: Service, host: str) -> bool:
     with connect(f"ws://{host}:{service.port}", open_timeout=GIVES_UP_S, proxy=None) as client:
         client.send("hi")
         return client.recv(GIVES_UP_S) == client.recv(GIVES_UP_S) == "ok"
 
 
-def rpc(service: "Service", host: str) -> bool:
+def rpc(service: Service, host: str) -> bool:
     with grpc.insecure_channel(f"{host}:{service.port}", [("grpc.enable_http_proxy", 0)]) as link:
         return link.unary_unary("/Echo/Say")(b"ok", timeout=GIVES_UP_S) == b"ok"
 
 
-def tcp(service: "Service", host: str, kind: int = socket.SOCK_STREAM) -> bool:
+def tcp(service: Service, host: str, kind: int = socket.SOCK_STREAM) -> bool:
     with socket.socket(type=kind) as client:
         client.settimeout(GIVES_UP_S)
         client.connect((host, service.port))
@@ -114,11 +114,11 @@ def tcp(service: "Service", host: str, kind: int = socket.SOCK_STREAM) -> bool:
         return client.recv(2) == b"ok"
 
 
-def udp(service: "Service", host: str) -> bool:
+def udp(service: Service, host: str) -> bool:
     return tcp(service, host, socket.SOCK_DGRAM)
 
 
-def values(service: "Service", host: str, size_bytes: int = 20_000) -> bool:
+def values(service: Service, host: str, size_bytes: int = 20_000) -> bool:
     (node,) = (each for each in service.mesh.nodes if each.redis_host == host)
     with service.mesh.redis(node, answer_s_max=GIVES_UP_S) as client:
         return bool(client.set(uuid.uuid4().hex, b"x" * size_bytes, ex=service.values_last_s))
@@ -130,10 +130,10 @@ class Outage:
 
     name: str
     """The name of its listener and pool, by which a finding is attributed to it."""
-    fault: Callable[["Service"], object]
+    fault: Callable[[Service], object]
     cause: str
     """A pattern for the words that tell an operator what is wrong."""
-    client: Callable[["Service", str], bool] = web
+    client: Callable[[Service, str], bool] = web
     _: KW_ONLY
     listener: str = 'pool = "$name"'
     pool: str = ""

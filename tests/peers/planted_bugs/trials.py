@@ -230,7 +230,7 @@ def _traceback(line: str) -> str:
     """Return the traceback in a line of JSON, or any other line as it is."""
     try:
         return json.loads(line).get("exception", "")
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         return line
 
 

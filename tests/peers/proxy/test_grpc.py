@@ -47,7 +47,7 @@ class Client:
     def ask(self, method: str, message: bytes = b"", **options: object) -> Any:
         return self.call("unary_unary", method, message, **options)
 
-    def chat(self) -> tuple["queue.Queue[bytes | None]", Iterator[bytes]]:
+    def chat(self) -> tuple[queue.Queue[bytes | None], Iterator[bytes]]:
         """Both directions of a call: what is put into the first one is said, None ends it."""
         says: queue.Queue[bytes | None] = queue.Queue()
         return says, self.call("stream_stream", "Chat", iter(says.get, None))

@@ -50,7 +50,7 @@ class Example:
         try:
             with self.server.place.entered():
                 return self._use()
-        except (OSError, HTTPException, WebSocketException, ValueError):
+        except OSError, HTTPException, WebSocketException, ValueError:
             return False
 
     def _use(self) -> bool:

@@ -54,7 +54,7 @@ def main() -> None:
             try:
                 with running_site(logs, releases, certificates=certificates) as site:
                     by_hand.serve(site) if given.by_hand else print_table(site, seed, given.only)
-            except (Exception, pytest.fail.Exception):
+            except Exception, pytest.fail.Exception:
                 traceback.print_exc()
                 failed.append(seed)
     sys.exit(f"These seeds have failed: {failed}" if failed else 0)

@@ -264,14 +264,14 @@ def _open_disk(site: SickSite) -> int:
     return root
 
 
-def _writer(site: SickSite) -> "subprocess.Popen[bytes]":
+def _writer(site: SickSite) -> subprocess.Popen[bytes]:
     """Start a process that writes to the sick disk once it gets a line."""
     script = 'read -r go && exec dd if=/dev/zero of="$0" bs=256k count=1 conv=fsync status=none'
     argv = ["sh", "-c", script, site.disks[site.sick].path / "probe"]
     return site.stack.enter_context(subprocess.Popen(argv, stdin=subprocess.PIPE))
 
 
-def _has_to_wait(writer: "subprocess.Popen[bytes]") -> str:
+def _has_to_wait(writer: subprocess.Popen[bytes]) -> str:
     assert writer.stdin
     writer.stdin.write(b"\n")
     writer.stdin.close()

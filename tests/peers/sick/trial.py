@@ -66,7 +66,7 @@ class Outcome:
     def failures(self, since: float = 0.0) -> int:
         return sum(bool(each.error) for each in self.attempts if each.began_at >= since)
 
-    def regrets(self, unmoved: "Outcome") -> Iterator[str]:
+    def regrets(self, unmoved: Outcome) -> Iterator[str]:
         """Describe how clients fare worse than if no duty moved.
 
         A move may cost held connections only if it ends an outage that would have lasted.
@@ -78,7 +78,7 @@ class Outcome:
         if here - there > CHANCE_SIGMAS * (2 * there) ** 0.5:
             yield f"{here} attempts fail, but {there} if no duty moves"
 
-    def complaints(self, control: "Outcome") -> Iterator[str]:
+    def complaints(self, control: Outcome) -> Iterator[str]:
         if not self.proof:
             yield "the fault had no effect"
         for error in self.damage:
@@ -96,7 +96,7 @@ class Outcome:
             yield f"no finding names {self.sick}"
         yield from self.harms(control)
 
-    def harms(self, control: "Outcome") -> Iterator[str]:
+    def harms(self, control: Outcome) -> Iterator[str]:
         """Describe each client that fares worse than with the machine off, where none may fail.
 
         That is not promised to clients that stay at a sick machine, nor to a pair with a bad line.

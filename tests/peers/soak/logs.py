@@ -42,7 +42,7 @@ class LogReader:
         try:
             fields = json.loads(line)
             at -= time.time() - datetime.fromisoformat(fields.pop("timestamp")).timestamp()
-        except (ValueError, KeyError, AttributeError):
+        except ValueError, KeyError, AttributeError:
             fields = {"event": line, "level": "error"}
         event, level = fields.pop("event"), fields.pop("level")
         text = f"{event} {json.dumps(fields)[-LINE_SHOWN_CHARACTERS:] if fields else ''}"

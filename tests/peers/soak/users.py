@@ -64,7 +64,7 @@ _numbers = count(1)
 class User(ABC):
     """One session. It has one connection at a time, so its answers have an order."""
 
-    def __init__(self, crowd: "Crowd", protocol: str, chance: Random, *, stays: bool) -> None:
+    def __init__(self, crowd: Crowd, protocol: str, chance: Random, *, stays: bool) -> None:
         self.crowd, self.protocol, self.chance, self.stays = crowd, protocol, chance, stays
         self.site, self.now = crowd.site, crowd.judge.now
         self.node, self.address = crowd.site.steady, crowd.site.local(new_address())

@@ -39,7 +39,7 @@ def get(connection: http.client.HTTPSConnection) -> bytes | None:
     try:
         connection.request("GET", "/ok")
         return connection.getresponse().read()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return None
 
 

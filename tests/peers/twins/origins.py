@@ -43,7 +43,7 @@ class Arrival:
 class Origin:
     """One backend; `condition` says how it answers probes."""
 
-    def __init__(self, name: str, arrivals: "asyncio.Queue[Arrival]", *, is_http: bool) -> None:
+    def __init__(self, name: str, arrivals: asyncio.Queue[Arrival], *, is_http: bool) -> None:
         self.name = name
         self.condition: Condition = "well"
         self._arrivals, self._is_http = arrivals, is_http

@@ -13,7 +13,7 @@ class _Connection:
         self._reader, self._writer = streams
 
     @classmethod
-    async def open(cls, visit: Visit) -> "_Connection":
+    async def open(cls, visit: Visit) -> _Connection:
         return cls(visit, await visit.wait("the client connects", visit.connect()))
 
     async def send(self, *words: str) -> None:

@@ -119,7 +119,7 @@ routes = [{{ answer = {{ text = "{self.edition}" }} }}]
             while True:
                 try:
                     status, text = await _fetch("127.0.0.1", at, method, path, body)
-                except (EOFError, ConnectionResetError):
+                except EOFError, ConnectionResetError:
                     await asyncio.sleep(LOOK_S)
                 else:
                     return status, json.loads(text) if text.startswith("{") else text

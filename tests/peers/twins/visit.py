@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
-from typing import TypeVar
 
 from tests.fakes.certificates import Files, with_fast_curve
 from tests.peers.harness.child import PATIENCE_S
@@ -22,8 +21,6 @@ from tests.peers.twins.clients import Client, Http1Client, Http2Client, Response
 from tests.peers.twins.http1 import Head, Streams
 from tests.peers.twins.origins import PROBE_PATH, Arrival, Condition, Origin
 from tests.peers.twins.twin import Twin, port
-
-T = TypeVar("T")
 
 HOLD_CHANCE = 0.3
 """How likely a story waits in a phase."""
@@ -51,7 +48,7 @@ class Story:
     """
 
     title: str
-    play: Callable[["Visit"], Awaitable[None]]
+    play: Callable[[Visit], Awaitable[None]]
     protocol: str = "HTTP/1.1"
     """One of HTTP/1.1, HTTP/2 and TCP; or Redis, which needs no listener and no pool."""
     has_tls: bool = False
@@ -199,7 +196,7 @@ timeout = "1m"
         self._had_long_exchange |= self.gate != before
         return self.gate != before
 
-    async def wait(self, step: str, result: Awaitable[T]) -> T:
+    async def wait[T](self, step: str, result: Awaitable[T]) -> T:
         """Return the result of a step; if there is none, record why and end the story."""
         self.steps_begun += 1
         try:
@@ -216,7 +213,7 @@ timeout = "1m"
         self.seen.append((step, outcome))
         raise StoryError(f"{step}: {outcome}")
 
-    async def see(self, step: str, result: Awaitable[T]) -> T:
+    async def see[T](self, step: str, result: Awaitable[T]) -> T:
         """Wait for the result of a step, and record it."""
         value = await self.wait(step, result)
         self.note(step, value)

@@ -226,7 +226,7 @@ class Echoes:
         self.port: int = self._sock.getsockname()[1]
         self._thread = threading.Thread(target=self._serve)
 
-    def __enter__(self) -> "Echoes":
+    def __enter__(self) -> Echoes:
         self._thread.start()
         return self
 

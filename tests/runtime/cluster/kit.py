@@ -121,7 +121,7 @@ class Node:
         self._scope.cancel()
         await self._stopped.wait()
 
-    def sealed_ping_to(self, other: "Node") -> bytes:
+    def sealed_ping_to(self, other: Node) -> bytes:
         """A datagram of this node that it never sent by itself; authentic once."""
         return self.part.port._sealer.seal(encode([Ping(2**40, other.mesh.name)]))
 

@@ -35,7 +35,7 @@ async def trickle_in_mid_frame(stream: trio.SocketStream, established: SecureStr
     for byte in established.sealer.seal(FRAME):
         try:
             await stream.send_all(bytes((byte,)))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             return
         await trio.sleep(0.01)
 

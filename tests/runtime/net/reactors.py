@@ -26,7 +26,7 @@ async def reactor() -> AsyncIterator[Reactor]:
 class Party:
     """A registered socket, its partner, and what happened to it."""
 
-    def __init__(self, reactor: Reactor, act: Callable[["Party"], None] | None = None) -> None:
+    def __init__(self, reactor: Reactor, act: Callable[[Party], None] | None = None) -> None:
         self.reactor = reactor
         self.partner, self.sock = socket.socketpair()
         self.sock.setblocking(False)

@@ -61,7 +61,7 @@ class Http2Client:
         self.has_ended = False
 
     @classmethod
-    async def at(cls, rig: Rig, **options: int) -> "Http2Client":
+    async def at(cls, rig: Rig, **options: int) -> Http2Client:
         wire = await rig.client()
         client = cls(wire.stream, **options)
         client.h2.initiate_connection()

@@ -3,7 +3,6 @@
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 import trio
 from h2 import events
@@ -16,7 +15,6 @@ from meshlb.upstream.connections.http2 import SharedConnection
 from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.wire import Wire
 
-Event = TypeVar("Event", bound=events.Event)
 Fields = dict[bytes, bytes]
 
 
@@ -29,7 +27,7 @@ class Http2End:
         self.frames = H2Connection(config)
         self._came: list[events.Event] = []
 
-    async def greet(self, **settings: int) -> "Http2End":
+    async def greet(self, **settings: int) -> Http2End:
         """Begin; `settings` by their names."""
         wanted = {SettingCodes[name.upper()]: value for name, value in settings.items()}
         is_client = bool(self.frames.config.client_side)
@@ -41,7 +39,9 @@ class Http2End:
     async def flush(self) -> None:
         await self.wire.say(self.frames.data_to_send())
 
-    async def next(self, kind: type[Event], stream_id: int | None = None) -> Event:
+    async def next[Event: events.Event](
+        self, kind: type[Event], stream_id: int | None = None
+    ) -> Event:
         """The next event of this kind; those of other streams stay."""
         while True:
             for event in self._came:

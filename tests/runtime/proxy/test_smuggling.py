@@ -46,7 +46,7 @@ class StrictBackend:
                 message = await wire.message()
                 self.heard.append(message)
                 await wire.say(ok(message.line))
-        except (AssertionError, trio.BrokenResourceError, trio.ClosedResourceError):
+        except AssertionError, trio.BrokenResourceError, trio.ClosedResourceError:
             return  # The proxy has closed the connection, between two requests or in one.
 
 

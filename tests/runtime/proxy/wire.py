@@ -76,12 +76,12 @@ class Wire:
         for piece in pieces:
             await self.stream.send_all(piece)
 
-    async def pass_to(self, other: "Wire", message: bytes) -> None:
+    async def pass_to(self, other: Wire, message: bytes) -> None:
         """Send `message`, and expect it to arrive unchanged at `other`."""
         await self.say(message)
         await other.hear(message)
 
-    async def ask(self, backend: "Wire", request: bytes) -> None:
+    async def ask(self, backend: Wire, request: bytes) -> None:
         """Send `request`, and wait until `backend` has read it."""
         await self.say(request)
         await backend.message()
@@ -91,14 +91,14 @@ class Wire:
         await self.say(request)
         return await self.message()
 
-    async def answer(self, client: "Wire", body: bytes = b"", *fields: bytes) -> Message:
+    async def answer(self, client: Wire, body: bytes = b"", *fields: bytes) -> Message:
         """A response of the backend at this end, which the client gets whole."""
         await self.say(ok(body, *fields))
         heard = await client.message()
         assert (heard.status, heard.body) == (200, body)
         return heard
 
-    async def accept_upgrade(self, client: "Wire", response: bytes) -> None:
+    async def accept_upgrade(self, client: Wire, response: bytes) -> None:
         """Send a 101 `response` from the backend at this end, and wait until `client` has it."""
         await self.say(response)
         await client.head()

@@ -180,7 +180,7 @@ async def test_a_killed_worker_takes_its_own_clients_with_it_and_nobody_is_refus
         for client in clients:
             try:
                 assert await ask(client) == "s1"
-            except (AssertionError, trio.BrokenResourceError, ConnectionResetError):
+            except AssertionError, trio.BrokenResourceError, ConnectionResetError:
                 lost += 1
         assert lost == victim.connections
         assert team.workers[0].restarts == 1

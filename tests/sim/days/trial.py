@@ -20,7 +20,7 @@ from tests.sim.days.proxy import Proxy
 REQUEST_S_MAX = 1.0
 """A client that comes less than this before the end of its ttl may be served too late."""
 
-Actor = Generator[float, None, None]
+Actor = Generator[float]
 """A client or the operator; it yields the time until which it waits."""
 
 

@@ -22,7 +22,7 @@ class Write:
     form: str = "command"
     rival: int | None = None
     """Another node, at which a client adds to the key at the same moment."""
-    fault: "Split | Restart | None" = None
+    fault: Split | Restart | None = None
     """What happens `fault_after_s` after the client has asked."""
     fault_after_s: float = 0.0
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 from types import SimpleNamespace
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookies.cookie import CookieSealer
@@ -34,8 +34,6 @@ COOKIE = "MESHLB"
 ATTEMPTS_MAX = 4
 NOTICE_S_MAX = 1.5
 """How long a node's health checks need to notice a backend that fails or recovers."""
-
-T = TypeVar("T")
 
 
 class Notes(Protocol):
@@ -79,7 +77,7 @@ class AnyOf:
     def __init__(self, rng: Random) -> None:
         self._rng = rng
 
-    def choose(self, candidates: Sequence[T], key: bytes) -> T | None:
+    def choose[T](self, candidates: Sequence[T], key: bytes) -> T | None:
         return self._rng.choice(candidates)
 
     def put_back(self, chosen: object) -> None:

@@ -4,7 +4,7 @@ Owns what survives: what was committed outlives the process, what was only put d
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from meshlb.core.pins.pin import Pin
 from meshlb.model import SessionKey
@@ -17,13 +17,12 @@ from tests.sim.values import disk as votes
 if TYPE_CHECKING:
     from tests.sim.mesh.process import Process
 
-T = TypeVar("T")
 
 REPLAYED = 4
 """Records of a step that merges what a copy has replaced: few, as in a run."""
 
 
-class File(Generic[T]):
+class File[T]:
     """As `meshlb.store.files.ClusterFile`."""
 
     def __init__(self) -> None:
@@ -79,7 +78,7 @@ class Store(DictStore):
     run_pins = 5
     """Few, so that there are many runs, and much happens between them."""
 
-    def __init__(self, disk: Disk, process: "Process") -> None:
+    def __init__(self, disk: Disk, process: Process) -> None:
         super().__init__()
         self._disk = disk
         self._process = process

@@ -190,7 +190,7 @@ class SimLinks:
     """As `meshlb.cluster.transport.links.Links`."""
 
     def __init__(
-        self, owner: Owner, pipes: Pipes, listening: Callable[[Address], "SimLinks | bool | None"]
+        self, owner: Owner, pipes: Pipes, listening: Callable[[Address], SimLinks | bool | None]
     ) -> None:
         """`listening`: whose links are at an address; True: a host without a node, False: none."""
         self._owner = owner
@@ -259,7 +259,7 @@ class SimLinks:
 
         self._owner.act(ended)
 
-    def _reached(self, address: Address, attempt: int, there: "SimLinks") -> None:
+    def _reached(self, address: Address, attempt: int, there: SimLinks) -> None:
         """The kernels have connected."""
         if self._dialling.get(address) != attempt:
             return

@@ -42,8 +42,8 @@ class End:
     on_close: Callable[[bool], None]
     """The other end has closed, or the stream is broken; True where silence broke it."""
     is_open: bool = True
-    other: "End" = field(init=False)
-    stream: "Stream" = field(init=False)
+    other: End = field(init=False)
+    stream: Stream = field(init=False)
     heard_at: float = 0.0
     arrives_at: float = 0.0
     """When the last frame to this end arrives; none may overtake it."""
@@ -82,7 +82,7 @@ class End:
 class Stream:
     """A connection between two ends."""
 
-    def __init__(self, one: End, other: End, *, pipes: "Pipes") -> None:
+    def __init__(self, one: End, other: End, *, pipes: Pipes) -> None:
         self.ends = (one, other)
         one.other, other.other = other, one
         one.stream = other.stream = self

@@ -46,7 +46,7 @@ class Post:
 class SimPort:
     """As `meshlb.cluster.transport.datagrams.DatagramPort`."""
 
-    def __init__(self, process: "Process", post: Post, rng: Random) -> None:
+    def __init__(self, process: Process, post: Post, rng: Random) -> None:
         """`rng` draws the nonces of challenges."""
         self._process = process
         self._post = post

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class WatchedMembership(Membership):
     """Shows each effect to the watcher."""
 
-    process: "Process"
+    process: Process
 
     def receive(self, event: SwimEvent, now: float) -> list[SwimEffect]:
         return self._shown(super().receive(event, now))
@@ -32,7 +32,7 @@ class WatchedMembership(Membership):
 class WatchedClaims(ClaimMachine):
     """Shows each decision when it is made; what it says leaves with the next turn."""
 
-    process: "Process"
+    process: Process
 
     def receive(self, event: Event, now: float) -> list[Effect]:
         if isinstance(event, PeerMessages):

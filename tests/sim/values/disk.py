@@ -105,11 +105,11 @@ class Disk:
     def commit(self) -> None:
         self.flushed(self.gathered())
 
-    def gathered(self) -> "Group":
+    def gathered(self) -> Group:
         """What the next flush takes to the disk."""
         return Group(dict(self._puts), self._uncommitted_state)
 
-    def write(self, group: "Group") -> StoreError | None:
+    def write(self, group: Group) -> StoreError | None:
         """Flush `group`, or return the error of a full disk."""
         if not self.is_full:
             self.flushed(group)
@@ -120,7 +120,7 @@ class Disk:
             self._puts, self._uncommitted_state = unwritten
         return StoreError("no room")
 
-    def flushed(self, group: "Group") -> None:
+    def flushed(self, group: Group) -> None:
         """A flush has ended, and more may have been put meanwhile."""
         for key, record in group.puts.items():
             if record is None:

@@ -117,7 +117,7 @@ class Stream:
 class _WatchedValues(ReplicatedValues):
     """Shows the host the effects that a node only logs or counts."""
 
-    host: "Host"
+    host: Host
 
     def send_to_peers(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
         for effect in effects:
@@ -134,7 +134,7 @@ class Host:
 
     is_ending = False
 
-    def __init__(self, name: str, world: "Hosts") -> None:
+    def __init__(self, name: str, world: Hosts) -> None:
         self.name = NodeName(name)
         self.world = world
         self.disk = Disk()

@@ -29,7 +29,7 @@ HOUR_S = 3_600
 class Member(FakeMesh):
     """A node whose clients come back to all nodes in turn, or to itself if they are loyal."""
 
-    def __init__(self, name: str, cluster: dict[str, "Member"], websockets: int) -> None:
+    def __init__(self, name: str, cluster: dict[str, Member], websockets: int) -> None:
         super().__init__(name, *sorted({"a", "b", "c"} - {name}))
         self.cluster, self.websockets, self.closed = cluster, websockets, 0
         self.why_not_ready, self.is_cut_off, self.doors = "", False, cycle("abc")

@@ -206,7 +206,7 @@ class Case:
         has_pods = self.location.service and "permanent-redirect" not in settings
         return not (has_pods and model.refusal(settings, client))
 
-    def with_locations(self, locations: list[model.Location]) -> "Case":
+    def with_locations(self, locations: list[model.Location]) -> Case:
         """Return the same request at a server that has only these locations."""
         server = copy.copy(self.server)
         server.locations = locations

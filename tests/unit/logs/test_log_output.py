@@ -156,7 +156,7 @@ raise ValueError("the end")
 """
 
 
-def talk(lines: int, stderr: int) -> "subprocess.Popen[bytes]":
+def talk(lines: int, stderr: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         [sys.executable, "-c", TALKS, str(lines)],
         stdin=subprocess.PIPE,

@@ -61,7 +61,7 @@ class RecordedLmdb:
     def __getattr__(self, name: str) -> object:
         return getattr(self._environment, name)
 
-    def __enter__(self) -> "RecordedLmdb":
+    def __enter__(self) -> RecordedLmdb:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -77,7 +77,7 @@ def has_ended(pid: int) -> bool:
     """Return whether a process is gone, or is a zombie that nobody has reaped yet."""
     try:
         return "State:\tZ" in Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

@@ -13,7 +13,7 @@ class End:
     backlog = tap = None
     is_receive_queue_empty = True
     progress_at = 0.0
-    peer: "End"
+    peer: End
 
     def __init__(self) -> None:
         self.heard = b""

@@ -9,7 +9,7 @@ names and attributes.
 import struct
 from collections.abc import Callable
 from copy import copy
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from meshlb.core.affinity.cookies.cookie import (
     CookieSealer,
@@ -31,10 +31,8 @@ COOKIE_FRESH_S: Final = 30.0
 
 _KEY_AND_NONCE: Final = struct.Struct(f"{SESSION_KEY_BYTES}s{CookieSealer.NONCE_BYTES}s")
 
-B = TypeVar("B", bound=Routable)
 
-
-class CookieWriter(Generic[B]):
+class CookieWriter[B: Routable]:
     """Makes the load-balancer cookies of one pool."""
 
     def __init__(
@@ -178,7 +176,7 @@ class CookieWriter(Generic[B]):
         return self._old_cookie.line_for(decision.backend.name if pin is None else pin.backend)
 
 
-def may_have_withheld_cookie(decision: Decision[B], request: RequestHead) -> bool:
+def may_have_withheld_cookie[B: Routable](decision: Decision[B], request: RequestHead) -> bool:
     """Return whether a browser may have our cookie, although `request` came without it.
 
     Browsers leave the cookie out when a page of another site posts a form, as a bank or a SAML
@@ -198,7 +196,7 @@ def may_have_withheld_cookie(decision: Decision[B], request: RequestHead) -> boo
     return origin is not None and origin.partition(b"://")[2] != request.host
 
 
-def _is_name_taken(
+def _is_name_taken[B: Routable](
     rule: KeyRule, decision: Decision[B], request: RequestHead, sealer: CookieSealer
 ) -> bool:
     """Return whether a cookie with the rule's name, without a suffix, might overwrite another."""

@@ -34,7 +34,7 @@ REDIRECT_STATUSES: Final = (301, 302, 303, 307, 308)
 class RoomNames:
     """The forms in which the names of a pool's rooms are hashed, or have been."""
 
-    def __init__(self, rules: Sequence[KeyRule] = (), previous: "RoomNames | None" = None) -> None:
+    def __init__(self, rules: Sequence[KeyRule] = (), previous: RoomNames | None = None) -> None:
         """Work out the merged form.
 
         Args:

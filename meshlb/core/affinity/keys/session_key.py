@@ -294,7 +294,7 @@ def hash_target(target: bytes, part: str) -> bytes:
 
 
 @lru_cache(HASH_PREFIXES_MAX)
-def _hash_prefix(secret: bytes, pool: PoolName, by: KeySource, name: str) -> "hashlib.blake2b":
+def _hash_prefix(secret: bytes, pool: PoolName, by: KeySource, name: str) -> hashlib.blake2b:
     """Return the hash state before the value is added; a copy costs a third of a new hash."""
     digest = hashlib.blake2b(digest_size=SESSION_KEY_BYTES, key=secret, person=HASH_PURPOSE)
     if not KINDS[by].is_case_sensitive:

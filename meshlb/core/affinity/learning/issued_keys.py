@@ -21,7 +21,7 @@ Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 
 from collections.abc import Iterator, Mapping, Sequence
 from copy import copy
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from meshlb.core.affinity.decision import Decision, propose_pin
 from meshlb.core.affinity.keys.key_hasher import KeyHasher
@@ -53,10 +53,8 @@ from meshlb.model import KeySource, PoolName, SessionKey, StickyBy
 _SET_BY_COOKIES: Final = (KeyCarrier.COOKIE, KeyCarrier.TARGET)
 """The parts of a request whose keys a response issues by Set-Cookie; see `extract_issued`."""
 
-B = TypeVar("B", bound=Routable)
 
-
-class IssuedKeys(Generic[B]):
+class IssuedKeys[B: Routable]:
     """Knows where the responses of one pool may issue keys; `use_rules` completes the set-up.
 
     Attributes:
@@ -76,7 +74,7 @@ class IssuedKeys(Generic[B]):
     """
 
     splits: Sequence[str] = ()
-    split_pools: "Sequence[IssuedKeys[B]]" = ()
+    split_pools: Sequence[IssuedKeys[B]] = ()
 
     def __init__(
         self,

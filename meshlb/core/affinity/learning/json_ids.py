@@ -74,7 +74,7 @@ class _MemberSearch:
                     self._read_member(text)
         except json.JSONDecodeError:
             return  # The value may just be incomplete.
-        except (RecursionError, ValueError):
+        except RecursionError, ValueError:
             self.outcome = IdOutcome.UNREADABLE
 
     def _enter_value(self, text: str) -> None:

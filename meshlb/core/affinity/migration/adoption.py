@@ -15,7 +15,6 @@ docs/stickiness.md describes it for users.
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Generic, TypeVar
 
 from meshlb.core.affinity.cookies.cookie import LbCookie
 from meshlb.core.affinity.decision import Decision, propose_pin
@@ -30,10 +29,8 @@ from meshlb.core.protocols.http.request import RequestHead, find_further_cookies
 from meshlb.core.upstream.balancing import Routable
 from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey, StickyBy
 
-B = TypeVar("B", bound=Routable)
 
-
-class OldProxySessions(Generic[B]):
+class OldProxySessions[B: Routable]:
     """Finds the old proxy's sessions in one pool; without an old proxy, it finds none.
 
     Attributes:

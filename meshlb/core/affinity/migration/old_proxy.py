@@ -22,15 +22,13 @@ from collections.abc import Container, Mapping, Sequence
 from functools import lru_cache, reduce
 from itertools import accumulate
 from operator import xor
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_cookie, find_further_cookies
 from meshlb.core.upstream.balancing import Routable
 from meshlb.model import BackendName
-
-B = TypeVar("B", bound=Routable)
 
 NGINX_TRIES: Final = 21
 """How often nginx tries to find a server that is up, before it uses round robin."""
@@ -116,7 +114,7 @@ class OldCookie:
             value.partition(b"~" if self.part == "prefix" else b"|")[0], ()
         )
 
-    def find(
+    def find[B: Routable](
         self, value: bytes, backends: Mapping[BackendName, B], *, now: float, ttl_s: float
     ) -> B | None:
         """Return the backend that `value` names, if it can continue a session.
@@ -215,7 +213,9 @@ class OldHash:
         self._ring = _ring_of(tuple(self._servers)) if proxy == "nginx-consistent" else None
         self._hash_of = hash_of
 
-    def find(self, client: bytes, key: bytes, backends: Mapping[BackendName, B]) -> B | None:
+    def find[B: Routable](
+        self, client: bytes, key: bytes, backends: Mapping[BackendName, B]
+    ) -> B | None:
         """Return the old proxy's choice for an address or session key, if that takes new sessions.
 
         The old proxy sees which servers are down, but knows nothing of drains and maintenance here.

@@ -10,7 +10,7 @@ Spec: protocol/spec/pins.md.
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from meshlb.core.affinity.cookies.cookie import LbCookie
 from meshlb.core.affinity.decision import Decision, propose_pin
@@ -30,10 +30,8 @@ earlier, and store no pin even if a timer calls `renew` while they run."""
 RESTORED_TTL_S_MIN: Final = 1.0
 """The shortest lifetime of a restored pin, which has to be live for the request at hand."""
 
-B = TypeVar("B", bound=Routable)
 
-
-class PinKeeper(Generic[B]):
+class PinKeeper[B: Routable]:
     """Creates the pins of one pool in the stick table, and postpones their expiry."""
 
     def __init__(

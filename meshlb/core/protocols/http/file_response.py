@@ -209,7 +209,7 @@ def _parse_date(value: bytes | None) -> float | None:
         return None
     try:
         return unix_time_of(value.decode("ascii"))
-    except (ValueError, TypeError, OverflowError, IndexError):
+    except ValueError, TypeError, OverflowError, IndexError:
         return None
 
 

@@ -36,5 +36,5 @@ def claim_of(text: bytes, name: str) -> bytes:
         claims = _parse_json(content.decode())
         claim = claims.get(name) if isinstance(claims, dict) else None
         return claim.encode() if isinstance(claim, str) else b""
-    except (ValueError, RecursionError):  # The latter is for thousands of nested arrays.
+    except ValueError, RecursionError:  # The latter is for thousands of nested arrays.
         return b""

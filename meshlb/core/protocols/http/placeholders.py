@@ -9,14 +9,11 @@ accept no placeholder that has no value.
 import re
 from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
 from meshlb.records import dataclass
-
-Source = TypeVar("Source")
-"""The type of the object from which a table of placeholders takes its values."""
 
 CLIENT: Final = "{client}"
 HOST: Final = "{host}"
@@ -39,7 +36,7 @@ find_certificate_placeholder: Final = re.compile(
 """Finds a certificate placeholder in a text."""
 
 
-class Placeholders(Generic[Source]):
+class Placeholders[Source]:
     """A table of the placeholders that one kind of string may contain.
 
     Attributes:

@@ -179,9 +179,9 @@ class ResponseHead:
     its request asks for one. The code that searches caches its result here.
     """
     _cache_control_for_cookie: bytes | None = field(default=None, repr=False, compare=False)
-    _chunked_copy: "ResponseHead | None" = field(default=None, repr=False, compare=False)
+    _chunked_copy: ResponseHead | None = field(default=None, repr=False, compare=False)
 
-    def with_fields(self, lines: bytes) -> "ResponseHead":
+    def with_fields(self, lines: bytes) -> ResponseHead:
         """Return a copy with other field `lines`, which end with the same framing lines."""
         # This takes a tenth of the time of `replace`.
         response = ResponseHead(*_attribute_values_of(self))
@@ -190,7 +190,7 @@ class ResponseHead:
         response._cache_control_for_cookie = response._chunked_copy = None
         return response
 
-    def with_body(self, lines: bytes, length: int) -> "ResponseHead":
+    def with_body(self, lines: bytes, length: int) -> ResponseHead:
         """Return a copy for another body of `length` bytes, or a chunked one if that is -1.
 
         `lines` are its field lines, without Content-Length and Transfer-Encoding.
@@ -201,7 +201,7 @@ class ResponseHead:
         return response
 
     @property
-    def chunked_copy(self) -> "ResponseHead":
+    def chunked_copy(self) -> ResponseHead:
         """A chunked copy of this response, for a body that ends when the backend closes.
 
         Chunks tell the client where the body ends, so that its connection can be reused.
@@ -210,7 +210,7 @@ class ResponseHead:
             self._chunked_copy = self.with_body(self.lines_to_forward, -1)
         return self._chunked_copy
 
-    def redirect_to(self, location: bytes) -> "ResponseHead":
+    def redirect_to(self, location: bytes) -> ResponseHead:
         """Return a 302 redirect to `location`. Clients that do not follow it see this body."""
         line = b"HTTP/1.1 302 Found\r\n"
         lines = b"Location: %b\r\n%b" % (location, self.lines_to_forward)

@@ -117,7 +117,7 @@ class SoapHeaderReader:
         ended = ended or not self._parse_calls_left
         try:
             parser.Parse(piece, ended)
-        except (_Answered, expat.ExpatError):
+        except _Answered, expat.ExpatError:
             ended = True
         if ended:
             self._parser = None  # breaks a cycle that the garbage collector would have to find

@@ -31,7 +31,7 @@ class TraceParent(NamedTuple):
     flags: int
 
     @classmethod
-    def parse(cls, value: bytes | None) -> "TraceParent | None":
+    def parse(cls, value: bytes | None) -> TraceParent | None:
         """Parse the value of `traceparent`.
 
         Return None if the field is missing, malformed or repeated; the caller begins a new trace.

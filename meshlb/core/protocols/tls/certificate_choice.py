@@ -7,12 +7,10 @@ get the latter (RFC 8446 4.2.3, RFC 8422 5.1). A valid certificate is preferred 
 import math
 import struct
 from collections.abc import Sequence
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from meshlb.core.protocols.tls.names_and_tickets import ServerNames
 from meshlb.records import dataclass
-
-T = TypeVar("T")
 
 
 class KeyType(NamedTuple):
@@ -94,7 +92,7 @@ def _unpack_uint16s(packed: bytes) -> tuple[int, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate(Generic[T]):
+class Candidate[T]:
     """A certificate of a listener."""
 
     context: T
@@ -112,18 +110,18 @@ class Candidate(Generic[T]):
     """
 
 
-def by_name(candidates: Sequence[Candidate[T]]) -> ServerNames[Sequence[Candidate[T]]]:
+def by_name[T](candidates: Sequence[Candidate[T]]) -> ServerNames[Sequence[Candidate[T]]]:
     """Index `candidates` by server name; exact matches come before wildcard certificates."""
     return ServerNames(_group_by_name(candidates))
 
 
-def has_choice_of_keys(candidates: Sequence[Candidate[T]]) -> bool:
+def has_choice_of_keys[T](candidates: Sequence[Candidate[T]]) -> bool:
     """Return whether any name has several key types, so that the ClientHello affects `choose`."""
     groups = _group_by_name(candidates).values()
     return any(candidate.key_type != group[0].key_type for group in groups for candidate in group)
 
 
-def _group_by_name(candidates: Sequence[Candidate[T]]) -> dict[str, list[Candidate[T]]]:
+def _group_by_name[T](candidates: Sequence[Candidate[T]]) -> dict[str, list[Candidate[T]]]:
     listed_for: dict[str, list[Candidate[T]]] = {}
     for candidate in candidates:
         for name in candidate.names or ("",):
@@ -137,7 +135,7 @@ def _group_by_name(candidates: Sequence[Candidate[T]]) -> dict[str, list[Candida
     }
 
 
-def choose(
+def choose[T](
     candidates: Sequence[Candidate[T]], offer: ClientOffer | None, now: float
 ) -> Candidate[T]:
     """Return the first of `candidates` that the client can verify and that is valid `now`.

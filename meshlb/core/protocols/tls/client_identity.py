@@ -108,14 +108,14 @@ class TlsClient(bytes):
     server_name: bytes
 
     @classmethod
-    def of(cls, address: bytes, certificate: bytes, server_name: bytes) -> "TlsClient":
+    def of(cls, address: bytes, certificate: bytes, server_name: bytes) -> TlsClient:
         """Return the client with these attributes."""
         client = cls(address)
         client.certificate = certificate
         client.server_name = server_name
         return client
 
-    def with_address(self, address: bytes) -> "TlsClient":
+    def with_address(self, address: bytes) -> TlsClient:
         """Return a copy with the client `address` that a trusted proxy has reported."""
         return self.of(address, self.certificate, self.server_name)
 

@@ -18,7 +18,7 @@ import re
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import field
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from meshlb.records import dataclass
 from meshlb.wire.seal import derive
@@ -202,7 +202,7 @@ def offers_ticket(record: bytes) -> bool:
             if size and extension_type in (_SESSION_TICKET, _PRE_SHARED_KEY):
                 return True
             offset += 4 + size
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         pass
     return False
 
@@ -239,15 +239,13 @@ DNS_NAME: Final = rf"{_LABEL}(?:\.{_LABEL})*"
 DNS_PATTERN: Final = rf"(?:\*\.{_LABEL}\.)?{DNS_NAME}"
 """A regular expression for a name that may start with `*.`, followed by at least two labels."""
 
-T = TypeVar("T")
-
 
 def is_dns_name(name: str) -> bool:
     """Return whether `name` can be a DNS name in its ASCII form."""
     return len(name) <= DNS_NAME_BYTES_MAX and re.fullmatch(DNS_NAME, name) is not None
 
 
-class ServerNames(Generic[T]):
+class ServerNames[T]:
     """Maps server names to values by exact and wildcard patterns; an exact match wins."""
 
     __slots__ = ("_exact", "_wildcards")

@@ -13,7 +13,7 @@ atomically.
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.table import MANY, CommandTable
@@ -42,10 +42,10 @@ Most keys are read in the first round. If all keys are large, that round only le
 the second reads the smallest key, and the third looks up its elements in the others.
 """
 
-_ElementMap: TypeAlias = dict[bytes, Any]
+type _ElementMap = dict[bytes, Any]
 """The elements of a key, each with its score; the members of a plain set have None instead."""
 
-_SetOperation: TypeAlias = Callable[[Sequence[_ElementMap]], _ElementMap]
+type _SetOperation = Callable[[Sequence[_ElementMap]], _ElementMap]
 """Combines the elements of several keys: their union, intersection or difference."""
 
 
@@ -184,7 +184,7 @@ class _Query(NamedTuple):
     combine: Callable[[], _ElementMap]
 
 
-_Parser: TypeAlias = Callable[[Request], tuple[_Query, Callable[[_ElementMap], Reply]]]
+type _Parser = Callable[[Request], tuple[_Query, Callable[[_ElementMap], Reply]]]
 """Parses a command's arguments into its query, and a function from the result to the reply."""
 
 

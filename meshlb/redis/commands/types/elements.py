@@ -11,7 +11,7 @@ element has to be loaded before it is used: either in advance (`preload`), or by
 
 import random
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from meshlb.errors import RedisLimit
 from meshlb.redis.commands.table import Planner
@@ -55,10 +55,10 @@ CURSOR_MAX: Final = 2**64 - 1
 
 _CURSOR_DIGITS_MAX: Final = len(str(CURSOR_MAX))
 
-C = TypeVar("C", HashFields, SetMembers, Scores)
 
-
-def read_all_planner(empty: C, make_reply: Callable[..., Reply]) -> Planner:
+def read_all_planner[C: (HashFields, SetMembers, Scores)](
+    empty: C, make_reply: Callable[..., Reply]
+) -> Planner:
     """Return a planner that replies from the whole content of a key, as for HGETALL."""
 
     def plan(arguments: Request) -> CommandPlan:
@@ -68,7 +68,9 @@ def read_all_planner(empty: C, make_reply: Callable[..., Reply]) -> Planner:
     return plan
 
 
-def read_elements_planner(empty: C, make_reply: Callable[..., Reply]) -> Planner:
+def read_elements_planner[C: (HashFields, SetMembers, Scores)](
+    empty: C, make_reply: Callable[..., Reply]
+) -> Planner:
     """Return a planner for a read of only the named elements, such as `HMGET key a b`.
 
     `make_reply` gets the key's content and the names. The size of a key is known without loading
@@ -82,7 +84,9 @@ def read_elements_planner(empty: C, make_reply: Callable[..., Reply]) -> Planner
     return plan
 
 
-def remove_planner(content_type: type[C], event: str) -> Planner:
+def remove_planner[C: (HashFields, SetMembers, Scores)](
+    content_type: type[C], event: str
+) -> Planner:
     """Return the planner of a command that removes elements, and replies how many existed.
 
     `event` is the name of its keyspace notification.
@@ -100,7 +104,7 @@ def remove_planner(content_type: type[C], event: str) -> Planner:
     return plan
 
 
-def remove_all(elements: C, names: Iterable[bytes]) -> int:
+def remove_all[C: (HashFields, SetMembers, Scores)](elements: C, names: Iterable[bytes]) -> int:
     """Remove the named elements, which have to be loaded; return how many of them existed."""
     size_before = len(elements)
     for name in names:
@@ -130,7 +134,7 @@ class RandomDraw:
         """
         self._seed = random.getrandbits(64)
 
-    def pick_from(self, elements: C) -> list[bytes]:
+    def pick_from[C: (HashFields, SetMembers, Scores)](self, elements: C) -> list[bytes]:
         """Return the names of the randomly chosen elements."""
         count = self._count
         if not elements:
@@ -153,7 +157,9 @@ class RandomDraw:
         return [*distinct]
 
 
-def random_draw_planner(empty: C, values_option: bytes | None = None) -> Planner:
+def random_draw_planner[C: (HashFields, SetMembers, Scores)](
+    empty: C, values_option: bytes | None = None
+) -> Planner:
     """Return the planner of SRANDMEMBER, HRANDFIELD or ZRANDMEMBER: `key [count [option]]`.
 
     `values_option` is the option that requests the elements' values too, such as WITHSCORES.
@@ -225,7 +231,9 @@ def parse_scan_options(arguments: Request, *, has_type: bool = False) -> ScanOpt
     return options
 
 
-def scan_planner(empty: C, flatten: Callable[[dict[bytes, Any]], Sequence[Reply]]) -> Planner:
+def scan_planner[C: (HashFields, SetMembers, Scores)](
+    empty: C, flatten: Callable[[dict[bytes, Any]], Sequence[Reply]]
+) -> Planner:
     """Return the planner of HSCAN, SSCAN or ZSCAN, which read a key part by part.
 
     `flatten` turns the matching elements into the flat list of the reply. A cursor is an element's

@@ -11,7 +11,7 @@ key holds, and returns the new document and a reply; the same document means tha
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from trio import current_time
 
@@ -113,7 +113,7 @@ def _parse_timeout_s(text: bytes) -> float:
     return float(seconds)
 
 
-PutBack: TypeAlias = Callable[[bytes, Sequence[Any]], CommandPlan]
+type PutBack = Callable[[bytes, Sequence[Any]], CommandPlan]
 """Returns a plan that puts elements back into a key, in the order in which they were popped."""
 
 

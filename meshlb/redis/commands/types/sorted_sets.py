@@ -17,7 +17,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from operator import itemgetter
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
 from meshlb.redis.commands.types.elements import (
@@ -241,7 +241,7 @@ class _Limit(NamedTuple):
         return ranks[self.offset :][: self.items_max if self.items_max >= 0 else None]
 
 
-_RankSelector: TypeAlias = Callable[[Sequence[ScoredElement]], range]
+type _RankSelector = Callable[[Sequence[ScoredElement]], range]
 """Takes all items of a sorted set in order, and returns the ranks that a range selects."""
 
 
@@ -258,7 +258,7 @@ def _parse_rank_range(first: bytes, last: bytes, *, is_reversed: bool = False) -
     return select_ranks
 
 
-_RangeParser: TypeAlias = Callable[[bytes, bytes], _RankSelector]
+type _RangeParser = Callable[[bytes, bytes], _RankSelector]
 """Parses the two bounds of a range, such as `(1` and `+inf`, into a `_RankSelector`."""
 
 
@@ -272,7 +272,7 @@ def _reversed_parser(parse_range: _RangeParser) -> _RangeParser:
     return parse_reversed
 
 
-_Bound: TypeAlias = Callable[[Sequence[ScoredElement]], int]
+type _Bound = Callable[[Sequence[ScoredElement]], int]
 """One end of a range: takes all items in order, and returns how many are below that end."""
 
 

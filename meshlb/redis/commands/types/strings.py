@@ -9,8 +9,6 @@ Planners are registered with their minimum and maximum number of arguments. The 
 """
 
 # Without this, the annotations of inner functions would be evaluated for each request.
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Final, NamedTuple

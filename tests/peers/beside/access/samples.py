@@ -72,7 +72,7 @@ class Line:
     """A line of a configuration, with its block. Shrinking keeps a line that `is_needed`."""
 
     text: str
-    block: tuple["Line", ...] | None = None
+    block: tuple[Line, ...] | None = None
     is_needed: bool = False
 
 
@@ -100,7 +100,7 @@ class Request:
     fields: tuple[str, ...] = ("Host: x.example",)
     is_borderline: bool = False
 
-    def normalised(self) -> "Request":
+    def normalised(self) -> Request:
         """Return the request with its host, path and query spelt plainly; `..` and `%2f` stay."""
         target = re.sub(r"/\.?/", "/", re.sub(r"%6\w", lambda at: unquote(at[0]), self.target))
         host = self.fields[0].split()[1].lower().removesuffix(":80").rstrip(".")

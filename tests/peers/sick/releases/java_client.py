@@ -33,7 +33,7 @@ class JavaClient:
         self._input = process.stdin
 
     @classmethod
-    async def start(cls, *, timeout_s: float) -> "JavaClient":
+    async def start(cls, *, timeout_s: float) -> JavaClient:
         """Return once the JVM runs; `timeout_s` limits each attempt to connect or to read."""
         words = ("--class-path", compile_program().name, "Orders", str(round(timeout_s * 1000)))
         process = await asyncio.create_subprocess_exec(

@@ -20,7 +20,7 @@ HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\n"
 class Arrival:
     """A request at a backend, and what its connection began with."""
 
-    backend: "Backend"
+    backend: Backend
     message: Message
     channel: Channel
     has_tls: bool

@@ -161,9 +161,9 @@ class Http1Channel:
                     pieces = tunnel_pieces(self.reader)
                 async for piece in pieces:
                     message.body += piece
-        except (EOFError, OSError):
+        except EOFError, OSError:
             message.end("disconnected")
-        except (ValueError, asyncio.LimitOverrunError):
+        except ValueError, asyncio.LimitOverrunError:
             message.end("malformed")
         message.end()
 
@@ -175,7 +175,7 @@ class Http2Connection:
         self,
         streams: Streams,
         *,
-        on_request: Callable[["Http2Channel"], None] | None = None,
+        on_request: Callable[[Http2Channel], None] | None = None,
         window_bytes: int = 1 << 20,
     ) -> None:
         self.reader, self.writer = streams
@@ -200,7 +200,7 @@ class Http2Connection:
         if (unsent := self.h2.data_to_send()) and not self.writer.is_closing():
             self.writer.write(unsent)
 
-    def open(self) -> "Http2Channel":
+    def open(self) -> Http2Channel:
         number = self.h2.get_next_available_stream_id()
         if number % 3 == 0:  # Some requests follow control frames in the same read.
             with suppress(ProtocolError):

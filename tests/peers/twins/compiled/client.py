@@ -44,7 +44,7 @@ class Call:
     sending: asyncio.Task[None] | None = None
 
     @classmethod
-    def failed(cls, failure: str = "no connection") -> "Call":
+    def failed(cls, failure: str = "no connection") -> Call:
         response = Message()
         response.end(failure)
         return cls([response])
@@ -71,7 +71,7 @@ class Client:
         """Begin to send a request; the late part of its body waits for `proceed`."""
         try:
             connection = await self._connection_for(request)
-        except (ConnectionResetError, BrokenPipeError):
+        except ConnectionResetError, BrokenPipeError:
             if self._listener.get("protocol") != "tcp" or "tls" in self._listener:
                 raise
             # Without a backend, a TCP listener resets a client as soon as it has accepted it.

@@ -65,7 +65,7 @@ class Totals:
     def is_plausible(self) -> bool:
         return self.configurations < PLAUSIBLE_FROM or self.share_of_c >= SHARE_OF_C_MIN
 
-    def __add__(self, other: "Totals") -> "Totals":
+    def __add__(self, other: Totals) -> Totals:
         return Totals(*map(add, vars(self).values(), vars(other).values()))
 
     def __str__(self) -> str:

@@ -16,7 +16,7 @@ from tests.tasks import running_tasks
 class Client:
     """A client in the queue, and its end of the connection."""
 
-    def __init__(self, line: "Line", name: int) -> None:
+    def __init__(self, line: Line, name: int) -> None:
         self.line, self.name = line, name
         self.far, self.near = socket.socketpair()
         self.fd = self.near.fileno()

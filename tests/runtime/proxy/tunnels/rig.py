@@ -79,7 +79,7 @@ class TunnelRig:
         self.released += 1
 
 
-def tcp_pair() -> tuple["trio.socket.SocketType", socket.socket]:
+def tcp_pair() -> tuple[trio.socket.SocketType, socket.socket]:
     with socket.create_server(("127.0.0.1", 0)) as server:
         outer = socket.create_connection(server.getsockname())
         inner, _ = server.accept()

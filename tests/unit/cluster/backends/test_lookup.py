@@ -1,5 +1,4 @@
 from types import SimpleNamespace
-from typing import TypeVar
 
 import msgpack
 import pytest
@@ -21,8 +20,6 @@ from tests.fakes.mesh import FakeMesh
 
 APP, S2 = PoolName("app"), BackendName("s2")
 PLACE = Address("10.0.0.2", 9001)
-
-T = TypeVar("T")
 
 
 class LookupPair:
@@ -52,7 +49,7 @@ class Here(FakeMesh):
         super().__init__("a", "b")
         self.scene = scene
 
-    async def broadcast(self, topic: Topic[T], said: T, **_) -> Receipt:
+    async def broadcast[T](self, topic: Topic[T], said: T, **_) -> Receipt:
         self.scene.there.hear("a", topic, topic.pack(said))
         for answer, said, to in self.scene.there.told:
             assert to == "a"

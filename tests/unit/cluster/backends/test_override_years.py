@@ -55,12 +55,12 @@ class Member:
         for name in self.peers.keys() - {but}:
             self.peers[name].gossip.receive(self.name, messages)
 
-    def meet(self, other: "Member") -> None:
+    def meet(self, other: Member) -> None:
         self.peers[other.name], other.peers[self.name] = other, self
         self._greet(other)
         other._greet(self)
 
-    def _greet(self, other: "Member") -> None:
+    def _greet(self, other: Member) -> None:
         def send(*messages) -> None:
             other.gossip.receive(self.name, messages)
 

@@ -36,7 +36,7 @@ NOW_MS = 1_000
 class Member:
     """A voter, and its stream to the only other one that runs."""
 
-    peer: "Member"
+    peer: Member
 
     def __init__(self, voter: Voter, store: LmdbValues, loop: RealTimeLoop, thread: Any) -> None:
         self.name, self.store = voter.name, store

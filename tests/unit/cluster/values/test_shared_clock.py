@@ -40,7 +40,7 @@ class Member(FakeMesh):
             **{"has_values": lambda: False, "changes": lambda: 0} | options,
         )
 
-    def greet(self, other: "Member") -> None:
+    def greet(self, other: Member) -> None:
         self.opened(other.name)
         for topic, payload, _ in self.told[-1:]:
             other.hear(self.name, topic, payload)

@@ -96,7 +96,7 @@ class Node:
         self.shared = SplitRegistry(table)
         self.split = Split(NAME, dict.fromkeys(self.pools, 1), self.pools, self.shared)
 
-    def weigh(self, *, moves_sessions: bool = False, **weights: int) -> "Node":
+    def weigh(self, *, moves_sessions: bool = False, **weights: int) -> Node:
         self.shared.overrides = {NAME: SplitOverride(weights, moves_sessions)}
         return self
 

@@ -2,7 +2,7 @@
 
 import random
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO
@@ -38,8 +38,6 @@ from meshlb.wire.values import (
 )
 from tests.fakes.voters import START_MS
 from tests.sim.values.disk import Disk
-
-T = TypeVar("T")
 
 A, B, C, D = map(NodeName, "abcd")
 STORES = {NodeName(name): store for store, name in enumerate("abcdefgh", start=11)}
@@ -161,7 +159,7 @@ class ScriptedMember:
 
     # What it has done; each call removes its result from `effects`
 
-    def take(self, kind: type[T]) -> list[T]:
+    def take[T](self, kind: type[T]) -> list[T]:
         taken = [each for each in self.effects if isinstance(each, kind)]
         self.effects = [each for each in self.effects if not isinstance(each, kind)]
         return taken
@@ -171,7 +169,7 @@ class ScriptedMember:
         self.effects += [each for each in sends if not isinstance(each.message, kind)]
         return [each for each in sends if isinstance(each.message, kind)]
 
-    def sent(self, kind: type[T]) -> list[T]:
+    def sent[T](self, kind: type[T]) -> list[T]:
         return [each.message for each in self.sends(kind)]
 
     def receivers(self, kind: type) -> str:

@@ -154,7 +154,7 @@ class Member:
         folder: Path,
         values: ValuesInMemory,
         authority: Played,
-        others: "Members",
+        others: Members,
         names: Sequence[str] = ("Shop.test",),
     ) -> None:
         self.shown = IssuedCertificates()

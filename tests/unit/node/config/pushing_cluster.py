@@ -39,7 +39,7 @@ LABEL = cluster_label("shop")
 class Member:
     """A node's configuration file and pusher. It also fakes the other parts that they call."""
 
-    def __init__(self, name: NodeName, cluster: "Cluster", folder: Path, keys: Any = None) -> None:
+    def __init__(self, name: NodeName, cluster: Cluster, folder: Path, keys: Any = None) -> None:
         folder.mkdir(exist_ok=True)
         (folder / "node.toml").write_text(MINIMAL)
         self.name, self.cluster = name, cluster

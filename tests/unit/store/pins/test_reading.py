@@ -17,7 +17,7 @@ from tests.unit.store.pins.other_process import OtherProcess
 
 
 @pytest.fixture
-def other_process(store: LmdbPins, tmp_path: Path) -> Iterator["OtherProcess"]:
+def other_process(store: LmdbPins, tmp_path: Path) -> Iterator[OtherProcess]:
     reader = OtherProcess(tmp_path)
     yield reader
     reader.end()

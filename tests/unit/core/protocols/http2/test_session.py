@@ -87,7 +87,7 @@ class Server:
             self.session.data_to_send()
 
     @classmethod
-    def asked(cls, request: bytes) -> tuple["Server", Stream]:
+    def asked(cls, request: bytes) -> tuple[Server, Stream]:
         """One that has received a `request`, and the stream of that."""
         server = cls()
         server.session.receive_data(request)
