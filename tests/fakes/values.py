@@ -15,14 +15,13 @@ from meshlb.core.consensus.value import (
     Resolve,
     SharedValues,
     Standing,
-    T,
     Value,
     VersionedAnswer,
 )
 from meshlb.hooks import Notification
 
 
-def resolving(change: Change[T], resolve: Resolve | None) -> Change[T]:
+def resolving[T](change: Change[T], resolve: Resolve | None) -> Change[T]:
     """Return `change`, applied to the value that the stored one stands for."""
     return change if resolve is None else lambda stored: change(stored and resolve(stored))
 
@@ -84,7 +83,7 @@ class ValuesInMemory(SharedValues):
         self._is_known = not self._is_known
         return self._live(key) if self._is_known else None
 
-    def change_soon(
+    def change_soon[T](
         self,
         key: bytes,
         change: Change[T],
@@ -102,7 +101,7 @@ class ValuesInMemory(SharedValues):
 
         trio.lowlevel.current_trio_token().run_sync_soon(answer)
 
-    async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
+    async def change[T](self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         await trio.lowlevel.checkpoint()
         return self._do(key, change, since)
 
@@ -113,7 +112,7 @@ class ValuesInMemory(SharedValues):
     def _version(self, key: bytes) -> Ballot:
         return self._versions.get(key, Ballot(0, 0))
 
-    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+    def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         if since is not None and since != self._version(key):
             raise ChangedError
         present = self._live(key)
