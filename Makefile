@@ -56,7 +56,7 @@ PATHS := $(wildcard $(subst ::, ,$(subst ', ,$(subst ", ,$(filter-out -%,$(PYTES
 STANDARD_TIMEOUT := $(if $(PATHS),,--override-ini=faulthandler_timeout=420)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone costs coverage mutants gate check fmt demo bench sim beside twins outages sick protocols spellings runbooks guest kubelet bugs soak model fuzz lock deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone costs coverage mutants gate check fmt demo bench sim beside twins outages sick protocols spellings runbooks guest kubelet bugs soak model fuzz lock program deb image chart archive dist clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -318,12 +318,17 @@ fuzz: $(STAMP)
 		| xargs --max-procs=$$(nproc) -I{} sh -c '$(BIN)/python -m tests.fuzz {} --seconds $(or $(SECONDS),600) \
 			|| { echo "fuzz: found a fault in {}; its input is in tests/fuzz/found" >&2; exit 1; }'
 
-# Upgrade the libraries in requirements-dev.lock, and in the locks of the packages in docker/locks.
+# Upgrade the libraries in requirements-dev.lock, and in the locks of the packages, with their Python.
 lock:
 	PYTHON="$(PYTHON)" docker/locks/update --upgrade
+	docker/program/update-lock
 
-# Build a package for this Debian release: dist/meshlb_*.deb.
-deb:
+# Build the wheel, and build/program with its own Python. `make deb archive` does that only once.
+program:
+	docker/program/build
+
+# Build the package for Debian 12 and 13: dist/meshlb_*.deb.
+deb: program
 	docker/debian/build
 
 # Build an OCI archive of the image, without Docker: dist/meshlb-image.tar.
@@ -335,14 +340,13 @@ chart:
 	docker/manifests
 	PATH="$(CURDIR)/build/kubernetes/bin:$$PATH" helm package docker/chart --destination dist
 
-# Build the archive that brings its own Python: dist/meshlb-*-linux-*.tar.gz.
-archive:
-	PYTHON="$(PYTHON)" docker/wheels archive
-	PYTHON="$(PYTHON)" docker/archive/build
+# Build the archive for any Linux with glibc: dist/meshlb-*-linux-*.tar.gz.
+archive: program
+	docker/archive/build
 
-# Build all that people install, with checksums: package, image, chart, wheels, archive.
+# Build all that people install, with checksums: package, image, chart, wheel, archive.
 dist:
-	PYTHON="$(PYTHON)" docker/packages
+	docker/packages
 
 # Remove what make and the tests made.
 clean:

@@ -4,22 +4,28 @@
 # registry: then both come from dist/, by the stages `bootstrapped` and `given`.
 
 ARG DEBIAN=debian:12-slim
+ARG MICROMAMBA=mambaorg/micromamba:2
 
 FROM scratch AS bootstrapped
 ADD dist/debian.tar /
 
+FROM ${MICROMAMBA} AS micromamba
+
+# micromamba fetches the locked Python, so this stage needs none of Debian's.
 FROM ${DEBIAN} AS built
 RUN apt-get update && apt-get install --yes --no-install-recommends \
-    binutils gcc libc6-dev python3-dev python3-venv
+    binutils ca-certificates gcc libc6-dev
+COPY --from=micromamba /bin/micromamba /usr/local/bin/
 WORKDIR /build
-COPY pyproject.toml setup.py README.md LICENSE CHANGELOG.md UPGRADING.md ./
+COPY pyproject.toml setup.py MANIFEST.in README.md LICENSE CHANGELOG.md UPGRADING.md ./
 COPY meshlb ./meshlb
 COPY docs ./docs
 COPY protocol ./protocol
-COPY docker/components.py ./docker/
+COPY docker/components.py docker/toolchain.sh docker/wheel ./docker/
 COPY docker/debian ./docker/debian
 COPY docker/locks ./docker/locks
-RUN docker/debian/build
+COPY docker/program ./docker/program
+RUN docker/program/build && docker/debian/build
 
 FROM scratch AS given
 COPY dist/meshlb.deb /build/dist/
@@ -31,12 +37,14 @@ FROM ${DEBIAN}
 RUN groupadd --system --gid 7946 meshlb \
     && useradd --system --uid 7946 --gid meshlb --no-create-home --shell /usr/sbin/nologin meshlb \
     && install --directory --owner meshlb --group root --mode 0770 /var/lib/meshlb /run/meshlb
+# Nothing upgrades a container in place, so it needs no copy of the program in `releases`.
 RUN --mount=type=bind,from=package,source=/build/dist,target=/tmp/dist \
     --mount=type=bind,source=docker,target=/tmp/docker \
-    { [ -x /usr/bin/python3 ] || apt-get update; } \
+    { [ -d /usr/share/ca-certificates ] || apt-get update; } \
     && apt-get install --yes --no-install-recommends ca-certificates /tmp/dist/meshlb*.deb \
-    && python3 -B /tmp/docker/components.py --debian /usr/lib/meshlb/lib/python3*/site-packages \
-        > /usr/share/meshlb/image.cdx.json \
+    && rm -r /usr/lib/meshlb/releases && ln -sfn program /usr/lib/meshlb/current \
+    && /usr/lib/meshlb/current/bin/python3 -B /tmp/docker/components.py \
+        --add-debian-to /usr/share/meshlb/meshlb.cdx.json > /usr/share/meshlb/image.cdx.json \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log
 COPY docker/entrypoint.sh /usr/local/bin/entrypoint
 # A file without `data_dir` gets a folder in STATE_DIRECTORY.

@@ -69,6 +69,7 @@ def conda_packages(prefix: Path) -> Iterator[Licensed]:
         if any((prefix / file).is_file() for file in record["files"]):
             query = f"?build={record['build']}&channel=conda-forge&subdir={record['subdir']}"
             found = component(record["name"], record["version"], "conda", record["license"], query)
+            found["hashes"] = [{"alg": "SHA-256", "content": record["sha256"]}]
             unpacked = Path(record["extracted_package_dir"])
             texts = [file for file in unpacked.glob("*/licenses/**/*") if file.is_file()]
             if record["license"].startswith("GPL-3.0"):  # GCC's libraries have only the exception.
@@ -97,17 +98,27 @@ def licence_texts(found: list[Licensed]) -> Iterator[str]:
         yield from (file.read_text("utf-8", "replace") for file in sorted(files))
 
 
+def listed_components(path: Path) -> Iterator[Licensed]:
+    """Yield the components of a list that this script has printed, including meshlb."""
+    document = json.loads(path.read_bytes())
+    for each in (document["metadata"]["component"], *document["components"]):
+        yield each, []
+
+
 def main() -> None:
     """Print the list."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("packages", type=Path, help="the folder in which meshlb is installed")
+    source = parser.add_mutually_exclusive_group(required=True)
+    source.add_argument("packages", type=Path, nargs="?", help="the folder that has meshlb")
+    source.add_argument("--add-debian-to", type=Path, help="add this system's packages to a list")
     parser.add_argument("--conda", type=Path, help="also list this conda environment")
-    parser.add_argument("--debian", action="store_true", help="also list this system's packages")
     parser.add_argument("--licences", type=Path, help="write the licence texts to this file")
     options = parser.parse_args()
-    found = list(python_packages(options.packages))
+    if options.add_debian_to:
+        found = [*listed_components(options.add_debian_to), *debian_packages()]
+    else:
+        found = list(python_packages(options.packages))
     found += conda_packages(options.conda) if options.conda else ()
-    found += debian_packages() if options.debian else ()
     found.sort(key=lambda each: each[0]["purl"])
     meshlb = next((each for each, _ in found if each["name"] == "meshlb"), None)
     if meshlb is None:

@@ -41,7 +41,7 @@ def test_the_image_is_built_from_a_pinned_base_and_runs_unprivileged() -> None:
     assert bases[-1] == ("${DEBIAN}", "")
     # `make image` has the package given, and Docker builds it.
     assert dict(map(reversed, bases))["package"] == "built"
-    assert {base for base, _ in bases} == {"scratch", "${DEBIAN}", "built"}
+    assert {base for base, _ in bases} == {"scratch", "${DEBIAN}", "${MICROMAMBA}", "built"}
     assert [argument for name, argument in instructions() if name == "USER"] == ["meshlb"]
 
 
@@ -59,7 +59,8 @@ def test_everything_that_the_image_copies_exists_and_is_not_ignored() -> None:
         line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line[:1] == "!"
     }
     for name, argument in instructions():
-        if name == "COPY" and not argument.startswith("dist/"):  # That is of `make image`.
+        # dist/ is only for `make image`, and `--from` copies out of another stage.
+        if name == "COPY" and not argument.startswith(("dist/", "--from=")):
             for source in shlex.split(argument)[:-1]:
                 assert (ROOT / source).exists(), source
                 assert source.removeprefix("./") in kept

@@ -8,7 +8,6 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.ci import commands, journal
@@ -143,18 +142,12 @@ class Runner:
         self.status_of(".ci/redis-source", on_line=on_line)
 
     def packages(self) -> None:
-        if not (shutil.which("dpkg-deb") and shutil.which("strip")):
-            raise CannotRunError("dpkg-deb or strip is not installed")
-        self.call("make", "deb")
-        with ThreadPoolExecutor(1) as background:
-            image = background.submit(self.status_of, "make", "image")
-            if has_micromamba := shutil.which("micromamba"):
-                self.call("make", "archive")
-        if image.result():
+        if not all(map(shutil.which, ("dpkg-deb", "strip", "micromamba"))):
+            raise CannotRunError("dpkg-deb, strip or micromamba is not installed")
+        self.call("make", "--jobs=2", "deb", "archive")
+        if self.status_of("make", "image"):
             Path("dist/meshlb-image.tar").unlink(missing_ok=True)  # It has an earlier program.
             raise CannotRunError("`make image` has failed; it needs root, buildah and a mirror")
-        if not has_micromamba:
-            raise CannotRunError("the archive needs micromamba")
 
     def newest_python(self) -> None:
         self.call(".ci/newest-python")

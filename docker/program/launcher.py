@@ -1,4 +1,4 @@
-"""The command `meshlb` of the archive. `install` adds the first line, which names its Python."""
+"""The command `meshlb` of all packages. Each package adds the first line, which names its Python."""
 
 import os
 
@@ -10,7 +10,7 @@ CA_BUNDLES = (
     "/etc/ssl/ca-bundle.pem",  # SUSE
     "/etc/ssl/cert.pem",
 )
-"""The places where systems keep their trusted authorities, which the archive's OpenSSL lacks."""
+"""The places where systems keep their trusted authorities, which the bundled OpenSSL lacks."""
 
 if bundle := next(filter(os.path.isfile, CA_BUNDLES), None):
     os.environ.setdefault("SSL_CERT_FILE", bundle)
