@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, Change, Resolve, T, Value
+from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, Change, Resolve, Value
 from meshlb.errors import NoMajorityError, StoreFullError, ValuesError
 from meshlb.redis.clients.connection import READ_AHEAD_BYTES_MAX
 from meshlb.redis.clients.pipeline import READS_IN_FLIGHT_MAX
@@ -30,7 +30,7 @@ class SlowValues(ValuesInMemory):
     def read_locally(self, key: bytes) -> Value | None:
         return None
 
-    def change_soon(
+    def change_soon[T](
         self,
         key: bytes,
         change: Change[T],
@@ -202,7 +202,7 @@ async def test_an_error_of_one_request_undoes_no_other_one() -> None:
 
 async def test_a_write_that_a_full_store_refuses_fails_no_other_request_on_its_key() -> None:
     class Full(ValuesInMemory):
-        def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+        def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
             value, _ = change(self._live(key))
             if value is not None and len(value.data) > 100:
                 raise StoreFullError
@@ -281,7 +281,7 @@ async def test_pipelines_that_change_the_same_keys_lose_no_change() -> None:
 
 async def test_without_a_majority_each_request_is_told_so() -> None:
     class Alone(ValuesInMemory):
-        def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+        def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
             raise NoMajorityError("too few members answer; nothing was changed")
 
     async with serving(values=Alone()) as address, connected(address) as client:

@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.core.consensus.value import Ballot, Change, Standing, T, Value
+from meshlb.core.consensus.value import Ballot, Change, Standing, Value
 from meshlb.redis.keys import attempts, elements, list_items, parts
 from meshlb.redis.keys.document import SetMembers, decode, decode_part, encode
 from meshlb.redis.keys.elements import INLINE_BYTES_MAX, PART_LIST_ENTRY_BYTES, PARTS_MAX
@@ -292,7 +292,7 @@ class Counting(ValuesInMemory):
 
     asked = 0
 
-    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+    def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         self.asked += 1
         return super()._do(key, change, since)
 
