@@ -282,7 +282,7 @@ spellings: $(STAMP)
 # Type the manual's runbooks on three machines under traffic, as root: SEED=7, or SEEDS=5;
 # ONLY='theft Replace'. BY_HAND=1: type them yourself.
 runbooks: $(STAMP)
-	@find dist/meshlb_*.deb -newer docker/locks/requirements.txt 2>/dev/null | grep -q . || $(MAKE) deb
+	@find dist/meshlb_*.deb -newer docker/locks/requirements.txt -newer docker/program/linux-64.lock 2>/dev/null | grep -q . || $(MAKE) deb
 	$(BIN)/python -m tests.peers.runbooks $(ONLY) --seed $(or $(SEED),0) --seeds $(or $(SEEDS),1) $(if $(BY_HAND),--by-hand)
 
 # Boot Debian under QEMU, then install, upgrade and reset it, as root: ONLY='boot transfers'.

@@ -37,8 +37,9 @@ def main() -> None:
     else:
         gc.set_threshold(GC_THRESHOLD)
         atexit.register(gc.freeze)  # Python would search all modules for garbage as it exits.
-    from meshlb.cli.fips_mode import why_unusable
+    from meshlb.cli.fips_mode import ignore_unusable_policy, why_unusable
 
+    ignore_unusable_policy()
     if reason := why_unusable():
         sys.exit(f"meshlb: {reason}")
     from meshlb.cli.commands import main as run_command

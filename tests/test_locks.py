@@ -103,3 +103,15 @@ def test_the_build_gets_what_pyproject_asks_for() -> None:
     needed = set(map(Requirement, PYPROJECT["build-system"]["requires"]))
     versions = locked_versions(LOCKS / "build-requirements.txt", {})
     assert unsatisfied(needed, versions) == [], ADVICE
+
+
+def test_both_processors_get_the_same_python_and_openssl_by_hash() -> None:
+    versions = []
+    for platform in ("linux-64", "linux-aarch64"):
+        lines = entries(ROOT / "docker" / "program" / f"{platform}.lock")
+        pinned = re.compile(rf"({platform}|noarch)/[\w.+-]+#[0-9a-f]{{64}}")
+        assert [line for line in lines if not pinned.fullmatch(line)] == []
+        versions.append(dict(re.findall(r"/(python|openssl)-([0-9.]+)-", "\n".join(lines))))
+    assert versions[0] == versions[1]
+    assert versions[0].keys() == {"python", "openssl"}
+    assert versions[0]["python"].startswith(f"{(ROOT / '.python-version').read_text().strip()}.")

@@ -64,3 +64,15 @@ jobs:
         timeout-minutes: 5
       - name: Check that make has not replaced trio
         run: .venv/bin/pip freeze | grep '^trio==' | diff "$RUNNER_TEMP/trio" -
+
+  # The packages bring their own Python and OpenSSL, so a fix of either needs a new lock.
+  newest-openssl:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - run: docker/program/update-lock --check

@@ -1,4 +1,6 @@
-"""`meshlb help` and `meshlb version`, which print the same as `--help` and `--version`."""
+"""`meshlb help` and `meshlb version`, which are like `--help` and `--version`."""
+
+import sys
 
 import click
 
@@ -14,7 +16,11 @@ def version_line() -> str:
 @click.command()
 def version() -> None:
     """Show the version of this program."""
+    import ssl
+
     click.echo(version_line())
+    # `--version` stays one line, because a running node parses it before an upgrade.
+    click.echo(f"Python {sys.version.split()[0]}, {ssl.OPENSSL_VERSION}")
 
 
 @click.command("help")

@@ -1,7 +1,52 @@
-"""Finds out whether FIPS mode keeps meshlb from running.
+"""Lets meshlb run in FIPS mode where it can, and says that it does not comply.
 
 Many modules of meshlb compute hashes while they are imported, so this one imports none of them.
 """
+
+import os
+import sys
+
+IGNORED_VARIABLE = "MESHLB_OPENSSL_CONF_IGNORED"
+"""The environment variable that tells a process why `OPENSSL_CONF` names an empty file."""
+
+KERNEL_FLAG = "/proc/sys/crypto/fips_enabled"
+
+REMEDY = "if you have to comply with FIPS, do not run meshlb on this machine"
+
+
+def ignore_unusable_policy() -> None:
+    """Run this program again without `openssl.cnf`, if that file leaves OpenSSL no algorithms.
+
+    In FIPS mode the file allows only the FIPS provider, which the packages' OpenSSL does not have.
+    OpenSSL reads the file once in a process, so only a new process can ignore it.
+    """
+    if IGNORED_VARIABLE in os.environ:
+        return
+    try:
+        import _hashlib  # noqa: F401 - Python cannot load this module if OpenSSL refuses HMAC
+    except ImportError:
+        environment = {**os.environ, "OPENSSL_CONF": os.devnull, IGNORED_VARIABLE: "1"}
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
+
+
+def compliance_warnings() -> list[str]:
+    """Return a warning if the kernel or OpenSSL's configuration is in FIPS mode."""
+    if IGNORED_VARIABLE in os.environ:
+        return [
+            "meshlb is not FIPS compliant; it ignores all of openssl.cnf, because that file allows"
+            " none of its algorithms, as in FIPS mode"
+        ]
+    if _may_be_fips_mode() or _is_kernel_in_fips_mode():
+        return ["this machine is in FIPS mode, but meshlb is not FIPS compliant"]
+    return []
+
+
+def _is_kernel_in_fips_mode() -> bool:
+    try:
+        with open(KERNEL_FLAG, "rb") as flag:
+            return flag.read().strip() == b"1"
+    except OSError:  # The kernel was built without that mode.
+        return False
 
 
 def why_unusable() -> str:
@@ -23,8 +68,8 @@ def why_unusable() -> str:
     except Exception:  # Each vendor's FIPS patches raise different errors.
         return (
             f"this Python refuses {algorithm}, as it does in FIPS mode. meshlb needs it, and is not"
-            " FIPS compliant; run it on a machine without that mode, or install its archive, which"
-            " ignores the mode"
+            " FIPS compliant; run it on a machine without that mode, or install one of its"
+            " packages, which bring their own Python"
         )
     return ""
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 import click
 
+from meshlb.cli import fips_mode
 from meshlb.cli.exit_codes import NodeRefusedError, echo, print_error
 from meshlb.errors import ConfigError, MeshlbError, first_of
 
@@ -69,6 +70,8 @@ def run(config: Path, log_level: str, log_format: str) -> None:
     log_output.configure(level=log_level, form=log_format)
     for warning in advice.exposed_secrets(settings, config):
         log.warning("secret file is readable by all users", file=warning)
+    for warning in fips_mode.compliance_warnings():
+        log.warning("meshlb is not FIPS compliant", warning=warning)
     if not native.is_installed():
         log.warning(
             "the compiled part is not installed: requests take about twice the CPU",
@@ -158,6 +161,7 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
         *advice.certificate_expiry_warnings(settings, utc_now()),
         *(f"{warning}; {remedy}" for warning, remedy in address_warnings(settings)),
         *ignored_variables(settings.listeners),
+        *fips_mode.compliance_warnings(),
     ):
         echo(f"meshlb: warning: {warning}", err=True)
     click.echo(f"{config}: good")

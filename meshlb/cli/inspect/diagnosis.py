@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from meshlb import native
+from meshlb.cli import fips_mode
 from meshlb.cli.inspect import health
 from meshlb.cli.setup.new_node import has_systemd_unit
 from meshlb.config import Settings, advice
@@ -114,6 +115,8 @@ def run_all_checks(settings: Settings, config: Path, responses: NodeResponses) -
     if settings.node.data_dir is not None:
         yield from check_disk(settings.node.data_dir, may_be_volatile=settings.node.ephemeral)
     yield from check_clock()
+    for warning in fips_mode.compliance_warnings():
+        yield doctor_finding(warning, fips_mode.REMEDY)
     yield from check_rotated_secret(settings, config, responses.keys)
 
     # If the node has peers and all voters (the members that count towards the majority) are alive,
@@ -253,8 +256,8 @@ def check_openssl_access(settings: Settings, status: StatusView) -> Iterator[Fin
         cost += ", and TLS sessions resume only where they began"
     yield doctor_finding(
         f"{python} hides OpenSSL's functions, so {cost} ({reason})",
-        "install meshlb with a Python that uses the system's OpenSSL 3, such as Debian's"
-        " /usr/bin/python3 (with uv: `--python /usr/bin/python3`), then restart the node",
+        "install meshlb's Debian package or its archive, which bring a suitable Python, then"
+        " restart the node",
     )
 
 

@@ -1,5 +1,6 @@
-"""The Debian package that `make deb` has built, and later versions of it."""
+"""The Debian package that `make deb` has built, later versions of it, and the last release's."""
 
+import fcntl
 import shutil
 import subprocess
 import tempfile
@@ -8,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.own_network import machine_network
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import REPOSITORY
+from tests.peers.harness.history import LATEST_RELEASE, RELEASES, with_bytecode
 
 
 def shipped_package() -> Path:
@@ -23,17 +26,41 @@ def shipped_package() -> Path:
 
 def built_package() -> Path:
     """Return the same package without compression, which costs seconds at each installation."""
-    require("ar", "xz")
     shipped = shipped_package()
     plain = REPOSITORY / "build" / "uncompressed.deb"
     if not plain.exists() or plain.stat().st_mtime_ns != shipped.stat().st_mtime_ns:
-        plain.parent.mkdir(exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=plain.parent) as folder:
-            script = 'ar x "$0"; xz -d *.xz; ar rc new debian-binary control.tar data.tar'
-            subprocess.run(["sh", "-ec", script, shipped], cwd=folder, check=True)
-            shutil.copystat(shipped, f"{folder}/new")
-            Path(folder, "new").replace(plain)
+        _decompress(shipped, plain)
     return plain
+
+
+def released_package() -> Path:
+    """Return the last release's package, as its own script builds it; the first call takes minutes.
+
+    Call this outside of a test's network, because the script downloads libraries.
+    """
+    require("dpkg-deb", "gcc", "strip", "/usr/bin/python3-config")
+    source = with_bytecode(RELEASES[LATEST_RELEASE])
+    plain = REPOSITORY / "build" / f"meshlb_{LATEST_RELEASE}.deb"
+    plain.parent.mkdir(exist_ok=True)
+    with plain.with_suffix(".lock").open("w") as one_at_a_time:
+        fcntl.flock(one_at_a_time, fcntl.LOCK_EX)
+        if not plain.exists():
+            with tempfile.TemporaryDirectory() as folder, machine_network():
+                copy = Path(folder, "source")
+                shutil.copytree(source, copy, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
+                subprocess.run([copy / "docker/debian/build"], check=True)
+                _decompress(next(copy.glob("dist/*.deb")), plain)
+    return plain
+
+
+def _decompress(package: Path, target: Path) -> None:
+    require("ar", "xz")
+    target.parent.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=target.parent) as folder:
+        script = 'ar x "$0"; xz -d *.xz; ar rc new debian-binary control.tar data.tar'
+        subprocess.run(["sh", "-ec", script, package], cwd=folder, check=True)
+        shutil.copystat(package, f"{folder}/new")
+        Path(folder, "new").replace(target)
 
 
 def later_version(
@@ -42,7 +69,7 @@ def later_version(
     """The package as a later `version`; `change` gets the folder of its program."""
     content = folder / version
     subprocess.run(["dpkg-deb", "--raw-extract", package, content], check=True)
-    (program,) = content.glob("usr/lib/meshlb/lib/python3*/site-packages/meshlb")
+    (program,) = content.glob("usr/lib/meshlb/program/lib/python3*/site-packages/meshlb")
     (program / "_revision.py").write_text(f'REVISION = "{version}"\n')
     change(program)
     control = content / "DEBIAN/control"

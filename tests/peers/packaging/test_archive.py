@@ -67,8 +67,12 @@ def test_the_installer_changes_nothing_unless_the_archive_and_the_place_are_good
 
     listed = json.loads((release / "meshlb.cdx.json").read_text())["components"]
     names = {each["name"] for each in listed}
-    assert {"python", "openssl", "libstdcxx", "trio", "zstandard"} <= names
+    assert {"python", "openssl", "libstdcxx", "trio", "zstd"} <= names
     assert not {"pip", "readline", "tk"} & names
+    locks = "".join(lock.read_text() for lock in REPOSITORY.glob("docker/program/*.lock"))
+    for each in (each for each in listed if each["name"] in ("python", "openssl")):
+        assert f"#{each['hashes'][0]['content']}\n" in locks
+        assert f" {each['version']}" in run(prefix / "bin/meshlb", "version").stdout
     assert "PYTHON SOFTWARE FOUNDATION LICENSE" in (release / "LICENSES.txt").read_text()
     assert (release / "docs/troubleshooting.md").is_file()
     # No node needs SQLite, but a copy from Redis does.

@@ -4,7 +4,7 @@ import asyncio
 import json
 import os
 import re
-import shutil
+import socket
 import ssl
 import subprocess
 import time
@@ -12,23 +12,73 @@ from base64 import b64decode
 from pathlib import Path
 
 import pytest
+from redis import Redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 from meshlb.admin.commands.invitations import TOKEN_LIFETIME_S, invite
 from meshlb.version import version_at
+from tests.fakes.certificates import Authority
 from tests.peers.harness import backends
 from tests.peers.harness.child import REPOSITORY, wait_until
-from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.http import Connection, fetch
 from tests.peers.harness.lasting import STAYING, LastingSite, clients_of
 from tests.peers.harness.live import HANDSHAKE, eventually, live, more
 from tests.peers.harness.machine import Machine
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.network import Network
-from tests.peers.harness.package import built_package, later_version, shipped_package
+from tests.peers.harness.package import (
+    built_package,
+    later_version,
+    released_package,
+    shipped_package,
+)
 
 FLOATING = "10.77.0.101"
 COME_BACK = 1012
 README = REPOSITORY / "README.md"
+
+AES_128_POLICY = """
+config_diagnostics = 1
+openssl_conf = init
+[init]
+providers = providers
+ssl_conf = ssl
+[providers]
+default = active
+legacy = active
+[active]
+activate = 1
+[ssl]
+system_default = policy
+[policy]
+Ciphersuites = TLS_AES_128_GCM_SHA256
+"""
+FIPS_POLICY = """
+config_diagnostics = 1
+openssl_conf = init
+[init]
+providers = providers
+alg_section = algorithms
+[providers]
+fips = active
+base = active
+[active]
+activate = 1
+[algorithms]
+default_properties = fips=yes
+"""
+FIPS_KERNEL = """
+mount -t tmpfs tmpfs /proc/sys
+mkdir /proc/sys/crypto
+echo 1 > /proc/sys/crypto/fips_enabled
+exec "$@"
+"""
+VERIFYING_CLIENT = """
+import socket, ssl
+plain = socket.create_connection(("127.0.0.1", 80))
+ssl.create_default_context().wrap_socket(plain, server_hostname="localhost")
+"""
 
 
 @pytest.fixture
@@ -101,6 +151,8 @@ def test_200_websockets_and_all_requests_outlast_what_apt_and_dpkg_do_to_the_pro
     with network.host().entered():
         asyncio.run(scenario())
     assert version_at("1.2") in machine.meshlb("status")
+    # Four were installed. The previous one stays if its process had not ended yet.
+    assert len(machine.says("ls", "/usr/lib/meshlb/releases").split()) <= 2
 
     third = main_process(machine)
     machine.says("systemctl", "kill", "--kill-whom=main", "--signal=KILL", "meshlb")
@@ -143,16 +195,13 @@ def test_encrypted_connections_outlast_apt_and_end_with_the_unit(
 def test_a_file_of_0_10_0_that_lacks_a_line_stops_the_upgrade_before_anything_is_replaced(
     network: Network, tmp_path: Path, state: str
 ) -> None:
-    def as_released(program: Path) -> None:
-        shutil.rmtree(program)
-        extract(RELEASES["0.10.0"], program.parent, "meshlb")
-
+    released = released_package()
     machine = Machine("lb-1", network.host(), tmp_path / "lb-1")
     machine.boot()
-    install(machine, later_version(built_package(), tmp_path, "0.10.0", as_released))
+    install(machine, released)
     machine.says("meshlb", "init", "--backend=127.0.0.1:9")
     listener = "[[listener]]\nproxy_protocol = true"
-    configure(machine, ("[[listener]]", listener))
+    configure(machine, ("[[listener]]", listener), ("[node]", '[node]\nkernel_relay = "off"'))
 
     def version_after_a_boot() -> str:
         machine.says("sh", "-ec", "systemctl stop meshlb; rm -rf /run/meshlb*")
@@ -170,14 +219,113 @@ def test_a_file_of_0_10_0_that_lacks_a_line_stops_the_upgrade_before_anything_is
     refused = upgrade()
     assert refused.returncode != 0
     assert re.search(r"node.toml: line \d+: .*`proxy_protocol_from = ", refused.stdout), refused
+    assert re.search(r"node.toml: line \d+: .*kernel_relay", refused.stdout), refused
     assert "install ok installed" in machine.says("dpkg", "--status", "meshlb")
     assert version_after_a_boot() == "0.10.0"
 
+    configure(machine, ('kernel_relay = "off"', ""))
     configure(machine, (listener, f'{listener}\n#0.11: proxy_protocol_from = ["10.0.0.0/8"]'))
     assert version_after_a_boot() == "0.10.0"
     done = upgrade()
     assert done.returncode == 0, done
     assert version_after_a_boot() != "0.10.0"
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_clients_outlast_the_upgrade_from_the_package_of_0_10_0_and_the_way_back(
+    network: Network, tmp_path: Path, workers: int
+) -> None:
+    released, new = released_package(), built_package()
+    machine = Machine("lb-1", network.host(), tmp_path / "lb-1")
+    machine.boot()
+    address = machine.host.address
+    origin = backends.python_backend("mirror", "s1", tmp_path, "--host", address)
+    origin.place = machine.host
+    backends.start([origin])
+    install(machine, released)
+    machine.says("meshlb", "init", f"--backend={address}:{origin.port}")
+    config = machine.says("cat", "/etc/meshlb/node.toml")
+    changed = re.sub(r"(?m)^workers = .*\n", "", config) + '\n[redis]\nbind = "127.0.0.1:6379"\n'
+    configure(machine, (config, changed), ("[node]", f"[node]\nworkers = {workers}"))
+    machine.says("systemctl", "restart", "meshlb")
+    with machine.host.entered():
+        redis = Redis(retry=Retry(NoBackoff(), 0), single_connection_client=True)
+        redis.client_setname("first")  # A new connection would have no name.
+
+    def interpreter() -> str:
+        return machine.says("readlink", f"/proc/{main_process(machine)}/exe")
+
+    def switch_to(package: Path, mode: str) -> None:
+        before = main_process(machine)
+        machine.put(package, "/srv/next.deb")
+        apt = "apt-get", "install", "--yes", "--allow-downgrades", "/srv/next.deb"
+        machine.says("env", f"MESHLB_UPGRADE={mode}", *apt)
+        if mode == "later":
+            assert main_process(machine) == before
+            # This process runs its first script, in a new child of its own Python.
+            assert redis.eval("return 6 * 7", 0) == 42
+            machine.meshlb("upgrade --all")
+        wait_until(lambda: main_process(machine) != before, "systemd knows the new process")
+        assert redis.client_getname() == "first"
+        assert interpreter().startswith("/usr/lib/meshlb/" if package == new else "/usr/bin/")
+
+    async def scenario() -> None:
+        async with live((address, 80), newcomers=True, sockets=20) as going:
+            for mode in ("now", "later"):
+                await asyncio.to_thread(switch_to, new, mode)
+                await more(going, ["s1"])
+                await asyncio.to_thread(machine.meshlb, "upgrade --check-for 0.10.0")
+                await asyncio.to_thread(switch_to, released, mode)
+                await more(going, ["s1"])
+
+    with redis, network.host().entered():
+        asyncio.run(scenario())
+    assert json.loads(machine.meshlb("status --json"))["version"] == "0.10.0"
+    machine.says("apt-get", "remove", "--yes", "meshlb")
+    assert not machine.tries("test", "-e", "/usr/lib/meshlb")
+
+
+def test_the_node_follows_debians_cas_and_policy_and_runs_in_fips_mode(
+    machine: Machine, tmp_path: Path
+) -> None:
+    authority = Authority(tmp_path)
+    files = authority.sign("localhost")
+    for file, name in (files.cert, "site.pem"), (files.key, "site.key"):
+        machine.put(file, f"/etc/meshlb/{name}")
+    tls = 'tls = { cert = "site.pem", key = "site.key" }'
+    configure(machine, ('"0.0.0.0:80"', f'"0.0.0.0:80"\n{tls}'), ("[node]", "[node]\nworkers = 1"))
+
+    def cipher_with(policy: str) -> str:
+        machine.says("tee", "/usr/lib/ssl/openssl.cnf", text=policy)
+        machine.says("systemctl", "restart", "meshlb")
+        context = ssl.create_default_context(cafile=authority.ca)
+        with (
+            machine.host.entered(),
+            socket.create_connection(("127.0.0.1", 80)) as plain,
+            context.wrap_socket(plain, server_hostname="localhost") as client,
+        ):
+            return client.cipher()[0]
+
+    assert cipher_with(AES_128_POLICY) == "TLS_AES_128_GCM_SHA256"
+    assert "FIPS" not in machine.output() + machine.execute("meshlb", "doctor").stdout
+
+    # The CA is only in the folder of single certificates, which SSL_CERT_FILE does not cover.
+    connect = "/usr/lib/meshlb/current/bin/python3", "-c", VERIFYING_CLIENT
+    assert "CERTIFICATE_VERIFY_FAILED" in machine.execute(*connect).stderr
+    machine.put(authority.ca, "/etc/ssl/certs/ours.pem")
+    machine.says("openssl", "rehash", "/etc/ssl/certs")
+    machine.says(*connect)
+
+    check = "meshlb", "check", "/etc/meshlb/node.toml"
+    in_fips_kernel = "unshare", "--mount", "sh", "-ec", FIPS_KERNEL, "sh"
+    assert "this machine is in FIPS mode" in machine.execute(*in_fips_kernel, *check).stderr
+
+    assert cipher_with(FIPS_POLICY).startswith("TLS_")
+    done = machine.execute(*check)
+    assert done.returncode == 0
+    for text in done.stderr, machine.execute("meshlb", "doctor").stdout, machine.output():
+        assert "not FIPS compliant" in text
+    machine.meshlb("upgrade")
 
 
 def test_the_unit_has_all_rights_that_a_node_needs(network: Network, machine: Machine) -> None:
@@ -198,7 +346,8 @@ def test_a_frozen_node_is_restarted_also_after_an_upgrade(
     assert "=40s" in machine.says(*timeout)
 
     # A downgrade, to a program that introduces itself as 0.6.0 does.
-    (module,) = machine.path("/usr/lib/meshlb/lib").glob("*/*/meshlb/node/upgrade/upgrading.py")
+    release = machine.path(machine.says("readlink", "/usr/lib/meshlb/current").strip())
+    (module,) = release.glob("lib/*/*/meshlb/node/upgrade/upgrading.py")
     for bytecode in module.parent.glob("__pycache__/upgrading.*"):
         bytecode.unlink()
     source, started = module.read_text(), main_process(machine)

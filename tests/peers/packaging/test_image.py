@@ -44,6 +44,12 @@ def root(tmp_path: Path):
 def test_the_image_runs_a_node_that_answers_and_leaves(root: Path, tmp_path: Path) -> None:
     image = unpacked(root)
     assert image["User"] == "meshlb"
+    listed = json.loads((root / "usr/share/meshlb/image.cdx.json").read_text())["components"]
+    kinds = {each["purl"].partition("@")[0] for each in listed}
+    assert {"pkg:conda/python", "pkg:conda/openssl", "pkg:deb/debian/libc6"} <= kinds
+    assert not (root / "usr/bin/python3").exists()
+    policy = ["chroot", root, "test", "-f", "/usr/lib/meshlb/current/ssl/openssl.cnf"]
+    subprocess.run(policy, check=True)
     with Network() as network:
         host = network.host()
         origin = backends.python_backend("mirror", "s1", tmp_path, "--host", host.address)

@@ -60,8 +60,6 @@ def packages(
         subprocess.run(["chmod", "-R", "a+rX", program.parent], check=True)
         version = program / "version.py"
         version.write_text(f'{version.read_text()}\nNEXT_RELEASE = "{release}"\n')
-        for script in ("preinst", "postinst", "prerm", "postrm"):
-            shutil.copyfile(source / "docker/debian" / script, folder / release / "DEBIAN" / script)
 
     folder.mkdir()
     try:

@@ -130,16 +130,17 @@ def test_a_policy_that_leaves_nothing_is_an_error_of_the_configuration(config: P
     assert "this machine's policy allows none" in done.stderr
 
 
-@pytest.mark.parametrize(
-    ("policy", "patch"),
-    [
-        ("", "import hashlib; hashlib.blake2b = lambda data=b'': None"),
-        ("openssl_conf = a\n[a]\nalg_section = b\n[b]\ndefault_properties = fips=yes", "pass"),
-    ],
-    ids=["Red Hat's hashlib", "OpenSSL"],
-)
-def test_fips_mode_gets_one_line(config: Path, policy: str, patch: str) -> None:
-    program = f"{patch}; from meshlb.__main__ import main; main()"
-    done = python(config.parent, policy, "-c", program, "check", config)
+def test_a_python_that_refuses_blake2_in_fips_mode_gets_one_line(config: Path) -> None:
+    as_red_hat = "import hashlib; hashlib.blake2b = lambda data=b'': None"
+    program = f"{as_red_hat}; from meshlb.__main__ import main; main()"
+    done = python(config.parent, "", "-c", program, "check", config)
     assert (done.returncode, len(done.stderr.splitlines())) == (1, 1), done.stderr
     assert "FIPS mode" in done.stderr
+
+
+def test_a_policy_of_fips_mode_is_ignored_with_a_warning(config: Path) -> None:
+    policy = "openssl_conf = a\n[a]\nalg_section = b\n[b]\ndefault_properties = fips=yes"
+    done = python(config.parent, policy, "-m", "meshlb", "check", config)
+    assert done.returncode == 0, done.stderr
+    assert "not FIPS compliant; it ignores all of openssl.cnf" in done.stderr
+    assert "FIPS" not in python(config.parent, "", "-m", "meshlb", "check", config).stderr
