@@ -1,4 +1,4 @@
-"""The command `meshlb` of all packages. Each package adds the first line, which names its Python."""
+"""The command `meshlb` of all packages. Each adds the first line, which names its Python."""
 
 import os
 
