@@ -267,7 +267,7 @@ def test_clients_outlast_the_upgrade_from_the_package_of_0_10_0_and_the_way_back
             machine.meshlb("upgrade --all")
         wait_until(lambda: main_process(machine) != before, "systemd knows the new process")
         assert redis.client_getname() == "first"
-        assert interpreter().startswith("/usr/lib/meshlb/" if package == new else "/usr/bin/")
+        assert ("/usr/lib/meshlb/" if package == new else "/usr/bin/python3") in interpreter()
 
     async def scenario() -> None:
         async with live((address, 80), newcomers=True, sockets=20) as going:
