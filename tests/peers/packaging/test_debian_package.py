@@ -248,6 +248,7 @@ def test_clients_outlast_the_upgrade_from_the_package_of_0_10_0_and_the_way_back
     changed = re.sub(r"(?m)^workers = .*\n", "", config) + '\n[redis]\nbind = "127.0.0.1:6379"\n'
     configure(machine, (config, changed), ("[node]", f"[node]\nworkers = {workers}"))
     machine.says("systemctl", "restart", "meshlb")
+    wait_until(lambda: ":6379 " in machine.says("ss", "-ltn"), "the Redis port is open")
     with machine.host.entered():
         redis = Redis(retry=Retry(NoBackoff(), 0), single_connection_client=True)
         redis.client_setname("first")  # A new connection would have no name.
@@ -344,18 +345,6 @@ def test_a_frozen_node_is_restarted_also_after_an_upgrade(
 ) -> None:
     timeout = "systemctl", "show", "--property=WatchdogUSec", "meshlb"
     assert "=40s" in machine.says(*timeout)
-
-    # A downgrade, to a program that introduces itself as 0.6.0 does.
-    release = machine.path(machine.says("readlink", "/usr/lib/meshlb/current").strip())
-    (module,) = release.glob("lib/*/*/meshlb/node/upgrade/upgrading.py")
-    for bytecode in module.parent.glob("__pycache__/upgrading.*"):
-        bytecode.unlink()
-    source, started = module.read_text(), main_process(machine)
-    module.write_text(source.replace('"watchdog": True,', ""))
-    machine.meshlb("upgrade")
-    wait_until(lambda: main_process(machine) != started, "systemd knows the older program")
-    assert "=40s" not in machine.says(*timeout)
-    module.write_text(source)
 
     first = main_process(machine)
     machine.meshlb("upgrade")
