@@ -16,10 +16,12 @@ NATIVE_FILES := $(shell find meshlb/proxy/native -name '*.[ch]')
 ANALYSED_FILES := $(filter %.c,$(NATIVE_FILES)) tests/native/hooks.c
 C_FILES := $(NATIVE_FILES) tests/native/hooks.c tests/gate/lockstep.c $(wildcard tests/bench/*.[ch])
 
-# `make PYTHON=/path/to/python` overrides it.
-PYTHON ?= $(shell for candidate in python3.15 python3; do \
-	$$candidate -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null \
-		&& { command -v $$candidate; break; }; done)
+IS_NEW_ENOUGH := -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null
+
+# `make PYTHON=/path/to/python` overrides it. `.ci/python` fetches the last one.
+PYTHON ?= $(shell for candidate in python3.15 python3 "$(CURDIR)/build/python-3.15/bin/python"; do \
+	"$$candidate" $(IS_NEW_ENOUGH) \
+		&& { command -v "$$candidate"; break; }; done)
 
 # How long the demo runs: until Ctrl-C in a terminal, half a minute in a pipe or in CI.
 DEMO_SECONDS ?=
@@ -40,9 +42,6 @@ BENCH_ARGS ?=
 
 # Tests at a time. The default is one to three for each core, because real processes mostly wait.
 JOBS ?=
-
-# `ANALYSE=no` leaves out mypy and clang-tidy, whose locked versions find the same on any machine.
-ANALYSE ?= yes
 
 # Extra arguments for pytest, as in `make test PYTEST_ARGS='-x tests/unit'`. Paths replace the tiers.
 PYTEST_ARGS ?=
@@ -77,7 +76,8 @@ PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --no-compi
 install = exec 9< Makefile; flock 9; \
 	test ! -e $(INSTALLING) && \
 		(for each in $(filter-out $(INSTALLING),$^); do test $@ -nt $$each || exit 1; done) && exit 0; \
-	test -x $(BIN)/pip && test ! -e $(INSTALLING) || "$(PYTHON)" -m venv --clear $(VENV) || exit 1; \
+	test -x $(BIN)/pip && test ! -e $(INSTALLING) && $(BIN)/python $(IS_NEW_ENOUGH) \
+		|| "$(PYTHON)" -m venv --clear $(VENV) || exit 1; \
 	touch $(INSTALLING); trap 'exit 130' INT TERM HUP; $(1); status=$$?; rm -f $(INSTALLING); \
 	test $$status -ne 0 || touch $@; exit $$status
 
@@ -90,10 +90,15 @@ $(SAMPLE_STAMP): $(RUNTIME_STAMP) Makefile
 
 # Two installations at once halve the wait: pip spends it on one core.
 $(RUNTIME_STAMP): requirements-dev.lock pyproject.toml setup.py $(NATIVE_FILES) $(wildcard $(INSTALLING))
-	@test -n "$(PYTHON)" || { echo "meshlb needs Python 3.15 or newer; none was found" >&2; exit 1; }
+	@"$(PYTHON)" $(IS_NEW_ENOUGH) || { printf '%s\n' >&2 \
+		"meshlb needs Python 3.15 or newer, but found $(if $(PYTHON),an older one at $(PYTHON),none in PATH)." \
+		"Get it in one of these ways, which need no privileges, and run make again:" \
+		"  .ci/python               with micromamba, into build/" \
+		"  uv python install 3.15   with uv" \
+		"Or name one that you have: make PYTHON=/path/to/python3.15"; exit 1; }
 	@test -x $(BIN)/pip || "$(PYTHON)" -c 'import ensurepip, venv' 2>/dev/null \
 		|| { echo "$(PYTHON) cannot make virtual environments: it lacks ensurepip." >&2; \
-		     echo "On Debian or Ubuntu: apt-get install python3-venv" >&2; exit 1; }
+		     echo "On Debian or Ubuntu: apt-get install python3.15-venv" >&2; exit 1; }
 	@echo "Installing meshlb in $(VENV); the first time this takes some seconds" >&2
 	@$(call install,$(MAKE) --no-print-directory --jobs=2 install-dependencies install-meshlb)
 
@@ -167,7 +172,7 @@ check-bookkeeping:
 	@$(BIN)/python -m pytest --tier=bookkeeping $(STANDARD_TIMEOUT)
 
 check-types:
-	@test $(ANALYSE) = no || $(BIN)/mypy --no-error-summary
+	@$(BIN)/mypy --no-error-summary
 
 check-lint:
 	@$(BIN)/ruff check --quiet .
@@ -195,7 +200,7 @@ $(C_CHECKED): $(C_FILES) .clang-format .clang-tidy .ci/check-c requirements-dev.
 	@touch $@.begun
 	@$(BIN)/clang-format --dry-run --Werror $(C_FILES) \
 		|| { echo 'The C code is not formatted; run `make fmt`' >&2; exit 1; }
-	@.ci/check-c $(if $(filter no,$(ANALYSE)),--compile-only) $(BIN) \
+	@.ci/check-c $(BIN) \
 		$(filter $(if $(filter-out %.c,$?),%,$?),$(ANALYSED_FILES)) \
 		&& mv $@.begun $@ || test $$? -eq 77
 
@@ -215,7 +220,7 @@ words:
 # Only the two installations need a network. Sphinx has an environment of its own, so that
 # `make test` does not wait for it.
 build/docs/venv/.installed: docs/site/requirements.lock
-	test -x $(@D)/bin/pip || "$(PYTHON)" -m venv --clear $(@D)
+	test -x $(@D)/bin/pip && $(@D)/bin/python $(IS_NEW_ENOUGH) || "$(PYTHON)" -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile --requirement $<
 	touch $@
 

@@ -12,7 +12,7 @@ from types import ModuleType, UnionType
 from typing import Any, TypeAliasType, cast, get_args, get_origin
 
 HOW_TO_COMPILE = (
-    "install a C compiler and Python's headers (Debian: `apt install gcc python3-dev`), reinstall"
+    "install a C compiler and Python's headers (Debian: `apt install gcc libc6-dev`), reinstall"
     " meshlb with `MESHLB_NATIVE=1 pip install --force-reinstall --no-cache-dir`, then run"
     " `meshlb upgrade`"
 )

@@ -34,6 +34,7 @@ jobs:
       - uses: actions/setup-node@v5
         with:
           node-version: 26 # Debian's is too old for the clients in tests/peers/socketio.
+      - uses: mamba-org/setup-micromamba@v2 # It fetches Python.
       - run: .ci/run
         env:
           CI_TURN: ${{ matrix.turn }}
@@ -53,7 +54,8 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - run: apt-get update && apt-get install --yes python3-venv python3-dev
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/python
       # All tools are installed first, so that no later `make` has a reason to install the locked trio.
       - run: make venv .venv/.sample-installed
       - run: .venv/bin/pip install --upgrade trio

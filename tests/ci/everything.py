@@ -46,7 +46,6 @@ class FullRun:
             "cheap tests": partial(self._turn, costs.EVERY_TURN),
             **{f"turn {turn}": partial(self._turn, turn) for turn in turns.TURNS},
             "other Debian": runner.other_debian,
-            "newest Python": runner.newest_python,
             "fuzzers": runner.fuzz,
         }
 

@@ -156,23 +156,11 @@ class Runner:
         if not has_micromamba:
             raise CannotRunError("the archive needs micromamba")
 
-    def newest_python(self) -> None:
-        self.call(".ci/newest-python")
-
     def other_debian(self) -> None:
-        """Run the standard commands as a plain user on the other supported release.
-
-        The README's two commands come first, while the system has no other tool of the tests.
-        """
+        """Run the README's two commands as a plain user, on a fresh Debian of the other release."""
         release = "trixie" if "bookworm" in Path("/etc/os-release").read_text() else "bookworm"
         root = tempfile.mkdtemp(prefix=f"meshlb-{release}-")
         make = (".ci/debian", "run", root, "tests", "make")
-
-        def test(target: str, on_line: Callable[[str], None] = show) -> None:
-            # The first failure ends the run, so that the deadline cannot hide it.
-            options = "PYTEST_ARGS=--exitfirst -rfEs"
-            if self.status_of(*make, target, options, on_line=on_line, limit_s=math.inf):
-                raise PartFailedError(f"see the output of `make {target}` on Debian {release}")
 
         def note_skips(line: str) -> None:
             show(line)
@@ -181,12 +169,11 @@ class Runner:
 
         try:
             if self.status_of(".ci/debian", "make", root, release):
-                raise CannotRunError(f"Debian {release} needs root, mmdebstrap and a mirror")
+                raise CannotRunError(f"Debian {release} needs root, mmdebstrap and micromamba")
             self.call(*make, "demo", "DEMO_SECONDS=10")
-            test("test", note_skips)
-            self.call(".ci/debian", "run", root, "root", ".ci/tools")
-            self.call(*make, "check", "ANALYSE=no")
-            test("test-standard")
+            # The first failure ends the run, so that the deadline cannot hide it.
+            if self.status_of(*make, "test", "PYTEST_ARGS=--exitfirst -rfEs", on_line=note_skips):
+                raise PartFailedError(f"see the output of `make test` on Debian {release}")
         finally:
             subprocess.run([".ci/debian", "remove", root], check=False)
 

@@ -81,8 +81,6 @@ def run_the_rest(runner: Runner, turn: int, concerned: tuple[str, ...]) -> None:
     runner.part("make test-alone", lambda: runner.tests("test-alone", without=waiting))
     if is_due("other Debian"):
         runner.part("other Debian", runner.other_debian)
-    if is_due("newest Python"):
-        runner.part("newest Python", runner.newest_python)
     if is_due("fuzzers"):  # Last, since the inputs that they find become tests.
         runner.part("fuzzers", runner.fuzz)
     warn_of_costs(runner, table)

@@ -40,14 +40,14 @@ faulthandler_exit_on_timeout = true
 STAND_INS = {
     ".ci/tools": "",
     ".ci/kubernetes": "",
-    ".ci/newest-python": "",
     ".ci/redis-source": "",
     ".ci/debian": '[ "$1" = run ] || exit 0; export AS="$3: "; shift 3; exec "$@"',
     ".venv/bin/python": f'[ "$2" != tests.gate ] || exec make gate; {PYTHON}',
     "bin/dpkg-deb": "",
     "bin/make": MAKE,
     "bin/micromamba": "",
-    "bin/python3": PYTHON.replace(' "$@"', ' -S "$@"'),  # CI starts without any library.
+    "bin/python3.15": '[ "$1" != -c ] || exec echo "$0"; '  # CI starts without any library.
+    + PYTHON.replace(' "$@"', ' -S "$@"'),
     "bin/strip": "",
     "bin/sudo": 'shift 2; exec "$@"',
 }
@@ -74,6 +74,7 @@ class Project:
             )
         for name in ("__init__.py", "tiers.py", "tiers.toml"):
             shutil.copy(REPOSITORY / "tests" / name, folder / "tests")
+        shutil.copy(REPOSITORY / ".python-version", folder)
         for name, text in STAND_INS.items():
             self.write(name, f"#!/bin/sh\n{text}")
         self.write("tests/ci/costs.tsv", costs.HEADING)
@@ -166,10 +167,9 @@ def test_three_commits_in_a_row_run_every_part_with_a_logins_open_files(project:
         project.run(CI_TURN="")
     made = project.take("made")
     assert made[:2] == ["demo 1024", "test 1024"]
-    standard = ["demo", "test", "check", "test-standard"]
-    for target in (*standard, "docs", "gate", "test-alone"):
+    for target in ("demo", "test", "check", "test-standard", "docs", "gate", "test-alone"):
         assert made.count(f"{target} 1024") == 3, target
-    for target in (*(f"tests: {each}" for each in standard), "fuzz", "deb"):
+    for target in ("tests: demo", "tests: test", "fuzz", "deb"):
         assert made.count(f"{target} 1024") == 1, target
 
 

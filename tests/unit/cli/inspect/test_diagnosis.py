@@ -164,7 +164,7 @@ def test_a_missing_compiled_part_is_reported_with_install_instructions(monkeypat
     monkeypatch.setitem(sys.modules, "meshlb.proxy._fast_path", None)  # Python finds no module.
     (finding,) = diagnosis.check_c_extension(decode(StatusView, {}))
     assert "the compiled part is not installed" in finding.text
-    assert "apt install gcc python3-dev" in finding.detail
+    assert "apt install gcc libc6-dev" in finding.detail
 
 
 @pytest.mark.skipif(not native.is_compiled(), reason="needs the compiled part")
