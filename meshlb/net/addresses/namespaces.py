@@ -4,18 +4,12 @@ Drills and demos use them to simulate several machines on one. The namespaces ha
 kernel removes each one when the last process inside has ended.
 """
 
-import ctypes
 import os
 import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
-
-_CLONE_NEWUSER: Final = 0x1000_0000
-_CLONE_NEWNET: Final = 0x4000_0000
-_libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def isolate() -> None:
@@ -30,11 +24,11 @@ def isolate() -> None:
     uid = os.geteuid()
     gid = os.getegid()
     try:
-        _unshare(_CLONE_NEWNET)
+        os.unshare(os.CLONE_NEWNET)
     except PermissionError:
         # In a new user namespace, this process has the privilege. The kernel accepts its `gid_map`
         # only once `setgroups` is denied.
-        _unshare(_CLONE_NEWUSER | _CLONE_NEWNET)
+        os.unshare(os.CLONE_NEWUSER | os.CLONE_NEWNET)
         proc_self = Path("/proc/self")
         (proc_self / "setgroups").write_text("deny")
         (proc_self / "uid_map").write_text(f"0 {uid} 1")
@@ -53,7 +47,7 @@ class NetworkNamespace:
         # `unshare` also moves this thread into the new namespace, so return afterwards.
         original = _open_current()
         try:
-            _unshare(_CLONE_NEWNET)
+            os.unshare(os.CLONE_NEWNET)
             self.descriptor = _open_current()
             enter(original)
         finally:
@@ -85,8 +79,7 @@ def enter(descriptor: int) -> None:
 
     This takes no lock, so a child process can call it between fork and exec.
     """
-    if _libc.setns(descriptor, _CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), "setns")
+    os.setns(descriptor, os.CLONE_NEWNET)
 
 
 def ip(*commands: str) -> None:
@@ -107,12 +100,6 @@ def ip(*commands: str) -> None:
     )
     if done.returncode:
         raise OSError(f"ip: {' '.join(done.stderr.split())}")
-
-
-def _unshare(flags: int) -> None:
-    if _libc.unshare(flags) != 0:
-        error_number = ctypes.get_errno()
-        raise OSError(error_number, os.strerror(error_number))
 
 
 def _open_current() -> int:
