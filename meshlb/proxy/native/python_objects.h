@@ -338,15 +338,8 @@ integer_of(PyObject *object)
 {
     if (__builtin_expect(PyLong_Check(object), 1)) {
         PyLongObject *integer = (PyLongObject *)object;
-#if PY_VERSION_HEX >= 0x030C0000
         if (PyUnstable_Long_IsCompact(integer))
             return PyUnstable_Long_CompactValue(integer);
-#else
-        if (Py_SIZE(integer) == 0)
-            return 0;
-        if (Py_SIZE(integer) == 1)
-            return integer->ob_digit[0];
-#endif
     }
     return PyLong_AsLong(object);
 }
