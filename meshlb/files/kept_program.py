@@ -31,7 +31,7 @@ PACKAGES: Final = (
     *("lmdb", "lupa", "msgpack", "opentelemetry", "outcome", "priority", "prometheus_client"),
     *("pydantic", "pydantic_core", "pyrfc3339", "re2", "requests", "sniffio", "sortedcontainers"),
     *("starlette", "structlog", "trio", "trio_websocket", "typing_extensions"),
-    *("typing_inspection", "urllib3", "wsproto", "zstandard"),
+    *("typing_inspection", "urllib3", "wsproto"),
 )
 """The packages that a node may need besides the standard library. A test runs with only these."""
 
@@ -39,7 +39,7 @@ UNUSED_PATHS: Final = frozenset(
     {
         *("_core/_tests", "trio/_tests", "pydantic/v1", "proxy/native", "google/cloud"),
         *("lupa/lua52", "lupa/lua53", "lupa/lua54", "lupa/lua55", "lupa/luajit20", "lupa/luajit21"),
-        *("zstandard/_cffi", "charset_normalizer/cli"),
+        "charset_normalizer/cli",
     }
 )
 """The `parent/name` of unused folders and files; skipping them saves space and descriptors."""

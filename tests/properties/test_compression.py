@@ -3,11 +3,11 @@
 import importlib.util
 import zlib
 from collections.abc import Callable
+from compression import zstd
 from functools import partial
 from typing import Any
 
 import pytest
-import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,7 +21,7 @@ CODINGS: list[tuple[Callable[..., BodyTransform], Callable[[], Any]]] = [
         (partial(gzip_compressor, library=name), lambda: zlib.decompressobj(31))
         for name in LIBRARIES
     ),
-    (zstd_compressor, lambda: zstandard.ZstdDecompressor().decompressobj()),
+    (zstd_compressor, zstd.ZstdDecompressor),
 ]
 
 TEXT = st.builds(lambda word, count: word * count, st.binary(max_size=40), st.integers(0, 3_000))

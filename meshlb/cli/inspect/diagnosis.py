@@ -259,12 +259,11 @@ def check_openssl_access(settings: Settings, status: StatusView) -> Iterator[Fin
 
 
 def check_compression_libraries(settings: Settings) -> Iterator[Finding]:
-    """Report missing compression libraries, without which `compress` takes more CPU."""
-    missing = [name for name in ("zstandard", "isal") if find_spec(name) is None]
-    if missing and any(listener.compress for listener in settings.listeners):
+    """Report if `isal` is missing, without which `compress` takes more CPU."""
+    if find_spec("isal") is None and any(listener.compress for listener in settings.listeners):
         yield doctor_finding(
-            f"`compress` takes more CPU than necessary without {' and '.join(missing)}",
-            f"run `pip install {' '.join(missing)}`, then `meshlb upgrade`",
+            "`compress` takes more CPU than necessary without isal",
+            "run `pip install isal`, then `meshlb upgrade`",
         )
 
 

@@ -189,9 +189,9 @@ class ListenerSettings(DeclaredTable):
 
     compress: Annotated[bool, FLAG] = option_for(HTTP, default=False)
     """Compress text and similar responses with `zstd` or `gzip`, unless the backend has compressed
-    them. Streamed responses are still passed on piece by piece. `zstd` needs the Python package
-    `zstandard`, and `isal` makes `gzip` three times as fast. The Debian package and the image
-    include both; `pip install '.[compress]'` adds them.
+    them. Streamed responses are still passed on piece by piece. The Python package `isal` makes
+    `gzip` three times as fast. The Debian package and the image include it;
+    `pip install '.[compress]'` adds it.
 
     A route whose `headers` set `Content-Encoding` compresses nothing. If they set `Vary`,
     `Accept-Encoding` is added to it.

@@ -1,6 +1,6 @@
 """Decides which responses are compressed for a client, and compresses them.
 
-Follows RFC 9110 8.4, 8.8.1 and 12.5 (codings, `Vary`, weak ETags). `zstd` needs `zstandard`.
+Follows RFC 9110 8.4, 8.8.1 and 12.5 (codings, `Vary`, weak ETags).
 """
 
 import importlib
@@ -8,6 +8,7 @@ import importlib.util
 import re
 import zlib
 from collections.abc import Callable, Mapping
+from compression.zstd import ZstdCompressor
 from functools import cache, partial
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Self
@@ -58,8 +59,11 @@ class Compression(Filter):
 
     @classmethod
     def for_route(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+        if not compresses(settings, source):
+            return None
+        _library(GZIP_LIBRARY)  # Import it now, so that no request waits for that.
         # The filter has no settings, so all routes of the listener share one instance.
-        return source.shared(cls, cls) if compresses(settings, source) else None
+        return source.shared(cls, cls)
 
     def change_body(
         self, request: RequestHead, origin: Address, then: BodyEditor | None
@@ -115,7 +119,7 @@ def _needs_vary(vary_items: list[bytes]) -> bool:
 
 @cache
 def _library(name: str) -> Any:
-    """Import an optional package when a client first needs it."""
+    """Import a module for gzip, which only a node that compresses needs."""
     return importlib.import_module(name)
 
 
@@ -160,9 +164,7 @@ def gzip_compressor(*, may_buffer: bool, library: str = GZIP_LIBRARY) -> BodyCom
 
 def zstd_compressor(*, may_buffer: bool) -> BodyCompressor:
     """Return a Zstandard compressor; see `BodyCompressor`."""
-    zstandard = _library("zstandard")
-    compressor = zstandard.ZstdCompressor(level=LEVEL).compressobj()
-    return BodyCompressor(compressor, zstandard.COMPRESSOBJ_FLUSH_BLOCK, may_buffer=may_buffer)
+    return BodyCompressor(ZstdCompressor(LEVEL), ZstdCompressor.FLUSH_BLOCK, may_buffer=may_buffer)
 
 
 def _compress(coding: bytes, body: bytes) -> bytes:
@@ -175,10 +177,7 @@ def _compress(coding: bytes, body: bytes) -> bytes:
 
 
 CODINGS: Final[Mapping[bytes, Callable[..., BodyTransform]]] = MappingProxyType(
-    {
-        **({b"zstd": zstd_compressor} if importlib.util.find_spec("zstandard") else {}),
-        b"gzip": gzip_compressor,
-    }
+    {b"zstd": zstd_compressor, b"gzip": gzip_compressor}
 )
 """The compressor of each coding by its name, best first."""
 

@@ -67,7 +67,7 @@ def test_the_installer_changes_nothing_unless_the_archive_and_the_place_are_good
 
     listed = json.loads((release / "meshlb.cdx.json").read_text())["components"]
     names = {each["name"] for each in listed}
-    assert {"python", "openssl", "libstdcxx", "trio", "zstandard"} <= names
+    assert {"python", "openssl", "libstdcxx", "trio", "isal"} <= names
     assert not {"pip", "readline", "tk"} & names
     assert "PYTHON SOFTWARE FOUNDATION LICENSE" in (release / "LICENSES.txt").read_text()
     assert (release / "docs/troubleshooting.md").is_file()

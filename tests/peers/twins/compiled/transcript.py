@@ -3,9 +3,8 @@
 import hashlib
 import re
 import zlib
+from compression import zstd
 from contextlib import suppress
-
-import zstandard
 
 from tests.peers.twins.compiled.channels import Message
 
@@ -48,12 +47,12 @@ class Transcript:
 def _shown(message: Message) -> str:
     heads = "".join(head.text for head in (*message.interim, message.head))
     body = message.body
-    with suppress(zlib.error, zstandard.ZstdError):
+    with suppress(zlib.error, zstd.ZstdError):
         match message.head.get("content-encoding"):
             case "gzip":
                 body = zlib.decompressobj(wbits=31).decompress(body)
             case "zstd":
-                body = zstandard.ZstdDecompressor().decompressobj().decompress(body)
+                body = zstd.ZstdDecompressor().decompress(body)
     text = body.decode("latin-1")
     if len(body) > SHOWN_BYTES_MAX:
         text = f"{len(body)} bytes with the hash {hashlib.sha1(body).hexdigest()}"

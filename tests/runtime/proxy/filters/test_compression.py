@@ -2,9 +2,9 @@
 
 import gzip
 import zlib
+from compression import zstd
 
 import pytest
-import zstandard
 
 from meshlb.proxy.filters.compression import CODINGS, choose_coding, gzip_compressor
 from meshlb.proxy.rewriting.body_changes import BodyTransform
@@ -125,7 +125,7 @@ async def test_zstd_is_taken_where_clients_know_it(tmp_path):
     async with scripted(tmp_path, listener=COMPRESSED) as rig:
         answer = await answered(rig, b"/", b"Accept-Encoding: gzip, deflate, br, zstd")
         assert answer["content-encoding"] == b"zstd"
-        assert zstandard.ZstdDecompressor().decompressobj().decompress(answer.body) == PAGE
+        assert zstd.decompress(answer.body) == PAGE
 
 
 @pytest.mark.parametrize("make", CODINGS.values(), ids=map(bytes.decode, CODINGS))
@@ -135,8 +135,7 @@ def test_a_change_gives_a_whole_body_however_it_is_cut(make, is_held):
     packed = [change.feed(PAGE[at : at + 700]) for at in range(0, len(PAGE), 700)]
     assert all(packed) or is_held
     whole = b"".join(packed) + change.finish()
-    by_zstd = zstandard.ZstdDecompressor().decompressobj()
-    unpack = gzip.decompress if make is gzip_compressor else by_zstd.decompress
+    unpack = gzip.decompress if make is gzip_compressor else zstd.decompress
     assert unpack(whole) == PAGE
 
 

@@ -207,13 +207,13 @@ def test_the_python_of_the_command_is_examined_only_if_the_node_does_not_tell(mo
 
 
 def test_a_missing_compressor_is_reported_only_where_responses_are_compressed(monkeypatch):
-    monkeypatch.setitem(sys.modules, "zstandard", None)
+    monkeypatch.setitem(sys.modules, "isal", None)
     assert not troubles(
         diagnosis.check_compression_libraries(parse(LISTENER + POOL, directory=Path("/")))
     )
     compressing = parse(f"{LISTENER}compress = true\n{POOL}", directory=Path("/"))
     (finding,) = diagnosis.check_compression_libraries(compressing)
-    assert "pip install zstandard" in finding.detail
+    assert "pip install isal" in finding.detail
 
 
 def muted(kind: str, node: str = "a") -> dict[str, object]:
