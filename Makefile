@@ -307,16 +307,24 @@ soak: $(STAMP)
 model: $(STAMP)
 	$(BIN)/python protocol/model/check.py
 
+# atheris supports Python only up to 3.14, so the fuzzers have an environment of their own.
+FUZZ_PYTHON ?= python3.14
+FUZZ_BIN := build/fuzz/venv/bin
+build/fuzz/venv/.installed: requirements-dev.lock pyproject.toml setup.py $(NATIVE_FILES)
+	@test -x $(FUZZ_BIN)/pip || "$(FUZZ_PYTHON)" -m venv --clear $(@D) \
+		|| { echo "fuzz: atheris needs Python 3.14; install it, or name it in FUZZ_PYTHON" >&2; exit 1; }
+	@MESHLB_NATIVE=1 $(FUZZ_BIN)/pip install --quiet --disable-pip-version-check --no-compile \
+		--ignore-requires-python --constraint requirements-dev.lock --only-binary=atheris \
+		--editable '.[fuzz,import]' $(SAMPLE_LIBRARIES)
+	@touch $@
+
 # Fuzz with atheris: TARGET=codec, fast_frames, fast_http2, fast_path, first_bytes, http, imports,
 # json_ids, jwt, members, names, pins, redis, scripts, sealing, soap, turns, merges, certificates,
 # backups, tables (default: all, one on each core), SECONDS=600 each.
-fuzz: $(STAMP)
-	@$(BIN)/python -c 'import atheris' 2>/dev/null || $(BIN)/pip install --quiet --disable-pip-version-check \
-			--only-binary=atheris 'atheris>=3' \
-		|| { echo "fuzz: nothing is fuzzed, as there is no atheris for $$($(BIN)/python --version)" >&2; exit; }; \
-	printf '%s\n' $(or $(TARGET),codec fast_frames fast_http2 fast_path first_bytes http imports json_ids jwt members names pins redis scripts sealing soap turns merges certificates backups tables) \
-		| xargs --max-procs=$$(nproc) -I{} sh -c '$(BIN)/python -m tests.fuzz {} --seconds $(or $(SECONDS),600) \
-			|| { echo "fuzz: found a fault in {}; its input is in tests/fuzz/found" >&2; exit 1; }'
+fuzz: build/fuzz/venv/.installed
+	@printf '%s\n' $(or $(TARGET),codec fast_frames fast_http2 fast_path first_bytes http imports json_ids jwt members names pins redis scripts sealing soap turns merges certificates backups tables) \
+		| xargs --max-procs=$$(nproc) -I{} sh -c '$(FUZZ_BIN)/python -m tests.fuzz {} --seconds $(or $(SECONDS),600) \
+			|| { echo "fuzz: {} has failed; an input that caused it is in tests/fuzz/found" >&2; exit 1; }'
 
 # Upgrade the libraries in requirements-dev.lock, and in the locks of the packages in docker/locks.
 lock:

@@ -41,7 +41,7 @@ def main() -> None:
     try:
         import atheris
     except ImportError:
-        sys.exit("atheris is not installed: pip install meshlb[fuzz]")
+        sys.exit("atheris is not installed; `make fuzz` installs it, for Python 3.14")
     with atheris.instrument_imports(include=["meshlb", "protocol", "tests.fuzz"]):
         target = importlib.import_module(f"tests.fuzz.{chosen.target}")
     corpus = chosen.corpus / chosen.target
