@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import structlog
 import trio
@@ -33,9 +33,7 @@ from meshlb.net.admin_port.local_users import is_root_or_own_user
 from meshlb.net.containment import keep_running, run_once
 from meshlb.net.sockets.accepting import accept_streams
 from meshlb.net.sockets.strangers import Strangers
-
-if TYPE_CHECKING:
-    from meshlb.net.admin_port.tls import AdminTls, TlsStream
+lazy from meshlb.net.admin_port.tls import AdminTls, TlsStream
 
 UNAUTHENTICATED_MAX: Final = 512
 """The most connections without an operator's request in progress; a further one evicts the one that

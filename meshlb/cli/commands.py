@@ -6,6 +6,7 @@ Only the module of the command that runs is imported, so that it starts quickly.
 import functools
 from importlib import import_module
 from typing import Any, Final, NoReturn
+lazy from difflib import get_close_matches
 
 import click
 
@@ -141,8 +142,6 @@ class CommandGroup(click.Group):
         """Suggest the closest command after a typo; click does that only for options."""
         typed_name = args[0]
         if self.get_command(ctx, typed_name) is None:
-            from difflib import get_close_matches
-
             names = self.list_commands(ctx)
             search_term = SYNONYMS[typed_name] if SYNONYMS.get(typed_name) in names else typed_name
             for suggestion in get_close_matches(search_term, names, n=1):

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from meshlb.cli.options import SecondsRange
+lazy from meshlb.demo.director import DemoOptions, run_demo
 
 
 @click.command()
@@ -53,6 +54,4 @@ def demo(**options: Any) -> None:
     Nodes, backends and clients all run on this machine. Exits with 0 only if no client lost its
     basket, or changed its backend without cause.
     """
-    from meshlb.demo.director import DemoOptions, run_demo
-
     raise click.exceptions.Exit(run_demo(DemoOptions(**options)))

@@ -20,6 +20,10 @@ from meshlb.cli.setup.node_files import CONFIG_FILE, DEFAULT_FOLDER
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.net.admin_port import own_socket
 from meshlb.text.saved_files import text_of
+lazy from meshlb.config.kept_files import kept_path
+lazy from meshlb.config.values.kinds import parse_duration
+lazy from meshlb.model import Address
+lazy from meshlb.net.sockets.tcp import can_bind, is_ip
 
 DEFAULT_ADMIN: Final = f"http://{own_socket.DEFAULT_ADMIN_ADDRESS}"
 
@@ -58,8 +62,6 @@ class SecondsRange(NumberRange):
         try:
             seconds = float(value)
         except ValueError:
-            from meshlb.config.values.kinds import parse_duration  # Slow to import.
-
             try:
                 seconds = parse_duration(value)
             except ValueError as error:
@@ -80,8 +82,6 @@ def duration_option[R](
     def to_seconds(ctx: click.Context, param: click.Parameter, text: str | None) -> float | None:
         if text is None:
             return None
-        from meshlb.config.values.kinds import parse_duration  # Slow, and few commands need it.
-
         try:
             return parse_duration(text)
         except ValueError as error:
@@ -132,7 +132,6 @@ def with_local_node_certificate(tls: ClientTls) -> ClientTls:
     variables = read_variables(str(environment_file), CERT_AND_KEY_VARIABLES)
     if not variables:
         return tls
-    from meshlb.config.kept_files import kept_path  # Slow to import.
 
     def read(path: str) -> Path:
         """Read a file, unless those who can write the environment file may not read it.
@@ -230,9 +229,6 @@ def _with_admin_options[R](function: Callable[..., R], *, is_repeatable: bool) -
 
 def _missing_address_advice(admin: object) -> str:
     """Return advice if this machine lacks the address of its own node's admin API, else ""."""
-    from meshlb.model import Address
-    from meshlb.net.sockets.tcp import can_bind, is_ip
-
     host = urlsplit(str(admin)).hostname or ""
     if not (is_ip(host) and os.path.exists(DEFAULT_FOLDER / CONFIG_FILE)) or can_bind(
         Address(host, 0)

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from meshlb.text.terminal import WIDTH_IN_A_PIPE, legible
+lazy from meshlb.cli.console import show
 
 
 def print_line(text: str) -> None:
@@ -17,8 +18,6 @@ def print_line(text: str) -> None:
     if text.isascii() and text.isprintable() and len(text) <= width:
         print(text, flush=True)
     else:
-        from meshlb.cli.console import show
-
         show(text)
 
 

@@ -11,7 +11,7 @@ import shlex
 import signal
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import click
@@ -21,11 +21,23 @@ from meshlb.cli.setup.starter_config import COOKIE_RULE, ROOM_RULE, listener_and
 from meshlb.records import dataclass
 from meshlb.text.host_port import in_ascii, in_brackets
 from meshlb.text.terminal import legible
-
-if TYPE_CHECKING:
-    from meshlb.admin.parts import AdminParts
-    from meshlb.config import Settings
-    from meshlb.monitoring.monitor import Monitor
+lazy from meshlb.admin.parts import AdminParts
+lazy from meshlb.cli.run import run_node
+lazy from meshlb.config import Settings, paths
+lazy from meshlb.config.file import ConfigFile
+lazy from meshlb.config.state_folder import Origin, existing_folder
+lazy from meshlb.demo.own_command import own_command
+lazy from meshlb.demo.ports import Ports
+lazy from meshlb.errors import ListenError
+lazy from meshlb.files.memory_files import descriptor_path, memory_file
+lazy from meshlb.lifecycle.directory_choice import NO_FOLDER_EVENT
+lazy from meshlb.logs import log_output
+lazy from meshlb.logs.recent_events import recent
+lazy from meshlb.model import Address
+lazy from meshlb.monitoring.monitor import Monitor
+lazy from meshlb.net.sockets.tcp import bind_tcp, describe
+lazy from meshlb.store.files import OVERRIDES_FILE
+lazy from meshlb.store.state_folders import is_available, wait_until_idle
 
 DEFAULT_LISTEN_PORT: Final = 8080
 """The default port for clients, if it is free."""
@@ -125,9 +137,6 @@ def proxy(servers: Sequence[str], listen: str | None, *, rooms: bool, print_conf
 
     Each client keeps its server, WebSockets included. A server may be started later.
     """
-    from meshlb.demo.ports import Ports
-    from meshlb.errors import ListenError
-
     origins = [_parse_server(server) for server in servers]
     _check_servers_are_compatible(origins)
     host, port = _parse_listen_option(listen)
@@ -166,11 +175,6 @@ def _serve(
     `server_arguments` are the SERVER arguments as the user typed them. With `rooms`, all clients of
     a URL path share one server; otherwise each client sticks to its server by a cookie.
     """
-    from meshlb.cli.run import run_node
-    from meshlb.config.file import ConfigFile
-    from meshlb.files.memory_files import descriptor_path, memory_file
-    from meshlb.logs import log_output
-
     # Browsers send a cookie to all ports of a host, and several proxies may run on this machine. So
     # the cookie's name has the port in it.
     sticky_rule = ROOM_RULE if rooms else f'{{ by = "cookie", name = "MESHLB-{listen_at.port}" }}'
@@ -210,10 +214,6 @@ def _serve(
 
 def _prepare_state_folder(settings: Settings, config: Path) -> None:
     """Wait until the previous proxy at this address has left its folder, and end its drains."""
-    from meshlb.config.state_folder import Origin, existing_folder
-    from meshlb.store.files import OVERRIDES_FILE
-    from meshlb.store.state_folders import is_available, wait_until_idle
-
     if (folder := existing_folder(Origin.of(settings, config))) is None:
         return
     # A proxy that stops frees its address at once, but keeps its folder while it drains.
@@ -234,10 +234,6 @@ def _welcome_lines(
     rooms: bool,
 ) -> Iterator[str]:
     """Yield the text that is printed once the proxy is ready: its servers, and what to try."""
-    from meshlb.demo.own_command import own_command
-    from meshlb.lifecycle.directory_choice import NO_FOLDER_EVENT
-    from meshlb.logs.recent_events import recent
-
     effect = "All clients of a path meet at one server" if rooms else "Each client keeps its server"
     yield f"{listen_at.url} is ready. {effect}:"
     yield ""
@@ -345,8 +341,6 @@ def _parse_server(argument: str) -> OriginServer:
 
 def _validated_address(argument: str, address: str) -> str:
     """Return `address` if it is valid for a backend; otherwise raise `CommandUsageError`."""
-    from meshlb.config import Settings, paths
-
     # Use the schema's parser of a backend's address. The pool's name and the index are arbitrary.
     value_kind: Any = paths.at(Settings, ("pool", "app", "backend", 0, "address"))
     try:
@@ -399,10 +393,6 @@ def _parse_listen_option(value: str | None) -> tuple[str, int]:
 
 def _check_can_listen(listen_at: ListenAddress) -> None:
     """Raise `NodeRefusedError`, with a remedy, if the address cannot be bound."""
-    from meshlb.errors import ListenError
-    from meshlb.model import Address
-    from meshlb.net.sockets.tcp import bind_tcp, describe
-
     try:
         with bind_tcp(Address(listen_at.host, listen_at.port)) as sock:
             sock.listen()

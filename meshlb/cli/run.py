@@ -8,18 +8,34 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
 import click
+lazy import structlog
+lazy import trio
 
 from meshlb.cli.exit_codes import NodeRefusedError, echo, print_error
 from meshlb.errors import ConfigError, MeshlbError, first_of
-
-if TYPE_CHECKING:
-    from meshlb.admin.parts import AdminParts
-    from meshlb.config import Settings
-    from meshlb.config.checks import Document
-    from meshlb.config.file import ConfigFile
+lazy from meshlb import native
+lazy from meshlb.admin.parts import AdminParts
+lazy from meshlb.config import Settings, advice, load, paths, state_folder
+lazy from meshlb.config.certificates.dates import cluster_certificate_faults, utc_now
+lazy from meshlb.config.checkout import Checkout
+lazy from meshlb.config.checks import Document
+lazy from meshlb.config.file import ConfigFile
+lazy from meshlb.config.loader import read_content
+lazy from meshlb.config.state_folder import with_state_folder
+lazy from meshlb.lifecycle import process
+lazy from meshlb.logs import log_output
+lazy from meshlb.net.addresses.interfaces import (
+    Interfaces,
+    interfaces_for,
+    permanent_among,
+    why_no_interface,
+)
+lazy from meshlb.node.upgrade.upgrading import report_failed_start
+lazy from meshlb.proxy.traces.tracers import sdk_fault
+lazy from meshlb.proxy.traces.variables import ignored_variables
 
 CONFIG_PATH_TYPE: Final = click.Path(path_type=Path)
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
@@ -44,13 +60,6 @@ LOG_FORMATS: Final = ("auto", "text", "json")
 )
 def run(config: Path, log_level: str, log_format: str) -> None:
     """Run a node with the file CONFIG, until SIGTERM or Ctrl-C."""
-    import structlog
-
-    from meshlb import native
-    from meshlb.config import advice
-    from meshlb.config.file import ConfigFile
-    from meshlb.logs import log_output
-
     log = structlog.get_logger()
     file = ConfigFile(config)
     file.recover()  # Complete a change of the files that was interrupted.
@@ -59,8 +68,6 @@ def run(config: Path, log_level: str, log_format: str) -> None:
         # Record these settings as the ones in force.
         file.mark_applied()
     except ConfigError as error:
-        from meshlb.node.upgrade.upgrading import report_failed_start
-
         # If this is a hot upgrade, tell the old process, which then keeps running.
         report_failed_start(error.faults)
         report(config, error)
@@ -87,10 +94,6 @@ def run_node(
     Raises:
         NodeRefusedError: the node could not start, or failed later.
     """
-    import trio
-
-    from meshlb.lifecycle import process
-
     try:
         trio.run(partial(process.run, settings, file, on_ready=ready))
     except MeshlbError as error:
@@ -121,13 +124,6 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
 
     The exit code is 2 if there are any. Opens no ports, so it is safe while a node runs.
     """
-    from meshlb.config import advice, load
-    from meshlb.config.certificates.dates import utc_now
-    from meshlb.config.checkout import Checkout
-    from meshlb.config.loader import read_content
-    from meshlb.config.state_folder import with_state_folder
-    from meshlb.proxy.traces.variables import ignored_variables
-
     try:
         content = read_content(config.absolute())
     except ValueError as error:
@@ -168,8 +164,6 @@ def _state_folder_warnings(settings: Settings, config: Path) -> Iterator[str]:
 
     It is not an error, because the node may run as another user than this command.
     """
-    from meshlb.config import state_folder
-
     if (
         state_folder.uses_state_folder(settings)
         and state_folder.stores_redis_data(settings)
@@ -186,13 +180,6 @@ def address_warnings(settings: Settings) -> Iterator[tuple[str, str]]:
     """Yield (warning, remedy) for each floating (virtual) IP that this machine cannot hold."""
     if settings.cluster is None or not settings.cluster.addresses:
         return
-    from meshlb.net.addresses.interfaces import (
-        Interfaces,
-        interfaces_for,
-        permanent_among,
-        why_no_interface,
-    )
-
     interfaces = Interfaces()
     try:
         local_addresses = interfaces.addresses()
@@ -227,8 +214,6 @@ def _startup_faults(document: Document, directory: Path) -> Iterator[str]:
 
     This creates no file as a test, because that file would belong to the user of this command.
     """
-    from meshlb.config import Settings, paths
-    from meshlb.config.certificates.dates import cluster_certificate_faults, utc_now
 
     def file_options(pattern: str) -> Iterator[tuple[str, Path]]:
         """Yield `option = "path"` for messages, and the path, for each matching file option."""
@@ -254,8 +239,6 @@ def _startup_faults(document: Document, directory: Path) -> Iterator[str]:
             yield f"{option_text}: there is no such directory"
 
     for option_path, _ in paths.find(document, "listener.*.tracing"):
-        from meshlb.proxy.traces.tracers import sdk_fault
-
         if fault := sdk_fault():
             yield f"{paths.show(option_path)}: {fault}"
 

@@ -17,9 +17,11 @@ whole stick table. A witness is a member that only votes.
 Spec: protocol/spec/membership.md, protocol/spec/replication.md.
 """
 
+__lazy_modules__ = ["meshlb.core.consensus.agreement"]
+
 import math
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 
@@ -40,6 +42,7 @@ from meshlb.cluster.transport.datagrams import DatagramPort, Reachability
 from meshlb.cluster.transport.link import Link
 from meshlb.cluster.transport.links import DialFailure, LinkEvents, LinkRekeying, Links, RefusalLog
 from meshlb.cluster.values.peers import VALUES_MESSAGES, ValuePeers
+from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.electorate import are_unrelated
 from meshlb.core.consensus.events import VotersProven
 from meshlb.core.fitness.checks import Duty
@@ -71,9 +74,6 @@ from meshlb.wire.messages import (
 )
 from meshlb.wire.refusal import Refusal
 from meshlb.wire.values import ValuesMessage
-
-if TYPE_CHECKING:
-    from meshlb.core.consensus.agreement import Agreement
 
 _log = structlog.get_logger("meshlb.cluster")
 

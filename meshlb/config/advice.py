@@ -37,6 +37,13 @@ from meshlb.core.protocols.tls.certificate_patterns import (
     regex_correction,
 )
 from meshlb.model import Address, PoolName, StickyBy, UnixAddress
+lazy from meshlb.config.certificates import certificate_advice
+lazy from meshlb.config.certificates.tls_policy import (
+    SAFE_SECURITY_LEVEL,
+    TLS_VERSIONS,
+    allowed_params,
+    security_level,
+)
 
 _LOOPBACK_BY_WILDCARD: Final = {"0.0.0.0": ("127.0.0.1", "localhost"), "::": ("::1", "localhost")}
 """For each wildcard address, the loopback hosts that reach a socket which is bound to it."""
@@ -159,28 +166,25 @@ def _mixed_ip_families(cluster: ClusterSettings) -> Iterator[str]:
 def _forbidden_tls_1_2(settings: Settings) -> Iterator[str]:
     """Find `min_version = "1.2"` where the machine's OpenSSL policy forbids TLS 1.2."""
     for section, tables in (("listeners", settings.listeners), ("pools", settings.pools.values())):
-        if any(table.tls is not None and table.tls.min_version == "1.2" for table in tables):
-            from meshlb.config.certificates.tls_policy import TLS_VERSIONS, allowed_params
-
-            if TLS_VERSIONS["1.2"] not in allowed_params(is_server=section == "listeners").versions:
-                yield (
-                    f"tls.min_version: this machine's policy leaves {section} only TLS 1.3; change"
-                    ' openssl.cnf, or set "1.3"'
-                )
+        if not any(table.tls is not None and table.tls.min_version == "1.2" for table in tables):
+            continue
+        if TLS_VERSIONS["1.2"] not in allowed_params(is_server=section == "listeners").versions:
+            yield (
+                f"tls.min_version: this machine's policy leaves {section} only TLS 1.3; change"
+                ' openssl.cnf, or set "1.3"'
+            )
 
 
 def _lowered_security_level(settings: Settings) -> Iterator[str]:
     """Warn if the node serves TLS while the machine's OpenSSL policy accepts weak keys."""
     servers = (*settings.listeners, settings.admin, settings.redis)
-    if any(server is not None and server.tls is not None for server in servers):
-        from meshlb.config.certificates.tls_policy import SAFE_SECURITY_LEVEL, security_level
-
-        if (level := security_level()) < SAFE_SECURITY_LEVEL:
-            yield (
-                f"tls: this machine's policy lowers OpenSSL's security level to {level}, so weak"
-                " keys and signatures are accepted; unless old clients need that, set"
-                f" @SECLEVEL={SAFE_SECURITY_LEVEL} in openssl.cnf"
-            )
+    serves_tls = any(server is not None and server.tls is not None for server in servers)
+    if serves_tls and (level := security_level()) < SAFE_SECURITY_LEVEL:
+        yield (
+            f"tls: this machine's policy lowers OpenSSL's security level to {level}, so weak"
+            " keys and signatures are accepted; unless old clients need that, set"
+            f" @SECLEVEL={SAFE_SECURITY_LEVEL} in openssl.cnf"
+        )
 
 
 def _ineffective_sticky_rules(settings: Settings) -> Iterator[str]:
@@ -669,9 +673,6 @@ def refused_certificates(settings: Settings, *, with_guesses: bool = False) -> I
         file.content is not register.FileContent.TOKEN
         for file in register.all_expiring_files(settings)
     ):
-        # Imported only here, because many nodes have no certificates.
-        from meshlb.config.certificates import certificate_advice
-
         yield from certificate_advice.warnings(settings, with_guesses=with_guesses)
 
 

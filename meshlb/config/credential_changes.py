@@ -36,6 +36,7 @@ from meshlb.config.loader import read_content
 from meshlb.config.schema import Settings
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.files.mounts import mounts_in
+lazy from meshlb.config.certificates.issuer import meshlb_cas_in, new_authority
 
 CA_FILE: Final = "ca.pem"
 """The name of the file with the CA certificates for clients, next to the `issuer_file`."""
@@ -53,8 +54,6 @@ def new_credential(label: str, seed: bytes) -> bytes:
     key_material = hmac.digest(seed, f"meshlb {label}".encode(), "sha256")
     if label != CA:
         return key_material.hex().encode() + b"\n"  # Hexadecimal, as it may become part of a URL.
-    from meshlb.config.certificates.issuer import new_authority  # Large, and rarely needed.
-
     authority = new_authority(key_material)
     return authority.chain + authority.key
 
@@ -107,8 +106,6 @@ def _content_or_empty(path: Path) -> bytes:
 
 
 def _cas_made_by_meshlb(path: Path, content: bytes) -> list[bytes]:
-    from meshlb.config.certificates.issuer import meshlb_cas_in
-
     return meshlb_cas_in(path, content)
 
 

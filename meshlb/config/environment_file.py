@@ -15,6 +15,7 @@ from meshlb.config.schema import Settings
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import Address
 from meshlb.text.host_port import in_brackets
+lazy from meshlb.config.certificates.issuer import meshlb_cas_in
 
 
 def update_environment_file(config_path: Path, settings: Settings) -> None:
@@ -60,8 +61,6 @@ def _is_outdated(ca_file: Path, issuer_file: Path) -> bool:
 
     A file with any other CA is the operator's choice.
     """
-    from meshlb.config.certificates.issuer import meshlb_cas_in  # Large, and rarely needed.
-
     try:
         trusted = meshlb_cas_in(ca_file, read_content(ca_file, open_to_read))
         in_use = meshlb_cas_in(issuer_file, read_content(issuer_file))

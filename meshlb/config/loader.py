@@ -5,6 +5,12 @@ reads the named tokens and secrets. The `own_file` holds the options of one node
 file that all nodes share. The loader opens no port, so it can run next to a live node.
 """
 
+__lazy_modules__ = [
+    "meshlb.config.certificates",
+    "meshlb.config.checkout",
+    "meshlb.config.faults.corrections",
+]
+
 import io
 import os
 import socket
@@ -12,12 +18,15 @@ import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 from pydantic import ValidationError
 
 from meshlb.config import checks, dns_command, includes, paths, required_lines
+from meshlb.config.certificates import tls_faults
+from meshlb.config.checkout import Checkout
 from meshlb.config.faults import origins, wording
+from meshlb.config.faults.corrections import explain_syntax
 from meshlb.config.includes import IncludedFile
 from meshlb.config.marked_lines import MARK, unmarked
 from meshlb.config.own_file import OwnFile, keep_common_seeds, merge_own_document
@@ -29,9 +38,6 @@ from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.text.saved_files import text_of
-
-if TYPE_CHECKING:
-    from meshlb.config.checkout import Checkout
 
 TLS_OPTIONS: Final = (
     "admin.tls",
@@ -168,8 +174,6 @@ def _parse_toml(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        from meshlb.config.faults.corrections import explain_syntax  # Needed only for a fault.
-
         raise ConfigError([explain_syntax(error, text)]) from None
 
 
@@ -288,9 +292,6 @@ def _validate(
     configured_names = [str(name) for _, name in paths.find(document, "node.name")]
     node_name = (configured_names or [socket.gethostname()])[0]
     if any(True for pattern in TLS_OPTIONS for _ in paths.find(document, pattern)):
-        # Imported only here, because this import takes half as long as all the rest.
-        from meshlb.config.certificates import tls_faults
-
         faults += tls_faults.faults(document, directory, node_name=node_name)
     if checkout is not None:
         faults = checkout.without_absent_file_faults(faults, document, directory)

@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+lazy import tomlkit
+
 from meshlb.config import paths
 from meshlb.config.includes import parse_or_empty
 from meshlb.config.required_lines import misplaced_options
@@ -39,8 +41,6 @@ def _migrated(content: bytes, document: Mapping[str, Any], protocols: Mapping[st
     pubsub = document.get("pubsub")
     if not removed and not isinstance(pubsub, dict):
         return content
-
-    import tomlkit  # Few nodes ever need it.
 
     editable = tomlkit.parse(text_of(Path(), content))
     for *table_path, option in removed:

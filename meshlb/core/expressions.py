@@ -8,6 +8,8 @@ The module also reads an expression's tokens, to estimate the worst cost of a se
 literal prefix that rules out most texts without a search.
 """
 
+__lazy_modules__ = ["re2", "re2._re2"]
+
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -15,6 +17,9 @@ from functools import cache, lru_cache, partial
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
+
+import re2
+from re2._re2 import RE2
 
 EXPRESSION_BYTES_MAX: Final = 4_096
 """The longest expression. The longest real ones are lists of crawlers; nginx allows 4 KiB."""
@@ -106,8 +111,6 @@ class _Program(NamedTuple):
 
 
 def _compile(source: bytes, memory_bytes: int) -> _Program:
-    import re2  # Imported late, because few nodes need it.
-
     options = re2.Options()
     options.encoding = re2.Options.Encoding.LATIN1
     options.dot_nl = True  # Otherwise `%0A` would bypass an access rule with `.*`.
@@ -118,8 +121,6 @@ def _compile(source: bytes, memory_bytes: int) -> _Program:
 
 def _compile_with_binding(source: bytes, options: Any) -> _Program:
     """Compile with RE2's private binding; the public wrapper costs five times a search's time."""
-    from re2._re2 import RE2
-
     compiled = RE2(source, options)
     error = compiled.error()
     if not compiled.ok():
@@ -130,8 +131,6 @@ def _compile_with_binding(source: bytes, options: Any) -> _Program:
 
 def _compile_with_wrapper(source: bytes, options: Any) -> _Program:
     """Compile with RE2's public `re`-style wrapper, in case the private binding has changed."""
-    import re2
-
     try:
         compiled = re2.compile(source, options)
     except re2.error as error:
@@ -150,8 +149,6 @@ def _compile_with_wrapper(source: bytes, options: Any) -> _Program:
 @cache
 def _has_binding() -> bool:
     """Return whether RE2's private binding exists, and gets a trial search right."""
-    import re2
-
     try:
         program = _compile_with_binding(b"b(c)", re2.Options())
         return program.search(b"abc", 0, 3) == [(1, 3), (2, 3)]

@@ -21,6 +21,8 @@ from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.records import dataclass
+lazy from meshlb.config.certificates.loading import read_site_certificate
+lazy from meshlb.config.certificates.trust_reading import chain_facts, read_ca_facts
 
 CANDIDATES_MAX: Final = 16
 """The most Secrets that are tried for one host: its first handshake may have to read them all."""
@@ -133,9 +135,6 @@ class CertificateChecks:
 
     def check(self, count: int) -> Iterator[Name]:
         """Check up to `count` files, and yield the Secrets among them that are faulty."""
-        from meshlb.config.certificates.loading import read_site_certificate
-        from meshlb.config.certificates.trust_reading import chain_facts
-
         lifetimes = dict(self.lifetimes)
         for _ in range(min(count, len(self._unchecked))):
             path, secret = self._unchecked.popitem()
@@ -169,8 +168,6 @@ class CertificateChecks:
         # `non_simple` includes all sites that check client certificates.
         for site in sites.non_simple.values():
             if site.client_check is not None and site.client_check.client_ca is not None:
-                from meshlb.config.certificates.trust_reading import read_ca_facts
-
                 files = site.client_check.client_ca, site.client_check.client_crl
                 if files not in trust:
                     trust[files] = self.trust.get(files) or read_ca_facts(*files)

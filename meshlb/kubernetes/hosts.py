@@ -63,6 +63,7 @@ from meshlb.kubernetes.translation.routes import TO_HTTPS
 from meshlb.model import PoolName, StickyBy, UnixAddress
 from meshlb.net.dns.host_names import is_loopback
 from meshlb.records import dataclass
+lazy from meshlb.config.certificates.loading import names_in
 
 __all__ = [
     "HostIngress",
@@ -581,8 +582,6 @@ class _TlsEntries:
     @cached_property
     def _by_certificate_name(self) -> dict[str, Object]:
         """The entries by the DNS names in their certificates; lazy, as few objects need it."""
-        from meshlb.config.certificates.loading import names_in
-
         entries_by_name: dict[str, Object] = {}
         for secret_name in filter(
             None, (entry.get("secretName") for entry in self._entries[:CERTIFICATES_MAX])

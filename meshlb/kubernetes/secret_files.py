@@ -18,6 +18,7 @@ from meshlb.config.loader import read_users
 from meshlb.config.schema.table import shorten_to_label
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import Name
+lazy from meshlb.config.certificates.loading import Authorities
 
 CERTIFICATE_BYTES_MAX: Final = 65_536
 """The largest certificate chain with its key, over ten times the usual size.
@@ -95,8 +96,6 @@ class SecretFiles:
 
         It raises as `certificate_file` does.
         """
-        from meshlb.config.certificates.loading import Authorities
-
         ca = self._write(name, secret, ("ca.crt",), _CA_SUFFIX)
         crl = None
         if secret and secret.get("ca.crl"):
@@ -116,8 +115,6 @@ class SecretFiles:
 
         It raises as `certificate_file` does.
         """
-        from meshlb.config.certificates.loading import Authorities
-
         if (size_bytes := sum(map(len, pem_texts))) > BACKEND_CA_BYTES_MAX:
             raise ValueError(
                 f"expected at most {BACKEND_CA_BYTES_MAX >> 10} KiB of CA certificates, but found"

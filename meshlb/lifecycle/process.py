@@ -11,7 +11,6 @@ import contextlib
 import signal
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 import structlog
 import trio
@@ -64,9 +63,10 @@ from meshlb.node.upgrade.upgrading import (
 from meshlb.records import generate_constructors
 from meshlb.store import Owner, open_pins
 from meshlb.workers.worker_process import WorkerSpawner
-
-if TYPE_CHECKING:
-    from meshlb.admin.parts import AdminParts
+lazy from meshlb.admin.parts import AdminParts
+lazy from meshlb.node.disk.damaged_files import set_damaged_files_aside
+lazy from meshlb.node.disk.damaged_stores import replace_damaged_stores
+lazy from meshlb.workers.upgrade.warm_up import warm_up
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
 
@@ -217,16 +217,12 @@ async def _wait_for_usable_stores(settings: Settings, config: ConfigFile) -> boo
         return True
     if (directory := directory_of_last_run(settings, config.path)) is None:
         return True
-    from meshlb.node.disk.damaged_stores import replace_damaged_stores
-
     cluster = ClusterOptions.of(settings.cluster)
     return await replace_damaged_stores(node.name, cluster, directory, on_wait)
 
 
 async def _prepare_takeover(settings: Settings, config: ConfigFile, spawner: WorkerSpawner) -> None:
     """Do the slow parts of a start while the previous process still serves."""
-    from meshlb.workers.upgrade.warm_up import warm_up
-
     refuse_upgrade_without_folder(settings, config.path)
     if workers_wanted(settings):
         await spawner.load()
@@ -297,8 +293,6 @@ async def _run_nodes(
         )
         try:
             if parts.directory.on_unusable == "empty":
-                from meshlb.node.disk.damaged_files import set_damaged_files_aside
-
                 set_damaged_files_aside(parts.directory.path, cluster.name if cluster else None)
             node = Node(settings, store, parts)
             try:

@@ -11,10 +11,11 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 import trio
+lazy from starlette.types import Receive, Scope, Send
 
 from meshlb.files import kept_program
 from meshlb.files.disk_threads import in_own_thread
@@ -23,13 +24,15 @@ from meshlb.monitoring.history_files import WEBHOOK_FILE, HistoryFile
 from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.sockets.tcp import describe
 from meshlb.node.garbage_collector import freeze_gc
-
-if TYPE_CHECKING:
-    from starlette.types import Receive, Scope, Send
-
-    from meshlb.admin.parts import AdminParts
-    from meshlb.monitoring.facts.member_parts import MemberParts
-    from meshlb.monitoring.monitor import Monitor
+lazy from meshlb.admin.api import build_app
+lazy from meshlb.admin.commands.backup import BackupParts
+lazy from meshlb.admin.parts import AdminParts
+lazy from meshlb.admin.probes_only import probe_response
+lazy from meshlb.admin.serve import serve
+lazy from meshlb.lifecycle.monitoring_wiring import build_monitor
+lazy from meshlb.monitoring.facts.member_parts import MemberParts
+lazy from meshlb.monitoring.monitor import Monitor
+lazy from meshlb.monitoring.rules.all_rules import RULES
 
 # The modules that are imported late.
 RULE_MODULES: Final = ("meshlb.monitoring.rules.all_rules", "meshlb.monitoring.facts.member_parts")
@@ -104,8 +107,6 @@ class _AdminApi:
         await _import_in_thread(ADMIN_API_MODULES)
         # Exempt what was just imported from garbage collection, as it lives as long as the node.
         freeze_gc()
-        from meshlb.admin.api import build_app
-
         self.parts = _admin_parts(node, self._monitor)
         self._app = build_app(self.parts)
         self._nursery.start_soon(keep_running, "confirmations", self.parts.confirmations.run)
@@ -114,8 +115,6 @@ class _AdminApi:
 
     async def serve(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Accept requests until cancelled."""
-        from meshlb.admin.serve import serve
-
         node = self._node
         # The server accepts the requests from now on, so a repeated `build` must not wait for one.
         self._waits_for_request = False
@@ -134,8 +133,6 @@ class _AdminApi:
         if self.is_built.is_set():
             await self._app(scope, receive, send)
         else:
-            from meshlb.admin.probes_only import probe_response
-
             why_not_ready = self._node.readiness.explain() or self._node.readiness.why_unfit()
             await probe_response(scope["path"], why_not_ready)(scope, receive, send)
 
@@ -143,8 +140,6 @@ class _AdminApi:
 async def _wait_until_needed(witness: Node) -> None:
     """Return once the admin API has a request, or the witness has something to report."""
     await _import_in_thread(RULE_MODULES)
-    from meshlb.monitoring.rules.all_rules import RULES
-
     while True:
         with trio.move_on_after(WITNESS_CHECK_EVERY_S):
             await trio.lowlevel.wait_readable(witness.parts.listening.admin.sock)
@@ -155,8 +150,6 @@ async def _wait_until_needed(witness: Node) -> None:
 
 
 def _member_parts(node: Node) -> MemberParts:
-    from meshlb.monitoring.facts.member_parts import MemberParts
-
     return MemberParts(
         mesh=node.mesh,
         voting=node.voting,
@@ -171,8 +164,6 @@ def _member_parts(node: Node) -> MemberParts:
 async def _start_monitoring(node: Node, nursery: trio.Nursery) -> Monitor:
     await _import_in_thread(MONITORING_MODULES)
     freeze_gc()
-    from meshlb.lifecycle.monitoring_wiring import build_monitor
-
     file = HistoryFile(node.parts.directory.path / WEBHOOK_FILE)
     monitor = build_monitor(node, _member_parts(node), file, await in_own_thread(file.load))
     nursery.start_soon(keep_running, "monitoring", monitor.run)
@@ -180,9 +171,6 @@ async def _start_monitoring(node: Node, nursery: trio.Nursery) -> Monitor:
 
 
 def _admin_parts(node: Node, monitor: Monitor) -> AdminParts:
-    from meshlb.admin.commands.backup import BackupParts
-    from meshlb.admin.parts import AdminParts
-
     return AdminParts(
         monitor,
         BackupParts(node.mesh, node.store, node.ports, node.voting, node.hash_key),

@@ -7,7 +7,7 @@ asks for it.
 
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 import trio
@@ -21,12 +21,13 @@ from meshlb.net.containment import Contained, keep_running
 from meshlb.net.garbage import keep_pauses_short
 from meshlb.proxy.listeners.listener_set import ListenerSet
 from meshlb.upstream.discovery.service_discovery import Discoverer
-
-if TYPE_CHECKING:
-    from meshlb.kubernetes.controller import IngressController
-    from meshlb.kubernetes.gateway.services import GatewayServices
-    from meshlb.kubernetes.mirror import Mirror
-    from meshlb.kubernetes.pods import ServicePods
+lazy from meshlb.kubernetes import controller
+lazy from meshlb.kubernetes.api import Api
+lazy from meshlb.kubernetes.controller import IngressController
+lazy from meshlb.kubernetes.gateway import services
+lazy from meshlb.kubernetes.gateway.services import GatewayServices
+lazy from meshlb.kubernetes.mirror import Mirror
+lazy from meshlb.kubernetes.pods import ServicePods
 
 PREPARE_S_MAX: Final = 40.0
 """The longest time for which a new process translates Ingress objects before an upgrade.
@@ -64,23 +65,15 @@ class NodeKubernetes:
         """Why a Gateway's port cannot be bound; empty if all ports are bound."""
         self._is_needed = trio.Event()
         if self._settings.ingress_class is not None:
-            from meshlb.kubernetes import controller
-
             assert self._folder is not None, "the configuration was checked"
             mirror = self._open_pods().mirror
             self.controller = controller.IngressController(mirror, settings, self._folder)
             if self._settings.gateway_service is not None:
-                from meshlb.kubernetes.gateway import services
-
                 self._gateway_services = services.GatewayServices(mirror, settings)
 
     def _open_pods(self) -> ServicePods:
         """Create `mirror` and the index of pods on first use, and let `run` begin to watch."""
         if self._pods is None:
-            from meshlb.kubernetes.api import Api
-            from meshlb.kubernetes.mirror import Mirror
-            from meshlb.kubernetes.pods import ServicePods
-
             self.mirror = Mirror(Api(self._settings), self._folder)
             self._pods = ServicePods(self.mirror)
             self._is_needed.set()

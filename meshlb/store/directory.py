@@ -7,13 +7,15 @@ A store is unusable if, for example, it is damaged or belongs to another cluster
 stops the node with an error, or is set aside (renamed) and replaced by an empty one.
 """
 
+__lazy_modules__ = ["meshlb.store.state_folders"]
+
 import contextlib
 import os
 import shutil
 import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import structlog
 
@@ -23,9 +25,7 @@ from meshlb.store.environment import lock_directory
 from meshlb.store.integrity import DATA_FILE, PINS, Owner, set_aside, set_aside_if_empty
 from meshlb.store.journal import JOURNAL_FILE, JOURNAL_FILES
 from meshlb.store.pins.lmdb_pins import LmdbPins
-
-if TYPE_CHECKING:
-    from meshlb.store.state_folders import StateFolder
+from meshlb.store.state_folders import StateFolder
 
 
 class StoreDirectory:

@@ -4,7 +4,11 @@ It also converts international host names to ASCII. Other validation is left to
 `model.Address.parse`. This module imports no other part of meshlb, because every command loads it.
 """
 
+__lazy_modules__ = ["idna"]
+
 import re
+
+import idna
 
 
 def in_brackets(host: str) -> str:
@@ -40,9 +44,7 @@ def _punycode(label: str) -> str:
     # Non-ASCII digits stay unchanged: converted, they could turn into a port or an IP address.
     if label.isascii() or label.isdigit():
         return label
-    import idna  # Python's own codec follows an earlier standard, which turns `ß` into `ss`.
-
-    try:
+    try:  # Python's own codec follows an earlier standard, which turns `ß` into `ss`.
         return idna.encode(label, uts46=True).decode()
     except UnicodeError:
         raise ValueError(

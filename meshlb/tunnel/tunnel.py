@@ -33,11 +33,14 @@ In a hot upgrade of the node, `detach` stops a tunnel. `abandon` follows if the 
 taken it over, and `attach` if not.
 """
 
+__lazy_modules__ = ["meshlb.counters", "meshlb.tunnel.tally"]
+
 import socket
 from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING, Protocol, Self
 
 from meshlb.core.monitoring.connection_line import EndedBy
+from meshlb.counters import ProxyCounters
 from meshlb.errors import Cause
 from meshlb.logs.bugs import report_bug
 from meshlb.model import SessionKey
@@ -68,10 +71,9 @@ from meshlb.tunnel.outcome_flags import (
     close_frame_flags,
     is_dropped_by_backend,
 )
+from meshlb.tunnel.tally import TunnelTally
 
 if TYPE_CHECKING:
-    from meshlb.counters import ProxyCounters
-    from meshlb.tunnel.tally import TunnelTally
     from meshlb.upstream.backend import Backend
 
 

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+lazy from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from meshlb.config import Settings, includes, paths
 from meshlb.config.attached_files import (
@@ -34,6 +35,7 @@ from meshlb.files.foreign_paths import open_to_read
 from meshlb.store.files import keyring_file
 from meshlb.wire.seal import cluster_label
 from meshlb.wire.topics import PayloadCodec
+lazy from meshlb.config.certificates.formats import keys_in
 
 TOKEN_LIFETIME_S: Final = 3_600
 
@@ -226,10 +228,6 @@ def _comparable_forms(content: bytes) -> Iterator[bytes]:
     These are the file's content, and the public half of each private key in it, whatever the
     format.
     """
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-
-    from meshlb.config.certificates.formats import keys_in  # It is slow to import.
-
     yield content
     for key in keys_in(Path("key"), content):
         public = key.parsed.public_key()

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import (
-    TYPE_CHECKING,
     Annotated,
     Final,
     Literal,
@@ -44,9 +43,14 @@ from meshlb.wire.codec import decode, encode
 from meshlb.wire.limits import NAME_BYTES_MAX
 from meshlb.wire.messages import Override
 from meshlb.wire.topics import PayloadCodec
-
-if TYPE_CHECKING:
-    from meshlb.redis.keys.keyspace import Keyspace
+lazy from meshlb.redis.keys.keyspace import Keyspace
+lazy from meshlb.redis.keys.saved_values import (
+    keys_from,
+    own_values_after,
+    read_page,
+    values_after,
+    write_page,
+)
 
 READ_ONLY: Final = ConfirmPolicy(skip_because="it only reads")
 AGREED_PER_KEY: Final = ConfirmPolicy(skip_because="the members agree on each key")
@@ -163,8 +167,6 @@ async def _read_range(call: Call) -> MsgpackResponse:
         return value_range
 
     with _keyspace(call) as keyspace:
-        from meshlb.redis.keys.saved_values import own_values_after, values_after
-
         assert call.parts.stores.ports.values is not None
         shared = call.parts.stores.ports.values.shared
         if call.flag("force") and shared.consensus.refuses_reads and shared.consensus.has_all_keys:
@@ -184,9 +186,6 @@ async def _list_keys(call: Call) -> MsgpackResponse:
     # The first byte of a key is the number of its database.
     start = await call.read_body(BODY_BYTES_MAX) or b"\0"
     with _keyspace(call) as keyspace:
-        # This is imported late, because most nodes have no Redis clients.
-        from meshlb.redis.keys.saved_values import keys_from
-
         return _page_response(call, backup.KEYS_CODEC.pack(tuple(await keys_from(keyspace, start))))
 
 
@@ -195,8 +194,6 @@ async def _read_values(call: Call) -> MsgpackResponse:
     """Return the values of the first keys in the body, and the time."""
     keys = await _unpack_body(call, backup.KEYS_CODEC)
     with _keyspace(call) as keyspace:
-        from meshlb.redis.keys.saved_values import read_page
-
         values = tuple(await read_page(keyspace, keys))
         return _page_response(
             call, backup.VALUES_CODEC.pack(backup.ValuePage(values, keyspace.clock_ms()))
@@ -274,8 +271,6 @@ async def _write_values(call: Call) -> dict[Literal["outcomes"], Sequence[str]]:
     writes = await _unpack_body(call, backup.WRITES_CODEC)
     keyspace = _require_keyspace(call)
     with after_change(), _as_admin_errors():  # A page that fails may have been written in part.
-        from meshlb.redis.keys.saved_values import write_page
-
         return {"outcomes": await write_page(keyspace, writes)}
 
 

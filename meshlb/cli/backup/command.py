@@ -18,8 +18,10 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
+lazy import sqlite3
 
 import click
+lazy from redis import AuthenticationError, RedisError
 
 from meshlb.cli.backup import archive
 from meshlb.cli.backup.archive import ArchiveError, Section
@@ -42,6 +44,12 @@ from meshlb.text.saved_files import text_of
 from meshlb.wire import backup as records
 from meshlb.wire.backup import CopyOutcome, ValuePage, ValueWrite
 from meshlb.wire.codec import decode
+lazy from meshlb.cli.backup import configuration
+lazy from meshlb.cli.backup.copy_state import CopyState
+lazy from meshlb.cli.backup.copying import CopyPass, check_same_servers
+lazy from meshlb.cli.backup.haproxy_table import load_table, read_table
+lazy from meshlb.cli.backup.redis_store import RedisStore
+lazy from meshlb.cli.setup.renumbering import parse_pairs
 
 SECRET_BYTES_MAX: Final = 4_096
 """The most bytes that are read from a file with a key or a password."""
@@ -207,8 +215,6 @@ def restore(
         raise CommandUsageError("--without-floating and --take-addresses need --init")
 
     if haproxy_table:
-        from meshlb.cli.backup.haproxy_table import load_table, read_table  # It is slow to import.
-
         # Of the `CopyOptions`, only `--force` is allowed.
         if check or any(options._replace(force=False)):
             raise CommandUsageError("--haproxy-table takes no options of backups or of Redis")
@@ -265,8 +271,6 @@ def _save_file(
     config_frames: Iterable[tuple[Section, bytes]] = ()
     unsaved = ["the configuration", "the credentials"]
     if folder and cluster.status["cluster"]:  # The files of a standalone node are not saved.
-        from meshlb.cli.backup import configuration  # It is slow to import.
-
         files = configuration.files_in_force(folder, cluster, tally)
         config_frames = configuration.file_frames(files, tally)
         unsaved = configuration.missing_files(files, folder.absolute())
@@ -314,9 +318,6 @@ def _restore_file(
     check: bool,
 ) -> None:
     """Verify the backup in the file `file_name`, and then load it; with `check`, only report."""
-    from meshlb.cli.backup import configuration  # These are slow to import.
-    from meshlb.cli.setup.renumbering import parse_pairs
-
     key = _read_or_create_key(options)
     address_changes = parse_pairs(init_options.address_changes)
     with _reporting_file_errors(file_name), _open_seekable(file_name) as file:
@@ -435,14 +436,6 @@ def _copy_redis(
     client: AdminClient, url: str, options: CopyOptions, tally: Tally, *, is_backup: bool
 ) -> None:
     """Run one pass of a copy: from the cluster to Redis if `is_backup`, else the other way."""
-    import sqlite3  # These are slow to import, and a backup in a file needs none of them.
-
-    from redis import AuthenticationError, RedisError
-
-    from meshlb.cli.backup.copy_state import CopyState
-    from meshlb.cli.backup.copying import CopyPass, check_same_servers
-    from meshlb.cli.backup.redis_store import RedisStore
-
     password = _read_secret(options.password_file) if options.password_file else None
     tls = ClientTls(options.redis_ca, options.redis_cert, options.redis_key)
     # `cluster` does not exist yet, but the lambda is only called after it has been created.

@@ -25,6 +25,17 @@ from meshlb.cli.options import (
     read_token,
 )
 from meshlb.records import dataclass
+lazy from meshlb.cli.drill.documents import ReportFiles
+lazy from meshlb.cli.drill.installation import InstallationDrill
+lazy from meshlb.cli.drill.options import DrillOptions
+lazy from meshlb.cli.drill.preparation import (
+    blank_report,
+    check_commands,
+    prepare_options,
+    untested_nodes_warning,
+)
+lazy from meshlb.cli.drill.report import installation_lines, report_lines, with_steps_check
+lazy from meshlb.cli.drill.scenarios import run_drill
 
 if TYPE_CHECKING:
     from meshlb.cli.drill.scenarios import DrillOutcome
@@ -187,10 +198,7 @@ def _run_file(
 
     An `InstallationDrill` runs one drill for each pair of a fault and a kind of traffic.
     """
-    from meshlb.cli.drill.documents import ReportFiles
     from meshlb.cli.drill.drill_file import ADMIN_KEYS, read
-    from meshlb.cli.drill.installation import InstallationDrill
-    from meshlb.cli.drill.report import installation_lines
 
     # The positional argument `backend` holds the FILE in this scenario.
     if not options["backend"]:
@@ -242,10 +250,6 @@ def _run_one(
     admin_clients: Sequence[AdminClient], options: dict[str, Any], *, as_json: bool
 ) -> bool:
     """Run the drill of the command line, and return whether it has passed."""
-    from meshlb.cli.drill.documents import ReportFiles
-    from meshlb.cli.drill.preparation import blank_report, check_commands
-    from meshlb.cli.drill.report import report_lines, with_steps_check
-
     check_commands(options)
     html, junit, title = map(options.pop, ("html", "junit", "title"))
     report_files = ReportFiles(html, junit, admins=[client.address for client in admin_clients])
@@ -305,9 +309,6 @@ class PreparedDrill:
 
 def _prepare(admin_clients: Sequence[AdminClient], options: dict[str, Any]) -> PreparedDrill:
     """Prepare a drill of the running cluster."""
-    from meshlb.cli.drill.preparation import prepare_options, untested_nodes_warning
-    from meshlb.cli.drill.scenarios import run_drill
-
     drill_options = prepare_options(admin_clients, options)
     coverage_warning = untested_nodes_warning(admin_clients[0], drill_options)
     if coverage_warning and not options["urls"]:
@@ -323,7 +324,6 @@ def _prepare(admin_clients: Sequence[AdminClient], options: dict[str, Any]) -> P
 def _prepare_machine(options: dict[str, Any]) -> PreparedDrill:
     """Prepare the scenario `machine`, whose argument `backend` names a configuration file."""
     from meshlb.cli.drill.machine_loss import read, run_machine_drill
-    from meshlb.cli.drill.options import DrillOptions
 
     if not options["backend"]:
         raise click.UsageError("the scenario 'machine' needs the configuration FILE of a node")

@@ -39,6 +39,14 @@ from meshlb.model import Address
 from meshlb.monitoring.decoded_views import decode_each
 from meshlb.text.host_port import in_ascii
 from meshlb.views import KeyView, MemberView
+lazy from meshlb.cli.inspect import health
+lazy from meshlb.cli.inspect.diagnosis import (
+    NodeResponses,
+    describe_finding,
+    doctor_finding,
+    run_all_checks,
+)
+lazy from meshlb.cli.inspect.dns_records import DnsRecordCheck
 
 LOG_LINES: Final = 5_000
 
@@ -158,15 +166,6 @@ def _collect_findings(
 
     What the check of `sites` cannot verify is appended to `notes`.
     """
-    from meshlb.cli.inspect import health
-    from meshlb.cli.inspect.diagnosis import (
-        NodeResponses,
-        describe_finding,
-        doctor_finding,
-        run_all_checks,
-    )
-    from meshlb.cli.inspect.dns_records import DnsRecordCheck
-
     responses = NodeResponses()
     problems = []
     try:

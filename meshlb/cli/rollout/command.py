@@ -4,7 +4,7 @@ import signal
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -12,9 +12,16 @@ from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error
 from meshlb.cli.options import NumberRange, duration_option, multi_admin_options, pool_option
 from meshlb.text.digits import whole_number
-
-if TYPE_CHECKING:
-    from meshlb.cli.rollout.report import RolloutReport
+lazy from meshlb.cli.drill.documents import open_report
+lazy from meshlb.cli.drill.nodes import redact_url
+lazy from meshlb.cli.rollout.assembly import run_rollout
+lazy from meshlb.cli.rollout.report import (
+    EXIT_CODES,
+    Narrator,
+    RolloutReport,
+    RolloutStopError,
+    html_page,
+)
 
 DEFAULTS: Final = {
     "steps": (5, 25, 50, 100),
@@ -153,10 +160,6 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
     `passed` or `planned` (exit code 0), `failed` or `stopped` (1), `inconclusive` or `timeout` (3),
     `unknown` (4) or `interrupted` (130).
     """
-    from meshlb.cli.drill.nodes import redact_url
-    from meshlb.cli.rollout.assembly import run_rollout
-    from meshlb.cli.rollout.report import EXIT_CODES, Narrator, RolloutReport, RolloutStopError
-
     _check_options(flags)
     options = flags | {name: value for name, value in DEFAULTS.items() if flags[name] is None}
     report = RolloutReport(title="Rollout", options=_options_for_report(options))
@@ -229,9 +232,6 @@ def _options_for_report(options: dict[str, Any]) -> dict[str, str]:
 
 
 def _write_report(path: Path, report: RolloutReport) -> None:
-    from meshlb.cli.drill.documents import open_report
-    from meshlb.cli.rollout.report import html_page
-
     try:
         with open(path, "w", encoding="utf-8", opener=open_report) as file:
             file.write(html_page(report))

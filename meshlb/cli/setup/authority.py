@@ -8,11 +8,14 @@ from pathlib import Path
 from typing import Final
 
 import click
+lazy from cryptography.hazmat.primitives.serialization import Encoding
 
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.setup.keygen import create_kubernetes_secret
 from meshlb.cli.setup.node_files import DEFAULT_FOLDER, PUBLIC_MODE, SECRET_MODE, write_files
 from meshlb.files.foreign_paths import open_to_read
+lazy from meshlb.config.certificates.formats import certificates_in
+lazy from meshlb.config.certificates.issuer import new_authority
 
 ISSUER_FILE: Final = "issuer.pem"
 """The file with the CA's certificate and private key, for the nodes."""
@@ -22,11 +25,6 @@ CA_FILE: Final = "ca.pem"
 
 def authority_files(folder: Path) -> dict[str, tuple[int, bytes]]:
     """Return the mode and content of issuer.pem and ca.pem; reuse an issuer.pem in `folder`."""
-    from cryptography.hazmat.primitives.serialization import Encoding
-
-    from meshlb.config.certificates.formats import certificates_in
-    from meshlb.config.certificates.issuer import new_authority
-
     path = folder / ISSUER_FILE
     try:
         with open_to_read(path) as file:
@@ -63,8 +61,6 @@ def make_ca(folder: Path | None, kubernetes: str | None) -> None:
     Writes issuer.pem, which is secret and for the option `issuer_file`, and ca.pem, which is for
     clients. If the folder has an issuer.pem, only its ca.pem is written.
     """
-    from meshlb.config.certificates.issuer import new_authority
-
     if kubernetes is not None:
         if folder is not None:
             raise CommandUsageError("expected either --folder or --kubernetes, not both")

@@ -6,7 +6,7 @@
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -19,9 +19,9 @@ from meshlb.cli.exit_codes import (
 )
 from meshlb.cli.setup.node_files import PUBLIC_MODE, PUSHED_MODE, SECRET_MODE, write_files
 from meshlb.files.foreign_paths import target_to_write
-
-if TYPE_CHECKING:
-    from meshlb.migration.convert import Conversion
+lazy from meshlb.config import json_schema
+lazy from meshlb.foreign_config.source import SourceKind, UnreadableError
+lazy from meshlb.migration.convert import Conversion, convert
 
 KINDS: Final = ("haproxy", "nginx", "ingress", "keepalived", "squid")
 
@@ -86,9 +86,6 @@ def import_(
     Run it with HAProxy's environment variables. With Ingress objects, include their Services;
     sessions stick to pods only through headless ones.
     """
-    from meshlb.foreign_config.source import SourceKind, UnreadableError
-    from meshlb.migration.convert import convert
-
     if output is not None and os.path.exists(output) and not force:
         raise CommandUsageError(f"{output} exists; --force overwrites it")
     directory = (Path() if output is None else output.parent).absolute()
@@ -145,8 +142,6 @@ def _write(output: Path, text: str, companions: Mapping[str, str]) -> None:
 
     `companions` maps the name of each file that the configuration needs in its folder to its text.
     """
-    from meshlb.config import json_schema
-
     try:
         if os.path.exists(output) and not output.is_file():  # Such as a pipe.
             if companions:

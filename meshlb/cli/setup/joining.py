@@ -23,7 +23,7 @@ from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import click
@@ -50,14 +50,38 @@ from meshlb.cli.setup.node_files import (
 )
 from meshlb.cli.setup.starter_config import listener_and_pool, toml_string
 from meshlb.files.foreign_paths import open_to_read
-from meshlb.model import CLUSTER_SECRET_BYTES
+from meshlb.model import CLUSTER_SECRET_BYTES, Address
 from meshlb.text.host_port import in_brackets
-
-if TYPE_CHECKING:
-    from meshlb.admin.commands.invitations import InvitationFiles
-    from meshlb.cli.setup.config_editing import Renumbering
-    from meshlb.config import Settings
-    from meshlb.config.paths import OptionPath
+lazy from meshlb.admin.commands.invitations import (
+    InvitationError,
+    InvitationFiles,
+    JoinToken,
+    decrypt_files,
+    make_proof,
+)
+lazy from meshlb.cli.setup import config_editing, machine_options, renumbering, site_addresses
+lazy from meshlb.cli.setup.config_editing import Renumbering, option_line, with_option
+lazy from meshlb.cli.setup.machine_options import (
+    warn_of_copied_addresses,
+    warn_of_copied_options,
+    without_local_backends,
+)
+lazy from meshlb.cli.setup.site_addresses import (
+    check_floating_unused,
+    print_dns_records,
+    print_ports,
+)
+lazy from meshlb.config import Settings, includes, json_schema, load, paths
+lazy from meshlb.config.attached_files import unpushed_redis_tls_files
+lazy from meshlb.config.changes import OPTIONS_COPIED_TO_WITNESS
+lazy from meshlb.config.credential_files import known_revoked
+lazy from meshlb.config.dns_command import OPTION
+lazy from meshlb.config.json_schema import SCHEMA_DIRECTIVE
+lazy from meshlb.config.own_file import merge_own_document
+lazy from meshlb.config.paths import OptionPath
+lazy from meshlb.config.state_folder import with_state_folder
+lazy from meshlb.errors import ConfigError
+lazy from meshlb.text.saved_files import text_of
 
 CLUSTER_PORT: Final = 7946
 
@@ -201,13 +225,6 @@ def init(
     DNS records to create and the command to run on the next machine. The admin API uses TLS, with a
     CA that is made for this cluster.
     """
-    from meshlb.cli.setup.site_addresses import (
-        check_floating_unused,
-        print_dns_records,
-        print_ports,
-    )
-    from meshlb.config.json_schema import SCHEMA_DIRECTIVE
-
     refuse_if_node_exists(folder)
     _check_option("name", ("cluster", "name"), name)
     _check_option("health", ("pool", "app", "health", "path"), health)
@@ -293,9 +310,6 @@ def invite(folder: Path) -> None:
 
     It is valid for an hour. Keep it as secret as a password: it gives access to the node's files.
     """
-    from meshlb.config import load
-    from meshlb.errors import ConfigError
-
     config = folder / CONFIG_FILE
     if not os.path.exists(config):
         raise CommandUsageError(
@@ -339,14 +353,6 @@ def join(
     With --witness the node only votes, so that a cluster of two nodes survives the loss of one. Any
     small machine will do for that.
     """
-    from meshlb.admin.commands.invitations import (
-        InvitationError,
-        JoinToken,
-        decrypt_files,
-        make_proof,
-    )
-    from meshlb.cli.setup import machine_options, renumbering, site_addresses
-
     if renumber:
         if address is not None:
             raise CommandUsageError("--renumber takes OLD=NEW, and no --address")
@@ -408,8 +414,6 @@ def init_from_member_files(
 
     This is how a backup is restored. `files.own` is the address that the member had.
     """
-    from meshlb.cli.setup.machine_options import warn_of_copied_options
-
     local_ip = _local_ip(address, to=files.own)
     copies = _adapt_member_files(files, local_ip, folder, is_first=True, changes=changes)
     with new_node(folder, copies, is_restore=True):
@@ -430,11 +434,6 @@ def _adapt_member_files(
         is_first: whether the cluster is being restored, so that there is no member to contact.
         changes: further addresses of the member, each mapped to that of this machine.
     """
-    from meshlb.cli.setup import config_editing
-    from meshlb.cli.setup.machine_options import warn_of_copied_addresses, without_local_backends
-    from meshlb.config import json_schema
-    from meshlb.text.saved_files import text_of
-
     own_file = files.own_file_name(folder)
     local_key_files = _local_key_files(files, folder)
     member_ip = in_brackets(files.own)
@@ -481,8 +480,6 @@ def _local_key_files(files: InvitationFiles, folder: Path) -> set[str]:
     Raises:
         NodeRefusedError: a file that each machine must have for itself is missing.
     """
-    from meshlb.config.attached_files import unpushed_redis_tls_files
-
     own_keys = files.per_machine_keys(folder)
     _require_key_files(folder, own_keys)
     # Keep the Redis port's certificate and key too, if this machine already has them.
@@ -492,8 +489,6 @@ def _local_key_files(files: InvitationFiles, folder: Path) -> set[str]:
 
 def _cluster_port(files: InvitationFiles, own_file: str) -> str:
     """Return the port of the member's `cluster.bind`, or the default port."""
-    from meshlb.config import paths
-
     # The per-node file comes first, since it takes precedence.
     binds = (paths.find(files.document(name), "cluster.bind") for name in (own_file, files.config))
     return next((str(bind).rpartition(":")[2] for _, bind in chain(*binds)), str(CLUSTER_PORT))
@@ -503,7 +498,6 @@ def _with_admin_address_replaced(
     environment: str, member_ip: str, local_ip: str, changes: Renumbering
 ) -> str:
     """Replace the member's addresses with this machine's in the MESHLB_ADMIN line."""
-    from meshlb.cli.setup import config_editing
 
     def replace_in(line: re.Match[str]) -> str:
         return config_editing.with_address_replaced(
@@ -585,12 +579,6 @@ def _witness_files(
     Raises:
         NodeRefusedError: the member's files have become invalid since its node read them.
     """
-    from meshlb.cli.setup.config_editing import option_line
-    from meshlb.config.changes import OPTIONS_COPIED_TO_WITNESS
-    from meshlb.config.json_schema import SCHEMA_DIRECTIVE
-    from meshlb.config.own_file import merge_own_document
-    from meshlb.text.saved_files import text_of
-
     merged: dict[str, Any] = {}
     try:
         # Merge the shared configuration and the per-node file, which may be the same file.
@@ -634,11 +622,6 @@ def _witness_files(
 
 def _without_dns_command(name: str, content: bytes) -> bytes:
     """Return a member's file without `node.dns_command`; each machine has to set that itself."""
-    from meshlb.cli.setup.config_editing import with_option
-    from meshlb.config import includes, paths
-    from meshlb.config.dns_command import OPTION
-    from meshlb.text.saved_files import text_of
-
     if not any(paths.find(includes.parse_or_empty(content), OPTION)):
         return content
     echo(f"`{OPTION}` was not copied; set it in {name} if this node should order certificates")
@@ -692,8 +675,6 @@ def source_address(to: str | None = None) -> str:
 
 def _check_option(option: str, option_path: OptionPath, *values: str | None) -> None:
     """Refuse the values of `--option` that are invalid for the setting at `option_path`."""
-    from meshlb.config import Settings, paths
-
     value_type = paths.at(Settings, option_path)
     for text in (value for value in values if value is not None):
         try:
@@ -705,9 +686,6 @@ def _check_option(option: str, option_path: OptionPath, *values: str | None) -> 
 def _make_join_token(config: Path, settings: Settings) -> str:
     """Return a token for `meshlb join`, which names the admin API of the node with `settings`."""
     from meshlb.admin.commands.invitations import invite, inviting_secret, secret_in_use
-    from meshlb.config.credential_files import known_revoked
-    from meshlb.config.state_folder import with_state_folder
-    from meshlb.model import Address
 
     cluster = settings.cluster
     admin = settings.admin.bind

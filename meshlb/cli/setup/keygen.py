@@ -7,10 +7,13 @@ from http import HTTPStatus
 from pathlib import Path
 
 import click
+lazy import trio
 
 from meshlb.cli.exit_codes import CommandUsageError, echo
 from meshlb.cli.setup.node_files import PRIVATE_MODE, SECRET_MODE, node_folder_of, write_files
 from meshlb.model import CLUSTER_SECRET_BYTES
+lazy from meshlb.config.schema import KubernetesSettings
+lazy from meshlb.kubernetes.api import Api, ApiError
 
 
 @click.command()
@@ -55,8 +58,6 @@ def new_secret() -> str:
 
 def create_kubernetes_secret(secret_name: str, keys: dict[str, str]) -> None:
     """Create the Secret NAMESPACE/NAME with `keys` unless it exists, and print the outcome."""
-    import trio
-
     if not re.fullmatch(r"[a-z0-9-]+/[a-z0-9.-]+", secret_name):
         problem = f"expected NAMESPACE/NAME, such as meshlb/meshlb, got {secret_name!r}"
         raise click.BadParameter(problem, param_hint="--kubernetes")
@@ -66,9 +67,6 @@ def create_kubernetes_secret(secret_name: str, keys: dict[str, str]) -> None:
 
 async def _send_secret(secret_name: str, keys: dict[str, str]) -> bool:
     """Ask the API server to create the Secret; return False if it exists."""
-    from meshlb.config.schema import KubernetesSettings
-    from meshlb.kubernetes.api import Api, ApiError
-
     api = Api(KubernetesSettings())
     if not api.url:
         raise click.ClickException("--kubernetes works only in a pod; use `kubectl create secret`")

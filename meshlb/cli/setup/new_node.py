@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -25,9 +25,13 @@ from meshlb.cli.setup.node_files import (
     report_granted_access,
     writing_files,
 )
-
-if TYPE_CHECKING:
-    from meshlb.config import Settings
+lazy from meshlb.config import Settings, json_schema, load, required_lines
+lazy from meshlb.config.drafts import DraftPath, recover
+lazy from meshlb.config.loader import read_merged_document
+lazy from meshlb.errors import ConfigError, ListenError
+lazy from meshlb.net.start_progress import StartProgress
+lazy from meshlb.node.listening import check_bindable, missing_addresses
+lazy from meshlb.store.files import fsync_directory
 
 SYSTEMD_UNIT: Final = "meshlb.service"
 
@@ -51,11 +55,6 @@ def new_node(folder: Path, files: Files, *, is_restore: bool = False) -> Iterato
         IncompleteChangeError: `is_restore` is set, and the files lack a line that this release
             requires. They were written, since nobody can correct them within a backup.
     """
-    from meshlb.config import json_schema, load, required_lines
-    from meshlb.config.drafts import DraftPath
-    from meshlb.config.loader import read_merged_document
-    from meshlb.errors import ConfigError
-
     config = folder / CONFIG_FILE
     new_folders = [
         directory for directory in (folder, *folder.parents) if not os.path.exists(directory)
@@ -111,8 +110,6 @@ def has_node(folder: Path) -> bool:
     First this completes any write of the node's files that was interrupted. A set-up whose systemd
     unit is not active counts as incomplete, so that a command may resume it.
     """
-    from meshlb.config.drafts import recover
-
     config = folder / CONFIG_FILE
     with suppress(OSError):
         recover(config)
@@ -177,9 +174,6 @@ def _is_active() -> bool:
 
 def _check_ports(settings: Settings) -> None:
     """Refuse addresses that this machine does not have, and ports that are in use."""
-    from meshlb.errors import ListenError
-    from meshlb.node.listening import check_bindable, missing_addresses
-
     try:
         check_bindable(settings)
     except ListenError as error:
@@ -207,8 +201,6 @@ def _start(config: Path) -> None:
 
 def _sync_unit_link() -> None:
     """Sync the symlink that starts the node at boot to disk, which `systemctl` does not do."""
-    from meshlb.store.files import fsync_directory
-
     with suppress(OSError):
         fsync_directory(Path("/etc/systemd/system/multi-user.target.wants"))
 
@@ -228,8 +220,6 @@ def disable_service() -> bool:
 
 def _wait_for_start(systemctl: subprocess.Popen[bytes]) -> bool:
     """Wait for `systemctl` as long as the node makes progress; return whether it succeeded."""
-    from meshlb.net.start_progress import StartProgress
-
     progress = None
     while True:
         with suppress(subprocess.TimeoutExpired):

@@ -11,16 +11,17 @@ import stat
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 from click.core import ParameterSource
 
 from meshlb.cli.exit_codes import NodeRefusedError, echo
 from meshlb.cli.own_node import ENVIRONMENT_FILE_META_KEY
-
-if TYPE_CHECKING:
-    from meshlb.cli.client import AdminClient
+lazy from meshlb.cli.client import AdminClient
+lazy from meshlb.config import json_schema
+lazy from meshlb.config.attached_files import files_needed_by
+lazy from meshlb.config.drafts import NewFile, drafts
 
 DEFAULT_FOLDER: Final = Path("/etc/meshlb")
 CONFIG_FILE: Final = "node.toml"
@@ -61,8 +62,6 @@ def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> I
     Raises:
         NodeRefusedError: a file cannot be written, and none was.
     """
-    from meshlb.config.drafts import NewFile, drafts
-
     folder = folder.absolute()
     node_folder = folder if is_for_node else node_folder_of(folder)
     # The umask can only be read by setting it, so set a strict one and restore the old at once.
@@ -164,13 +163,10 @@ def report_granted_access(granted: GrantedFiles) -> None:
 
 def refresh_schema() -> None:
     """Update the JSON Schema file in the local node's folder, if there is one."""
-    if (folder := local_folder()) is not None:
-        from meshlb.config import json_schema  # Slow to import.
-
-        if os.path.isfile(folder / json_schema.FILE_NAME):
-            with suppress(NodeRefusedError):
-                content = json_schema.render().encode()
-                write_files(folder, {json_schema.FILE_NAME: (PUBLIC_MODE, content)})
+    if (folder := local_folder()) is not None and os.path.isfile(folder / json_schema.FILE_NAME):
+        with suppress(NodeRefusedError):
+            content = json_schema.render().encode()
+            write_files(folder, {json_schema.FILE_NAME: (PUBLIC_MODE, content)})
 
 
 def grant_access_to_named_files(
@@ -189,8 +185,6 @@ def grant_access_to_named_files(
         if any(
             _bits_to_grant(path.lstat(), folder_stat, wanted_bits) for path in folder.rglob("*")
         ):
-            from meshlb.config.attached_files import files_needed_by
-
             for name in dict.fromkeys(
                 [*files_needed_by(folder / CONFIG_FILE), *files_needed_by(config)]
             ):

@@ -10,6 +10,8 @@ from typing import Final
 import click
 
 from meshlb.cli.exit_codes import CommandUsageError
+lazy from meshlb.config import json_schema
+lazy from meshlb.config.reference import render, without_links
 
 _CHAPTER_START: Final = re.compile(r"^(?=##+ `)", re.MULTILINE)
 """Matches where a chapter of the Markdown begins: "##" for a TOML table, "###" for an option."""
@@ -32,9 +34,6 @@ def options(name: str | None, schema: bool) -> None:
     NAME is a table or an option, such as `listener.routes` or `max_connections`. Without it, all
     options are listed.
     """
-    from meshlb.config import json_schema
-    from meshlb.config.reference import render, without_links
-
     if schema:
         if name is not None:
             raise CommandUsageError(f"--schema describes the whole file; leave out {name}")

@@ -23,6 +23,11 @@ from meshlb.cli.options import admin_options, pool_option, secret_argument
 from meshlb.cli.setup.new_node import disable_service, has_systemd_unit
 from meshlb.cli.setup.node_files import CONFIG_FILE, letting_node_read, local_folder, refresh_schema
 from meshlb.version import OLDEST_RELEASE
+lazy from meshlb.cli.identifiers import resolve_member, resolve_pool_for_key
+lazy from meshlb.cli.queries import fetch_members, fetch_status
+lazy from meshlb.cli.steer.backend_states import remind_of_dns_record
+lazy from meshlb.cli.steer.own_upgrade import upgrade_node, wait_for_old_processes
+lazy from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
 
 RELOAD_TIMEOUT_S = 90.0
 """The time-out of a reload, which first probes new backends; a probe may take a minute."""
@@ -37,8 +42,6 @@ def unpin(client: AdminClient, as_json: bool, pool: str | None, key: str) -> Non
 
     `-` reads KEY from standard input.
     """
-    from meshlb.cli.identifiers import resolve_pool_for_key
-
     answer = client.send(
         "DELETE", "/v1/pins", pool=resolve_pool_for_key(client, pool, key), key=key
     )
@@ -63,8 +66,6 @@ def forget(client: AdminClient, as_json: bool, is_sure: bool, member: str | None
     If the majority is lost, MEMBER may be left out to forget all unreachable voters. That may lose
     data that only they have, so the command asks for confirmation.
     """
-    from meshlb.cli.identifiers import resolve_member
-
     lost_voters = _voters_lost_with_majority(client)
     member = member and resolve_member(client, member)
     if member is None and not lost_voters:
@@ -91,8 +92,6 @@ def _voters_lost_with_majority(client: AdminClient) -> list[str]:
 
     Voters are the members that count towards the majority; a node that reaches it is `quorate`.
     """
-    from meshlb.cli.queries import fetch_members, fetch_status
-
     status = fetch_status(client)
     if status.quorate or not status.voters:
         return []
@@ -170,9 +169,6 @@ def upgrade(
     With --all, every member first checks its files with its installed program. The command stops at
     the first member that does not come back, and continues there when you run it again.
     """
-    from meshlb.cli.steer.own_upgrade import upgrade_node, wait_for_old_processes
-    from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
-
     if wait and (is_for_all or check_for):
         raise CommandUsageError("--wait is for a single node; leave it out")
     if check_for == "":
@@ -229,8 +225,6 @@ def leave(client: AdminClient, as_json: bool, is_sure: bool, is_final: bool) -> 
 
     Warns first if the other members would lose the majority without it.
     """
-    from meshlb.cli.steer.backend_states import remind_of_dns_record
-
     if not as_json:
         remind_of_dns_record(client)
     if is_final:
@@ -276,8 +270,6 @@ REJOIN_HINT: Final = (
 
 def _warning_against_leaving(client: AdminClient) -> str:
     """Return the node's warning against leaving; empty if it has none or cannot be asked."""
-    from meshlb.cli.queries import fetch_status
-
     try:
         return fetch_status(client).cost_of_leaving
     except NodeRefusedError:

@@ -25,6 +25,9 @@ from meshlb.cli.setup.node_files import CONFIG_FILE, DEFAULT_FOLDER
 from meshlb.cli.steer import credential_rotation
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.views import KeyStep, KeyView
+lazy from meshlb.cli.setup.theft import replace_stolen
+lazy from meshlb.model import CLUSTER_SECRET_BYTES
+lazy from meshlb.wire.seal import key_id_of
 
 KEY_ID = re.compile(r"[0-9a-fA-F]{8}")
 """Matches the public id of a secret, as `meshlb keys list` shows it."""
@@ -162,8 +165,6 @@ def rotate(
     token is, run `rotate --stolen` as root on one machine, and give the code that it prints to
     `rotate --stolen --code -` on each other one.
     """
-    from meshlb.cli.setup.theft import replace_stolen
-
     if not stolen:
         raise click.UsageError("expected the name of a credential, or --stolen")
     config = folder.absolute() / CONFIG_FILE
@@ -230,8 +231,6 @@ def _report_step(
 
 def _decode_secret(text: str) -> bytes:
     """Decode the secret in `text`; errors do not reveal it."""
-    from meshlb.model import CLUSTER_SECRET_BYTES
-
     try:
         secret = base64.b64decode(text.strip(), validate=True)
     except ValueError:
@@ -247,6 +246,4 @@ def _key_id(text: str) -> str:
     """Return the id of a key, given either its id or the secret itself."""
     if KEY_ID.fullmatch(text):
         return text.lower()
-    from meshlb.wire.seal import key_id_of
-
     return key_id_of(_decode_secret(text)).hex()

@@ -36,6 +36,11 @@ from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.monitoring.decoded_views import decode
 from meshlb.views import PushPreviewView, PushView
+lazy from meshlb.config import includes
+lazy from meshlb.config.attached_files import attachments_named_in, read_attachments
+lazy from meshlb.config.includes import parse_or_empty
+lazy from meshlb.config.loader import read_content
+lazy from meshlb.config.values.include_patterns import is_pushed, patterns_in
 
 PUSH_TIMEOUT_S: Final = 130.0
 """The time-out of a push. Every node probes new backends first, which may take a minute."""
@@ -256,10 +261,6 @@ def _included_files(content: bytes, file: Path | None) -> dict[str, bytes]:
 
     `file` is the path of the configuration `content`, or None if that came from a pipe.
     """
-    from meshlb.config import includes
-    from meshlb.config.loader import read_content
-    from meshlb.config.values.include_patterns import is_pushed, patterns_in
-
     patterns = patterns_in(includes.parse_or_empty(content))
     # A push carries only the files in the configuration's folder or below.
     if outside := [pattern for pattern in patterns if not is_pushed(pattern)]:
@@ -288,9 +289,6 @@ def _attached_files(contents: list[bytes], file: Path) -> dict[str, bytes]:
 
     `contents` has the text of the configuration at `file`, and of the files that it includes.
     """
-    from meshlb.config.attached_files import attachments_named_in, read_attachments
-    from meshlb.config.includes import parse_or_empty
-
     documents = [parse_or_empty(content) for content in contents]
     found = dict[str, bytes]()
     try:

@@ -13,6 +13,8 @@ The system's CAs, and files with more than 50 CAs, are not watched.
 The code that reads certificates is imported only when it is needed, as many nodes have none.
 """
 
+__lazy_modules__ = ["meshlb.config.certificates.loading"]
+
 import contextlib
 from collections.abc import Iterable, Iterator
 from dataclasses import field
@@ -20,6 +22,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
+from meshlb.config.certificates.loading import read_certificates, served_names
 from meshlb.records import dataclass
 
 EXPIRY_WARNING_PERIOD: Final = timedelta(days=14)
@@ -97,9 +100,6 @@ def cluster_certificate_faults(path: Path, now: datetime) -> Iterator[str]:
 def lifetimes(paths: Iterable[Path]) -> Iterator[Lifetime]:
     """Yield the lifetime of the leaf certificate in each file; unreadable files are skipped."""
     for path in paths:
-        # The import is inside the loop, so that a node without certificates never loads it.
-        from meshlb.config.certificates.loading import read_certificates, served_names
-
         with contextlib.suppress(ValueError):
             leaf, *issuers = read_certificates(path)
             chain_ends = min((ca.not_valid_after_utc for ca in issuers), default=None)

@@ -15,6 +15,7 @@ from meshlb.config.certificates.dates import Lifetime, lifetimes
 from meshlb.config.certificates.tokens import tokens_in, tokens_in_file
 from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.schema import Settings, Table
+lazy from meshlb.config.certificates import trust_reading
 
 SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 """The directory in which Kubernetes gives a pod its API token and the API server's CA."""
@@ -71,8 +72,6 @@ class ExpiringFile(NamedTuple):
         if self.content is FileContent.TOKEN:
             # Kubernetes renews the token of a service account regularly.
             return [*tokens_in_file(self.path, is_renewed=self.path.parent == SERVICE_ACCOUNT_DIR)]
-
-        from meshlb.config.certificates import trust_reading  # Many nodes never need it.
 
         if self.content is FileContent.CHAIN:
             return [*lifetimes([self.path]), *trust_reading.read_chain_facts(self.path)]

@@ -3,10 +3,13 @@
 The checks see only the merged document, whose `routes[7]` may be `routes[0]` of an included file.
 """
 
+__lazy_modules__ = ["meshlb.config.faults.lines"]
+
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from meshlb.config.faults.lines import option_path_of, with_lines
 from meshlb.config.includes import IncludedFile
 from meshlb.config.own_file import OwnFile
 
@@ -41,8 +44,6 @@ def with_files_and_lines(
     `text` is the content of the main file, `own` is the node's `own_file`, whose options override
     those of the main file, and `files` are the included files.
     """
-    from meshlb.config.faults.lines import option_path_of, with_lines  # Needed only for a fault.
-
     origins = origins_of(files)
     # The key "" collects the faults of the main file and of the own file.
     by_file = dict[str, list[str]]()
@@ -60,8 +61,6 @@ def in_file(file: IncludedFile, faults: list[str]) -> list[str]:
     """Add the name and the line to faults that begin with an option path in `file`."""
     if not faults:
         return []
-    from meshlb.config.faults.lines import with_lines
-
     return [f"{file.path}, {fault}" for fault in with_lines(faults, file.text)]
 
 

@@ -5,7 +5,7 @@ the last backend. Advice to correct it there could give a valid file that lacks 
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from meshlb.config import paths
 from meshlb.config.faults.foreign_words import (
@@ -17,10 +17,8 @@ from meshlb.config.faults.foreign_words import (
     Translation,
     translate,
 )
+from meshlb.config.paths import OptionPath
 from meshlb.config.schema import Settings, Table
-
-if TYPE_CHECKING:
-    from meshlb.config.paths import OptionPath
 
 _USUAL_TABLES: Final = (LISTENER, ROUTE, POOL)
 """The tables that nearly every file has, and whose lines get mixed up."""

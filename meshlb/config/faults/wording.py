@@ -3,21 +3,23 @@
 The option's `ValueKind` describes the allowed values. A value that may be a secret is never shown.
 """
 
+__lazy_modules__ = ["meshlb.config.faults", "meshlb.config.faults.corrections"]
+
 import difflib
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic_core import ErrorDetails
 
 from meshlb.config import paths
+from meshlb.config.faults import placement
+from meshlb.config.faults.corrections import as_table, corrected, in_milliseconds, with_wildcard
+from meshlb.config.paths import OptionPath
 from meshlb.config.redaction import redact
 from meshlb.config.schema import LABEL, Settings, Table
 from meshlb.config.values.kinds import FAULTY_ENTRY, FAULTY_PART, SECRET, ValueKind
-
-if TYPE_CHECKING:
-    from meshlb.config.paths import OptionPath
 
 SHOWN_CHARACTERS_MAX = 80
 """The most characters of a wrong value that an error message shows."""
@@ -113,8 +115,6 @@ def from_error(details: ErrorDetails) -> str:
 
 
 def _wrong_value_message(option_path: OptionPath, raw: Any) -> str:
-    from meshlb.config.faults import placement  # Needed only for a fault.
-
     where = paths.show(option_path)
     setting = f"{where} = {show_value(raw)}"
     # "Expected true or false" would lead to a valid file without stickiness.
@@ -142,8 +142,6 @@ def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
     For example, if there is a string in place of a table, the options that the table lacks are not
     reported separately.
     """
-    from meshlb.config.faults import placement  # Needed only for a fault.
-
     details = list(errors)
     # The beginnings of the option paths below each table that has a wrong type.
     invalid_table_prefixes = tuple(
@@ -191,9 +189,6 @@ def _is_timeout(option_path: OptionPath) -> bool:
 
 def _correction_hint(option_path: OptionPath, raw: Any) -> str:
     """Return a hint to append to an error, such as `; write ttl = "30s"`, or else ""."""
-    # Imported here, as it is needed only for a fault.
-    from meshlb.config.faults.corrections import as_table, corrected, in_milliseconds, with_wildcard
-
     kind: Any = paths.at(Settings, option_path)
     if _is_table(option_path):
         *_, key = [part for part in option_path if isinstance(part, str)]
@@ -237,8 +232,6 @@ def _unknown_key_message(option_path: OptionPath, raw: object) -> str:
             f"{paths.show(option_path)}: move `include` to the top of the main file, "
             "above all tables"
         )
-    from meshlb.config.faults import placement  # Needed only for a fault.
-
     table = paths.at(Settings, option_path[:-1]) if len(option_path) > 1 else Settings
     known_keys = paths.known_keys(table)
     similar_key = nearest(str(option_path[-1]).lower(), known_keys, similarity=TYPO_SIMILARITY)

@@ -27,10 +27,13 @@ a Nack if the target is silent, so missing Nacks indicate that this node is the 
 Spec: protocol/spec/membership.md, "Probe" and "Suspicion and local health".
 """
 
+__lazy_modules__ = ["random"]
+
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import field
-from typing import TYPE_CHECKING, Final
+from random import Random
+from typing import Final
 
 from meshlb.core.membership.gossip import Outbox, ReturnPath
 from meshlb.core.membership.members import Member, View
@@ -39,10 +42,6 @@ from meshlb.core.membership.timings import Timings
 from meshlb.model import MemberState, NodeName
 from meshlb.records import dataclass
 from meshlb.wire.messages import Ack, Nack, Ping, PingRequest
-
-if TYPE_CHECKING:
-    from random import Random
-
 
 # Local health ------------------------------------------------------------------------------
 

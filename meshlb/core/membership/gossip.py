@@ -14,10 +14,13 @@ automatically.
 Spec: protocol/spec/membership.md, "Dissemination".
 """
 
+__lazy_modules__ = ["random"]
+
 import itertools
 import math
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from random import Random
+from typing import Final
 
 from meshlb.core.membership.events import Effect, SendDatagram, SendStream
 from meshlb.core.membership.members import View
@@ -26,9 +29,6 @@ from meshlb.model import Address, MemberState, NodeName
 from meshlb.records import dataclass
 from meshlb.wire.limits import DATAGRAM_PLAIN_BYTES_MAX
 from meshlb.wire.messages import MemberUpdate, Message, Ping, PingRequest, PushPull
-
-if TYPE_CHECKING:
-    from random import Random
 
 TRANSMISSIONS_MIN: Final = 12
 TRANSMISSIONS_PER_DOUBLING: Final = 3

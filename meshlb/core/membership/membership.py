@@ -25,11 +25,14 @@ TCP connection to a peer, and the view this node's list of members. A report is 
 Spec: protocol/spec/membership.md.
 """
 
+__lazy_modules__ = ["random"]
+
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
+from random import Random
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from meshlb.core.majorities import majority_of
 from meshlb.core.membership.events import (
@@ -68,10 +71,6 @@ from meshlb.model import Address, BootId, MemberState, NodeName
 from meshlb.wire.messages import Ack, MemberUpdate, Message, Nack, Ping, PingRequest, PushPull
 from meshlb.wire.refusal import Refusal
 from meshlb.wire.versions import OUR_VERSIONS, TERM_MODULUS, Feature, Versions
-
-if TYPE_CHECKING:
-    from random import Random
-
 
 DISCOVERY_MARGIN_S: Final = 1.0
 """How much longer than the longest wait between two dials it may take to find a member."""

@@ -52,6 +52,7 @@ from meshlb.kubernetes.translation.drafts import IngressState
 from meshlb.kubernetes.translation.host import PATHS_MAX
 from meshlb.kubernetes.translation.objects import HostIngress
 from meshlb.kubernetes.translation.routes import TO_HTTPS
+lazy from meshlb.config.certificates.loading import names_in
 
 _GLOBAL_ACCESS_RULES: Final = (
     "whitelist-source-range",
@@ -206,8 +207,6 @@ def https_notes(
     These tell a user who migrates a host to the Gateway API what deleting the Ingress would break.
     `shared` is the site with the host's merged routing tables and its listener's certificates.
     """
-    from meshlb.config.certificates.loading import names_in
-
     host = hostname_of(key)
     depends = f"depends on the Ingress {ingress.name}; before you delete it"
     certified_names = (

@@ -13,6 +13,8 @@ expressions only if that namespace enables them and the snippet has no `^~`. Loc
 prefixes come first, and a path that they shadow gets a warning.
 """
 
+__lazy_modules__ = ["meshlb.foreign_config.nginx"]
+
 import json
 import re
 import tomllib
@@ -28,6 +30,7 @@ from meshlb.core.protocols.http.paths import compared_path
 from meshlb.foreign_config import toml_text
 from meshlb.foreign_config.closing import add_refusals_for_lost_rules
 from meshlb.foreign_config.draft import Draft, Requests
+from meshlb.foreign_config.nginx import http as nginx
 from meshlb.foreign_config.nginx.syntax import Directive, Files
 from meshlb.foreign_config.notes import ROUTE_LOST
 from meshlb.foreign_config.source import SourceLine, UnreadableError, printable
@@ -338,8 +341,6 @@ def _read(name: str, text: str, scheme: str, variables: Mapping[str, str]) -> Dr
     Raises:
         UnreadableError: the snippet is malformed, or has a directive that is not allowed in it.
     """
-    from meshlb.foreign_config.nginx import http as nginx  # Imported late: few nodes need it.
-
     if has_include(text):
         raise UnreadableError("it may include files that only the old controller has")
     if "proxy_pass" not in text:  # Otherwise `$proxy_host` would be the name of the placeholder.

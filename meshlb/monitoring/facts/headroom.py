@@ -6,7 +6,7 @@ is a member that votes, but serves no clients.
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.mesh import Mesh
@@ -16,9 +16,7 @@ from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, Finding
 from meshlb.monitoring.rules import outlook
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.views import StatusView
-
-if TYPE_CHECKING:
-    from meshlb.node.values import NodeValues
+lazy from meshlb.node.values import NodeValues
 
 RESTART_GRACE_S: Final = 120.0
 """How long a redundancy warning is delayed if a voter was stopped on purpose, as for a reboot."""

@@ -52,6 +52,8 @@ from meshlb.upstream.pool import Pool
 from meshlb.upstream.queueing import WAITING_MAX
 from meshlb.views import LimitView
 from meshlb.workers.scoreboard import BACKENDS_MAX
+lazy from meshlb.monitoring.facts.redis_limits import LIMITS
+lazy from meshlb.redis.pubsub.replay_log import KEEP_S_MAX, LOG_BYTES_MAX, SPARE_BYTES_MAX, LogLimit
 
 CHECK_EVERY_S: Final = 5.0
 """How often to look for limits that are reached."""
@@ -384,8 +386,6 @@ def _missed_messages_usage(parts: LimitedParts) -> Iterator[LimitUsage]:
     reached = parts.ports.redis.message_limits_reached
     if not reached:
         return
-    from meshlb.redis.pubsub.replay_log import KEEP_S_MAX, LOG_BYTES_MAX, SPARE_BYTES_MAX, LogLimit
-
     limits = {
         LogLimit.AGE: ("seconds that published messages wait for a member", int(KEEP_S_MAX)),
         LogLimit.SIZE: ("bytes of published messages that wait for a member", LOG_BYTES_MAX),
@@ -514,9 +514,6 @@ def _redis_limit_usages(ports: BuiltinServices) -> Iterator[LimitUsage]:
     """Yield the usage of the limits for which the Redis port has refused something."""
     if not ports.redis.beyond_limits:
         return
-    # Most nodes have no Redis clients, and need not import their server.
-    from meshlb.monitoring.facts.redis_limits import LIMITS
-
     configured = {}
     if ports.values is not None:
         sizes = ports.values.shared.size_limits

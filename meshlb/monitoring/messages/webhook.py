@@ -57,6 +57,7 @@ from meshlb.monitoring.messages.webhook_messages import (
 from meshlb.net import alarms
 from meshlb.node.config.reloading import Reloader
 from meshlb.wire.topics import Topic
+lazy from meshlb.net import webhook_client
 
 POST_S_MAX: Final = 15.0
 """The time-out of a whole HTTP post, which holds even if the receiver answers byte by byte."""
@@ -499,8 +500,6 @@ class Webhook:
 
         That is set here because telling a mail relay from a webhook may take reading `url_file`.
         """
-        from meshlb.net import webhook_client
-
         self._is_mail = webhook_client.is_mail(settings)
         return webhook_client.post(settings, body, text, recipients)
 
@@ -508,8 +507,6 @@ class Webhook:
         """Request `heartbeat_url`; return the failure, or None on success."""
 
         def ping() -> PostFailure | None:
-            from meshlb.net import webhook_client
-
             return webhook_client.ping(settings)
 
         return await _send_in_thread(ping, self._ping_threads, trio.move_on_after(POST_S_MAX))

@@ -5,15 +5,13 @@ are at several backends.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from meshlb.core.affinity.diagnosis.rule_check import RuleCheck
 from meshlb.core.affinity.diagnosis.samples import RuleFlaw
 from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingType
-
-if TYPE_CHECKING:  # A witness loads the rules, but has no pools.
-    from meshlb.upstream.pool import Pool
+lazy from meshlb.upstream.pool import Pool
 
 _FLAW_DETAILS: Final = {
     RuleFlaw.WRONG_NAME: "backends set the cookie {cookie}, but the rule looks for {keys}",

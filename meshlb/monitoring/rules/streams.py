@@ -1,12 +1,10 @@
 """The monitoring rule for Redis streams that grow towards their limit, as untrimmed ones do."""
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
-
-if TYPE_CHECKING:  # Most nodes have no Redis clients, and need not import their server.
-    from meshlb.redis.keys.stream_sizes import StreamUsage
+lazy from meshlb.redis.keys.stream_sizes import StreamUsage
 
 LARGE_STREAM: Final = FindingType(
     "limits_near",

@@ -9,16 +9,13 @@ problem, whose findings keep their id. Among stages of the same severity, a high
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from meshlb.config.schema import Settings, binds_of
+from meshlb.config.schema import ListenerSettings, PoolSettings, Settings, binds_of
 from meshlb.model import BackendState
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingType
 from meshlb.views import BackendView, DiscoveryView, FloatingAddressView, iso_time
-
-if TYPE_CHECKING:  # Commands start sooner without these.
-    from meshlb.config.schema import ListenerSettings, PoolSettings
-    from meshlb.counters import ListenerCounters
+lazy from meshlb.counters import ListenerCounters
 
 BACKENDS_NAMED_MAX = 3
 """The number of backends that are named for each pool; the others are only counted."""

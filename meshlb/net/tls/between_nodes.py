@@ -5,6 +5,8 @@ refused. Nor could the reactor, meshlb's own epoll loop, take an `SSLStream` ove
 handshake.
 """
 
+__lazy_modules__ = ["meshlb.config.certificates.loading", "meshlb.config.certificates.tls_policy"]
+
 import contextlib
 import ssl
 from pathlib import Path
@@ -12,6 +14,8 @@ from typing import Final, Literal, NoReturn, Self
 
 import trio
 
+from meshlb.config.certificates.loading import Authorities, load_certificate
+from meshlb.config.certificates.tls_policy import restricted
 from meshlb.errors import ConfigError
 from meshlb.net.tls.channel import ca_digest_of
 from meshlb.net.tls.client_chains import chain_of, verify_again
@@ -36,9 +40,6 @@ class MutualTls:
         Raises:
             ConfigError: one of them cannot be used.
         """
-        from meshlb.config.certificates.loading import Authorities, load_certificate
-        from meshlb.config.certificates.tls_policy import restricted
-
         contexts = []
         for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER):
             context = ssl.SSLContext(protocol)

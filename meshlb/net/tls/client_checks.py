@@ -5,6 +5,8 @@ not. So it can be set on a whole context (`apply_to_context`) or on one connecti
 (`apply_to_connection`).
 """
 
+__lazy_modules__ = ["cryptography.x509.oid", "meshlb.config.certificates.loading"]
+
 import functools
 import hashlib
 import os
@@ -16,7 +18,10 @@ from ctypes import c_char_p, c_int, c_long, c_uint, c_ulong, c_void_p
 from pathlib import Path
 from typing import Final
 
+from cryptography.x509.oid import ExtensionOID
+
 from meshlb.bounded import keep_newest
+from meshlb.config.certificates.loading import Authorities, read_crls
 from meshlb.config.schema.tls import VERIFY_DEPTH_MAX, ClientCheckSettings
 from meshlb.net.tls import ssl_internals
 from meshlb.net.tls.channel import direct_openssl
@@ -66,10 +71,6 @@ def _require_simple_crls(path: Path, *, has_root: bool) -> None:
     Args:
         has_root: whether the trusted CAs include a root certificate.
     """
-    from cryptography.x509.oid import ExtensionOID
-
-    from meshlb.config.certificates.loading import read_crls
-
     if not has_root:
         raise ValueError("this Python needs the root in `client_ca` to use `client_crl`")
     crls = read_crls(path)
@@ -106,8 +107,6 @@ class ClientCertPolicy:
 
     def __init__(self, settings: ClientCheckSettings) -> None:
         """Read the files; raise `OSError` or `ValueError` if one of them cannot be used."""
-        from meshlb.config.certificates.loading import Authorities
-
         self.digest = _digest_of(settings)
         self._is_optional = settings.client_verify == "optional"
         self._session_scope = self.digest

@@ -5,9 +5,12 @@ depends on the memory layout of Python's TLS objects, which Python does not guar
 tested before it is used. No socket is opened.
 """
 
+__lazy_modules__ = ["meshlb.config.certificates.tls_policy"]
+
 import ssl
 from typing import Final
 
+from meshlb.config.certificates.tls_policy import restricted
 from meshlb.net.tls.client_sessions import ClientSession, offer_session, save_session
 
 _ROUNDS_MAX: Final = 10
@@ -16,8 +19,6 @@ _ROUNDS_MAX: Final = 10
 
 def can_resume_across(first_server: ssl.SSLContext, second_server: ssl.SSLContext) -> bool:
     """Return whether a session from `first_server` can be resumed with `second_server`."""
-    from meshlb.config.certificates.tls_policy import restricted
-
     client = restricted(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     client.check_hostname = False
     client.verify_mode = ssl.CERT_NONE

@@ -6,7 +6,6 @@ with a reload. In a node without such a listener, this module does nothing.
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -14,10 +13,9 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.config import Settings
 from meshlb.core.configuration.acme_schedule import Issuance, IssuedCertificates
 from meshlb.wire.seal import Keyring
-
-if TYPE_CHECKING:
-    from meshlb.cluster.values.replicated_values import ReplicatedValues
-    from meshlb.node.acme.orders import CertificateIssuer
+lazy from meshlb.cluster.values.replicated_values import ReplicatedValues
+lazy from meshlb.node.acme.orders import CERTIFICATES, FILE, TELL_S, CertificateIssuer
+lazy from meshlb.store.values.encrypted_values import KeptValues
 
 
 class NodeCertificates:
@@ -65,9 +63,6 @@ class NodeCertificates:
             self._is_wanted.set()
 
     def _new_issuer(self, settings: Settings) -> CertificateIssuer:
-        from meshlb.node.acme.orders import CERTIFICATES, FILE, TELL_S, CertificateIssuer
-        from meshlb.store.values.encrypted_values import KeptValues
-
         mesh = self._mesh
         local_copies = KeptValues(self._directory / FILE, self._keyring())
         issuer = CertificateIssuer(

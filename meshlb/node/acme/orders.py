@@ -31,11 +31,12 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import msgpack
 import structlog
 import trio
+lazy from cryptography import x509
 
 from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.config import Settings
@@ -62,11 +63,10 @@ from meshlb.store.values.encrypted_values import KeptValues
 from meshlb.views import utc_time
 from meshlb.wire.seal import Keyring
 from meshlb.wire.topics import Topic
-
-if TYPE_CHECKING:
-    from meshlb.config.schema.acme_dns import AcmeDnsSettings
-    from meshlb.net.acme_client import AuthorityClient, Order
-    from meshlb.node.acme.dns_records import DnsRecords
+lazy from meshlb.config.schema.acme_dns import AcmeDnsSettings
+lazy from meshlb.net.acme_client import Account, AuthorityClient, Order
+lazy from meshlb.net.tls.made_certificates import new_key
+lazy from meshlb.node.acme.dns_records import DnsRecords
 
 
 class ExpectedChallenge(NamedTuple):
@@ -720,8 +720,6 @@ class CertificateIssuer:
 
     async def _connect_to_ca(self, wanted: WantedCertificate) -> AuthorityClient:
         """Return a client for the cluster's account, which is created on first use."""
-        from meshlb.net.tls.made_certificates import new_key
-
         # The new key is stored only if the cluster has no account key yet.
         candidate = Value(new_key())
         key = await self._values.change(
@@ -771,8 +769,6 @@ class CertificateIssuer:
                     return order, issuance
             # The pending order has failed.
             await self._remove_records(wanted)
-        from meshlb.net.tls.made_certificates import new_key
-
         key = new_key()
         names = acme_schedule.shares(wanted.hosts, issuance)[0]
         order = await _in_thread(partial(client.order, names, predecessor=issuance.chain))
@@ -854,8 +850,6 @@ class CertificateIssuer:
         """Return the updater of other name servers; None if the nodes answer the challenge."""
         if wanted.dns is None or wanted.dns.by == "nodes":
             return None
-        from meshlb.node.acme.dns_records import DnsRecords
-
         return DnsRecords(wanted.dns, self._node_settings.dns_command)
 
     def _published_digests(self, wanted: WantedCertificate) -> dict[str, bytes]:
@@ -1007,8 +1001,6 @@ async def _in_thread[T](call: Callable[[], T]) -> T:
 
 def _open_client(acme: AcmeSettings, key: bytes) -> AuthorityClient:
     """Connect to the CA; call it in a thread, as it imports large modules and blocks."""
-    from meshlb.net.acme_client import Account, AuthorityClient
-
     binding = None  # The external account binding (RFC 8555 7.3.4), if the CA requires one.
     if acme.account_id is not None and acme.account_key_file is not None:
         try:
@@ -1029,8 +1021,6 @@ def _open_client(acme: AcmeSettings, key: bytes) -> AuthorityClient:
 
 def _lifetime(chain: bytes) -> tuple[int, int]:
     """Return a certificate's (notBefore, notAfter), in milliseconds since 1970."""
-    from cryptography import x509
-
     try:
         leaf = x509.load_pem_x509_certificates(chain)[0]
     except ValueError as error:

@@ -7,7 +7,7 @@ own addresses.
 import random
 from collections.abc import Callable, Mapping, Sequence
 from socket import socket
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -19,10 +19,8 @@ from meshlb.config.schema import DnsSettings
 from meshlb.core.addresses.dns_answers import NodeStanding, best_addresses, of_version
 from meshlb.net.containment import Contained, keep_running
 from meshlb.views import DnsView
-
-if TYPE_CHECKING:
-    from meshlb.nameserver.messages import Zones
-    from meshlb.nameserver.server import NameServer
+lazy from meshlb.nameserver.messages import Zones, answer
+lazy from meshlb.nameserver.server import NameServer
 
 IP_VERSIONS: Final = (4, 6)
 
@@ -76,10 +74,6 @@ class DelegatedNames:
         self.outcomes: Mapping[str, int] = {}
         if settings().dns is None:
             return
-        # dnspython is slow to import, and most nodes do not need it.
-        from meshlb.nameserver.messages import Zones, answer
-        from meshlb.nameserver.server import NameServer
-
         self._settings = settings
         self._mesh = mesh
         self._sockets = sockets
@@ -89,8 +83,6 @@ class DelegatedNames:
         self._why_degraded = why_degraded
         self._absent_addresses = absent_addresses
         self._is_leaving = False
-        self._zones_class = Zones
-        """The `Zones` class, which is imported only here."""
         self._text_records = text_records
         self._cached_text_records = text_records()
         self._cached_settings: DnsSettings | None = None
@@ -119,7 +111,7 @@ class DelegatedNames:
         ):
             dns = self._dns
             texts = self._text_records()
-            self._cached_zones = self._zones_class(
+            self._cached_zones = Zones(
                 dns.names, dns.nameservers, ttl_s=int(dns.ttl_s), texts=texts
             )
             self._cached_settings = dns

@@ -23,6 +23,8 @@ from meshlb.core.clock.ticks import next_tick
 from meshlb.errors import ConfigError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.node.config.reloading import Reloader
+lazy from meshlb.config.certificates.loading import CRL_FILE_BYTES_MAX
+lazy from meshlb.config.certificates.replacements import Replacements
 
 CHECK_EVERY_S: Final = 2.0
 """How often the files are polled. A changed file is read once two polls find it the same."""
@@ -151,8 +153,6 @@ class CertificateWatch:
         self, settings: Settings, versions: Mapping[Path, _FileVersion]
     ) -> tuple[dict[Path, bytes], dict[Path, str]]:
         """Return the new contents that can be used, and why the others cannot. Runs in a thread."""
-        from meshlb.config.certificates.loading import CRL_FILE_BYTES_MAX
-
         contents: dict[Path, bytes] = {}
         unreadable = {path: version.fault for path, version in versions.items() if version.fault}
         for path in versions.keys() - unreadable.keys():
@@ -167,8 +167,6 @@ class CertificateWatch:
                 contents[path] = content
         if not contents:
             return {}, unreadable
-        from meshlb.config.certificates.replacements import Replacements
-
         replacements = Replacements(
             contents, renamed=self._renamed, now=utc_now(), former_roots=self._former_roots
         )

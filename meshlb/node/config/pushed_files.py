@@ -23,6 +23,7 @@ from meshlb.config.file import BACKUP_INFIX, unused_backup_path
 from meshlb.config.loader import read_content
 from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.errors import ConfigError
+lazy from meshlb.config.certificates.loading import names_in
 
 NEW_FILE_MODE: Final = 0o640
 """The mode of a new file: as it may contain a secret, only the node and its group can read it."""
@@ -111,9 +112,7 @@ def attachment_writes(
             )
         elif previous_content is None:
             # No push wrote the local file. It is backed up and replaced, unless it is a certificate
-            # for names that the pushed one lacks. The import is large, and rarely needed.
-            from meshlb.config.certificates.loading import names_in
-
+            # for names that the pushed one lacks.
             lost = names_in(item.local_content) - names_in(item.pushed_content)
             if lost:
                 faults.append(

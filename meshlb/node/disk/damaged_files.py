@@ -17,6 +17,7 @@ from meshlb.store.files import (
     standalone_secret,
 )
 from meshlb.wire.seal import cluster_label
+lazy from meshlb.node.config.common_file import push_record_file
 
 
 def set_damaged_files_aside(data_dir: Path, cluster: str | None) -> None:
@@ -46,6 +47,4 @@ def _loaders(data_dir: Path, cluster: str | None) -> Iterator[Callable[[], objec
     # This file records the last configuration that was pushed to all nodes. A witness (a member
     # that only votes) has no such file, and so avoids the import.
     if (data_dir / "pushed").exists():
-        from meshlb.node.config.common_file import push_record_file
-
         yield push_record_file(data_dir, label).load

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from socket import socket
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 import trio
@@ -26,14 +26,15 @@ from meshlb.node.credentials import NodeSecrets
 from meshlb.node.redis.redis_gate import RedisGate
 from meshlb.outcomes import Reason
 from meshlb.views import PubsubView
-
-if TYPE_CHECKING:
-    from meshlb.redis.clients.connection import Connection
-    from meshlb.redis.clients.server import RedisServer
-    from meshlb.redis.keys.keyspace import Keyspace
-    from meshlb.redis.keys.stream_sizes import StreamUsage
-    from meshlb.redis.pubsub.replay_log import LogLimit
-    from meshlb.redis.upgrade.client_handover import ParkedClient
+lazy from meshlb.node.redis.pubsub_wiring import hub_on, run_upkeep
+lazy from meshlb.redis.clients.connection import Connection
+lazy from meshlb.redis.clients.draining import DrainMode
+lazy from meshlb.redis.clients.server import RedisServer
+lazy from meshlb.redis.keys.keyspace import Keyspace
+lazy from meshlb.redis.keys.stream_sizes import StreamUsage
+lazy from meshlb.redis.pubsub.replay_log import LogLimit
+lazy from meshlb.redis.upgrade import shared_state
+lazy from meshlb.redis.upgrade.client_handover import ParkedClient
 
 ABILITIES: Final = ("redis", "subscribers", "redis_state", "messages")
 """What this program can take over in an upgrade: connections (`redis`), their subscriptions
@@ -90,10 +91,6 @@ class RedisService:
         self.counters = PubsubCounters()
         if settings is None or port is None:
             return
-        # This imports some forty modules, and most nodes need none of them.
-        from meshlb.node.redis.pubsub_wiring import hub_on
-        from meshlb.redis.clients.server import RedisServer
-
         self.ports = (port,)
         self.address = address_of(port)
         self._may_accept = trio.Event()
@@ -157,8 +154,6 @@ class RedisService:
     async def run_pubsub_upkeep(self) -> None:
         """Acknowledge and expire the published messages between members, until cancelled."""
         if self._server is not None:
-            from meshlb.node.redis.pubsub_wiring import run_upkeep
-
             await run_upkeep(self._hub, self._mesh)
 
     def open(self, state: dict[str, Any] | None = None) -> None:
@@ -166,8 +161,6 @@ class RedisService:
         if self._server is None:
             return
         if state is not None:
-            from meshlb.redis.upgrade import shared_state
-
             shared_state.restore(self._server.counters, state)
             self._gate.remote_clients = state["remote_clients"]
             for name, count in state.get("messages", {}).items():
@@ -213,8 +206,6 @@ class RedisService:
         """Return the cached scripts, the counters and the kept messages, for the next service."""
         if self._server is None:
             return None
-        from meshlb.redis.upgrade import shared_state
-
         service_state = {
             "hub": self._hub.pack(),
             "messages": asdict(self.counters),
@@ -244,8 +235,6 @@ class RedisService:
     async def leave_addresses(self, hosts: Collection[str], *, timeout_s: float) -> None:
         """Disconnect the clients at these IP addresses, which another node is taking over."""
         if self._server is not None:
-            from meshlb.redis.clients.draining import DrainMode
-
             await self._server.drain_clients(DrainMode.RECONNECT, timeout_s=timeout_s, hosts=hosts)
 
     def clients_at(self, hosts: Collection[str]) -> Sequence[Connection]:

@@ -39,7 +39,7 @@ import socket
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import structlog
 import trio
@@ -63,9 +63,7 @@ from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from meshlb.store.directory import StoreDirectory
 from meshlb.version import OLDEST_RELEASE, UPGRADE_PATH, is_too_old
 from meshlb.workers.upgrade import control_channel
-
-if TYPE_CHECKING:
-    from meshlb.redis.upgrade.client_handover import ParkedClient
+lazy from meshlb.redis.upgrade.client_handover import ParkedClient
 
 HANDOVER_FD_VARIABLE: Final = "MESHLB_HANDOVER_FD"
 """The environment variable with the descriptor of the new process's socket to the old one."""
@@ -606,9 +604,6 @@ def _redis_clients_in(message: FdMessage) -> Sequence[ParkedClient]:
     """Unpack the Redis clients from a `redis_message`."""
     if not message.sockets:
         return ()
-    # This imports some forty modules, and most nodes need none of them.
-    from meshlb.redis.upgrade.client_handover import ParkedClient
-
     return [
         ParkedClient(*sock_and_state)
         for sock_and_state in zip(message.sockets, message.payload, strict=True)

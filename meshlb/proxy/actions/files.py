@@ -3,20 +3,20 @@
 `content.static_files` reads the files. It poses as a pool, so exchanges need no special case.
 """
 
-from typing import TYPE_CHECKING, cast
+__lazy_modules__ = ["meshlb.proxy.content.static_files"]
+
+from typing import cast
 
 from meshlb.config.schema import RouteSettings
 from meshlb.proxy.actions.action import Action
 from meshlb.proxy.actions.pool import ToPool
 from meshlb.proxy.actions.split import ToSplit
+from meshlb.proxy.content.static_files import FileConnector, FileServer
 from meshlb.proxy.plans.steps import Count, Do, Step
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
 from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
-
-if TYPE_CHECKING:  # Only nodes that serve files load this module.
-    from meshlb.proxy.content.static_files import FileConnector, FileServer
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -5,6 +5,8 @@ reading a certificate, first goes into a `PreparedChange`, which `DataPlane.comm
 `ProcessRole` says which part of the node's work this process does, such as accepting or probing.
 """
 
+__lazy_modules__ = ["meshlb.proxy.content.static_files"]
+
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import field
@@ -33,6 +35,7 @@ from meshlb.net.sockets.tcp import bind_tcp, bind_udp
 from meshlb.net.tls.to_backends import UpstreamTls
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferLimits, BufferUsage
+from meshlb.proxy.content.static_files import SETTINGS, FileConnector, FileFolder, FileServer
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.context.pins_during_upgrade import PinsDuringUpgrade
 from meshlb.proxy.fast_path.loading import tls_callbacks
@@ -52,7 +55,7 @@ from meshlb.tunnel.registry import Tunnels
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
-from meshlb.upstream.health.prober import HealthSource
+from meshlb.upstream.health.prober import HealthSource, Prober
 from meshlb.upstream.pool import (
     DASHBOARD_POOL,
     FILES_POOL,
@@ -100,9 +103,6 @@ HTTP1_ALPN: Final = ("http/1.1", "http/1.0")
 
 
 def _make_prober(pools: Iterable[Pool]) -> HealthSource:
-    # A process that does not probe does not need to load an HTTP client.
-    from meshlb.upstream.health.prober import Prober
-
     return Prober(pools)
 
 
@@ -316,13 +316,6 @@ class DataPlaneFactory(PoolContext):
         self, route: RouteSettings, pages: tuple[ErrorPages, ...], nursery: trio.Nursery
     ) -> Pool:
         """Return an internal pool that serves the static files of `route`; `pages` show errors."""
-        from meshlb.proxy.content.static_files import (
-            SETTINGS,
-            FileConnector,
-            FileFolder,
-            FileServer,
-        )
-
         pool = self._unprobed_pool(FILES_POOL, SETTINGS)
         pool.replace(None)  # Activate it; there is no old pool to replace.
         connector = FileConnector(FILES_POOL, SETTINGS, self, chooser=pool.chooser, tls=None)

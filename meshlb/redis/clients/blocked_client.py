@@ -1,10 +1,12 @@
 """Notices that a Redis client has left while it waits in a command such as BLPOP."""
 
+__lazy_modules__ = ["meshlb.redis.clients.tls"]
+
 import contextlib
 import math
 import os
 import socket
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -12,13 +14,10 @@ from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.counters import RedisCounters
 from meshlb.errors import Cause, RedisLimit
 from meshlb.redis.clients.tally import ConnectionTally
+from meshlb.redis.clients.tls import RedisTlsStream
 from meshlb.redis.protocol.resp import (
     RequestReader,
 )
-
-if TYPE_CHECKING:
-    from meshlb.redis.clients.tls import RedisTlsStream
-
 
 READ_BYTES: Final = 16 * 1024
 """The size of one socket read, which may hold thousands of arguments to parse without yielding."""

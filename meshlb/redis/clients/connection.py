@@ -30,6 +30,8 @@ In a hot upgrade, a client is parked: its open socket and its state are set asid
 next process to take over.
 """
 
+__lazy_modules__ = ["meshlb.redis.clients.tls"]
+
 import contextlib
 import itertools
 import os
@@ -37,7 +39,7 @@ import socket
 import time
 from collections.abc import Awaitable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import trio
 
@@ -59,6 +61,7 @@ from meshlb.redis.clients.login_deadline import LoginDeadline
 from meshlb.redis.clients.outbox import UNSENT_BYTES_MAX, Outbox
 from meshlb.redis.clients.pipeline import PendingReply, Pipeline, Work
 from meshlb.redis.clients.tally import ConnectionTally
+from meshlb.redis.clients.tls import RedisTlsStream
 from meshlb.redis.commands.blocking import NoReplyError
 from meshlb.redis.commands.dispatch import execute_and_encode, look_up_call, single_step_plan
 from meshlb.redis.commands.pubsub import drop_abandoned
@@ -91,9 +94,6 @@ from meshlb.redis.upgrade.client_handover import (
     restore,
     state_of,
 )
-
-if TYPE_CHECKING:
-    from meshlb.redis.clients.tls import RedisTlsStream
 
 OUTBOX_BYTES_MAX: Final = 32 * 1024 * 1024
 """The most bytes queued for a subscriber; beyond that, the client is disconnected, as in Redis."""

@@ -7,9 +7,11 @@ Bytes reach the socket in one of three ways, the cheapest first:
     `run`       is a task that writes large amounts, and whatever the kernel did not accept.
 """
 
+__lazy_modules__ = ["meshlb.redis.clients.tls"]
+
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 
@@ -19,9 +21,7 @@ from meshlb.net.sockets.tcp import write_some
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.clients.liveness import ClientLiveness
 from meshlb.redis.clients.tally import ConnectionTally
-
-if TYPE_CHECKING:
-    from meshlb.redis.clients.tls import RedisTlsStream
+from meshlb.redis.clients.tls import RedisTlsStream
 
 UNSENT_BYTES_MAX: Final = 1024 * 1024
 """While more bytes than this are queued for a client, its next request has to wait.

@@ -14,13 +14,15 @@ client is stuck if it can be neither handed over nor closed until it reads its r
 a request or transaction.
 """
 
+__lazy_modules__ = ["meshlb.redis.clients.tls"]
+
 import contextlib
 import math
 import socket
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 import trio
@@ -44,14 +46,12 @@ from meshlb.redis.clients.draining import DrainMode
 from meshlb.redis.clients.gate import PROTOCOL, REFUSALS, ClientGate
 from meshlb.redis.clients.liveness import KEEPALIVE_S, StallDetector
 from meshlb.redis.clients.port import RedisPort
+from meshlb.redis.clients.tls import RedisTls, RedisTlsStream
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol import resp
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.transactions.multi_key_commit import Commits
 from meshlb.redis.upgrade.client_handover import PASSWORD_KEY, ParkedClient
-
-if TYPE_CHECKING:
-    from meshlb.redis.clients.tls import RedisTls, RedisTlsStream
 
 COMPONENT: Final = "Redis server"
 """The name under which bugs in the server's tasks are reported.

@@ -31,13 +31,15 @@ A bug does not stop discovery: `Contained` and `run_once` report an exception an
 `keep_running` also calls the failed function again.
 """
 
+__lazy_modules__ = ["meshlb.net.dns.service_records"]
+
 import math
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import field
 from functools import partial
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import structlog
 import trio
@@ -51,15 +53,13 @@ from meshlb.model import WEIGHT_MAX, Address, BackendName, PoolName
 from meshlb.net import own_time
 from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.dns.host_names import ONLY_LOOPBACK, ResolvedAddress, is_loopback
+from meshlb.net.dns.service_records import DnsAnswer, ServiceAddress, find_host, look_up
 from meshlb.net.long_steps import pause_after_step
 from meshlb.records import dataclass
 from meshlb.upstream.backend import NOT_PROBED, Backend, DnsPresence
 from meshlb.upstream.discovery.pod_source import PodSource
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.pool import ChangedPools, Pool
-
-if TYPE_CHECKING:
-    from meshlb.net.dns.service_records import DnsAnswer, ServiceAddress
 
 TTL_S_MIN: Final = 1.0
 TTL_S_MAX: Final = 60.0
@@ -270,15 +270,10 @@ FindHost = Callable[[str, Sequence[Address]], Awaitable[str]]
 
 
 async def _look_up(source: BackendSource, servers: Sequence[Address]) -> DnsAnswer:
-    # Most nodes look up no name, and need not load this module.
-    from meshlb.net.dns.service_records import look_up
-
     return await look_up(source, servers)
 
 
 async def _find_host(host: str, servers: Sequence[Address]) -> str:
-    from meshlb.net.dns.service_records import find_host
-
     return await find_host(host, servers)
 
 
