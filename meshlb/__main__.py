@@ -17,11 +17,17 @@ GC_THRESHOLD = 100_000
 It is above the number of objects that their imports create, since imports leave little garbage.
 """
 
+GC_THRESHOLDS_OF_START = (10_000, 1_000_000)
+"""The collector's thresholds while a node imports its modules: it searches only new objects.
+
+That frees the 2 MB of classes that decorators have replaced, which would otherwise stay for good.
+"""
+
 
 def main() -> None:
     """Run the command line, and exit."""
     if sys.argv[1:2] == ["run"]:
-        gc.disable()  # The node enables it again once everything is imported.
+        gc.set_threshold(*GC_THRESHOLDS_OF_START)
         # structlog and httpx import `rich` if they can, but it is not in the copy of the program
         # that a node keeps.
         sys.modules.setdefault("rich", None)  # type: ignore[arg-type]  # as if not installed
@@ -34,6 +40,9 @@ def main() -> None:
 
         # This keeps extending systemd's start time-out while the start makes progress.
         begin_extending()
+        from meshlb.files.unused_imports import defer_unused_imports
+
+        defer_unused_imports()
     else:
         gc.set_threshold(GC_THRESHOLD)
         atexit.register(gc.freeze)  # Python would search all modules for garbage as it exits.
