@@ -138,13 +138,18 @@ def read_merged_document(path: Path, *, guard_foreign_paths: bool = False) -> di
     return _merged_document(path, *_openers(path, guard_foreign_paths=guard_foreign_paths))
 
 
-def read_without_marked_lines(path: Path) -> dict[str, Any]:
-    """Like `read_merged_document`, but take `marked_lines` for comments, as 0.10.0 does."""
+def read_without_marked_lines(path: Path) -> tuple[dict[str, Any], dict[Path, str]]:
+    """Like `read_merged_document`, but take `marked_lines` for comments, as 0.10.0 does.
+
+    Also return the text of each file that was read.
+    """
+    texts: dict[Path, str] = {}
 
     def open_without_marks(file: Path) -> BinaryIO:
-        return io.BytesIO(_read_text(file).replace(MARK, "#").encode())
+        texts[file] = _read_text(file).replace(MARK, "#")
+        return io.BytesIO(texts[file].encode())
 
-    return _merged_document(path, open_without_marks, open_without_marks)
+    return _merged_document(path, open_without_marks, open_without_marks), texts
 
 
 def _merged_document(path: Path, open_file: OpenFile, open_merged: OpenFile) -> dict[str, Any]:

@@ -7,11 +7,13 @@ current release is listed too, because newer members of its cluster ask for a ch
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from meshlb.config import paths
 from meshlb.config.checks import Document
 from meshlb.config.marked_lines import MARK, MARKED_OPTIONS
+from meshlb.config.toml_1_1 import uses_of_toml_1_1
 from meshlb.config.values.kinds import parse_duration
 
 _ADDED_AFTER_0_10_0: Final = (
@@ -48,6 +50,14 @@ def unknown_options(release: str, document: Document) -> Iterator[str]:
                 yield f"{setting}: meshlb {release} does not have this value; choose another one"
     if release == "0.10.0":
         yield from _short_max_ages(release, document)
+
+
+def unknown_syntax(release: str, texts: Mapping[Path, str]) -> Iterator[str]:
+    """Yield an error message for each line of these files that `release` could not parse."""
+    if release == "0.10.0":
+        for path, text in texts.items():
+            for line, remedy in uses_of_toml_1_1(text):
+                yield f"{path}, line {line}: meshlb {release} does not read TOML 1.1; {remedy}"
 
 
 def _short_max_ages(release: str, document: Document) -> Iterator[str]:

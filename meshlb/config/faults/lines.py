@@ -14,7 +14,7 @@ from meshlb.config.marked_lines import unmarked
 from meshlb.config.own_file import LAST_PART, OwnFile
 from meshlb.config.paths import OptionPath
 
-_TOKEN: Final = re.compile(
+TOKEN: Final = re.compile(
     r"""
     (?P<skipped> [ \t\r]+ | \#[^\n]* )
     | (?P<string> "{3}(?:\\.|[^\\])*?"{3}(?!") | '{3}.*?'{3}(?!') | "(?:\\.|[^"\\])*" | '[^']*' )
@@ -91,7 +91,7 @@ class _TomlScanner:
 
     def _read(self, text: str) -> Iterator[tuple[str, int]]:
         line = 1
-        for match in _TOKEN.finditer(text):
+        for match in TOKEN.finditer(text):
             if match.lastgroup != "skipped":
                 yield match[0], line
             line += match[0].count("\n")

@@ -18,7 +18,7 @@ from meshlb.config import Settings, load
 from meshlb.config.changes import Difference, differences
 from meshlb.config.checks import Document
 from meshlb.config.loader import read_without_marked_lines
-from meshlb.config.releases import UNKNOWN_TO, unknown_options
+from meshlb.config.releases import UNKNOWN_TO, unknown_options, unknown_syntax
 from meshlb.errors import ConfigError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.node.listening import unusable_new_ports
@@ -89,14 +89,18 @@ async def check_release(path: Path, release: str) -> UpgradeCheck:
     if release not in UNKNOWN_TO:
         return UpgradeCheck(faults=[f"meshlb {__version__} does not know the options of {release}"])
 
+    syntax_faults: list[str] = []  # These have their file and line already.
+
     def check_as_it_reads(_document: Document, _directory: Path) -> Iterator[str]:
-        return unknown_options(release, read_without_marked_lines(path))
+        document, texts = read_without_marked_lines(path.absolute())
+        syntax_faults.extend(unknown_syntax(release, texts))
+        return unknown_options(release, document)
 
     try:
         await in_own_thread(partial(load, path, extra_check=check_as_it_reads))
     except ConfigError as error:
-        return UpgradeCheck(faults=_faults_with_path(path, error))
-    return UpgradeCheck()
+        return UpgradeCheck(faults=[*syntax_faults, *_faults_with_path(path, error)])
+    return UpgradeCheck(faults=syntax_faults)
 
 
 def _faults_with_path(path: Path, error: ConfigError) -> list[str]:
