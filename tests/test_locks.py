@@ -16,8 +16,6 @@ ROOT = Path(__file__).parents[1]
 LOCKS = ROOT / "docker" / "locks"
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGED_EXTRAS = ("compress", "import", "tracing")
-PYTHONS = ("3.11.2", "3.12.0", "3.13.5", "3.14.0", "3.15.0")
-"""Debian 12 has the first, for which redis needs one library more; Debian 13 has the third."""
 
 ADVICE = "run `make lock`, or docker/locks/update to keep the other versions"
 
@@ -79,13 +77,8 @@ def test_each_entry_has_one_version_and_hashes_and_none_names_an_index(lock: Pat
 
 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
-@pytest.mark.parametrize("python", PYTHONS)
-def test_the_packages_get_exactly_what_a_node_needs(python: str, machine: str) -> None:
-    platform = {
-        "python_full_version": python,
-        "python_version": python.rpartition(".")[0],
-        "platform_machine": machine,
-    }
+def test_the_packages_get_exactly_what_a_node_needs(machine: str) -> None:
+    platform = {"platform_machine": machine}
     needed = requirements_of_a_node(platform)
     versions = locked_versions(LOCKS / "requirements.txt", platform)
     assert versions.keys() == {canonicalize_name(each.name) for each in needed}, ADVICE
@@ -93,9 +86,8 @@ def test_the_packages_get_exactly_what_a_node_needs(python: str, machine: str) -
 
 
 def test_the_packages_get_the_versions_that_the_tests_run_with() -> None:
-    oldest = {"python_full_version": PYTHONS[0], "python_version": "3.11"}
-    packaged = locked_versions(LOCKS / "requirements.txt", oldest)
-    tested = locked_versions(ROOT / "requirements-dev.lock", oldest)
+    packaged = locked_versions(LOCKS / "requirements.txt", {})
+    tested = locked_versions(ROOT / "requirements-dev.lock", {})
     assert packaged == {name: tested.get(name) for name in packaged}, ADVICE
 
 
