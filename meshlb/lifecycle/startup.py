@@ -37,6 +37,7 @@ lazy from meshlb.monitoring.rules.all_rules import RULES
 # The modules that are imported late.
 RULE_MODULES: Final = ("meshlb.monitoring.rules.all_rules", "meshlb.monitoring.facts.member_parts")
 MONITORING_MODULES: Final = ("meshlb.lifecycle.monitoring_wiring",)
+REDIS_MONITORING_MODULES: Final = ("meshlb.monitoring.facts.redis_limits",)
 ADMIN_API_MODULES: Final = ("meshlb.admin.serve", "meshlb.admin.api")
 
 SWITCH_INTERVAL_S: Final = 0.0005
@@ -163,6 +164,8 @@ def _member_parts(node: Node) -> MemberParts:
 
 async def _start_monitoring(node: Node, nursery: trio.Nursery) -> Monitor:
     await _import_in_thread(MONITORING_MODULES)
+    if node.settings.redis is not None:
+        await _import_in_thread(REDIS_MONITORING_MODULES)
     freeze_gc()
     file = HistoryFile(node.parts.directory.path / WEBHOOK_FILE)
     monitor = build_monitor(node, _member_parts(node), file, await in_own_thread(file.load))

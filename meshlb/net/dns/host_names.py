@@ -3,6 +3,7 @@
 The resolver may block for a minute, so it is called in threads of its own.
 """
 
+import encodings.idna  # noqa: F401 - else the first connection to a host name would import it
 import socket
 from dataclasses import field
 from functools import partial

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.descriptors import allow_descriptors
 from tests.fakes.certificates import Authority
-from tests.peers.harness.child import end_successors, wait_until
+from tests.peers.harness.child import REPOSITORY, end_successors, wait_until
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import upgraded
@@ -19,6 +19,8 @@ from tests.peers.protocols import checks
 from tests.peers.protocols.cell import Cell, Story, lines
 from tests.peers.protocols.clients import COLUMNS, SERVER_NAME, Redis
 from tests.peers.protocols.table import ROWS
+
+_IMPORT = re.compile(r"import '([\w.]+)' #")
 
 
 def reload(node: Node) -> None:
@@ -41,6 +43,8 @@ class Variant:
     is_compiled: bool
     workers: int
     changes: Sequence[Callable[[Node], None]]
+    lists_imports: bool = False
+    """Whether the nodes load their own modules, and log each; see `imports_after_start`."""
 
     def __str__(self) -> str:
         words = ["compiled" if self.is_compiled else "plain", *["workers"] * bool(self.workers)]
@@ -102,10 +106,24 @@ def _start(cells: list[Cell], size: int, variant: Variant, folder: Path, stack: 
     for node in mesh.nodes:
         if not variant.is_compiled:
             node.set_environment(MESHLB_NATIVE="0")
+        if variant.lists_imports:
+            node.set_environment(PYTHONVERBOSE="1", PYTHONPATH=str(REPOSITORY))
         stack.callback(node.kill)
     mesh.start_voting()
     checks.expect("compiled", mesh.nodes[0].status()["compiled"], variant.is_compiled)
+    for node in mesh.nodes:
+        (node.folder / "log-at-start").write_text(node.output())
     return mesh
+
+
+def imports_after_start(folder: Path) -> set[str]:
+    """Return the modules that the nodes of `run_cells` or their children loaded once ready."""
+    late = set()
+    for copy in folder.glob("*/*/log-at-start"):
+        at_start = copy.read_text()
+        assert _IMPORT.search(at_start), "the node does not log its imports"
+        late.update(_IMPORT.findall(copy.with_name("log").read_text()[len(at_start) :]))
+    return late
 
 
 def _advance(stories: dict[Cell, Story], failures: dict[str, str]) -> None:
