@@ -30,7 +30,7 @@ PACKAGES: Final = (
     *("h2", "hpack", "httpcore", "httpx", "hypercorn", "hyperframe", "idna", "isal", "josepy"),
     *("lmdb", "lupa", "msgpack", "opentelemetry", "outcome", "priority", "prometheus_client"),
     *("pydantic", "pydantic_core", "pyrfc3339", "re2", "requests", "sniffio", "sortedcontainers"),
-    *("starlette", "structlog", "trio", "trio_websocket", "typing_extensions"),
+    *("starlette", "structlog", "tomlkit", "trio", "trio_websocket", "typing_extensions"),
     *("typing_inspection", "urllib3", "wsproto"),
 )
 """The packages that a node may need besides the standard library. A test runs with only these."""

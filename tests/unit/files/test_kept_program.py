@@ -17,7 +17,7 @@ def test_all_that_a_node_may_import_comes_from_the_copy(tmp_path: Path) -> None:
     """If a library is missing, add it to `PACKAGES`."""
     sources = sources_of_nodes()
     modules = {"meshlb." + re.sub(r"(/__init__)?\.py$", "", n).replace("/", ".") for n in sources}
-    late = r"^ +(?:from ([\w.]+) import|import ([\w.]+)(?:$|  #))"
+    late = r"^(?: +|lazy |)(?:from ([\w.]+) import|import ([\w.]+)(?:$|  #))"
     modules |= {a or b for a, b in re.findall(late, "\n".join(sources.values()), re.MULTILINE)}
     modules = {*modules, "isal.isal_zlib", "httpcore"} - {"meshlb.proxy._fast_path"}
     # Some libraries read the descriptions of packages, which every installation has.
